@@ -11,7 +11,9 @@ use crate::trace::Trace;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use rdb_storage::journal::simulated::copy_of;
 use rdb_storage::{CommitDriver, Family, Group, MemoryEngine, Reserve, Space, WrittenGroup};
+use rdb_storage::{Engine, StorageError};
 use rdb_types::StoreId;
 use std::future::pending;
 use std::sync::Arc;
@@ -102,6 +104,14 @@ impl Disk {
             disk_settings: Mutex::new(DiskSettings::HEALTHY),
             rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         })
+    }
+
+    /// Another disk with the synced contents of this one.
+    pub(crate) fn copy(&self) -> Result<Arc<Disk>, StorageError> {
+        let copy = Disk::new(self.rng.lock().random());
+        copy.engine.write(&copy_of(&*self.engine.durable())?)?;
+        copy.engine.sync()?;
+        Ok(copy)
     }
 
     /// Changes the disk's settings.

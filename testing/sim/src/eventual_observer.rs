@@ -56,6 +56,8 @@ pub struct EventualObserver {
     findings: Findings,
     trace: Trace,
     disks: Arc<BTreeMap<StoreId, Arc<Disk>>>,
+    /// The id under which each region stores its rows.
+    homes: Arc<Mutex<BTreeMap<RegionId, RegionId>>>,
     observations: Arc<Mutex<Observations>>,
 }
 
@@ -75,7 +77,13 @@ impl EventualObserver {
         trace: Trace,
         disks: BTreeMap<StoreId, Arc<Disk>>,
     ) -> EventualObserver {
-        EventualObserver { findings, trace, disks: Arc::new(disks), observations: Arc::default() }
+        EventualObserver {
+            findings,
+            trace,
+            disks: Arc::new(disks),
+            homes: Arc::default(),
+            observations: Arc::default(),
+        }
     }
 
     /// Returns counts of what has been checked.
@@ -102,6 +110,7 @@ impl EventualObserver {
             return;
         };
         for peer in process.core.manager().data_peers() {
+            self.homes.lock().insert(peer.id(), peer.home());
             // During a snapshot resync some rows are the source's. Nothing relies on them, because a restart would
             // finish the resync first.
             let resyncing = disk.get(Family::Region, &store_keys::installing(peer.id()));
@@ -109,7 +118,7 @@ impl EventualObserver {
                 continue;
             }
             for namespace in eventual_namespaces(&peer) {
-                let scope = (peer.id(), namespace);
+                let scope = (peer.home(), namespace);
                 if let Err(error) =
                     self.check_replica(store, scope, disk.as_ref(), most_clocks_correct)
                 {
@@ -189,7 +198,7 @@ impl EventualObserver {
                         held_count += 1;
                     }
                     let state = peer.eventual().state(namespace);
-                    let scope = (peer.id(), namespace);
+                    let scope = (peer.home(), namespace);
                     match first.get(&scope) {
                         None => {
                             first.insert(scope, (*store, state));
@@ -219,14 +228,7 @@ impl EventualObserver {
     }
 
     /// Compares the contents of all replicas. The cluster must be idle, and all vectors equal.
-    ///
-    /// `most_clocks_correct` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
-    pub fn compare(
-        &self,
-        running: &[(StoreId, Process)],
-        ledger: &EventualLedger,
-        most_clocks_correct: bool,
-    ) {
+    pub fn compare(&self, running: &[(StoreId, Process)]) {
         let mut all: BTreeMap<_, (StoreId, BTreeMap<Bytes, Record>)> = BTreeMap::new();
         // A record counts as expired if any replica has expired it.
         let mut expired_through: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
@@ -234,26 +236,18 @@ impl EventualObserver {
             for peer in process.core.manager().data_peers() {
                 for namespace in eventual_namespaces(&peer) {
                     let through = peer.eventual().state(namespace).expired_through_ms;
-                    let latest = expired_through.entry((peer.id(), namespace)).or_default();
+                    let latest = expired_through.entry((peer.home(), namespace)).or_default();
                     *latest = (*latest).max(through);
                 }
             }
         }
-        let mut found: BTreeMap<(StoreId, kept::NamespacedKey), Record> = BTreeMap::new();
         for (store, process) in running {
             let Some(disk) = self.disks.get(store) else {
                 continue;
             };
-            let names: BTreeMap<NamespaceId, &'static str> = [SYNCED, RELAXED]
-                .into_iter()
-                .filter_map(|name| {
-                    let tables = process.core.namespaces().tables();
-                    Some((NamespaceId(tables.namespace(name)?.id), name))
-                })
-                .collect();
             for peer in process.core.manager().data_peers() {
                 for namespace in eventual_namespaces(&peer) {
-                    let scope = (peer.id(), namespace);
+                    let scope = (peer.home(), namespace);
                     let through_ms = expired_through.get(&scope).copied().unwrap_or(0);
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
                         Ok(rows) => convergence::comparable(rows),
@@ -267,11 +261,7 @@ impl EventualObserver {
                         .into_iter()
                         .filter(|(_, record)| record.is_counted(through_ms))
                         .collect();
-                    if let Some(name) = names.get(&namespace) {
-                        for (key, record) in &live {
-                            found.insert((*store, (*name, key.clone())), record.clone());
-                        }
-                    }
+
                     let state = peer.eventual().state(namespace);
                     if state.unswept_rows > 0 {
                         continue;
@@ -293,22 +283,6 @@ impl EventualObserver {
                 }
             }
         }
-        let now_ms = if most_clocks_correct { self.now_ms() } else { ANY_TIME_MS };
-        ledger.with_writes(|writes| {
-            for (store, _) in running {
-                let here = found.keys().filter(|(holder, _)| holder == store);
-                let keys: BTreeSet<kept::NamespacedKey> =
-                    here.map(|(_, at)| at.clone()).chain(writes.keys()).collect();
-                for at in keys {
-                    let record = found.get(&(*store, at.clone()));
-                    let found = record.map(|record| (record, number_of(&record.value)));
-                    if let Err((name, why)) = writes.check(&at, found, now_ms) {
-                        self.findings.report(name, format!("store {store}: {why}"));
-                    }
-                }
-            }
-        });
-        ledger.check_absences(most_clocks_correct);
     }
 
     /// Reads a namespace's records from a disk, and checks them against the replica's digest and key count.
@@ -371,7 +345,7 @@ impl EventualObserver {
             if run.epoch <= state.last_seal.0 {
                 continue;
             }
-            let log = (envelope.region, namespace, origin, state.last_seal.0);
+            let log = (self.homes.lock()[&envelope.region], namespace, origin, state.last_seal.0);
             for bytes in &run.entries {
                 let Ok(entry) = decode(bytes) else { continue };
                 let scope = format!("as store {} sends it", envelope.from);
@@ -401,6 +375,7 @@ impl EventualObserver {
         if !matches!(written.get(Family::Region, &store_keys::installing(region)), Ok(None)) {
             return None;
         }
+        let region = *self.homes.lock().get(&region)?;
         let written = EventualState::load(region, namespace, written.as_ref()).ok()?;
         let state = EventualState::load(region, namespace, durable).ok()?;
         (state.last_seal == written.last_seal).then_some(state)

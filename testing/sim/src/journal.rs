@@ -160,6 +160,24 @@ impl Journal {
         state.image = Some(image);
     }
 
+    /// Records the synced position, as a shutdown does.
+    pub(crate) fn close(&self) {
+        self.sync();
+        if let Some(open) = &self.state.lock().open {
+            must(open.engine.raise_watermark());
+        }
+    }
+
+    /// Zeroes all but the start of a stopped store's last segment.
+    pub(crate) fn damage_end(&self) {
+        if let Some(bytes) =
+            self.state.lock().image.as_mut().and_then(|it| it.segments.values_mut().next_back())
+        {
+            let kept = bytes.len() / 8;
+            bytes[kept..].fill(0);
+        }
+    }
+
     /// Records whether the model has flipped bits.
     pub(crate) fn set_corrupted(&self, is_corrupted: bool) {
         self.is_corrupted.store(is_corrupted, Relaxed);

@@ -3,14 +3,14 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | [`features`] | what a seed can combine |
 //! | [`world`] | one run, from setup to the final checks |
-//! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
+//! | [`plan`], [`episodes`], [`operator`] | the schedule of faults and of an operator's commands |
+//! | [`outages`], [`crash_trigger`], [`steps`] | faults that overlap, or are aimed at a step |
 //! | [`store`], [`process`], [`disk`], [`journal`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
 //! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
-//! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
+//! | [`invariants`], [`observer`] and the other observers | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
-//! | [`placement`] | runs in which regions move and split |
-//! | [`tcp`] | runs with real gRPC and the real client over simulated TCP |
 //! | [`search`] | seed search and failure minimization |
 //!
 //! The stores run unmodified `rdb-server` code with an injected network, disk, clock and RNG.
@@ -21,20 +21,25 @@ pub mod client_network;
 pub mod clock;
 pub mod crash_trigger;
 pub mod disk;
+pub mod episodes;
 pub mod eventual_observer;
-pub mod forming;
+pub mod features;
 pub mod invariants;
 pub mod journal;
 pub mod network;
 pub mod observer;
-pub mod placement;
+mod operator;
+mod outages;
 pub mod plan;
 pub mod process;
+mod replica_observer;
 pub mod search;
+mod steps;
 pub mod store;
 pub mod switch_observer;
-pub mod tcp;
 pub mod trace;
+pub mod traffic;
 pub mod vote_observer;
 pub mod workload;
 pub mod world;
+mod write_observer;

@@ -3,12 +3,12 @@
 #![allow(clippy::print_stderr, reason = "a command prints its errors")]
 
 mod controls;
-mod placement_command;
+mod search_command;
 
 use clap::{Args, Parser, Subcommand};
 use rdb_sim::bugs::Bug;
-use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
-use rdb_sim::tcp;
+use rdb_sim::features::Selection;
+use rdb_sim::search::shrink;
 use rdb_sim::world::{Report, RunOptions, run};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -47,36 +47,15 @@ enum Command {
         /// crates.
         #[arg(long)]
         logs: bool,
+        /// Print the messages and metadata of the idle cluster at the end.
+        #[arg(long)]
+        measure: bool,
         #[command(flatten)]
         size: RunArgs,
     },
-    /// Run consecutive seeds. Prints a replay command for each failure, then shrinks the first few. Exits with 1 if
-    /// any seed fails.
-    Search {
-        /// Maximum number of seeds.
-        #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
-        seeds: u64,
-        /// Time limit in minutes.
-        #[arg(long, default_value_t = 10)]
-        minutes: u64,
-        /// The first seed. By default, the search resumes from --state.
-        #[arg(long)]
-        first: Option<u64>,
-        /// File that records the search position.
-        #[arg(long)]
-        state: Option<PathBuf>,
-        /// Stop at the first failing seed.
-        #[arg(long)]
-        stop: bool,
-        /// Fail if fewer seeds were run.
-        #[arg(long, default_value_t = 1)]
-        at_least_seeds: u64,
-        /// Fail if fewer mode switches completed.
-        #[arg(long, default_value_t = 0)]
-        at_least_switches: u64,
-        #[command(flatten)]
-        size: RunArgs,
-    },
+    /// Run consecutive seeds on all cores. Prints a replay command for each failure, and the pairs of features that never met. Exits
+    /// with 1 if a seed fails or a pair never met.
+    Search(search_command::Arguments),
     /// Measure simulation speed relative to real time, with three stores, 200 strong writes per second and no
     /// faults.
     Speed,
@@ -91,45 +70,6 @@ enum Command {
         #[command(flatten)]
         size: RunArgs,
     },
-    /// Run seeds with real gRPC and the real client over simulated TCP. Exits with 1 if any seed fails.
-    Tonic {
-        /// Maximum number of seeds.
-        #[arg(long, default_value_t = 24)]
-        seeds: u64,
-        /// The first seed.
-        #[arg(long, default_value_t = 1)]
-        first: u64,
-        /// Plant this bug.
-        #[arg(long)]
-        bug: Option<tcp::bugs::Bug>,
-        /// Simulated seconds of faults.
-        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-        seconds: u64,
-        /// Operations per second, assuming zero latency.
-        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
-        rate: u64,
-        /// Print every event to standard error.
-        #[arg(long)]
-        events: bool,
-        /// Print the stores' logs to standard error, filtered by RUST_LOG. `RUST_LOG=rdb=debug` selects all FlareDB
-        /// crates.
-        #[arg(long)]
-        logs: bool,
-    },
-    /// Start stores with --store-id auto in any order, and crash and wipe them. Exits with 1 if a seed fails.
-    Forming {
-        /// The number of seeds.
-        #[arg(long, default_value_t = 20)]
-        seeds: u64,
-        /// The first seed.
-        #[arg(long, default_value_t = 1)]
-        first: u64,
-        /// Print the stores' logs to standard error, filtered by RUST_LOG.
-        #[arg(long)]
-        logs: bool,
-    },
-    /// Run stores in three zones whose regions move and split. Exits with 1 if a seed fails.
-    Placement(placement_command::Arguments),
     /// For each planted bug, find the first seed that fails with it and passes without it. Exits with 1 if any bug
     /// is missed.
     Bugs(controls::Arguments),
@@ -137,52 +77,28 @@ enum Command {
 
 #[derive(Args)]
 struct RunArgs {
-    /// Plant this bug.
-    #[arg(long)]
+    /// Plant this bug. `bugs --help` lists them.
+    #[arg(long, hide_possible_values = true)]
     bug: Option<Bug>,
-    /// Number of stores.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
-    stores: u64,
+    #[command(flatten)]
+    selection: Selection,
     /// Simulated seconds of faults.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Operations per second, assuming zero latency.
-    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
-    rate: u64,
-    /// Run only strong clients, with no mode switches.
-    #[arg(long)]
-    strong: bool,
-    /// Add, remove and replace stores during the run.
-    #[arg(long)]
-    members: bool,
-    /// Also make bank transfers in transactions.
-    #[arg(long)]
-    bank: bool,
-    /// Also run Redis commands on collections.
-    #[arg(long)]
-    collections: bool,
-    /// Also run Redis commands that merge in eventual namespaces.
-    #[arg(long)]
-    merging: bool,
+    /// Namespaces without clients, in a run with placement. With six for each store, namespaces share regions.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=2_000))]
+    idle: u64,
 }
 
 impl RunArgs {
-    fn options(&self, seed: u64) -> RunOptions {
-        let defaults = RunOptions::new(seed);
-        let no_clients = (0, 1);
-        RunOptions {
-            eventual: if self.strong { no_clients } else { defaults.eventual },
-            switched: if self.strong { no_clients } else { defaults.switched },
+    fn options(&self, seed: u64) -> std::io::Result<RunOptions> {
+        self.selection.check().map_err(std::io::Error::other)?;
+        Ok(RunOptions {
             bug: self.bug,
-            stores: self.stores,
-            members: self.members || self.bug.is_some_and(Bug::is_about_members),
-            bank: self.bank || self.bug.is_some_and(Bug::is_about_transactions),
-            collections: self.collections || self.bug.is_some_and(Bug::is_about_collections),
-            merging: self.merging || self.bug.is_some_and(Bug::is_about_merging),
             fault_s: self.seconds,
-            rate: self.rate,
-            ..defaults
-        }
+            idle: self.idle,
+            ..RunOptions::new(seed, &self.selection)
+        })
     }
 }
 
@@ -198,15 +114,17 @@ fn main() -> ExitCode {
 
 fn command(command: Command) -> std::io::Result<ExitCode> {
     match command {
-        Command::Run { seed, without, events, logs, size } => {
+        Command::Run { seed, without, events, logs, measure, size } => {
             if logs {
                 print_logs();
             }
             let options = RunOptions {
                 without: without.into_iter().collect(),
                 print: events,
-                ..size.options(seed)
+                measures: measure,
+                ..size.options(seed)?
             };
+            println!("{}", options.replay_command());
             let began = Instant::now();
             let report = run(&options)?;
             for (number, planned) in report.plan.iter().enumerate() {
@@ -216,65 +134,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             print(&report, began.elapsed());
             Ok(code(report.violations.is_empty()))
         }
-        Command::Search {
-            seeds,
-            minutes,
-            first,
-            state,
-            stop,
-            at_least_seeds,
-            at_least_switches,
-            size,
-        } => {
-            let first = match (&state, first) {
-                (_, Some(first)) => first,
-                (Some(file), None) => resume_from(file)?,
-                (None, None) => 1,
-            };
-            let limits = Limits { seeds, time: Duration::from_secs(minutes * 60) };
-            let began = Instant::now();
-            let mut recorded = Ok(());
-            let found = search(&size.options(first), first, &limits, |report| {
-                if let Some(file) = &state {
-                    recorded = record_next(file, report.seed + 1);
-                }
-                if !report.violations.is_empty() {
-                    print_failure(report, &size);
-                }
-                recorded.is_ok() && (!stop || report.violations.is_empty())
-            })?;
-            recorded?;
-            let (real, simulated) = (began.elapsed(), found.simulated);
-            println!(
-                "{} seeds from {first}, {} failed; {} switches done, {} seals aborted, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
-                found.seeds,
-                found.failed.len(),
-                found.switches,
-                found.aborted,
-                found.snapshots,
-                simulated.as_secs_f64(),
-                real.as_secs_f64(),
-                simulated.as_secs_f64() / real.as_secs_f64().max(0.001)
-            );
-            if size.members {
-                let [started, departed, fenced] = found.members;
-                println!(
-                    "{started} stores started to join, {departed} left or were refused; {fenced} seals for removals"
-                );
-            }
-            for failed in found.failed.iter().take(SEEDS_TO_SHRINK) {
-                print_minimized(&size.options(failed.seed), RUNS_TO_SHRINK, &size)?;
-            }
-            let covered_enough =
-                found.seeds >= at_least_seeds && found.switches >= at_least_switches;
-            if !covered_enough {
-                eprintln!(
-                    "rdb-sim: the search must cover at least {at_least_seeds} seeds and {at_least_switches} switches; increase --seeds and --minutes"
-                );
-            }
-            Ok(code(found.failed.is_empty() && covered_enough))
-        }
-        Command::Placement(arguments) => arguments.run().map(code),
+        Command::Search(arguments) => arguments.run().map(code),
         Command::Speed => {
             let began = Instant::now();
             let report = run(&RunOptions::steady())?;
@@ -282,44 +142,14 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             Ok(code(report.violations.is_empty()))
         }
         Command::Shrink { seed, runs, size } => {
-            Ok(code(print_minimized(&size.options(seed), runs, &size)?))
+            Ok(code(print_minimized(&size.options(seed)?, runs)?))
         }
         Command::Bugs(arguments) => arguments.run().map(code),
-        Command::Forming { seeds, first, logs } => {
-            if logs {
-                print_logs();
-            }
-            let results = (first..first + seeds).map(|seed| (seed, rdb_sim::forming::run(seed)));
-            let results = results.inspect(|(seed, result)| match result {
-                Ok(tally) => println!("seed {seed}: {tally:?}"),
-                Err(violation) => println!("seed {seed}: BROKEN {violation}"),
-            });
-            let failed = results.filter(|(_, result)| result.is_err()).count();
-            println!("{seeds} seeds from {first}, {failed} failed");
-            Ok(code(failed == 0))
-        }
-        Command::Tonic { seeds, first, bug, seconds, rate, events, logs } => {
-            if logs {
-                print_logs();
-            }
-            let base = tcp::Options {
-                bug,
-                rate,
-                fault_s: seconds,
-                print: events,
-                ..tcp::Options::new(first)
-            };
-            Ok(code(tonic(seeds, &base)))
-        }
     }
 }
 
-/// The number of failing seeds that a search shrinks, and the run limit for each.
-const SEEDS_TO_SHRINK: usize = 3;
-const RUNS_TO_SHRINK: usize = 50;
-
 /// Minimizes the faults of a failing run and prints those that remain. Returns whether all invariants held.
-fn print_minimized(failing: &RunOptions, runs: usize, size: &RunArgs) -> std::io::Result<bool> {
+fn print_minimized(failing: &RunOptions, runs: usize) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;
     println!("seed {}: these faults reproduce the failure", failing.seed);
@@ -331,7 +161,7 @@ fn print_minimized(failing: &RunOptions, runs: usize, size: &RunArgs) -> std::io
     for violation in &report.violations {
         println!("{violation}");
     }
-    println!("replay: {}", replay_command(failing.seed, &smallest.without, size));
+    println!("replay: {}", smallest.replay_command());
     Ok(report.violations.is_empty())
 }
 
@@ -343,94 +173,12 @@ fn print_logs() {
         .init();
 }
 
-/// Runs seeds over simulated TCP. Returns whether all invariants held.
-fn tonic(seeds: u64, base: &tcp::Options) -> bool {
-    let (mut failed, mut simulated_ms, began) = (0_u64, 0, Instant::now());
-    for seed in (base.seed..).take(usize::try_from(seeds).unwrap_or(usize::MAX)) {
-        let options = tcp::Options { seed, ..base.clone() };
-        let began = Instant::now();
-        let report = tcp::run(&options);
-        simulated_ms += report.simulated_ms;
-        println!(
-            "seed {seed}: {} faults, {} restarts, {} writes acknowledged, {} unknown, {} reads, {} entries checked, {:.0} times real time, trace {:016x} of {} events",
-            report.plan.len(),
-            report.restarts,
-            report.tally.acknowledged,
-            report.tally.unknown,
-            report.tally.read,
-            report.coverage.entries,
-            report.simulated_ms as f64 / 1_000.0 / began.elapsed().as_secs_f64().max(0.001),
-            report.trace.0,
-            report.trace.1
-        );
-        if !report.violations.is_empty() {
-            failed += 1;
-            for planned in &report.plan {
-                println!("  {planned}");
-            }
-            for violation in &report.violations {
-                println!("  BROKEN {violation}");
-            }
-            println!(
-                "  replay: rdb-sim tonic --first {seed} --seeds 1 --seconds {} --rate {}",
-                options.fault_s, options.rate
-            );
-        }
-    }
-    println!(
-        "{seeds} seeds from {}, {failed} failed; {:.0} times real time",
-        base.seed,
-        simulated_ms as f64 / 1_000.0 / began.elapsed().as_secs_f64().max(0.001)
-    );
-    failed == 0 && seeds > 0
-}
-
 fn code(good: bool) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn replay_command(seed: u64, without: &BTreeSet<usize>, size: &RunArgs) -> String {
-    let mut command = format!("rdb-sim run --seed {seed}");
-    if !without.is_empty() {
-        let numbers: Vec<_> = without.iter().map(usize::to_string).collect();
-        command.push_str(&format!(" --without {}", numbers.join(",")));
-    }
-    if size.stores != 3 {
-        command.push_str(&format!(" --stores {}", size.stores));
-    }
-    if size.seconds != 60 {
-        command.push_str(&format!(" --seconds {}", size.seconds));
-    }
-    if size.rate != 200 {
-        command.push_str(&format!(" --rate {}", size.rate));
-    }
-    if size.members {
-        command.push_str(" --members");
-    }
-    if size.bank {
-        command.push_str(" --bank");
-    }
-    if size.collections {
-        command.push_str(" --collections");
-    }
-    if size.merging {
-        command.push_str(" --merging");
-    }
-    if size.strong {
-        command.push_str(" --strong");
-    }
-    if let Some(value) = size.bug.and_then(|bug| clap::ValueEnum::to_possible_value(&bug)) {
-        command.push_str(&format!(" --bug {}", value.get_name()));
-    }
-    command
-}
-
-fn print_failure(report: &Report, size: &RunArgs) {
-    println!("seed {} failed", report.seed);
-    for violation in &report.violations {
-        println!("  {violation}");
-    }
-    println!("  replay: {}", replay_command(report.seed, &BTreeSet::new(), size));
+fn list(counts: &std::collections::BTreeMap<&str, u64>) -> String {
+    Vec::from_iter(counts.iter().map(|(what, count)| format!("{count} {what}"))).join(", ")
 }
 
 fn print(report: &Report, took: Duration) {
@@ -487,12 +235,15 @@ fn print(report: &Report, took: Duration) {
         switches.opened, switches.sealed, switches.aborted, report.voted, switches.settled_ms
     );
     println!(
-        "switched: {} writes acknowledged as strong, {} as eventual; {} calls checked after a seal, {} writes quarantined",
-        report.switched_acknowledged.0,
-        report.switched_acknowledged.1,
-        switches.checked_calls,
-        switches.quarantined
+        "switched: {} writes acknowledged as strong, {} as eventual; {} calls checked after a seal",
+        report.switched_acknowledged.0, report.switched_acknowledged.1, switches.checked_calls
     );
+    println!("events: {}", list(&report.counts));
+    println!(
+        "exercised: {}",
+        Vec::from_iter(report.exercised.iter().map(ToString::to_string)).join(", ")
+    );
+    report.traffic.iter().for_each(|traffic| println!("{traffic}"));
     println!("trace: {:016x}, {} events", report.trace.0, report.trace.1);
     if report.violations.is_empty() {
         println!("everything held");

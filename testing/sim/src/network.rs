@@ -9,6 +9,8 @@
 //!   messages may be duplicated.
 //! - A handler runs among the tasks of the receiving store, and stops with them.
 
+pub mod sockets;
+
 use crate::trace::Trace;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -101,8 +103,7 @@ struct State {
     rng: Xoshiro256PlusPlus,
     weather: Weather,
     cut: BTreeSet<(StoreId, StoreId)>,
-    /// Stores that are partitioned from all others, regardless of `cut`.
-    isolated: BTreeSet<StoreId>,
+    listeners: BTreeMap<String, sockets::Listener>,
     /// Extra latency by sender and lane.
     clogged: BTreeMap<(StoreId, Lane), Duration>,
     stores: BTreeMap<StoreId, Endpoint>,
@@ -112,14 +113,6 @@ struct State {
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
     in_flight: BTreeMap<(Instant, u64), Event>,
     next_sequence: u64,
-}
-
-impl State {
-    fn is_cut(&self, from: StoreId, to: StoreId) -> bool {
-        self.cut.contains(&(from, to))
-            || self.isolated.contains(&from)
-            || self.isolated.contains(&to)
-    }
 }
 
 /// A running store, as the network sees it.
@@ -133,8 +126,6 @@ pub struct Endpoint {
     pub cluster: Arc<Cluster>,
     /// The task set that runs its handlers.
     pub tasks: Tasks,
-    /// Handles join requests.
-    pub api: Arc<Api>,
 }
 
 enum Event {
@@ -153,7 +144,7 @@ impl Network {
                 rng: Xoshiro256PlusPlus::seed_from_u64(seed),
                 weather: Weather::HEALTHY,
                 cut: BTreeSet::new(),
-                isolated: BTreeSet::new(),
+                listeners: BTreeMap::new(),
                 clogged: BTreeMap::new(),
                 stores: BTreeMap::new(),
                 handshakes: BTreeMap::new(),
@@ -179,20 +170,10 @@ impl Network {
         self.0.state.lock().cut = cut;
     }
 
-    /// Partitions these stores from all others, in addition to [`Network::set_cuts`].
-    pub fn isolate(&self, stores: BTreeSet<StoreId>) {
-        self.0.state.lock().isolated = stores;
-    }
-
     /// Adds latency to the messages that `store` sends on `lane`. Lanes are independent streams, so the others are
     /// unaffected.
     pub fn clog(&self, store: StoreId, lane: Lane, by: Duration) {
         self.0.state.lock().clogged.insert((store, lane), by);
-    }
-
-    /// Removes the extra latency from all lanes.
-    pub fn unclog(&self) {
-        self.0.state.lock().clogged.clear();
     }
 
     /// Sets the network conditions.
@@ -212,35 +193,13 @@ impl Network {
         Arc::new(SimTransport { me, network: self.clone() })
     }
 
-    /// Returns the function with which a store sends join requests. They are subject to partitions and loss.
-    pub fn joiner(&self, me: StoreId) -> SendJoin {
-        let network = self.clone();
-        Box::new(move |address, request| {
-            let to = address.trim_start_matches("store-").parse().ok().and_then(StoreId::new);
-            let network = network.clone();
-            Box::pin(async move {
-                let to = to.ok_or("no such address")?;
-                let endpoint = network.transit(me, to).await?;
-                let (api, context) = (endpoint.api, RequestContext::new(Caller::Local, None));
-                let reply =
-                    endpoint.tasks.spawn(async move { api.members.join(&context, request).await });
-                let reply = reply.await.map_err(|_| "the connection broke")?;
-                network.transit(to, me).await?;
-                Ok(reply)
-            })
-        })
-    }
-
-    /// Waits for the latency of one message, and returns the endpoint that it reaches.
-    async fn transit(&self, from: StoreId, to: StoreId) -> Result<Endpoint, &'static str> {
-        let delay = Duration::from_micros(self.0.state.lock().weather.slowest_us);
-        sleep_until(Instant::now() + delay).await;
-        let state = &mut *self.0.state.lock();
-        let is_lost = state.rng.random_range(0..1000) < state.weather.lost_permille;
-        if is_lost || state.is_cut(from, to) {
-            return Err("no response");
+    /// Shows the taps a request that travels over gRPC. They cannot answer it.
+    pub(crate) fn show(&self, envelope: &mut Envelope) {
+        for tap in &self.0.taps {
+            tap.leaves(envelope);
+            tap.request(envelope);
         }
-        state.stores.get(&to).cloned().ok_or("nobody listens there")
+        self.trace_message("request", envelope, 0);
     }
 
     /// Delivers messages. Never returns.
@@ -283,7 +242,7 @@ impl Network {
         let span = weather.fastest_us..=weather.slowest_us.max(weather.fastest_us);
         let (delay, second_delay) =
             (state.rng.random_range(span.clone()), state.rng.random_range(span));
-        if loss < weather.lost_permille || state.is_cut(from, to) {
+        if loss < weather.lost_permille || state.cut.contains(&(from, to)) {
             return;
         }
         let now = Instant::now();
@@ -326,7 +285,7 @@ impl Network {
                 self.arrive_request(envelope, deadline, reply)
             }
             Event::Answer { envelope, answer, reply } => {
-                if self.0.state.lock().is_cut(envelope.to, envelope.from) {
+                if self.0.state.lock().cut.contains(&(envelope.to, envelope.from)) {
                     return;
                 }
                 self.trace_message("answer", &envelope, answer_size(&answer));
@@ -346,7 +305,7 @@ impl Network {
     ) {
         let endpoint = {
             let state = self.0.state.lock();
-            if state.is_cut(envelope.from, envelope.to) {
+            if state.cut.contains(&(envelope.from, envelope.to)) {
                 return;
             }
             state.stores.get(&envelope.to).cloned()

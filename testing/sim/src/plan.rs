@@ -3,6 +3,7 @@
 //! The plan is generated before the run, so a failing run can be replayed with some faults omitted.
 
 pub mod members;
+pub(crate) mod mix;
 
 use crate::disk::Point;
 use crate::network::Weather;
@@ -100,16 +101,8 @@ pub enum Fault {
     Declare(StoreId, Mode),
     /// Not a fault: an operator asks this store for a membership change.
     Members(StoreId, members::Change),
-}
-
-impl Fault {
-    /// Whether the fault matters only in runs with mode switches.
-    pub fn is_about_switches(&self) -> bool {
-        matches!(
-            self,
-            Fault::Switch(..) | Fault::Declare(..) | Fault::CrashAtStep { .. } | Fault::Clog(..)
-        )
-    }
+    /// Starts an episode with this seed.
+    Episode(crate::episodes::Episode, u32),
 }
 
 /// A mode switch request.
@@ -255,12 +248,8 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
             planned.push(Planned { at_ms, fault });
         }
     }
-    // Some runs have no switch requests, so config votes start all their switches.
-    let by_votes = seed % 4 == 2;
-    if !by_votes {
-        switches(seed, stores, from_ms, until_ms, &mut planned);
-    }
-    let every_ms = if by_votes { 600..=2_500 } else { 1_500..=7_000 };
+    switches(seed, stores, from_ms, until_ms, &mut planned);
+    let every_ms = if seed.is_multiple_of(2) { 600..=2_500 } else { 1_500..=7_000 };
     declarations(seed, stores, (from_ms, until_ms), every_ms, &mut planned);
     planned.sort_by_key(|planned| planned.at_ms);
     planned
@@ -276,8 +265,6 @@ fn switches(
 ) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x5717c4);
     let pause_ms = *[400, 900, 2_500].choose(&mut rng).unwrap_or(&900);
-    // In some runs no switch may leave a store out, so no write may be quarantined.
-    let leaves_out = rng.random_bool(0.5);
     let mut at_ms = from_ms;
     loop {
         at_ms += rng.random_range(pause_ms / 4..=pause_ms * 2);
@@ -294,8 +281,7 @@ fn switches(
             60..70 => SwitchRequest::Strong,
             70..80 => SwitchRequest::Eventual,
             80..86 => SwitchRequest::Cancel,
-            _ if leaves_out => SwitchRequest::StrongWithout(one(&mut rng)),
-            _ => SwitchRequest::Strong,
+            _ => SwitchRequest::StrongWithout(one(&mut rng)),
         };
         if let SwitchRequest::StrongWithout(missing) = ask
             && missing != store

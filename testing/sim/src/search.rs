@@ -2,72 +2,89 @@
 //!
 //! A search records its position so that the next one can resume there.
 
-use crate::world::{Layout, Report, RunOptions, run};
+use crate::features::Pairs;
+use crate::world::RARE_EVENTS;
+use crate::world::{Report, RunOptions, run};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The limits of a search.
-#[derive(Clone, Debug)]
-pub struct Limits {
-    /// Maximum number of seeds.
-    pub seeds: u64,
-    /// Maximum real time.
-    pub time: Duration,
-}
-
-/// The result of a search.
+/// The totals of a search.
 #[derive(Clone, Debug, Default)]
-pub struct SearchResult {
+pub struct Totals {
     /// Seeds that were run.
     pub seeds: u64,
     /// Total simulated time.
     pub simulated: Duration,
-    /// Total namespace switches: region mode changes divided by the number of regions.
-    pub switches: u64,
-    /// Aborted seals.
-    pub aborted: u64,
-    /// Installed snapshots.
-    pub snapshots: usize,
-    /// Stores that were started to join, stores that left, and seals for a removal.
-    pub members: [u64; 3],
-    /// Runs that violated an invariant.
-    pub failed: Vec<Report>,
+    /// How often each event of interest happened.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// The features that met.
+    pub pairs: Pairs,
+    /// Seeds that violated an invariant.
+    pub failed: BTreeSet<u64>,
 }
 
-/// Runs consecutive seeds from `first`. `each` receives every report, and returns whether to continue.
-///
-/// # Errors
-/// The async runtime cannot be created.
-pub fn search(
-    base: &RunOptions,
-    first: u64,
-    limits: &Limits,
-    mut each: impl FnMut(&Report) -> bool,
-) -> io::Result<SearchResult> {
-    let began = Instant::now();
-    let mut searched = SearchResult::default();
-    while searched.seeds < limits.seeds && began.elapsed() < limits.time {
-        let options = RunOptions { seed: first + searched.seeds, ..base.clone() };
-        let report = run(&options)?;
-        searched.seeds += 1;
-        searched.simulated += Duration::from_millis(report.simulated_ms);
-        let changes = report.switches.opened + report.switches.sealed;
-        searched.switches += changes / Layout::of_run(&options).regions();
-        searched.aborted += report.switches.aborted;
-        searched.snapshots += report.coverage.snapshots;
-        let members = [report.members.0, report.members.1, report.switches.fenced];
-        searched.members = std::array::from_fn(|at| searched.members[at] + members[at]);
-        let proceed = each(&report);
-        if !report.violations.is_empty() {
-            searched.failed.push(report);
-        }
-        if !proceed {
-            break;
+impl Totals {
+    /// Adds a run.
+    pub fn add(&mut self, report: &Report) {
+        self.seeds += 1;
+        self.simulated += Duration::from_millis(report.simulated_ms);
+        self.pairs.record(&report.exercised);
+        self.failed.extend(report.violations.first().map(|_| report.seed));
+        let switches = report.switches;
+        let more = [
+            ("mode changes of regions", switches.opened + switches.sealed),
+            ("aborted seals", switches.aborted),
+            ("seals that reopened", switches.fenced),
+            ("snapshots", report.coverage.snapshots as u64),
+            ("torn journal records", report.journal.torn_records),
+        ];
+        for (event, count) in
+            RARE_EVENTS.map(|it| (it, 0)).into_iter().chain(more).chain(report.counts.clone())
+        {
+            *self.counts.entry(event).or_default() += count;
         }
     }
-    Ok(searched)
+
+    /// The pairs of features that never met, and the events that never happened.
+    pub fn gaps(&self) -> Vec<String> {
+        let pairs =
+            self.pairs.missing().into_iter().map(|(one, other)| format!("{one} with {other}"));
+        pairs
+            .chain(
+                self.counts
+                    .iter()
+                    .filter(|(_, count)| **count == 0)
+                    .map(|(event, _)| (*event).to_owned()),
+            )
+            .collect()
+    }
+}
+
+/// Calls `work` for each item, with a thread for each core.
+///
+/// # Errors
+/// A call has failed.
+pub fn in_parallel<T>(
+    items: impl Iterator<Item = T> + Send,
+    work: impl Fn(T) -> io::Result<()> + Sync,
+) -> io::Result<()> {
+    let items = Mutex::new(items);
+    let worker = || std::iter::from_fn(|| items.lock().next()).try_for_each(&work);
+    std::thread::scope(|scope| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        // Unoptimized futures need as much stack as a main thread has.
+        let workers =
+            Vec::from_iter((0..cores).map(|_| {
+                std::thread::Builder::new().stack_size(8 << 20).spawn_scoped(scope, worker)
+            }));
+        workers
+            .into_iter()
+            .try_for_each(|it| it?.join().map_err(|_| io::Error::other("a worker panicked"))?)
+    })
 }
 
 /// Removes faults from a failing run while it still violates the same invariant. Tries at most `runs` candidates.

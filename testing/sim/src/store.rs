@@ -3,8 +3,10 @@
 //! This module starts the real `rdb-server` store in the simulated environment, and crashes it on request.
 
 use crate::bugs::Bugs;
+use crate::bugs::grpc::ObservedTransport;
 use crate::clock::MachineClock;
 use crate::disk::{Disk, SimDiskSpace};
+use crate::network::sockets::{self, Owner};
 use crate::network::{Endpoint, Network};
 use crate::process::{Ended, Process};
 use crate::trace::Trace;
@@ -15,6 +17,7 @@ use rdb_runtime::store_keys;
 use rdb_runtime::tasks::{Blocking, Tasks};
 use rdb_server::api::Api;
 use rdb_server::config::Config;
+use rdb_server::server::{FrontEnds, WrapTransport};
 use rdb_server::store::recovery::Survivor;
 use rdb_server::store::reload::NewConfig;
 use rdb_server::store::{self, StoreCore, StoreSetup};
@@ -24,6 +27,8 @@ use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 /// Sees the batches that stores write.
 pub trait EngineObserver {
@@ -41,11 +46,20 @@ pub struct SimStore {
     pub clock: Arc<MachineClock>,
     /// Whether the store switches to the journal, if the planted bug allows it.
     pub(crate) uses_journal: bool,
+    /// Whether it calls other stores over gRPC. It always serves gRPC.
+    pub(crate) uses_grpc: bool,
+    /// Its identity in partitions. It differs from the id only for candidates and copies.
+    pub(crate) node: StoreId,
+    pub(crate) address: String,
+    /// Whether it is configured with a wildcard address, and must find its own.
+    pub(crate) is_wildcard: bool,
+    /// The sockets of its last process.
+    sockets: Option<Owner>,
     /// The contents of its config file.
-    config: Arc<Mutex<Config>>,
-    uuid: String,
+    pub(crate) config: Arc<Mutex<Config>>,
+    pub(crate) uuid: String,
     /// Completed snapshots are on disk, so they survive a crash.
-    spool: Arc<MemorySpool>,
+    pub(crate) spool: Arc<MemorySpool>,
     seed: u64,
     incarnation: u64,
     process: Option<Process>,
@@ -69,6 +83,11 @@ impl SimStore {
             disk: Disk::new(seed ^ 0xd15c),
             clock,
             uses_journal: true,
+            uses_grpc: false,
+            node: id,
+            address: sockets::address(id.get()),
+            is_wildcard: false,
+            sockets: None,
             config: Arc::new(Mutex::new(config)),
             uuid: format!("disk-{id}"),
             spool: Arc::default(),
@@ -90,12 +109,11 @@ impl SimStore {
         }
     }
 
-    /// Configures the store to join through any of the stores 1 to `last`.
-    pub fn joins(&self, last: u64, non_voting: bool, replace: Option<StoreId>) {
+    /// Configures the store to join through any of these addresses.
+    pub fn joins(&self, addresses: Vec<String>, non_voting: bool, replace: Option<StoreId>) {
         let cluster = &mut self.config.lock().cluster;
-        let others = (1..=last).filter(|id| *id != u64::from(self.id.get()));
         cluster.peers.clear();
-        cluster.join = others.map(|id| format!("store-{id}")).collect();
+        cluster.join = addresses;
         (cluster.non_voting, cluster.replace) = (non_voting, replace.map(StoreId::get));
     }
 
@@ -131,10 +149,10 @@ impl SimStore {
         &mut self,
         network: &Network,
         bugs: &Bugs,
-        observer: &dyn EngineObserver,
+        observers: &[&dyn EngineObserver],
         trace: &Trace,
         ended: &mpsc::Sender<(StoreId, Ended)>,
-    ) -> Result<(), store::StartError> {
+    ) -> Result<Process, store::StartError> {
         self.incarnation += 1;
         let tasks = Tasks::new(
             self.seed.wrapping_add(self.incarnation.wrapping_mul(0x9e37)),
@@ -146,15 +164,20 @@ impl SimStore {
             true => self.disk.journal.open(bugs)?,
             false => bugs.engine(id, self.disk.engine.clone()),
         };
-        let engine = observer.engine(id, engine);
+        let engine = observers.iter().fold(engine, |engine, it| it.engine(id, engine));
+        let (node, sockets) = (self.node, network.sockets(self.node));
+        if let Some(earlier) = self.sockets.replace(sockets.owner.clone()) {
+            earlier.closed.cancel();
+        }
         let stop = {
             let (network, tasks, ended) = (network.clone(), tasks.clone(), ended.clone());
-            let is_stopped = is_stopped.clone();
+            let (is_stopped, owner) = (is_stopped.clone(), sockets.owner.clone());
             move |how: Ended| {
                 if std::mem::replace(&mut *is_stopped.lock(), true) {
                     return;
                 }
-                network.unplug(id);
+                network.unplug(node);
+                owner.ended.cancel();
                 tasks.abort_all();
                 // The channel has capacity for one notification per store.
                 let _ = ended.try_send((id, how));
@@ -179,30 +202,39 @@ impl SimStore {
             },
             clock: Arc::new(self.clock.of_process()),
             tasks: tasks.clone(),
-            address: format!("store-{id}"),
+            address: self.configured_address(),
             http_address: format!("store-{id}-http"),
         };
-        let opened = tasks
-            .within(|| StoreCore::open(setup, network.joiner(id), |me, _| network.transport(me)));
-        let core = match opened {
-            Ok(core) => core,
-            Err(error) => {
-                // The process exits before it has sent anything. Its unsynced writes may be lost.
-                tasks.abort_all();
-                let keep = self.disk.some_unsynced();
-                self.disk.crash(keep);
-                return Err(error);
-            }
-        };
-        let api = Api::new(&core);
+        let (wires, uses_grpc, bugs) = (network.clone(), self.uses_grpc, bugs.clone());
+        let is_observed = !observers.is_empty();
+        let wrap: WrapTransport = Box::new(move |me, grpc| match uses_grpc {
+            true if is_observed => ObservedTransport::new(me, grpc, wires, &bugs),
+            true => grpc,
+            false => wires.transport(me),
+        });
+        let front_ends =
+            match tasks.within(|| FrontEnds::open(setup, Arc::new(sockets.clone()), Some(wrap))) {
+                Ok(front_ends) => front_ends,
+                Err(error) => {
+                    // The process exits before it has sent anything. Its unsynced writes may be lost.
+                    tasks.abort_all();
+                    let keep = self.disk.some_unsynced();
+                    self.disk.crash(keep);
+                    return Err(error);
+                }
+            };
+        let (core, api, address) =
+            (front_ends.core().clone(), front_ends.api().clone(), self.address.clone());
+        let mut served = JoinSet::new();
+        front_ends.serve(&mut served, sockets.listen(address.clone()), &CancellationToken::new());
+        tasks.spawn(served.join_all());
         network.plug(
-            id,
+            node,
             Endpoint {
                 incarnation: self.incarnation,
                 handler: core.manager().clone(),
                 cluster: core.cluster().clone(),
                 tasks: tasks.clone(),
-                api: api.clone(),
             },
         );
         core.start();
@@ -218,8 +250,37 @@ impl SimStore {
             }
         });
         trace.record(format_args!("store {id}: start"));
-        self.process = Some(Process { core, api, tasks, is_stopped, stop: Arc::new(stop) });
-        Ok(())
+        let process = Process {
+            core,
+            api,
+            tasks,
+            front_ends,
+            sockets,
+            address,
+            is_stopped,
+            stop: Arc::new(stop),
+        };
+        Ok(self.process.insert(process).clone())
+    }
+
+    /// Starts the process over gRPC, without a journal, observers or bugs.
+    pub(crate) fn start_unobserved(
+        &mut self,
+        network: &Network,
+        trace: &Trace,
+    ) -> Result<Process, String> {
+        (self.uses_journal, self.uses_grpc) = (false, true);
+        let started = self.start(network, &Bugs::new(None), &[], trace, &mpsc::channel(1).0);
+        started.map_err(|error| format!("{} does not start: {error}", self.address))
+    }
+
+    pub(crate) fn configured_address(&self) -> String {
+        if self.is_wildcard { "0.0.0.0:50051".to_owned() } else { self.address.clone() }
+    }
+
+    /// The error with which the process has stopped itself.
+    pub(crate) fn failure(&self) -> Option<String> {
+        Some(self.process()?.core.failure().borrow().clone()?.why)
     }
 
     /// Kills the process and discards its unsynced batches, except for the first `keep` (a random number if `None`).
@@ -230,7 +291,11 @@ impl SimStore {
             return 0;
         };
         *process.is_stopped.lock() = true;
-        network.unplug(self.id);
+        network.unplug(self.node);
+        match keep {
+            Some(usize::MAX) => process.sockets.owner.closed.cancel(),
+            _ => process.sockets.owner.ended.cancel(),
+        }
         process.tasks.abort_all();
         let tasks = process.tasks.clone();
         drop(process);

@@ -19,6 +19,7 @@ use crate::trace::Trace;
 use crate::workload::merging::KEY_PREFIX;
 use crate::workload::requests::number_of;
 use crate::workload::switched::{SWITCHED, SwitchedLedger};
+use crate::write_observer::replica_row;
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use prost::Message;
@@ -27,6 +28,7 @@ use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespac
 use rdb_region::eventual::{EventualState, listing};
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
+use rdb_region::meta::{MetaState, shards};
 use rdb_region::modes::RegionView;
 use rdb_region::state::NamespaceState;
 use rdb_server::peer::Peer;
@@ -51,8 +53,7 @@ pub struct Switches {
     pub aborted: u64,
     /// Calls checked between a seal and the next eventual period.
     pub checked_calls: u64,
-    /// Writes listed as quarantined.
-    pub quarantined: u64,
+
     /// Time from healing to the end of the last switch, in milliseconds.
     pub settled_ms: u64,
 }
@@ -67,6 +68,16 @@ struct Observations {
     /// For each region, the index of its last membership and the number of its retired stores.
     members: BTreeMap<RegionId, (u64, usize)>,
     count: Switches,
+}
+
+impl Observations {
+    /// The id under which a region stores its rows and appears in receipts. Epochs are recorded under it.
+    fn home(&self, region: RegionId) -> RegionId {
+        self.regions
+            .get(&region)
+            .filter(|it| it.home_id != 0)
+            .map_or(region, |it| RegionId(it.home_id))
+    }
 }
 
 /// Observes the mode switches of one cluster.
@@ -121,6 +132,7 @@ impl SwitchObserver {
             else {
                 continue;
             };
+            let region = observations.home(region);
             let scope = (region, namespace, state.epoch.0 + 1);
             let (Some(sealing), Some(sealed)) = (&state.sealing, observations.sealed.get(&scope))
             else {
@@ -198,7 +210,8 @@ impl SwitchObserver {
         if old.as_ref().is_some_and(|old| old.epoch == new.epoch) {
             return Ok(());
         }
-        let scope = (region, namespace, new.epoch.0);
+        let home = self.observations.lock().home(region);
+        let scope = (home, namespace, new.epoch.0);
         let epoch_mode = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
         let mut observations = self.observations.lock();
         let first = match observations.modes.record(scope, epoch_mode, store) {
@@ -245,7 +258,7 @@ impl SwitchObserver {
             ));
         }
         if is_seal && let Some(sealing) = &old.sealing {
-            let held = EventualState::load(region, namespace, before)?;
+            let held = EventualState::load(home, namespace, before)?;
             let Some(descriptor) = observations.regions.get(&region) else {
                 return Ok(());
             };
@@ -253,7 +266,7 @@ impl SwitchObserver {
                 in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
             let records = convergence::comparable(records);
             let fence = new.fences.last().map(|fence| fence.vector.clone());
-            let scope = (region, namespace, new.last_seal().0);
+            let scope = (home, namespace, new.last_seal().0);
             let sealed = observations.sealed.entry(scope).or_insert_with(|| Sealed {
                 by: store,
                 fence: fence.unwrap_or_default(),
@@ -337,64 +350,43 @@ impl SwitchObserver {
         self.findings.check(done_or_undone::NAME, done_or_undone::check(why));
     }
 
-    /// Runs the final checks. The cluster must be idle, and all switches must have ended.
-    ///
-    /// `most_clocks_correct` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
-    /// `converged` means that no stream is held because of a skewed clock.
-    pub fn check_history(
-        &self,
-        running: &[(StoreId, Process)],
-        disks: &BTreeMap<StoreId, Arc<Disk>>,
-        ledger: &SwitchedLedger,
-        (most_clocks_correct, converged): (bool, bool),
-    ) {
-        let Some(namespace) = running.iter().find_map(|(_, process)| {
-            let tables = process.core.namespaces().tables();
-            tables.namespace(SWITCHED).map(|row| NamespaceId(row.id))
-        }) else {
-            return;
-        };
-        let now_ms = if most_clocks_correct { EPOCH_MS + self.trace.now_ms() } else { ANY_TIME_MS };
+    /// Checks the history of the switched namespace against its seals. Records with a TTL may have expired by `now_ms`.
+    pub fn check_history(&self, tables: &MetaState, ledger: &SwitchedLedger, now_ms: u64) {
+        let Some(root) = tables.namespace(SWITCHED) else { return };
         let mut observations = self.observations.lock();
-        let mut lists = BTreeMap::new();
-        for store in running.iter().map(|(store, _)| store) {
-            if let Some(disk) = disks.get(store) {
-                match listed(disk.engine.as_ref(), namespace) {
-                    Ok(rows) => {
-                        let list = rows.iter().map(|(key, timestamp, _)| (key.clone(), *timestamp));
-                        lists.insert(*store, list.collect());
-                        observations.count.quarantined += ledger.quarantine(rows);
-                    }
-                    Err(error) => {
-                        let why = format!("store {store}: {error}");
-                        self.findings.report(kept::NAME, why);
-                    }
-                }
-            }
+        let mut rows = BTreeMap::new();
+        for row in tables.shards_of(root) {
+            rows.extend(tables.own_regions(row).into_iter().map(|it| (observations.home(it), row)));
         }
-        self.findings.check(listed_by_all::NAME, listed_by_all::check(&lists));
+        let row_in = |region| *rows.get(&region).unwrap_or(&root);
         for (scope, mode, wrote, store) in ledger.receipts() {
-            let scope = (scope.0, namespace, scope.1);
+            let scope = (scope.0, NamespaceId(row_in(scope.0).id), scope.1);
             let verdict = observations.modes.served(scope, mode, wrote, store);
             self.findings.check(one_mode::NAME, verdict);
         }
         let mut before: BTreeMap<RegionId, u64> = BTreeMap::new();
         for ((region, sealed_namespace, epoch), sealed) in &observations.sealed {
-            if *sealed_namespace != namespace {
+            if sealed_namespace.0 != row_in(*region).id {
                 continue;
             }
             let last = before.insert(*region, *epoch).unwrap_or(0);
             ledger.with(|acked, writes, _| {
                 let scope = (*region, *epoch, last);
-                let verdict = survives_seals::check(scope, sealed, acked, SWITCHED, writes, now_ms);
+                // A split may have moved the other keys.
+                let kept = shards::range(row_in(*region));
+                let acked =
+                    Vec::from_iter(acked.iter().filter(|it| kept.contains(&it.key)).cloned());
+                let verdict =
+                    survives_seals::check(scope, sealed, &acked, SWITCHED, writes, now_ms);
                 self.findings.check(survives_seals::NAME, verdict);
             });
         }
         let mut checked_calls = 0;
         for (region, epoch) in ledger.strong_periods() {
+            let namespace = NamespaceId(row_in(region).id);
             let sealed = observations.sealed.get(&(region, namespace, epoch));
-            // A new namespace starts empty. Every other strong period starts with a seal.
-            if sealed.is_none() && epoch > 1 {
+            // A new namespace starts empty. Every other strong period starts with a seal or a split.
+            if sealed.is_none() && (epoch > 1 || namespace.0 != root.id) {
                 continue;
             }
             let initial = |key: &Bytes| {
@@ -409,79 +401,6 @@ impl SwitchObserver {
             });
         }
         observations.count.checked_calls = checked_calls;
-        drop(observations);
-        // Replicas are expected to differ while a stream is held.
-        if converged {
-            self.compare(running, disks, namespace, ledger, now_ms);
-        }
-    }
-
-    /// Compares the replicas' records with each other and with the acknowledged writes.
-    fn compare(
-        &self,
-        running: &[(StoreId, Process)],
-        disks: &BTreeMap<StoreId, Arc<Disk>>,
-        namespace: NamespaceId,
-        ledger: &SwitchedLedger,
-        now_ms: u64,
-    ) {
-        let mut first: BTreeMap<RegionId, (StoreId, u64, BTreeMap<Bytes, Record>)> =
-            BTreeMap::new();
-        for (store, process) in running {
-            let Some(disk) = disks.get(store) else {
-                continue;
-            };
-            let mut held = BTreeMap::new();
-            for peer in process.core.manager().data_peers() {
-                let region = peer.id();
-                let Some(state) =
-                    peer.cell().with(|summary| summary.namespaces.get(&namespace).cloned())
-                else {
-                    continue;
-                };
-                let rows = match live_records(&peer, namespace, &state, disk.engine.as_ref()) {
-                    Ok(rows) => convergence::comparable(rows),
-                    Err(error) => {
-                        let why = format!("store {store}: {error}");
-                        self.findings.report(convergence::NAME, why);
-                        continue;
-                    }
-                };
-                // Collections and counters have their own histories.
-                held.extend(rows.clone().into_iter().filter(|(key, row)| {
-                    row.kind == Kind::String && !key.starts_with(KEY_PREFIX.as_bytes())
-                }));
-                if state.mode != Mode::Strong {
-                    continue;
-                }
-                let index = peer.cell().applied_index();
-                match first.get(&region) {
-                    None => {
-                        first.insert(region, (*store, index, rows));
-                    }
-                    Some((other, at, known)) if *at == index && *known != rows => {
-                        self.findings.report(
-                            digests::NAME,
-                            format!(
-                                "stores {other} and {store} hold different records of namespace {namespace} in region {region} at index {index}"
-                            ),
-                        );
-                    }
-                    Some(_) => {}
-                }
-            }
-            ledger.with(|_, writes, _| {
-                let here = held.keys().map(|key| (SWITCHED, key.clone()));
-                let keys: BTreeSet<kept::NamespacedKey> = here.chain(writes.keys()).collect();
-                for at in keys {
-                    let found = held.get(&at.1);
-                    let found = found.map(|record| (record, number_of(&record.value)));
-                    if let Err((name, why)) = writes.check(&at, found, now_ms) {
-                        self.findings.report(name, format!("store {store}: {why}"));
-                    }
-                }
-            });
-        }
     }
 }
 
@@ -525,7 +444,7 @@ fn progress(
 }
 
 /// The part of a namespace that lies in a region.
-fn held_range(descriptor: &RegionDescriptor, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn held_range(descriptor: &RegionDescriptor, namespace: NamespaceId) -> KeyRange {
     let whole = KeyRange {
         start: GlobalKey::namespace_start(namespace),
         end: GlobalKey::namespace_end(namespace),
@@ -554,32 +473,17 @@ fn in_range(
 pub(crate) fn live_records(
     peer: &Peer,
     namespace: NamespaceId,
-    state: &NamespaceState,
     disk: &dyn View,
 ) -> Result<BTreeMap<Bytes, Record>, StorageError> {
+    let Some(state) = peer.cell().with(|it| it.namespaces.get(&namespace).cloned()) else {
+        return Ok(BTreeMap::new());
+    };
     let held = held_range(peer.descriptor(), namespace);
     let local = peer.eventual().state(namespace);
     in_range(disk, &held, |record| match state.mode {
         Mode::Strong => state.counts(record),
         Mode::Eventual => local.is_live(record),
     })
-}
-
-/// Returns the writes that a store lists as quarantined.
-pub(crate) fn listed(
-    disk: &dyn View,
-    namespace: NamespaceId,
-) -> Result<Vec<(Bytes, Timestamp, u64)>, StorageError> {
-    let mut rows = Vec::new();
-    for region in 1..=16 {
-        for row in listing::listed(disk, RegionId(region), namespace, None) {
-            let row = row?;
-            if row.quarantined {
-                rows.push((row.key, Timestamp(row.timestamp), row.epoch));
-            }
-        }
-    }
-    Ok(rows)
 }
 
 /// An engine wrapper that shows each batch to the observer.
@@ -601,6 +505,15 @@ impl View for ObservedEngine {
 
 impl Engine for ObservedEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
+        for op in batch.ops() {
+            if let Some(descriptor) = replica_row(op).and_then(|(_, row)| row.descriptor) {
+                self.observer
+                    .observations
+                    .lock()
+                    .regions
+                    .insert(RegionId(descriptor.id), descriptor);
+            }
+        }
         for op in batch.ops() {
             if let Op::Put { family: Family::OriginLog, key, value } = op {
                 self.observer.entry(self.store, self, key, value);

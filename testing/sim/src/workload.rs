@@ -8,7 +8,11 @@
 //! | [`merging`] | Redis commands that merge in eventual namespaces |
 //! | [`eventual`] | sessions in eventual namespaces |
 //! | [`switched`] | a namespace that switches modes |
-//! | [`ledger`], [`registers`] | the history of strong clients, which TCP runs also use |
+//! | [`library`] | the operations of [`strong`], through `rdb-client` |
+//! | [`keys`], [`watches`] | write-once and expiring keys in any mode, and watches of them |
+//! | [`waiters`] | blocked Redis clients |
+//! | [`chain`], [`restores`] | backups, restores and exports |
+//! | [`ledger`], [`registers`] | the history of strong clients |
 //! | [`requests`] | calls, keys and values |
 //! | [`audit`] | the calls of the final checks |
 //!
@@ -18,11 +22,17 @@
 
 pub(crate) mod audit;
 pub(crate) mod bank;
+pub(crate) mod chain;
 pub mod collections;
 pub mod eventual;
+pub(crate) mod keys;
 pub mod ledger;
+pub(crate) mod library;
 pub mod merging;
 pub(crate) mod registers;
 pub(crate) mod requests;
+pub(crate) mod restores;
 pub(crate) mod strong;
 pub mod switched;
+pub(crate) mod waiters;
+pub(crate) mod watches;

@@ -1,45 +1,60 @@
-//! One simulation run: starts a cluster and its clients, injects faults, heals them and checks the result.
+//! One simulation run. [`RunOptions`] alone determines the result.
 //!
-//! [`RunOptions`] alone determines the result. Fault injection is in `world/faults.rs`, the final checks are in
-//! `world/verdict.rs`, and store configuration is in `world/setup.rs`.
+//! | Phase | Modules |
+//! |---|---|
+//! | start the stores, and create the namespaces | `forming`, `setup` |
+//! | run the clients, and follow the plan | `clients`, `faults`, `members` |
+//! | heal, and wait until everything has finished | `settling` |
+//! | compare the data with the histories | `verdict`, `collections`, `merging` |
+//! | inject single faults whose effects are known exactly | `drills` |
+//!
+//! Throughout, `supervisor` restarts stores and runs the observers. A run ends at its first violation.
 
+mod clients;
 mod collections;
+mod drills;
 mod faults;
+mod forming;
 mod members;
 mod merging;
-mod setup;
+mod options;
+mod report;
+mod settling;
+pub(crate) mod setup;
+mod supervisor;
 mod verdict;
 
-pub use setup::Layout;
+pub use options::RunOptions;
+pub use report::{RARE_EVENTS, Report};
 
-use crate::bugs::{Bug, Bugs};
-use crate::client::{Environment, Profile, pace};
+use crate::bugs::Bugs;
+use crate::bugs::placement::Planted;
+use crate::client::Environment;
 use crate::client_network::ClientNetwork;
-use crate::clock::MachineClock;
 use crate::crash_trigger::CrashTrigger;
 use crate::eventual_observer::{EventualCoverage, EventualObserver};
-use crate::invariants::{Findings, Violation, journal_intact, liveness, no_panic, stays_up};
-use crate::journal::JournalCoverage;
+use crate::features::{Counts, Feature};
+use crate::invariants::{Findings, Violation, liveness, no_panic};
 use crate::network::{Network, Tap};
-use crate::observer::{Coverage, Observer};
-use crate::plan::members::plan_with_changes;
-use crate::plan::{Keep, Planned, plan};
+use crate::observer::Observer;
+use crate::operator::Operator;
+use crate::outages::Outages;
+use crate::plan::Planned;
 use crate::process::Ended;
+use crate::replica_observer::Replicas;
+use crate::steps::Steps;
 use crate::store::SimStore;
-use crate::switch_observer::{SwitchObserver, Switches};
+use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
+use crate::traffic::{Meter, Traffic};
 use crate::vote_observer::VoteObserver;
-use crate::workload::bank::Bank;
-use crate::workload::collections::{self as jobs, Collections, Counts, History, LostResults};
-use crate::workload::eventual::{self, Eventual, EventualLedger};
-use crate::workload::ledger::{Ledger, Tally};
-use crate::workload::merging::{self as merges, MERGED, Merging};
-use crate::workload::strong::{self, SteadyWrites, Strong};
-use crate::workload::switched::{self, SWITCHED, Switched, SwitchedLedger};
+use crate::workload::collections::{History, LostResults};
+use crate::workload::eventual::EventualLedger;
+use crate::workload::keys::KeyLedger;
+use crate::workload::ledger::Ledger;
+use crate::workload::switched::SwitchedLedger;
+use crate::write_observer::Written;
 use futures::FutureExt;
-use rdb_server::config::Config;
-use rdb_server::store::StartError;
-use rdb_storage::StorageError;
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -51,549 +66,238 @@ use tokio::time::{Instant, sleep_until};
 
 /// Interval between checks of the stores' internal state.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
-/// Time before a store that stopped itself is restarted.
-const RESTART_DELAY: Duration = Duration::from_millis(500);
-/// Clients that make bank transfers.
-const BANK_CLIENTS: u64 = 4;
-/// Clients that send Redis commands to each namespace, and their total jobs per second.
-const REDIS_CLIENTS: (u64, u64) = (5, 80);
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 2_000;
-
-/// The parameters of a run.
-#[derive(Clone, Debug)]
-pub struct RunOptions {
-    /// The seed from which all random choices derive.
-    pub seed: u64,
-    /// The fault schedule, or `None` to generate it from the seed.
-    pub plan: Option<Vec<Planned>>,
-    /// The planted bug, if any.
-    pub bug: Option<Bug>,
-    /// Indexes of the plan's faults to omit.
-    pub without: BTreeSet<usize>,
-    /// The initial number of stores.
-    pub stores: u64,
-    /// Whether stores switch to the journal. This changes no event, unless the journal has a bug.
-    pub journal: bool,
-    /// Whether stores join and leave.
-    pub members: bool,
-    /// Whether clients also make bank transfers in transactions.
-    pub bank: bool,
-    /// Whether clients also run Redis commands on collections.
-    pub collections: bool,
-    /// Whether clients also run Redis commands that merge in eventual namespaces.
-    pub merging: bool,
-    /// The number of strong clients.
-    pub clients: u64,
-    /// Total operations per second of the strong clients, assuming zero latency.
-    pub rate: u64,
-    /// Whether the strong clients only write, at exactly `rate`.
-    pub only_writes: bool,
-    /// The number of eventual clients, and their total operations per second.
-    pub eventual: (u64, u64),
-    /// The number of clients of the switched namespace, and their total operations per second.
-    pub switched: (u64, u64),
-    /// Duration of the fault phase, in simulated seconds.
-    pub fault_s: u64,
-    /// Print every event.
-    pub print: bool,
-}
-
-impl RunOptions {
-    /// Returns the default options for a seed.
-    pub fn new(seed: u64) -> RunOptions {
-        RunOptions {
-            seed,
-            plan: None,
-            bug: None,
-            without: BTreeSet::new(),
-            stores: 3,
-            journal: true,
-            members: false,
-            bank: false,
-            collections: false,
-            merging: false,
-            clients: 8,
-            rate: 200,
-            only_writes: false,
-            eventual: (5, 150),
-            switched: (4, 80),
-            fault_s: 60,
-            print: false,
-        }
-    }
-
-    /// Returns the options for measuring the simulator's speed: only strong writes, at the default rate. Faults would
-    /// inflate the result, because stores that are down do no work.
-    pub fn steady() -> RunOptions {
-        RunOptions {
-            plan: Some(Vec::new()),
-            only_writes: true,
-            eventual: (0, 1),
-            switched: (0, 1),
-            ..RunOptions::new(1)
-        }
-    }
-}
-
-/// The result of a run.
-#[derive(Clone, Debug)]
-pub struct Report {
-    /// The seed.
-    pub seed: u64,
-    /// The violated invariants.
-    pub violations: Vec<Violation>,
-    /// The fault schedule.
-    pub plan: Vec<Planned>,
-    /// The hash of all events, and their number.
-    pub trace: (u64, u64),
-    /// Simulated milliseconds.
-    pub simulated_ms: u64,
-    /// Restarts of stores after a crash.
-    pub restarts: u64,
-    /// Stores that were started to join, and stores that stopped because they were removed or refused.
-    pub members: (u64, u64),
-    /// Counts of client outcomes.
-    pub tally: Tally,
-    /// Counts of Redis jobs, by namespace.
-    pub collections: BTreeMap<&'static str, Counts>,
-    /// Counts of merging commands, by namespace.
-    pub merging: BTreeMap<&'static str, merges::Counts>,
-    /// Counts of the Raft state that was checked.
-    pub coverage: Coverage,
-    /// Counts of what the journals did.
-    pub journal: JournalCoverage,
-    /// Counts of what was checked in eventual namespaces.
-    pub eventual: EventualCoverage,
-    /// Counts of what was checked in switches.
-    pub switches: Switches,
-    /// Switches that config votes alone started.
-    pub voted: u64,
-    /// Acknowledged writes to the switched namespace: (strong, eventual).
-    pub switched_acknowledged: (usize, usize),
-    /// The number of regions that received those writes.
-    pub switched_regions: usize,
-    /// Eventual writes that each store acknowledged in each simulated second.
-    pub eventual_by_second: BTreeMap<(StoreId, u64), u64>,
-}
 
 /// Runs one simulation.
 ///
 /// # Errors
-/// The async runtime cannot be created, or the simulator itself panicked.
+/// The async runtime cannot be created.
 pub fn run(options: &RunOptions) -> std::io::Result<Report> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     no_panic::listen();
-    let simulation = AssertUnwindSafe(async { World::new(options).run().await }).catch_unwind();
-    let Ok(mut report) = runtime.block_on(simulation) else {
-        let (seed, panics) = (options.seed, no_panic::take_panics().join("; "));
-        return Err(std::io::Error::other(format!(
-            "seed {seed}: the simulator panicked: {panics}"
-        )));
-    };
+    let simulation = AssertUnwindSafe(Box::pin(simulate(options))).catch_unwind();
+    let mut report =
+        tokio::task::LocalSet::new().block_on(&runtime, simulation).unwrap_or_default();
     drop(runtime);
-    let panics = no_panic::take_panics()
-        .into_iter()
-        .map(|what| Violation { invariant: no_panic::NAME, what });
-    report.violations.extend(panics);
-    Ok(report)
+    let panics = no_panic::take_panics().into_iter();
+    report.violations.splice(..0, panics.map(|what| Violation { invariant: no_panic::NAME, what }));
+    Ok(Report { seed: options.seed, ..report })
 }
+
+async fn simulate(options: &RunOptions) -> Report {
+    let (trace, counts, began) = (Trace::new(options.print), Counts::default(), Instant::now());
+    let mut stores = Vec::from_iter(
+        (1..=options.stores as u16).filter_map(|id| setup::store(options, id, began)),
+    );
+    if options.has(Feature::AutoIds) {
+        match forming::form(options, &mut stores, &trace, &counts).await {
+            Ok(true) => {}
+            result => {
+                let violation =
+                    result.err().map(|what| Violation { invariant: forming::NAME, what });
+                return Report::new(Vec::from_iter(violation), &trace, &counts);
+            }
+        }
+    }
+    let (mut world, plan) = (World::new(options, stores, trace, counts, began), options.plan());
+    tokio::spawn(world.network.clone().run());
+    world.phases(&plan).await;
+    // Break the reference cycle (network, tap, stores, network), or every run would leak its memory.
+    for (id, _) in world.client_net.running() {
+        world.client_net.close(id);
+        world.network.unplug(id);
+    }
+    Report { plan, ..world.report() }
+}
+
+type Exit = (StoreId, Ended);
 
 struct World {
     options: RunOptions,
-    ids: Vec<StoreId>,
+    /// The stores that have been started and have not left.
     stores: BTreeMap<StoreId, SimStore>,
+    fleet: members::Fleet,
     network: Network,
     client_net: ClientNetwork,
-    bugs: Bugs,
+    operator: Operator,
+    episodes: JoinSet<Option<()>>,
+
+    outages: Arc<Outages>,
+    steps: Arc<Steps>,
     crash_trigger: Arc<CrashTrigger>,
-    observer: Observer,
-    eventual: EventualObserver,
-    switches: SwitchObserver,
-    vote_observer: VoteObserver,
-    ledger: Ledger,
-    eventual_ledger: EventualLedger,
-    switched_ledger: SwitchedLedger,
-    /// One for each namespace that has collections.
-    histories: Vec<History>,
-    /// One for each namespace that gets merging commands.
-    merging: Vec<merges::History>,
+    bugs: Bugs,
+    planted: Arc<Planted>,
     /// Stores whose clock ever jumped by more than a second, and those of them whose clock jumped forward.
     skewed: BTreeSet<StoreId>,
     far_ahead: BTreeSet<StoreId>,
-    findings: Findings,
-    trace: Trace,
-    began: Instant,
-    ended_tx: mpsc::Sender<(StoreId, Ended)>,
-    ended_rx: mpsc::Receiver<(StoreId, Ended)>,
-    /// The restart time of each store that is down.
-    due: BTreeMap<StoreId, Instant>,
+    /// Stores with flipped bits. They may refuse to serve or to start.
+    corrupted: BTreeSet<StoreId>,
     /// Downtime of each store after its targeted crash.
     down: BTreeMap<StoreId, Duration>,
     /// Downtime after a crash at a switch step, in milliseconds.
     at_step_ms: u64,
-    /// Stores with flipped bits. They may refuse to serve or to start.
-    corrupted: BTreeSet<StoreId>,
+    ended: (mpsc::Sender<Exit>, mpsc::Receiver<Exit>),
+
+    observer: Observer,
+    eventual: EventualObserver,
+    switches: SwitchObserver,
+    vote_observer: VoteObserver,
+    replicas: Arc<Replicas>,
+    written: Written,
+    meter: Arc<Meter>,
+    next_check: Instant,
+
+    ledger: Ledger,
+    eventual_ledger: EventualLedger,
+    switched_ledger: SwitchedLedger,
+    keys: KeyLedger,
+    /// One for each namespace that has collections.
+    histories: Vec<History>,
+    /// One for each namespace that gets merging commands.
+    merging: Vec<crate::workload::merging::History>,
+
+    findings: Findings,
+    counts: Counts,
+    trace: Trace,
     restarts: u64,
-    operator: members::Operator,
+    convergence: EventualCoverage,
+    traffic: Option<Traffic>,
 }
 
 impl World {
-    fn new(options: &RunOptions) -> World {
-        let seed = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5eed;
-        let ids: Vec<StoreId> = (1..=options.stores).filter_map(StoreId::new).collect();
-        let trace = Trace::new(options.print);
-        let findings = Findings::default();
-        let observer = Observer::new(findings.clone(), trace.clone());
-        let bugs = Bugs::new(options.bug);
+    fn new(
+        options: &RunOptions,
+        stores: Vec<SimStore>,
+        trace: Trace,
+        counts: Counts,
+        began: Instant,
+    ) -> World {
+        let (seed, findings) = (options.mixed_seed(), Findings::default());
+        let mut stores = BTreeMap::from_iter(stores.into_iter().map(|it| (it.id, it)));
+        let mut fleet = members::Fleet::new(options, &stores, began);
+        let (ids, mut disks) = (Vec::from_iter(stores.keys().copied()), BTreeMap::new());
+        for store in stores.values_mut().chain(&mut fleet.spares) {
+            store.uses_journal = options.has(Feature::Journal);
+            store.uses_grpc = options.has(Feature::Grpc);
+            disks.insert(store.id, store.disk.clone());
+        }
         let client_net = ClientNetwork::new(seed ^ 0xd00);
+        client_net.set_stores(ids.clone());
+        let operator = Operator::new(client_net.clone(), trace.clone());
+        let (bugs, planted) =
+            (Bugs::new(options.bug), Arc::new(Planted::new(options.bug, operator.clone())));
         let crash_trigger = Arc::new(CrashTrigger::new(client_net.clone()));
-        let peers: BTreeMap<u16, String> =
-            ids.iter().map(|id| (id.get(), format!("store-{id}"))).collect();
-        let (ended_tx, ended_rx) = mpsc::channel(64);
-        let began = Instant::now();
-        let spares = if options.members { members::SPARES } else { 0 };
-        let all: Vec<StoreId> = (1..=options.stores + spares).filter_map(StoreId::new).collect();
-        let stores = all.iter().map(|id| {
-            let clock = MachineClock::new(began);
-            let seed = seed ^ u64::from(id.get()).wrapping_mul(0x5702);
-            let tune = |config: &mut Config| setup::tune(config, options);
-            let mut store = SimStore::new(*id, seed, clock, &peers, tune);
-            store.uses_journal = options.journal;
-            (*id, store)
-        });
-        let mut stores: BTreeMap<StoreId, SimStore> = stores.collect();
-        let disks = stores.iter().map(|(id, store)| (*id, store.disk.clone()));
-        let eventual = EventualObserver::new(findings.clone(), trace.clone(), disks.collect());
+        let observer = Observer::new(findings.clone(), trace.clone());
+        let eventual = EventualObserver::new(findings.clone(), trace.clone(), disks.clone());
+        let replicas = Arc::new(Replicas::new(findings.clone(), counts.clone()));
+        let (steps, meter) = (Arc::new(Steps::default()), Arc::new(Meter::default()));
         // The observers come first, so they see messages before a planted bug alters them.
-        let mut taps: Vec<Arc<dyn Tap>> =
-            vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
+        let mut taps: Vec<Arc<dyn Tap>> = vec![
+            Arc::new(observer.clone()),
+            Arc::new(eventual.clone()),
+            replicas.clone(),
+            steps.clone(),
+            meter.clone(),
+            planted.clone(),
+        ];
         taps.extend(bugs.taps());
         taps.push(crash_trigger.clone());
-        // A collection and its rows must be in one region.
-        let uses_switched = options.switched.0 > 0 && Layout::of_run(options) == Layout::OneRegion;
-        let (mut histories, mut merging) = (Vec::new(), Vec::new());
-        if options.collections {
+        if options.has(Feature::Collections) {
             taps.push(Arc::new(LostResults::default()));
-            histories.push(History::new(jobs::WORK, findings.clone()));
-            // This history assumes that an eventual namespace rejects increments.
-            if uses_switched && !options.merging {
-                histories.push(History::new(SWITCHED, findings.clone()));
-            }
-        }
-        if options.merging {
-            merging.push(merges::History::new(MERGED, findings.clone()));
-            if uses_switched {
-                merging.push(merges::History::new(SWITCHED, findings.clone()));
-            }
         }
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
-        let mut operator = members::Operator::default();
-        operator.spares.extend(all[ids.len()..].iter().rev().filter_map(|id| stores.remove(id)));
-        client_net.set_stores(ids.clone());
+        let (histories, merging) = clients::redis_histories(options, &findings);
         World {
-            operator,
-            histories,
-            merging,
             options: options.clone(),
-            stores,
-            network,
-            client_net,
-            bugs,
-            observer,
-            eventual,
-            crash_trigger: crash_trigger.clone(),
+            episodes: JoinSet::new(),
+            ended: mpsc::channel(2 * disks.len()),
+            outages: Arc::new(Outages::new(
+                network.clone(),
+                client_net.clone(),
+                disks,
+                trace.clone(),
+            )),
+            skewed: BTreeSet::new(),
+            far_ahead: BTreeSet::new(),
+            corrupted: BTreeSet::new(),
+            down: BTreeMap::new(),
+            at_step_ms: 0,
             switches: SwitchObserver::new(findings.clone(), trace.clone(), crash_trigger.clone()),
             vote_observer: VoteObserver::new(findings.clone(), trace.clone(), &ids),
+            written: Written::new(options, planted.clone(), findings.clone(), counts.clone()),
+            next_check: Instant::now(),
             ledger: Ledger::new(findings.clone(), trace.clone()),
             eventual_ledger: EventualLedger::new(findings.clone(), trace.clone()),
             switched_ledger: SwitchedLedger::new(findings.clone(), trace.clone()),
-            ids,
-            skewed: BTreeSet::new(),
-            far_ahead: BTreeSet::new(),
-            findings,
-            trace,
-            began,
-            ended_tx,
-            ended_rx,
-            due: BTreeMap::new(),
-            down: BTreeMap::new(),
-            at_step_ms: 0,
-            corrupted: BTreeSet::new(),
+            keys: KeyLedger::new(options.has(Feature::AcceptMissing), counts.clone()),
             restarts: 0,
+            convergence: EventualCoverage::default(),
+            traffic: None,
+            stores,
+            fleet,
+            network,
+            client_net,
+            operator,
+            steps,
+            crash_trigger,
+            bugs,
+            planted,
+            observer,
+            eventual,
+            replicas,
+            meter,
+            histories,
+            merging,
+            findings,
+            counts,
+            trace,
         }
     }
 
-    async fn run(mut self) -> Report {
-        let until_ms = FIRST_FAULT_MS + self.options.fault_s * 1_000;
-        let plan = self.options.plan.take().unwrap_or_else(|| match self.options.members {
-            true => {
-                plan_with_changes(self.options.seed, self.options.stores, FIRST_FAULT_MS, until_ms)
-            }
-            false => plan(self.options.seed, &self.ids, FIRST_FAULT_MS, until_ms),
-        });
-        let switched = self.options.switched.0 > 0;
-        let network = tokio::spawn(self.network.clone().run());
-        for id in self.ids.clone() {
+    fn has(&self, feature: Feature) -> bool {
+        self.options.has(feature)
+    }
+
+    fn ids(&self) -> Vec<StoreId> {
+        self.stores.keys().copied().collect()
+    }
+
+    /// Like every phase, returns `None` once there is a violation.
+    async fn phases(&mut self, plan: &[Planned]) -> Option<()> {
+        for id in self.ids() {
             self.start(id).await;
         }
-        let until = self.began + Duration::from_millis(until_ms);
-        let mut clients = self.spawn_clients(until_ms);
-        for (number, planned) in plan.iter().enumerate() {
-            let at = self.began + Duration::from_millis(planned.at_ms);
-            self.advance(at, Findings::any).await;
-            if self.findings.any() {
-                break;
-            }
-            let is_omitted = self.options.without.contains(&number);
-            if !is_omitted && (switched || !planned.fault.is_about_switches()) {
-                let store_at = |position: StoreId| {
-                    self.ids[usize::from(position.get()).min(self.ids.len()) - 1]
-                };
-                let fault = planned.fault.for_stores(store_at);
-                self.trace.record(format_args!("fault {number}: {fault:?}"));
-                self.inject(&fault).await;
-            }
-        }
-        self.advance(until, Findings::any).await;
-        // Skip the final checks after a violation. They would add no information.
-        let eventual = if self.findings.any() {
-            EventualCoverage::default()
-        } else {
-            self.heal_and_check(&mut clients).await
+        let (operator, options) = (self.operator.clone(), self.options.clone());
+        self.require(liveness::NAME, setup::create(&operator, &options)).await?;
+        let began = Instant::now();
+        let env = Environment {
+            seed: options.seed,
+            until_ms: self.trace.now_ms() + options.until_ms(),
+            net: self.client_net.clone(),
+            findings: self.findings.clone(),
+            trace: self.trace.clone(),
         };
-        clients.abort_all();
-        network.abort();
-        // Break the reference cycle (network, tap, stores, network), or every run would leak its memory.
-        for id in &self.ids {
-            self.client_net.close(*id);
-            self.network.unplug(*id);
-        }
-        let journal = self.stores.values().map(|store| store.disk.journal.coverage()).sum();
-        self.stores.clear();
-        let departed = self.operator.departed();
-        Report {
-            seed: self.options.seed,
-            violations: self.findings.all(),
-            plan,
-            trace: (self.trace.hash(), self.trace.events()),
-            simulated_ms: self.trace.now_ms(),
-            restarts: self.restarts,
-            members: (self.ids.len() as u64 + departed - self.options.stores, departed),
-            tally: self.ledger.tally(),
-            collections: self.histories.iter().map(|it| (it.namespace, it.counts())).collect(),
-            merging: self.merging.iter().map(|it| (it.namespace, it.counts())).collect(),
-            coverage: self.observer.coverage(),
-            journal,
-            eventual,
-            switches: self.switches.switches(),
-            voted: self.vote_observer.voted(),
-            switched_acknowledged: self.switched_ledger.acknowledged(),
-            switched_regions: self.switched_ledger.with(|acked, _, _| {
-                let regions: BTreeSet<_> = acked.iter().map(|write| write.region).collect();
-                regions.len()
-            }),
-            eventual_by_second: self.eventual_ledger.by_second(),
-        }
-    }
-
-    /// Starts the clients of every workload. `until_ms` is the time at which the faults end.
-    fn spawn_clients(&self, until_ms: u64) -> JoinSet<()> {
-        let RunOptions { seed, clients: count, rate, .. } = self.options;
-        let (findings, trace) = (self.findings.clone(), self.trace.clone());
-        let env = Environment { seed, until_ms, net: self.client_net.clone(), findings, trace };
-        let clients = |profile: &'static Profile, (count, rate): (u64, u64)| {
-            let env = &env;
-            (0..count).map(move |number| env.client(profile, number, pace(count, rate)))
-        };
-        let mut tasks = JoinSet::new();
-        for mut client in clients(&strong::PROFILE, (count, rate)) {
-            if self.options.only_writes {
-                let until = self.began + Duration::from_millis(until_ms);
-                let workload = SteadyWrites::new(&mut client, self.ledger.clone(), until);
-                tasks.spawn(client.run(workload));
-            } else {
-                tasks.spawn(client.run(Strong::new(self.ledger.clone())));
-            }
-        }
-        for number in (count..count + BANK_CLIENTS).filter(|_| self.options.bank) {
-            let mut client = env.client(&strong::PROFILE, number, Duration::ZERO);
-            let workload = Bank::new(&mut client, self.ledger.clone());
-            tasks.spawn(client.run(workload));
-        }
-        let redis_clients = |namespaces: usize| {
-            (REDIS_CLIENTS.0 * namespaces as u64, REDIS_CLIENTS.1 * namespaces as u64)
-        };
-        let all = redis_clients(self.histories.len());
-        for (client, history) in clients(&jobs::PROFILE, all).zip(self.histories.iter().cycle()) {
-            tasks.spawn(client.run(Collections::new(history.clone())));
-        }
-        let all = redis_clients(self.merging.len());
-        for (client, history) in clients(&merges::PROFILE, all).zip(self.merging.iter().cycle()) {
-            let workload = Merging::new(&client, history.clone());
-            tasks.spawn(client.run(workload));
-        }
-        for client in clients(&eventual::PROFILE, self.options.eventual) {
-            let workload = Eventual::new(&client, self.eventual_ledger.clone());
-            tasks.spawn(client.run(workload));
-        }
-        for client in clients(&switched::PROFILE, self.options.switched) {
-            let workload =
-                Switched::new(&client, self.switched_ledger.clone(), !self.options.merging);
-            tasks.spawn(client.run(workload));
-        }
-        tasks
-    }
-
-    /// Advances time, regardless of violations.
-    async fn advance_until(&mut self, until: Instant) {
-        self.advance(until, |_| false).await;
-    }
-
-    /// Advances time until `until` or until `should_stop` holds. Meanwhile it restarts stores that are due, cleans up those
-    /// that stopped, and runs the observers.
-    async fn advance(&mut self, until: Instant, should_stop: impl Fn(&Findings) -> bool) {
-        let mut next_check = Instant::now();
-        loop {
-            let now = Instant::now();
-            if now >= until || should_stop(&self.findings) {
-                return;
-            }
-            if now >= next_check {
-                self.observe();
-                if self.options.members {
-                    self.check_members();
-                }
-                next_check = now + OBSERVE_INTERVAL;
-            }
-            let due: Vec<StoreId> =
-                self.due.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
-            for id in due {
-                self.due.remove(&id);
-                self.start(id).await;
-            }
-            let wake = self.due.values().copied().min().unwrap_or(until);
-            tokio::select! {
-                biased;
-                Some((id, how)) = self.ended_rx.recv() => {
-                    self.trace.record(format_args!("store {id}: ended: {how:?}"));
-                    if how == Ended::Failed && self.handle_fatal_error(id).await {
-                        continue;
-                    }
-                    let down = match how {
-                        Ended::AtStep => Duration::from_millis(self.at_step_ms),
-                        _ => self.down.remove(&id).unwrap_or(RESTART_DELAY),
-                    };
-                    self.crash(id, Keep::Some, down).await;
-                }
-                () = sleep_until(wake.min(next_check).min(until)) => {}
-            }
-        }
-    }
-
-    /// Handles a store that stopped with a fatal error. Returns whether it has left the cluster for good.
-    async fn handle_fatal_error(&mut self, id: StoreId) -> bool {
-        let process = self.stores.get(&id).and_then(|store| store.process());
-        let why = process.and_then(|process| process.core.failure().borrow().clone());
-        let why = why.map(|fatal| fatal.why).unwrap_or_default();
-        if self.departs(id, &why).await {
-            return true;
-        }
-        let verdict = stays_up::check(id, &why, self.corrupted.contains(&id));
-        self.findings.check(stays_up::NAME, verdict);
-        false
-    }
-
-    fn observe(&self) {
-        for (id, store) in &self.stores {
-            if let Some(process) = store.process() {
-                self.observer.clock(*id, &process.core, self.trace.now_ms());
-                self.observer.commits(&process.core);
-            }
-        }
-        for (id, store) in &self.stores {
-            // A corrupted disk is checked again once it is repaired.
-            if let Some(process) = store.process()
-                && !self.corrupted.contains(id)
-            {
-                self.observer.observe(*id, &process.core, store.disk.engine.as_ref());
-                let most_clocks_correct = self.far_ahead.len() < 2;
-                self.eventual.observe(*id, process, most_clocks_correct);
-                self.switches.observe(process);
-                self.vote_observer.observe(&process.core);
-            }
-        }
-    }
-
-    fn check_journal(&self, id: StoreId) {
-        if let Some(store) = self.stores.get(&id)
-            && let Some(rows) = store.disk.journal.contents()
+        let clients = self.spawn_clients(&env);
+        for (number, planned) in
+            plan.iter().enumerate().filter(|(at, _)| !options.without.contains(at))
         {
-            let verdict = journal_intact::check(id, rows.as_ref(), store.disk.engine.as_ref());
-            self.findings.check(journal_intact::NAME, verdict);
+            self.during(sleep_until(began + Duration::from_millis(planned.at_ms))).await?;
+            let ids = self.ids();
+            let fault = planned
+                .fault
+                .for_stores(|position| ids[usize::from(position.get()).min(ids.len()) - 1]);
+            self.trace.record(format_args!("fault {number}: {fault:?}"));
+            self.inject(&fault).await;
         }
-    }
-
-    async fn start(&mut self, id: StoreId) {
-        let Some(store) = self.stores.get_mut(&id) else {
-            return;
-        };
-        if store.process().is_some() {
-            return;
+        self.during(sleep_until(began + Duration::from_millis(options.until_ms()))).await?;
+        self.heal().await;
+        self.settle(clients).await?;
+        self.check(&env).await?;
+        if options.measures {
+            self.traffic = self.during(self.meter.clone().measure(&operator)).await;
         }
-        self.observer.restarted(id);
-        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.ended_tx) {
-            Ok(()) => {
-                if let Some(process) = store.process() {
-                    self.client_net.open(id, process.clone());
-                }
-                self.check_journal(id);
-            }
-            Err(error) => {
-                let what = format!("store {id} does not start: {error}");
-                self.trace.record(format_args!("{what}"));
-                if self.departs(id, &what).await {
-                    return;
-                }
-                // A store is right to refuse to start on a full disk or after a failed sync.
-                let disk_fault = matches!(
-                    &error,
-                    StartError::Storage(StorageError::NoSpace { .. } | StorageError::Io { .. })
-                );
-                if !self.corrupted.contains(&id) && !disk_fault {
-                    self.findings.report(liveness::NAME, what);
-                }
-                // Retry, as a supervisor would.
-                self.due.insert(id, Instant::now() + RESTART_DELAY);
-            }
-        }
-    }
-
-    async fn crash(&mut self, id: StoreId, keep: Keep, down: Duration) {
-        self.client_net.close(id);
-        let Some(store) = self.stores.get_mut(&id) else {
-            return;
-        };
-        if store.process().is_none() {
-            return;
-        }
-        // Losing unsynced writes implies that the machine rebooted, not only the process.
-        if keep != Keep::Everything {
-            store.clock.restart();
-        }
-        let keep = match keep {
-            Keep::Nothing => Some(0),
-            Keep::Everything => Some(usize::MAX),
-            Keep::Some => None,
-        };
-        let unsynced = store.disk.engine.unsynced_batches();
-        let kept = store.crash(&self.network, &self.trace, keep).await;
-        if kept < unsynced {
-            self.eventual_ledger.crashed(id);
-        }
-        self.bugs.crashed(id, &store.disk.engine, kept);
-        self.due.insert(id, Instant::now() + down);
-        self.restarts += 1;
+        self.drill().await
     }
 }

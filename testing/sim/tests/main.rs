@@ -9,7 +9,6 @@ mod slow_disk;
 mod slow_network;
 mod stories;
 mod switch_model;
-mod tonic;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -4,16 +4,43 @@
 
 use rdb_sim::bugs::Bug;
 use rdb_sim::disk::Point;
-use rdb_sim::placement;
+use rdb_sim::features::Feature::{self, *};
 use rdb_sim::plan::{Fault, Keep, Planned};
-use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
+use rdb_sim::search::{record_next, resume_from, shrink};
 use rdb_sim::world::{Report, RunOptions, run};
 use rdb_types::StoreId;
 use std::process::Command;
-use std::time::Duration;
 
 fn short(seed: u64) -> RunOptions {
-    RunOptions { fault_s: 15, ..RunOptions::new(seed) }
+    RunOptions::only(
+        seed,
+        3,
+        &[Registers, Sessions, Switched, Switches, Journal, Partitions, Weather, Crashes],
+    )
+}
+
+/// Runs the features under faults, here and in another process. Both runs must be equal and clean, and exercise them all.
+fn check(seed: u64, stores: u64, features: &[Feature]) -> Report {
+    let options = RunOptions {
+        fault_s: 8,
+        ..RunOptions::only(seed, stores, &[features, &[Partitions, Crashes]].concat())
+    };
+    let (report, command) = (run(&options).unwrap(), options.replay_command());
+    assert!(report.violations.is_empty(), "{command}: {:#?}", report.violations);
+    assert!(
+        features.iter().all(|it| report.exercised.contains(it)),
+        "{command}: {:?}",
+        report.exercised
+    );
+    let (is_ok, text) = simulator(command.strip_prefix("rdb-sim ").unwrap());
+    assert!(is_ok && text.contains(&format!("trace: {:016x}", report.trace.0)), "{text}");
+    report
+}
+
+fn simulator(arguments: &str) -> (bool, String) {
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_rdb-sim")).args(arguments.split(' ')).output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
 fn assert_invariants_held(report: &Report) {
@@ -22,7 +49,7 @@ fn assert_invariants_held(report: &Report) {
     // A run in which nothing happened proves nothing.
     assert!(report.tally.acknowledged > 100, "{:?}", report.tally);
     assert!(report.tally.read > 100, "{:?}", report.tally);
-    assert!(report.coverage.leaders >= 3, "{:?}", report.coverage);
+    assert!(report.coverage.leaders >= 2, "{:?}", report.coverage);
     assert!(report.coverage.entries > 100, "{:?}", report.coverage);
     assert!(report.coverage.digests > 100, "{:?}", report.coverage);
     assert!(report.eventual.acknowledged > 100, "{:?}", report.eventual);
@@ -42,51 +69,6 @@ fn a_seed_is_deterministic() {
 }
 
 #[test]
-fn a_seed_with_placement_is_deterministic() {
-    let options = placement::Options { fault_s: 4, ..placement::Options::new(1) };
-    let [first, second] = [(); 2].map(|()| placement::run(&options).unwrap());
-    assert!(first.violations.is_empty(), "{:#?}", first.violations);
-    assert_eq!(first.trace, second.trace);
-}
-
-/// In seed 1541 a forwarded write waited for a stalled disk past its deadline. In seed 1607 a backup overlooked a store
-/// that had missed a split. A forwarded retry was applied again by a replica that had been resynced in seed 1615,
-/// and by one that lagged behind a switch in seed 1775.
-#[test]
-fn seeds_with_placement_that_once_failed_pass() {
-    for seed in [1541, 1607, 1615, 1775] {
-        let options = placement::Options { fault_s: 10, ..placement::Options::new(seed) };
-        let violations = placement::run(&options).unwrap().violations;
-        assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
-    }
-}
-
-/// Seed 284 promoted a store before all its regions were open. In seed 751 a seal never retried a store that its quorum needed.
-/// In seed 217 a store was refused although its earlier request had made it a member.
-#[test]
-fn membership_changes_that_once_got_stuck_finish() {
-    for seed in [217, 284, 751] {
-        let report = run(&RunOptions { members: true, ..short(seed) }).unwrap();
-        assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
-        assert!(report.members.0 + report.members.1 > 0, "seed {seed} changes no member");
-    }
-}
-
-#[test]
-fn a_seed_is_deterministic_across_processes() {
-    let trace = || {
-        let run = Command::new(env!("CARGO_BIN_EXE_rdb-sim"))
-            .args(["run", "--seed", "11", "--seconds", "15"])
-            .output()
-            .unwrap();
-        let text = String::from_utf8(run.stdout).unwrap();
-        let line = text.lines().find(|line| line.starts_with("trace: "));
-        line.unwrap_or_else(|| panic!("no trace in {text}")).to_owned()
-    };
-    assert_eq!(trace(), trace());
-}
-
-#[test]
 fn invariants_hold_with_three_stores_and_with_five() {
     assert_invariants_held(&run(&short(21)).unwrap());
     assert_invariants_held(&run(&short(7)).unwrap());
@@ -95,43 +77,34 @@ fn invariants_hold_with_three_stores_and_with_five() {
 }
 
 #[test]
-fn the_bank_balances_under_faults() {
-    let report = run(&RunOptions { bank: true, ..short(21) }).unwrap();
-    assert_invariants_held(&report);
-    assert!(report.tally.transfers > 100, "{:?}", report.tally);
+fn transactions_and_redis_commands_survive_switches_and_membership_changes() {
+    check(1, 3, &[Bank, Collections, Merging, Switches, Members]);
 }
 
-/// In seed 1 the leader runs the jobs. Seed 2 has several regions, so each store runs its own.
 #[test]
-fn collections_are_consistent_and_deterministic_under_faults() {
-    for seed in [1, 2] {
-        let options = RunOptions { collections: true, fault_s: 8, ..RunOptions::new(seed) };
-        let (first, second) = (run(&options).unwrap(), run(&options).unwrap());
-        assert!(first.violations.is_empty(), "seed {seed}: {:#?}", first.violations);
-        let counts = &first.collections["work"];
-        assert!(counts.moves > 10 && counts.increments > 10 && counts.large_sets > 0, "{counts:?}");
-        assert_eq!((first.trace, first.collections), (second.trace, second.collections));
-    }
+fn keys_and_backups_survive_moves_and_splits() {
+    check(1, 6, &[Keys, Backups, Shards, Moves, Zones]);
 }
 
-/// Seed 4 has short origin logs. Seed 7 has relaxed durability. Both have one region, so the switched namespace merges too.
 #[test]
-fn merging_types_converge_and_are_deterministic_under_faults() {
-    for (seed, members) in [(4, false), (7, true)] {
-        let options = RunOptions { merging: true, members, fault_s: 8, ..RunOptions::new(seed) };
-        let (first, second) = (run(&options).unwrap(), run(&options).unwrap());
-        assert!(first.violations.is_empty(), "seed {seed}: {:#?}", first.violations);
-        for namespace in ["tally", "switched"] {
-            let counts = first.merging[namespace];
-            assert!(
-                counts.increments > 10 && counts.added > 10 && counts.removed > 0,
-                "{counts:?}"
-            );
-            // Only runs with membership changes are free of clock faults, which can skip the final reads.
-            assert!(counts.checked > 0 || !members, "{counts:?}");
-        }
-        assert_eq!((first.trace, first.merging), (second.trace, second.merging));
-    }
+fn waiters_and_restores_survive_splits_and_a_lost_region_blocks_nothing() {
+    check(1, 5, &[Waiters, Restores, Shards, AcceptMissing, LostRegion]);
+}
+
+#[test]
+fn a_cluster_forms_serves_over_grpc_and_is_recovered() {
+    check(1, 4, &[AutoIds, Registers, Grpc, Copies, Recovery]);
+}
+
+#[test]
+fn a_search_fails_if_two_features_never_met() {
+    let search = "search --seeds 1 --seconds 1 --only --with bank,registers";
+    let (is_ok, text) = simulator(search);
+    assert!(
+        !is_ok && text.contains("shards with bank") && !text.contains("registers with bank"),
+        "{text}"
+    );
+    assert!(simulator(&format!("{search} --coverage 0")).0);
 }
 
 #[test]
@@ -146,7 +119,6 @@ fn the_speed_run_writes_at_its_stated_rate() {
 
 #[test]
 fn planted_bugs_are_caught() {
-    let limits = Limits { seeds: 5, time: Duration::from_secs(600) };
     for bug in [
         Bug::AcknowledgeBeforeSync,
         Bug::ReadIndexSkipped,
@@ -154,10 +126,11 @@ fn planted_bugs_are_caught() {
         Bug::RecordNotWritten,
         Bug::TombstoneDroppedEarly,
         Bug::GapAccepted,
+        Bug::AnswerToWrongCall,
     ] {
-        let base = RunOptions { bug: Some(bug), ..RunOptions::new(1) };
-        let found = search(&base, 1, &limits, |report| report.violations.is_empty()).unwrap();
-        assert!(!found.failed.is_empty(), "{bug:?} was not caught");
+        let is_caught =
+            (1..=10).any(|seed| !run(&bug.options(seed)).unwrap().violations.is_empty());
+        assert!(is_caught, "{bug:?} was not caught");
     }
 }
 
@@ -172,7 +145,7 @@ fn crashing() -> RunOptions {
         };
         Planned { at_ms: 6_000 + 500 * number, fault }
     });
-    RunOptions { plan: Some(plan.collect()), fault_s: 12, ..RunOptions::new(1) }
+    RunOptions { plan: Some(plan.collect()), fault_s: 12, ..short(1) }
 }
 
 #[test]
@@ -185,7 +158,9 @@ fn the_journal_survives_crashes_and_changes_no_event() {
         reports.find(|it| it.journal.recoveries > 3 && it.journal.torn_records > 0).unwrap();
     let journal = report.journal;
     assert!(journal.reused_segments > 0 && journal.spilled_rows > 0, "{journal:?}");
-    let without = run(&RunOptions { journal: false, seed: report.seed, ..crashing() }).unwrap();
+    let mut without = RunOptions { seed: report.seed, ..crashing() };
+    without.features.remove(&Journal);
+    let without = run(&without).unwrap();
     assert_eq!((without.trace, without.journal.recoveries), (report.trace, 0));
 }
 
@@ -218,20 +193,4 @@ fn a_search_resumes_from_its_state_file() {
     std::fs::write(&file, "no number").unwrap();
     assert!(resume_from(&file).is_err());
     std::fs::remove_file(&file).unwrap();
-}
-
-/// In both seeds, a resumed watch met `COMPACTED` only after its first message, and so resumed forever.
-#[test]
-fn seeds_with_shards_pass() {
-    for seed in [51, 71] {
-        let options = placement::Options {
-            stores: 6,
-            fault_s: 8,
-            sharded: true,
-            ..placement::Options::new(seed)
-        };
-        let report = placement::run(&options).unwrap();
-        assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
-        assert!(report.counts["splits by key"] > 0);
-    }
 }

@@ -33,7 +33,7 @@ const SLOW_US: u64 = 1_000_000;
 async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let trace = Trace::new(false);
     let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
-    let peers = [(1, "store-1".to_owned())].into();
+    let peers = [(1, rdb_sim::network::sockets::address(1))].into();
     let mut store = SimStore::new(id, seed, clock, &peers, |config| {
         let eventual = NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
         config.namespaces.insert(CART.0.to_owned(), eventual);
@@ -42,7 +42,7 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
     let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
     let (ended, _) = tokio::sync::mpsc::channel(1);
-    let started = store.start(&network, &Bugs::new(None), &switches, &trace, &ended);
+    let started = store.start(&network, &Bugs::new(None), &[&switches], &trace, &ended);
     started.unwrap();
     sleep(Duration::from_secs(5)).await;
     let timestamp = put(&store, "first").await.unwrap();

@@ -42,7 +42,7 @@ impl Cluster {
         let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
         let mut cluster = Cluster { stores: Vec::new(), network, switches };
         cluster.set_round_trip(round_trip_ms);
-        let peers = (1..=size).map(|id| (id, format!("store-{id}"))).collect();
+        let peers = (1..=size).map(|id| (id, rdb_sim::network::sockets::address(id))).collect();
         for id in 1..=u64::from(size) {
             let (store, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
             let store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
@@ -61,7 +61,7 @@ impl Cluster {
     fn launch(&mut self, store: usize) {
         let (trace, (ended, _)) = (Trace::new(false), tokio::sync::mpsc::channel(1));
         self.stores[store]
-            .start(&self.network, &Bugs::new(None), &self.switches, &trace, &ended)
+            .start(&self.network, &Bugs::new(None), &[&self.switches], &trace, &ended)
             .unwrap();
     }
 

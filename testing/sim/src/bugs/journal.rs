@@ -15,6 +15,7 @@ pub(super) fn alter(bug: Bug, image: &mut Image) {
         Bug::JournalReleasedEarly => {
             image.segments = image.segments.pop_last().into_iter().collect();
         }
+        Bug::JournalWatermarkIgnored => drop(image.segments.remove(&0)),
         _ => {}
     }
 }

@@ -11,9 +11,12 @@ mod collections;
 mod crash;
 mod engine;
 mod eventual;
+pub(crate) mod grpc;
 mod journal;
 mod members;
 mod merging;
+mod needs;
+pub(crate) mod placement;
 mod promises;
 mod switching;
 mod votes;
@@ -140,6 +143,8 @@ pub enum Bug {
     JournalReplayStartsLate,
     /// A crash tears the newest journal segment in the middle of its synced records.
     JournalSegmentTorn,
+    /// Damage to the end of a journal passes for a torn write.
+    JournalWatermarkIgnored,
     /// Journal segments are released before the base has flushed their records.
     JournalReleasedEarly,
     /// A store that is still fetching its first snapshot counts as caught up.
@@ -154,21 +159,52 @@ pub enum Bug {
     AbandonedCountsAsDrained,
     /// A running store is not notified of its removal.
     RemovalNotAnnounced,
+    /// A replica that missed a switch serves a store that knows of it.
+    OlderEpochServed,
+    /// A child starts without its namespace's request ids.
+    ChildWithoutRequestIds,
+    /// The parent keeps expiring the keys of a child.
+    ParentExpiresChildKeys,
+    /// A linearizable read in a child waits only for the entries of the parent.
+    ParentServesChildReads,
+    /// A store deletes its vote with its replica.
+    VoteForgotten,
+    /// A replica that returns numbers its writes from 1 again.
+    SequenceReused,
+    /// A replica is deleted as soon as it has lost its vote.
+    DeletedBeforeFence,
+    /// A snapshot of the parent also replaces the records of its children.
+    OverlappingSnapshot,
+    /// A forwarded eventual write does not say that another replica may have applied it.
+    RetryAtOtherReplica,
+    /// A child ignores session tokens, which name its parent.
+    AncestorTokenIgnored,
+    /// The holds of a backup have no effect, and it does not notice.
+    BackupHoldUnconfirmed,
+    /// A sleeping replica takes no part in an election until a client's request wakes it.
+    FollowerNeverWakes,
+    /// A split by key copies no request ids.
+    ShardWithoutRequestIds,
+    /// A split by key overlooks the newest write.
+    ShardLacksLateWrite,
+    /// A split by key leaves the child's keys in the parent too.
+    ParentKeepsMovedKeys,
+    /// A shard that was split off ignores session tokens.
+    ShardIgnoresToken,
+    /// The gRPC transport delivers a response to the wrong call.
+    AnswerToWrongCall,
+    /// A caller of `rdb-client` retries a write with an unknown outcome without a request id.
+    RepeatedWithoutId,
 }
 
 impl Bug {
-    /// Whether the bug needs a run with bank transfers.
-    pub fn is_about_transactions(self) -> bool {
-        (Bug::TxnComparesDropped..=Bug::TxnAppliedTwice).contains(&self)
-    }
-
     /// Whether the bug needs a run with Redis commands on collections.
-    pub fn is_about_collections(self) -> bool {
+    fn is_about_collections(self) -> bool {
         (Bug::JobRunTwice..=Bug::SweepSkipsRows).contains(&self)
     }
 
     /// Whether the bug needs a run with Redis commands that merge.
-    pub fn is_about_merging(self) -> bool {
+    fn is_about_merging(self) -> bool {
         (Bug::IncrementSentAsPut..=Bug::SyncDropsMergeStates).contains(&self)
     }
 
@@ -178,8 +214,19 @@ impl Bug {
     }
 
     /// Whether the bug needs a run with membership changes.
-    pub fn is_about_members(self) -> bool {
-        self >= Bug::PromotedEarly
+    fn is_about_members(self) -> bool {
+        (Bug::PromotedEarly..=Bug::RemovalNotAnnounced).contains(&self)
+    }
+
+    fn is_about_placement(self) -> bool {
+        (Bug::OlderEpochServed..=Bug::ShardIgnoresToken).contains(&self)
+    }
+}
+
+impl std::fmt::Display for Bug {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        clap::ValueEnum::to_possible_value(self)
+            .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
 }
 
@@ -230,7 +277,7 @@ impl Bugs {
     pub fn taps(&self) -> Vec<Arc<dyn Tap>> {
         match self.bug {
             None => Vec::new(),
-            Some(bug) if bug.is_about_journal() => Vec::new(),
+            Some(bug) if bug.is_about_journal() || bug.is_about_placement() => Vec::new(),
             Some(bug) if bug.is_about_members() => {
                 vec![Arc::new(members::Forger::new(bug, self.disks.clone()))]
             }

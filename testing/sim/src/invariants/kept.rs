@@ -13,6 +13,8 @@ use std::ops::RangeInclusive;
 
 /// The invariant's name in reports.
 pub const NAME: &str = "no acknowledged eventual write lost";
+/// The event of a write that is quarantined, or that only a removed store holds.
+pub const LEFT_OUT: &str = "writes left out";
 /// The name under which resurrected keys are reported.
 pub const RESURRECTED: &str = "no resurrection";
 

@@ -45,10 +45,10 @@ impl Call {
         seals.iter().take(last + 1).skip(first).any(|(_, stores)| !stores.contains(&self.store))
     }
 
-    fn precedes(&self, later: &Call, clocks_are_right: bool) -> bool {
-        let is_timely = clocks_are_right && !later.may_be_backdated;
+    fn precedes(&self, later: &Call, faults: Faults<'_>) -> bool {
+        let is_timely = faults.clocks_are_right && !later.may_be_backdated;
         self.acknowledged_ms.is_some_and(|at_ms| {
-            (self.store == later.store && at_ms < later.began_ms)
+            (!faults.may_forward && self.store == later.store && at_ms < later.began_ms)
                 || (is_timely && at_ms + ORDERED_AFTER_MS < later.began_ms)
         })
     }
@@ -61,6 +61,8 @@ pub struct Faults<'a> {
     pub may_be_lost: &'a dyn Fn(&Call) -> bool,
     /// Whether no clock has ever jumped or drifted.
     pub clocks_are_right: bool,
+    /// Whether a store may have passed its calls to different replicas.
+    pub may_forward: bool,
 }
 
 impl Faults<'_> {
@@ -132,7 +134,7 @@ impl Elements {
         for (element, call) in self.added.iter().filter(|(element, _)| !present.contains(element)) {
             let may_hide = |removal: &Removal| match removal.element {
                 Some(removed) => removed == *element,
-                None => !removal.call.precedes(call, faults.clocks_are_right),
+                None => !removal.call.precedes(call, faults),
             };
             if !self.removals.iter().any(may_hide) && faults.is_certain(call) {
                 return Err(format!("element {element} is missing after its addition by {call:?}"));
@@ -165,7 +167,7 @@ mod tests {
 
     /// The writes of store 3 may be lost.
     fn faults(clocks_are_right: bool) -> Faults<'static> {
-        Faults { may_be_lost: &is_at_store_3, clocks_are_right }
+        Faults { may_forward: false, may_be_lost: &is_at_store_3, clocks_are_right }
     }
 
     #[test]

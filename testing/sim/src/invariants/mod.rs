@@ -19,6 +19,7 @@
 //! | [`no_panic`] | no store task panics |
 //! | [`liveness`] | reads and writes resume after healing |
 //! | [`stays_up`] | no store with a healthy disk stops itself |
+//! | [`leaks`] | no rows outlast their replica |
 //! | [`journal_intact`] | a journal recovers exactly the batches that survived a crash |
 //!
 //! For eventual namespaces:
@@ -67,6 +68,7 @@ pub mod freshness;
 pub mod in_time;
 pub mod journal_intact;
 pub mod kept;
+pub(crate) mod leaks;
 pub mod linearizable;
 pub mod listed_by_all;
 pub mod liveness;

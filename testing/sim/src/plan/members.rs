@@ -37,28 +37,17 @@ pub enum Change {
 }
 
 /// Generates a seed's usual faults and switches, plus membership changes and faults that target them.
-///
-/// Clock faults, flipped bits and config votes are left out, because their checks assume fixed members.
 pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) -> Vec<Planned> {
     let positions: Vec<StoreId> = (1..=stores + 1).filter_map(StoreId::new).collect();
     let mut planned = plan(seed, &positions, from_ms, until_ms);
-    planned.retain(|it| {
-        use Fault::{ClockDrift, ClockJump, Declare, FlipBit, Repair};
-        !matches!(
-            it.fault,
-            ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Repair(_) | Declare(..)
-        )
-    });
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x3e3be5);
-    // In half of the runs no store is abandoned, so no write may be lost.
-    let may_abandon = rng.random_bool(0.5);
     let mut at_ms = from_ms;
     while at_ms < until_ms {
         let [receiver, store] = [(); 2].map(|()| positions[rng.random_range(0..positions.len())]);
         let change = match rng.random_range(0..100) {
-            0..25 if may_abandon => Change::Replace { store, isolated: rng.random_bool(0.6) },
-            0..55 => Change::Join { non_voting: rng.random_bool(0.2) },
-            55..90 => Change::Remove { store, accept_missing: may_abandon && rng.random_bool(0.5) },
+            0..20 => Change::Replace { store, isolated: rng.random_bool(0.6) },
+            20..55 => Change::Join { non_voting: rng.random_bool(0.2) },
+            55..90 => Change::Remove { store, accept_missing: rng.random_bool(0.3) },
             _ => Change::OtherRole(store),
         };
         let mut add = |at_ms: u64, fault| {
@@ -131,7 +120,7 @@ impl Fault {
             | Fault::Switch(store, _)
             | Fault::Declare(store, _)
             | Fault::Members(store, _) => stores.push(store),
-            Fault::Weather(_) | Fault::CrashAtStep { .. } => {}
+            Fault::Weather(_) | Fault::Episode(..) | Fault::CrashAtStep { .. } => {}
         }
         stores.into_iter().for_each(|store| *store = at(*store));
         fault

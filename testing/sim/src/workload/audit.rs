@@ -58,37 +58,8 @@ pub(crate) async fn call_with_retries<T: Send + 'static>(
     }
 }
 
-/// Puts and deletes keys at `store`, to see whether it serves.
-///
-/// # Errors
-/// A call fails.
-pub(crate) async fn probe(
-    client_net: &ClientNetwork,
-    ledger: &Ledger,
-    store: StoreId,
-) -> Result<(), CallError> {
-    for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
-        // Use both ends of the key space, to reach every region.
-        for at in [0, u64::MAX / 2] {
-            let value = ledger.value();
-            let register = at + (1 << 40) + u64::from(store.get());
-            let message = kv::PutRequest {
-                namespace: namespace.to_owned(),
-                key: format!("{}{register}", if at == 0 { "a" } else { "z" }).into(),
-                value: number(value),
-                request_id: format!("probe {value}").into(),
-                ..Default::default()
-            };
-            client_net.call(store, CALL_TIMEOUT, put(message.clone())).await?;
-            let message = kv::DeleteRequest {
-                namespace: namespace.to_owned(),
-                key: message.key,
-                ..Default::default()
-            };
-            client_net.call(store, CALL_TIMEOUT, delete(message)).await?;
-        }
-    }
-    Ok(())
+pub(crate) fn failed_at(store: StoreId, what: &str) -> impl Fn(CallError) -> String {
+    move |error| format!("{what} failed at store {store}: {}: {}", error.reason, error.message)
 }
 
 /// Deletes an unused key at each end of a namespace, to see whether `store` accepts writes in all its regions.

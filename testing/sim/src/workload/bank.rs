@@ -11,6 +11,7 @@ use rdb_testkit::workload::teller::Teller;
 use std::time::Duration;
 use tokio::time::Instant;
 
+pub(crate) const BANK: &str = "bank";
 /// The invariant's name in reports.
 const NAME: &str = "bank balances";
 
@@ -36,7 +37,9 @@ impl Workload for Bank {
     async fn step(&mut self, client: &mut Client) {
         let healed = Duration::from_millis(client.env.until_ms);
         let is_last = client.env.trace.now() >= healed + PROFILE.retry_timeout;
-        let Ok(audit) = call(client, &self.ledger, "audit", txn(self.teller.audit())).await else {
+        let mut audit = self.teller.audit();
+        audit.namespace = BANK.to_owned();
+        let Ok(audit) = call(client, &self.ledger, "audit", txn(audit)).await else {
             if client.env.trace.now() > healed + 10 * Duration::from_millis(liveness::WITHIN_MS) {
                 self.fail(liveness::NAME, "no audit succeeds".to_owned());
             }
@@ -50,6 +53,7 @@ impl Workload for Bank {
             self.done = true;
             return;
         }
+        transfer.namespace = BANK.to_owned();
         transfer.request_id = client.pick_request_id();
         let id = &transfer.request_id;
         match write(client, &self.ledger, "transfer", id, || txn(transfer.clone())).await {
@@ -63,6 +67,7 @@ impl Workload for Bank {
     }
 
     fn next_start(&mut self, client: &mut Client) -> Option<Instant> {
-        (!self.done).then(|| Instant::now() + Duration::from_millis(client.rng.random_range(0..40)))
+        (!self.done)
+            .then(|| Instant::now() + client.pace.mul_f64(client.rng.random_range(0.0..2.0)))
     }
 }

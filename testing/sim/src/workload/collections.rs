@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The strong namespace. Its name sorts last, so it changes no other namespace's id and lies in one region.
+/// The strong namespace. Its keys are in one group, so that it can be sharded.
 pub(crate) const WORK: &str = "work";
 
 /// The stores' `resp.script_timeout`. A job that runs alone may exceed its deadline by this much.
@@ -62,13 +62,13 @@ impl Workload for Collections {
         let id = client.number * IDS_PER_CLIENT + self.last_id;
         match client.rng.random_range(0..100) {
             0..28 => {
-                let result = self.call(client, "push", &format!("RPUSH queue {id}")).await;
+                let result = self.call(client, "push", &format!("RPUSH {{j}}queue {id}")).await;
                 self.history.pushed(id, &result);
             }
-            28..40 => self.take(client, "LMOVE queue taken LEFT RIGHT").await,
-            40..60 => self.take(client, "BLMOVE queue taken LEFT RIGHT 0.2").await,
+            28..40 => self.take(client, "LMOVE {j}queue {j}taken LEFT RIGHT").await,
+            40..60 => self.take(client, "BLMOVE {j}queue {j}taken LEFT RIGHT 0.2").await,
             60..80 => {
-                let job = format!("HINCRBY counters {id} 1; HINCRBY totals all 1");
+                let job = format!("HINCRBY {{j}}counters {id} 1; HINCRBY {{j}}totals all 1");
                 let result = self.call(client, "increment", &job).await;
                 self.history.incremented(id, &result);
             }
@@ -99,13 +99,14 @@ impl Collections {
         };
         let (start, expires) = (client.rng.random_range(0..8), client.rng.random_bool(0.2));
         let (end, flag) = (start + size, u8::from(expires));
-        let mut job = format!("HSET written start {start} end {end} expires {flag}; DEL set");
+        let mut job =
+            format!("HSET {{j}}written start {start} end {end} expires {flag}; DEL {{j}}set");
         if size > 0 {
-            job.push_str("; SADD set");
+            job.push_str("; SADD {j}set");
             job.extend((start..end).map(|member| format!(" {member}")));
         }
         if expires {
-            job.push_str(&format!("; PEXPIRE set {}", client.rng.random_range(1..400)));
+            job.push_str(&format!("; PEXPIRE {{j}}set {}", client.rng.random_range(1..400)));
         }
         if self.call(client, "replace", &job).await.is_ok() {
             self.history.replaced(size > 256);

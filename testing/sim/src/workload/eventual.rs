@@ -62,6 +62,8 @@ struct Shared {
     full_until_ms: BTreeMap<StoreId, u64>,
     /// Whether a removal was requested. Its seal pauses writes, and needs a quorum to end.
     may_fence: bool,
+    /// Whether a store may have no replica, and so depend on others.
+    may_forward: bool,
     /// Whether a removal was allowed to leave a store out.
     may_leave_out: bool,
 }
@@ -81,6 +83,11 @@ impl EventualLedger {
     pub fn crashed(&self, store: StoreId) {
         let at_ms = self.trace.now_ms();
         self.shared.lock().writes.crashed(store, at_ms);
+    }
+
+    /// Records that a store may have no replica.
+    pub fn may_forward(&self) {
+        self.shared.lock().may_forward = true;
     }
 
     /// Records that a removal was requested.
@@ -112,7 +119,7 @@ impl EventualLedger {
     /// Checks that a store had a valid reason to fail a write that was sent at `sent_ms`.
     fn check_rejection(&self, store: StoreId, at: &NamespacedKey, error: &CallError, sent_ms: u64) {
         let shared = self.shared.lock();
-        let served = shared.served.contains(&(store, at.0, at.1[0]));
+        let served = !shared.may_forward && shared.served.contains(&(store, at.0, at.1[0]));
         let was_full = shared.full_until_ms.get(&store) > Some(&sent_ms);
         let is_fenced = error.reason == "NO_QUORUM" && shared.may_fence;
         let verdict = accepted::check(store, &error.reason, served && !is_fenced, was_full)
@@ -153,8 +160,9 @@ pub(crate) struct Eventual {
     /// clients keep all stores busy.
     has_session: bool,
     session: sessions::Session,
-    /// Session tokens by namespace and key prefix, which determine the region.
-    tokens: BTreeMap<(&'static str, u8), SessionToken>,
+    is_sharded: bool,
+    /// Session tokens by [`Eventual::scope`].
+    tokens: BTreeMap<NamespacedKey, SessionToken>,
     /// The newest version that the session has seen: its next write is newer.
     newest: u64,
 }
@@ -169,14 +177,17 @@ impl Workload for Eventual {
                 let ttl_ms = client.rng.random_range(200..8_000);
                 self.write(client, ttl_ms).await;
             }
+            // The token of a sharded scan is a cursor.
+            _ if self.is_sharded => self.read(client).await,
             _ => self.scan(client).await,
         }
     }
 }
 
 impl Eventual {
-    pub(crate) fn new(client: &Client, ledger: EventualLedger) -> Eventual {
+    pub(crate) fn new(client: &Client, ledger: EventualLedger, is_sharded: bool) -> Eventual {
         Eventual {
+            is_sharded,
             ledger,
             has_session: client.number.is_multiple_of(2),
             session: sessions::Session::default(),
@@ -278,7 +289,10 @@ impl Eventual {
         let mut shared = self.ledger.shared.lock();
         // A crash may have lost a relaxed write together with its request id, so the repeat is a new write. The same
         // holds for a quarantined write.
-        if shared.may_leave_out || (write.relaxed && shared.writes.crashed_since(store, at_ms)) {
+        if shared.may_leave_out
+            || (write.relaxed
+                && shared.writes.crashed_since(Timestamp(version).store().unwrap_or(store), at_ms))
+        {
             shared.writes.began(at.clone(), write);
             return;
         }
@@ -353,8 +367,13 @@ impl Eventual {
         if self.has_session { self.newest } else { 0 }
     }
 
+    /// A prefix of the key whose keys are all in one region.
+    fn scope(&self, at: &NamespacedKey) -> NamespacedKey {
+        if self.is_sharded { at.clone() } else { (at.0, at.1.slice(..1)) }
+    }
+
     fn options(&self, at: &NamespacedKey) -> kv::ReadOptions {
-        let token = self.tokens.get(&(at.0, at.1[0]));
+        let token = self.tokens.get(&self.scope(at));
         let token = token.filter(|_| self.has_session);
         kv::ReadOptions {
             session: token.map(SessionToken::encode).unwrap_or_default(),
@@ -430,10 +449,12 @@ impl Eventual {
         let Some(token) = SessionToken::decode(&receipt.session) else {
             return;
         };
-        match self.tokens.entry((at.0, at.1[0])) {
+        match self.tokens.entry(self.scope(at)) {
             Entry::Occupied(mut known) => {
-                let is_same_region = known.get_mut().join(&token);
-                debug_assert!(is_same_region);
+                // A shard begins with all that its parent had.
+                if !known.get_mut().join(&token) && token.region() > known.get().region() {
+                    known.insert(token);
+                }
             }
             Entry::Vacant(entry) => drop(entry.insert(token)),
         }

@@ -27,7 +27,8 @@ struct Shared {
     puts: nothing_lost::Puts,
     /// Keys for which every put was rejected as not applied.
     refused_puts: BTreeSet<u64>,
-    freshness: freshness::Freshness,
+    /// By namespace, because those that a region has split off keep its id in receipts.
+    freshness: BTreeMap<u32, freshness::Freshness>,
     answers: answered_once::Answers,
     tally: Tally,
     next_value: u64,
@@ -101,7 +102,11 @@ impl Ledger {
         *shared.tally.by_second.entry(now_ms / 1_000).or_default() += 1;
         if let Some(receipt) = receipt {
             let region = RegionId(receipt.region_id);
-            shared.freshness.acknowledged(region, receipt.revision, now_ms);
+            shared.freshness.entry(receipt.namespace_id).or_default().acknowledged(
+                region,
+                receipt.revision,
+                now_ms,
+            );
         }
     }
 
@@ -112,9 +117,13 @@ impl Ledger {
         let Some(receipt) = receipt else { return };
         let region = RegionId(receipt.region_id);
         let known = SessionToken::decode(session)
-            .filter(|token| token.region() == region)
+            .filter(|token| {
+                token.region() == region
+                    && SessionToken::decode(&receipt.session)
+                        .is_some_and(|it| it.namespace() == token.namespace())
+            })
             .map_or(0, |token| token.revision());
-        let verdict = shared.freshness.answered(
+        let verdict = shared.freshness.entry(receipt.namespace_id).or_default().answered(
             region,
             receipt.revision,
             started_ms,

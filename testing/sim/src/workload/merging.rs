@@ -20,7 +20,7 @@ use rand::RngExt;
 use rdb_types::{Durability, StoreId};
 use std::time::Duration;
 
-/// The namespace that is always eventual. Its name sorts after the last region boundary.
+/// The namespace that is always eventual.
 pub(crate) const MERGED: &str = "tally";
 /// The start of every key of this workload.
 pub(crate) const KEY_PREFIX: &str = "merge:";
@@ -237,7 +237,8 @@ impl Merging {
         job: &str,
     ) -> Option<(Call, Vec<Vec<u64>>)> {
         let may_be_backdated = client.env.net.running().iter().any(|(id, process)| {
-            *id == store && process.core.manager().context().clock.ttl_start_ms() > 0
+            (*id == store || process.core.namespaces().tables().placement().is_some())
+                && process.core.manager().context().clock.ttl_start_ms() > 0
         });
         let call =
             Call { store, began_ms: client.now_ms(), acknowledged_ms: None, may_be_backdated };

@@ -26,7 +26,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The namespace that switches modes. It has the highest id of the declared namespaces.
+/// The namespace that switches modes.
 pub const SWITCHED: &str = "switched";
 
 pub(crate) const PROFILE: Profile = Profile {
@@ -62,7 +62,7 @@ struct Shared {
     left_out: bool,
     /// Values that a write and its repeat may both have written, each with its own version.
     rewritten: BTreeSet<u64>,
-    listed: BTreeSet<(Bytes, Timestamp)>,
+
     next_value: u64,
 }
 
@@ -107,39 +107,6 @@ impl SwitchedLedger {
     /// Records that a switch may leave a store out, so writes that only that store holds may be quarantined.
     pub fn may_leave_out(&self) {
         self.shared.lock().left_out = true;
-    }
-
-    /// Records the writes that a store lists as quarantined, each with the epoch in which it was accepted. Returns the
-    /// number of new ones.
-    pub fn quarantine(&self, rows: Vec<(Bytes, Timestamp, u64)>) -> u64 {
-        let mut shared = self.shared.lock();
-        if !shared.left_out
-            && let Some((key, timestamp, _)) = rows.first()
-        {
-            let why = format!(
-                "{timestamp:?} of key {} is quarantined, but no switch was allowed to exclude a store",
-                key.escape_ascii()
-            );
-            self.findings.report(crate::invariants::kept::NAME, why);
-        }
-        let mut new = 0;
-        for (key, timestamp, epoch) in rows {
-            if !shared.listed.insert((key.clone(), timestamp)) {
-                continue;
-            }
-            new += 1;
-            // If its log was truncated, a store lists only the last write of a key, and not the writes that it
-            // replaced.
-            let acked = shared.acked.iter().filter(|ack| {
-                ack.key == key && ack.epoch == epoch && ack.timestamp.store() == timestamp.store()
-            });
-            let before: Vec<Timestamp> =
-                acked.map(|ack| ack.timestamp).filter(|older| *older < timestamp).collect();
-            for timestamp in before.into_iter().chain([timestamp]) {
-                shared.writes.quarantine((SWITCHED, key.clone()), timestamp);
-            }
-        }
-        new
     }
 
     /// Records that a write is quarantined, or that only a removed store holds it.
@@ -198,8 +165,8 @@ pub(crate) struct Switched {
     swaps: bool,
     /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
-    /// The highest epoch seen for each key prefix.
-    seen_epochs: BTreeMap<u8, u64>,
+    /// The highest epoch seen for each key. Shards differ.
+    seen_epochs: BTreeMap<Bytes, u64>,
 }
 
 /// A store's response to a write.
@@ -269,7 +236,7 @@ impl Switched {
     }
 
     fn seen_epoch(&self, key: &Bytes) -> u64 {
-        if self.sends_epoch { self.seen_epochs.get(&key[0]).copied().unwrap_or(0) } else { 0 }
+        if self.sends_epoch { self.seen_epochs.get(key).copied().unwrap_or(0) } else { 0 }
     }
 
     /// Records a receipt, and returns its region, epoch and mode.
@@ -281,7 +248,7 @@ impl Switched {
     ) -> ((RegionId, u64), Mode) {
         let region = RegionId(receipt.region_id);
         let mode = convert::mode(receipt.mode).unwrap_or_default();
-        let seen_epochs = self.seen_epochs.entry(key[0]).or_default();
+        let seen_epochs = self.seen_epochs.entry(key.clone()).or_default();
         *seen_epochs = receipt.epoch.max(*seen_epochs);
         if let Some(store) = StoreId::new(u64::from(receipt.store_id)) {
             let strong = mode == Mode::Strong;
@@ -442,7 +409,7 @@ impl Switched {
                 shared.acked.push(Acked {
                     key: key.clone(),
                     timestamp,
-                    store,
+                    store: timestamp.store().unwrap_or(store),
                     region: scope.0,
                     mode,
                     epoch: scope.1,

@@ -2,10 +2,14 @@
 
 use super::World;
 use crate::disk::DiskSettings;
+use crate::episodes::Episodes;
+use crate::features::Feature;
 use crate::network::Weather;
 use crate::plan::{CorruptionSite, Fault, Keep, Step, SwitchRequest};
 use crate::store::SimStore;
 use crate::workload::switched::SWITCHED;
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use rdb_proto::convert;
 use rdb_proto::raft::SetTarget;
 use rdb_raft::transport::Lane;
@@ -21,9 +25,29 @@ impl World {
         if matches!(fault, Fault::ClockJump(..) | Fault::ClockDrift(..)) {
             self.eventual_ledger.record_clock_fault();
             self.switched_ledger.record_clock_fault();
+            self.keys.shared.lock().writes.record_clock_fault();
+        }
+        // An operator's command counts only once it has an effect.
+        if !matches!(fault, Fault::Episode(..)) {
+            fault
+                .needs()
+                .iter()
+                .filter(|it| **it >= Feature::Partitions)
+                .for_each(|it| self.counts.exercise(*it));
         }
         match fault {
-            Fault::Cuts(_, cut) => self.network.set_cuts(cut.clone()),
+            Fault::Episode(episode, seed) => {
+                let episodes = Episodes {
+                    options: self.options.clone(),
+                    operator: self.operator.clone(),
+                    faults: self.outages.clone(),
+                    steps: self.steps.clone(),
+                    counts: self.counts.clone(),
+                    rng: Xoshiro256PlusPlus::seed_from_u64((*seed).into()),
+                };
+                self.episodes.spawn_local(episodes.run(*episode));
+            }
+            Fault::Cuts(_, cut) => self.outages.partition(cut.clone()),
             Fault::Weather(weather) => self.network.set_weather(*weather),
             Fault::Crash { stores, down_ms, keep } => {
                 for id in stores {
@@ -132,7 +156,7 @@ impl World {
         }
         // The planted bug allows an exclusion that the ledger does not record.
         if set.mode == wire(Mode::Strong) && self.bugs.leaves_out_unasked() {
-            let other = self.ids.iter().find(|other| **other != id);
+            let other = self.stores.keys().find(|other| **other != id);
             set.accept_missing.extend(other.map(|other| u32::from(other.get())));
         }
         let pending =
@@ -191,14 +215,11 @@ impl World {
 
     /// Heals all faults, and starts the stores that are down.
     pub(super) async fn heal(&mut self) {
-        self.trace.record(format_args!("healing"));
-        self.network.set_cuts(BTreeSet::new());
-        self.network.set_weather(Weather::HEALTHY);
-        self.network.unclog();
+        self.episodes.shutdown().await;
+        self.outages.heal();
         self.crash_trigger.cancel_all();
         let mut with_failed_sync = Vec::new();
         for (id, store) in &self.stores {
-            store.disk.engine.set_full(false);
             self.eventual_ledger.set_full(*id, false);
             store.disk.configure(|settings| *settings = DiskSettings::HEALTHY);
             if store.disk.engine.is_failing() {
@@ -211,9 +232,6 @@ impl World {
         // A disk whose sync failed recovers only when its machine reboots.
         for id in with_failed_sync {
             self.crash(id, Keep::Nothing, Duration::ZERO).await;
-        }
-        for at in self.due.values_mut() {
-            *at = Instant::now();
         }
     }
 }

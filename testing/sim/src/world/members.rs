@@ -1,7 +1,10 @@
 //! Simulates the operator in a run with membership changes, and checks their outcome.
 
 use super::{OBSERVE_INTERVAL, World};
+use super::{RunOptions, setup};
+use crate::features::Feature;
 use crate::invariants::{kept, members};
+use crate::outages::Outage;
 use crate::plan::Keep;
 use crate::plan::members::Change;
 use crate::store::SimStore;
@@ -16,33 +19,44 @@ use rdb_runtime::store_keys;
 use rdb_server::api::{Caller, RequestContext};
 use rdb_storage::{Family, View};
 use rdb_types::{NamespaceId, StoreId, Timestamp};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Stores that can join in one run.
-pub(super) const SPARES: u64 = 8;
-/// No store joins while this many exist.
-const MAX_STORES: usize = 6;
+const SPARES: u16 = 8;
+/// No store joins while there are this many more than at first.
+const MAX_GROWTH: u64 = 3;
 /// Downtime of a replaced store, unless it is removed sooner.
 const REPLACED_DOWNTIME: Duration = Duration::from_secs(6);
 
-/// The stores that the simulated operator manages.
-#[derive(Default)]
-pub(super) struct Operator {
+/// The stores that are not in the cluster.
+pub(super) struct Fleet {
     /// Stores that have not been started yet, the next one last.
     pub(super) spares: Vec<SimStore>,
     /// Stores that have stopped for good.
-    former: Vec<SimStore>,
-    /// Partitioned stores that are being replaced, with the time at which each partition ends.
-    isolated: Vec<(StoreId, Instant)>,
+    pub(super) former: Vec<SimStore>,
+    /// The highest id of the initial stores.
+    last_initial: u16,
 }
 
-impl Operator {
-    /// The number of stores that have stopped for good.
-    pub(super) fn departed(&self) -> u64 {
-        self.former.len() as u64
+impl Fleet {
+    pub(super) fn new(
+        options: &RunOptions,
+        stores: &BTreeMap<StoreId, SimStore>,
+        began: Instant,
+    ) -> Fleet {
+        let last_initial = stores.keys().last().map_or(0, |id| id.get());
+        let ids = (last_initial + 1..=last_initial + SPARES)
+            .rev()
+            .filter(|_| options.has(Feature::Members));
+        Fleet {
+            spares: ids.filter_map(|id| setup::store(options, id, began)).collect(),
+            former: Vec::new(),
+            last_initial,
+        }
     }
 }
 
@@ -55,7 +69,12 @@ impl World {
                 self.may_leave_out();
                 self.eventual_ledger.may_fence();
                 if isolated {
-                    self.operator.isolated.push((store, Instant::now() + REPLACED_DOWNTIME));
+                    let (outages, for_ms) =
+                        (self.outages.clone(), REPLACED_DOWNTIME.as_millis() as u64);
+                    self.episodes.spawn(async move {
+                        outages.inject(Outage::Isolate, &[store], for_ms).await;
+                        None
+                    });
                 } else {
                     self.crash(store, Keep::Some, REPLACED_DOWNTIME).await;
                 }
@@ -71,7 +90,7 @@ impl World {
             }
             Change::OtherRole(store) => {
                 let non_voting =
-                    self.tables().stores.get(&store).is_some_and(|row| !row.non_voting);
+                    self.operator.tables().stores.get(&store).is_some_and(|row| !row.non_voting);
                 role = Some(SetMemberRoleRequest { store_id: u32::from(store.get()), non_voting });
             }
         }
@@ -99,48 +118,46 @@ impl World {
     }
 
     async fn join(&mut self, non_voting: bool, replace: Option<StoreId>) {
-        if self.ids.len() >= MAX_STORES {
+        if self.stores.len() as u64 >= self.options.stores + MAX_GROWTH {
             return;
         }
-        let Some(store) = self.operator.spares.pop() else {
+        let Some(store) = self.fleet.spares.pop() else {
             return;
         };
         let id = store.id;
-        store.joins(self.options.stores + SPARES, non_voting, replace);
+        let others = self.stores.values().chain(self.fleet.spares.iter().rev());
+        store.joins(others.map(|it| it.address.clone()).collect(), non_voting, replace);
         self.stores.insert(id, store);
-        self.ids.push(id);
-        self.client_net.set_stores(self.ids.clone());
+
+        self.client_net.set_stores(self.ids());
         self.start(id).await;
     }
 
     /// Retires a store that stopped because it was removed or may not join. Returns whether it did.
     pub(super) async fn departs(&mut self, id: StoreId, why: &str) -> bool {
-        if !self.options.members || !members::is_rejected(why) {
+        if !self.has(Feature::Members) && !self.has(Feature::LostRegion)
+            || !members::is_rejected(why)
+        {
             return false;
         }
         self.crash(id, Keep::Everything, Duration::ZERO).await;
-        self.due.remove(&id);
-        self.ids.retain(|other| *other != id);
-        self.client_net.set_stores(self.ids.clone());
-        self.operator.former.extend(self.stores.remove(&id));
+        self.fleet.former.extend(self.stores.remove(&id));
+        self.client_net.set_stores(self.ids());
         true
     }
 
-    /// The newest tables of any running store.
-    pub(super) fn tables(&self) -> Arc<MetaState> {
-        let running = self.stores.values().filter_map(SimStore::process);
-        let newest = running.map(|it| it.core.namespaces()).max_by_key(|it| it.applied_index());
-        newest.map(|it| it.tables()).unwrap_or_default()
-    }
-
-    /// Keeps replaced stores partitioned, and checks the voters.
-    pub(super) fn check_members(&mut self) {
-        self.operator.isolated.retain(|(_, until)| *until > Instant::now());
-        self.network.isolate(self.operator.isolated.iter().map(|(store, _)| *store).collect());
+    /// Checks that the stores that joined vote only in regions that they hold.
+    pub(super) fn check_voters(&self) {
         let running = self.stores.values().filter_map(SimStore::process);
         for peer in running.flat_map(|process| process.core.manager().peers()) {
+            // A replica of another region may not know yet that a voter has moved away.
+            if peer.id().0 > 2 {
+                continue;
+            }
             let voters = peer.cell().with(Summary::members).voters.into_iter();
-            for voter in voters.filter(|voter| u64::from(voter.get()) > self.options.stores) {
+            for voter in voters.filter(|voter| {
+                voter.get() > self.fleet.last_initial && !self.corrupted.contains(voter)
+            }) {
                 let Some(store) = self.stores.get(&voter) else {
                     continue;
                 };
@@ -153,25 +170,9 @@ impl World {
         }
     }
 
-    /// Waits until the running stores are exactly the members, each in its role.
-    pub(super) async fn settle_members(&mut self) {
-        let give_up = Instant::now() + Duration::from_millis(members::WITHIN_MS);
-        let mut settled_since = Instant::now();
-        // A request that was in flight when the faults healed may still take effect.
-        while settled_since.elapsed() < Duration::from_secs(3) {
-            match self.unsettled_member() {
-                Some((invariant, why)) if Instant::now() >= give_up => {
-                    return self.findings.report(invariant, why);
-                }
-                Some(_) => settled_since = Instant::now(),
-                None => {}
-            }
-            self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
-        }
-    }
-
-    fn unsettled_member(&self) -> Option<(&'static str, String)> {
-        let tables = self.tables();
+    /// Says why the running stores are not exactly the members, each in its role.
+    pub(super) fn unsettled_member(&self) -> Option<(&'static str, String)> {
+        let tables = self.operator.tables();
         let unfinished = |why| Some((members::CHANGES_FINISH, why));
         let voters = tables.voters();
         let all: BTreeSet<StoreId> = tables.stores.keys().copied().collect();
@@ -190,7 +191,8 @@ impl World {
             }
             for peer in process.core.manager().peers() {
                 let members = peer.cell().with(Summary::members);
-                if members.voters != voters || members.all != all {
+                if tables.placement().is_none() && (members.voters != voters || members.all != all)
+                {
                     return unfinished(format!(
                         "store {id} has {members:?} in region {}: {waits:?}",
                         peer.id()
@@ -198,40 +200,13 @@ impl World {
                 }
             }
         }
-        let outsider = self.ids.iter().find(|id| !all.contains(id))?;
+        let outsider = self.stores.keys().find(|id| !all.contains(id))?;
         match tables.removed.contains_key(outsider) {
             true => Some((
                 members::REMOVED_STORES_STOP,
                 format!("store {outsider} was removed and still runs"),
             )),
             false => unfinished(format!("store {outsider} has neither joined nor been refused")),
-        }
-    }
-
-    /// Records in the ledgers the quarantined writes, and those that only a removed store can export.
-    pub(super) fn account_for_left_out_writes(&self) {
-        let names = [eventual::SYNCED, eventual::RELAXED, SWITCHED];
-        let left_out = |name: &str, key, timestamp| match names.into_iter().find(|it| *it == name) {
-            Some(SWITCHED) => self.switched_ledger.left_out(key, timestamp),
-            Some(name) => self.eventual_ledger.left_out((name, key), timestamp),
-            None => {}
-        };
-        for store in &self.operator.former {
-            let exported =
-                store.unreplicated(|name, row| left_out(name, row.key, Timestamp(row.timestamp)));
-            self.findings.check(kept::NAME, exported);
-        }
-        let tables = self.tables();
-        for (store, row) in self
-            .stores
-            .values()
-            .flat_map(|store| tables.namespaces.values().map(move |row| (store, row)))
-        {
-            for (key, timestamp, _) in
-                listed(store.disk.engine.as_ref(), NamespaceId(row.id)).unwrap_or_default()
-            {
-                left_out(&row.name, key, timestamp);
-            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::World;
 use crate::client_network::CallError;
+use crate::features::Feature;
 use crate::invariants::kept::Writes;
 use crate::invariants::liveness;
 use crate::invariants::merging::{Call, Faults};
@@ -17,37 +18,36 @@ const READS_PER_JOB: usize = 32;
 
 impl World {
     /// The clients must have stopped, and the replicas converged.
-    pub(super) async fn check_merging(&mut self) {
+    pub(super) async fn check_merging(&mut self) -> Option<()> {
         let clocks_are_right = self.eventual_ledger.with_writes(Writes::clocks_are_right);
         for history in self.merging.clone() {
             // After clock skew, a switch may stay unfinished.
             if history.namespace == MERGED || self.skewed.is_empty() {
-                for id in self.ids.clone() {
-                    let expiring = clocks_are_right.then_some(LEASE_PREFIX);
-                    self.check_rows(history.namespace, id, expiring).await;
-                    let found = self.read_merged(&history, id).await;
+                self.check_rows(history.namespace, clocks_are_right.then_some(LEASE_PREFIX))
+                    .await?;
+                for id in self.ids() {
+                    let found = self.read_merged(&history, id).await?;
                     self.check_merged(&history, id, &found, clocks_are_right);
                 }
             }
         }
+        Some(())
     }
 
     /// Returns each of the history's reads with the numbers in its reply.
-    async fn read_merged(&self, history: &History, id: StoreId) -> Vec<(String, Vec<u64>)> {
-        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        let (reads, mut found) = (history.reads(), Vec::new());
-        for reads in reads.chunks(READS_PER_JOB) {
-            let job = reads.join(";");
-            let read = || run(history.namespace, &job);
-            match call_with_retries(&self.client_net, id, give_up, read).await {
-                Ok(replies) => found.extend(reads.iter().cloned().zip(history.numbers(&replies))),
-                Err(CallError { reason, message, .. }) => {
-                    let what = format!("read failed at store {id}: {reason}: {message}");
-                    self.findings.report(liveness::NAME, what);
-                }
-            }
+    async fn read_merged(
+        &mut self,
+        history: &History,
+        id: StoreId,
+    ) -> Option<Vec<(String, Vec<u64>)>> {
+        let mut found = Vec::new();
+        for reads in
+            history.reads().chunks(if self.has(Feature::Shards) { 1 } else { READS_PER_JOB })
+        {
+            let replies = self.run_job(history.namespace, id, &reads.join(";")).await?;
+            found.extend(reads.iter().cloned().zip(history.numbers(&replies)));
         }
-        found
+        Some(found)
     }
 
     fn check_merged(
@@ -57,18 +57,23 @@ impl World {
         found: &[(String, Vec<u64>)],
         clocks_are_right: bool,
     ) {
-        let tables = self.tables();
+        let (tables, may_forward) = (self.operator.tables(), self.has(Feature::Placement));
         let row = tables.namespace(history.namespace);
         let seals = row.map(|row| self.switches.seals(NamespaceId(row.id))).unwrap_or_default();
         let is_relaxed =
             history.namespace == MERGED && durability(self.options.seed) == Durability::Relaxed;
         let may_be_lost = |call: &Call| {
+            if may_forward {
+                // The reply does not name the replica.
+                return self.has(Feature::AcceptMissing)
+                    || (is_relaxed && self.eventual_ledger.with_writes(Writes::any_crashed));
+            }
             let during = call.began_ms..=call.acknowledged_ms.unwrap_or(call.began_ms);
             let crashed = |writes: &Writes| writes.crashed_before_sync(call.store, during.clone());
             seals.values().any(|seals| call.may_be_left_out(seals))
                 || (is_relaxed && self.eventual_ledger.with_writes(crashed))
         };
-        let faults = Faults { may_be_lost: &may_be_lost, clocks_are_right };
+        let faults = Faults { may_be_lost: &may_be_lost, clocks_are_right, may_forward };
         for (read, numbers) in found {
             history.check(id, read, numbers, faults);
         }

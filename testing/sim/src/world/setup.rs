@@ -1,95 +1,171 @@
-//! Configuration, namespaces and region layout of a simulated cluster.
+//! Configuration and namespaces of a simulated cluster.
 //!
 //! Stores use the default settings, except where those would make an event too rare to test.
 
 use super::RunOptions;
 use crate::client::CALL_TIMEOUT;
+use crate::clock::MachineClock;
+use crate::features::Feature;
+use crate::network::sockets::address;
+use crate::operator::{Done, Operator, eventually};
+use crate::store::SimStore;
+use crate::workload::bank::BANK;
+use crate::workload::chain::CHAIN;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::keys::{CART, FEED, FLAGS, LEASES, MIXED, QUIET};
 use crate::workload::merging::{self, MERGED};
 use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
+use crate::workload::restores::RESTORED;
 use crate::workload::switched::SWITCHED;
+use crate::workload::waiters::QUEUES;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use rdb_proto::raft::Policies;
+use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
+use rdb_region::placement::ALL;
 use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
-use rdb_types::{Atomics, Durability, Mode, NamespaceId};
+use rdb_types::Mode::{Eventual, Strong};
+use rdb_types::{Atomics, Durability, Mode, NamespaceId, StoreId};
+use std::time::Duration;
+use tokio::time::Instant;
 
-/// How namespaces are distributed across data regions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
-    /// One data region, the default. A switch then shares its replicas with every other namespace.
-    OneRegion,
-    /// Like `OneRegion`, but half of the switched namespace is in a second region.
-    TwoRegions,
-    /// Three namespaces are split in two: an eventual one, the strong one that is scanned, and the switched one.
-    FourRegions,
+/// A store that is silent for this long loses its votes.
+pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
+/// Log entries between snapshots, in most runs.
+pub(crate) const SNAPSHOT_AFTER: u64 = 40;
+
+/// Each namespace with its first mode, and the features that use it.
+const NAMESPACES: [(&str, Mode, &[Feature]); 18] = [
+    (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
+    (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
+    (BANK, Strong, &[Feature::Bank]),
+    (RELAXED, Eventual, &[Feature::Sessions]),
+    (SYNCED, Eventual, &[Feature::Sessions]),
+    (SWITCHED, Strong, &[Feature::Switched, Feature::Switches]),
+    (CART, Eventual, &[Feature::Keys]),
+    (FEED, Eventual, &[Feature::Keys]),
+    (MIXED, Eventual, &[Feature::Keys]),
+    (FLAGS, Strong, &[Feature::Keys]),
+    (LEASES, Strong, &[Feature::Keys]),
+    (QUIET, Strong, &[Feature::Keys]),
+    (WORK, Strong, &[Feature::Collections]),
+    (MERGED, Eventual, &[Feature::Merging]),
+    (QUEUES, Strong, &[Feature::Waiters]),
+    (CHAIN[0], Strong, &[Feature::Backups]),
+    (CHAIN[1], Strong, &[Feature::Backups]),
+    (RESTORED, Strong, &[Feature::Restores]),
+];
+
+/// A namespace of a run.
+pub(crate) struct Namespace {
+    pub(crate) name: &'static str,
+    config: NamespaceConfig,
+    /// Whether the config files create it. Otherwise the operator does.
+    is_declared: bool,
+    replicas: u32,
+    is_sharded: bool,
 }
 
-impl Layout {
-    /// Returns the layout for a seed.
-    pub fn of(seed: u64) -> Layout {
-        [Layout::OneRegion, Layout::TwoRegions, Layout::FourRegions][(seed % 3) as usize]
-    }
-
-    /// Returns the layout of a run. Runs with collections favour one region, where the leader runs the jobs.
-    pub fn of_run(options: &RunOptions) -> Layout {
-        match Layout::of(options.seed) {
-            Layout::TwoRegions if options.collections || options.merging => Layout::OneRegion,
-            layout => layout,
+pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(options.seed ^ 0x5e70);
+    let used = NAMESPACES.into_iter().filter(|(.., users)| users.iter().any(|it| options.has(*it)));
+    Vec::from_iter(used.map(|(name, mode, _)| {
+        let durability = match name {
+            RELAXED => Durability::Relaxed,
+            MERGED => merging::durability(options.seed),
+            _ => Durability::Sync,
+        };
+        let mut config =
+            NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
+        if options.has(Feature::Merging) && [MERGED, SWITCHED].contains(&name) {
+            config.atomics = Atomics::Local;
         }
-    }
-
-    /// The number of data regions. A switch covers all of them, including those with no key of its namespace.
-    pub fn regions(self) -> u64 {
-        self.cut().len() as u64 + 1
-    }
-
-    /// The namespaces that a region boundary splits.
-    fn cut(self) -> &'static [&'static str] {
-        match self {
-            Layout::OneRegion => &[],
-            Layout::TwoRegions => &[SWITCHED],
-            Layout::FourRegions => &[SYNCED, PUTS_NAMESPACE, SWITCHED],
+        Namespace {
+            name,
+            config,
+            is_declared: !is_placed_at_first(options)
+                || (name == SWITCHED && options.has(Feature::Votes)),
+            replicas: if [FEED, QUIET].contains(&name) || rng.random_bool(0.6) { 3 } else { ALL },
+            is_sharded: rng.random_bool(0.5) && options.has(Feature::Shards),
         }
-    }
+    }))
 }
 
-/// Configures a store for a run. With strong clients alone there are no other namespaces, and one data region.
-pub(super) fn tune(config: &mut Config, options: &RunOptions) {
-    // With the lower threshold, a store that is down for a second needs a snapshot. With the higher one it takes much
-    // longer.
-    config.raft.snapshot_after = if options.seed % 5 < 2 { 40 } else { 300 };
+fn is_placed_at_first(options: &RunOptions) -> bool {
+    options.has(Feature::Placement) && !options.has(Feature::LatePlacement)
+}
+
+/// Creates a store on the host with the same number.
+pub(super) fn store(options: &RunOptions, id: u16, began: Instant) -> Option<SimStore> {
+    let peers = (1..=options.stores as u16).map(|id| (id, address(id))).collect();
+    let seed = options.mixed_seed() ^ u64::from(id).wrapping_mul(0x5702);
+    Some(SimStore::new(StoreId::new(id.into())?, seed, MachineClock::new(began), &peers, |it| {
+        tune(it, options)
+    }))
+}
+
+fn tune(config: &mut Config, options: &RunOptions) {
+    let seed = options.seed;
+    // With the lower threshold, a store that is down for a second needs a snapshot.
+    config.raft.snapshot_after =
+        if seed % 5 < 2 || options.has(Feature::Placement) { SNAPSHOT_AFTER } else { 300 };
     config.consistency.request_timeout = CALL_TIMEOUT;
+    config.consistency.auto_create = false;
     // With small origin logs, a store that is briefly down needs an anti-entropy sync.
-    if options.seed.is_multiple_of(4) {
+    if seed.is_multiple_of(4) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);
     }
     config.resp.script_timeout = SCRIPT_TIMEOUT;
-    let mut declare = |name: &str, mode, durability| {
-        let mut namespace =
-            NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
-        if options.merging && [MERGED, SWITCHED].contains(&name) {
-            namespace.atomics = Atomics::Local;
-        }
-        config.namespaces.insert(name.to_owned(), namespace);
-    };
-    declare(PUTS_NAMESPACE, Mode::Strong, Durability::Sync);
-    declare(REGISTER_NAMESPACE, Mode::Strong, Durability::Sync);
-    if options.collections {
-        declare(WORK, Mode::Strong, Durability::Sync);
-    }
-    if options.merging {
-        declare(MERGED, Mode::Eventual, merging::durability(options.seed));
-    }
-    if options.eventual.0 + options.switched.0 == 0 {
-        return;
-    }
-    declare(RELAXED, Mode::Eventual, Durability::Relaxed);
-    declare(SYNCED, Mode::Eventual, Durability::Sync);
-    declare(SWITCHED, Mode::Strong, Durability::Sync);
-    let layout = Layout::of_run(options);
+    config.store.zone =
+        options.has(Feature::Zones).then(|| format!("zone-{}", config.store.id % 3));
+    config.placement.dead_after = Duration::from_millis(DEAD_AFTER_MS);
+    config.placement.region_size = ByteSize::from_bytes(2_048 << (seed % 3));
+    let declared = namespaces(options).into_iter().filter(|it| it.is_declared);
+    config.namespaces.extend(declared.map(|it| (it.name.to_owned(), it.config)));
     // Ids are assigned in name order, after that of `default`. Keys begin with `b` or `y`.
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())
-        .filter(|(_, name)| layout.cut().contains(&name.as_str()))
+        .filter(|(_, name)| {
+            options.bootstrap_split && [SYNCED, PUTS_NAMESPACE, SWITCHED].contains(&name.as_str())
+        })
         .map(|(namespace_id, _)| SplitKey { namespace_id, key: b"m".to_vec() })
         .collect();
+}
+
+/// Does the operator's work that precedes the clients.
+pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
+    if is_placed_at_first(options) { enable_placement(operator, options).await } else { Ok(()) }
+}
+
+/// Enables placement, and gives each namespace its replicas.
+pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) -> Done {
+    let limit = Duration::from_secs(30);
+    let change = |change: Change| eventually(limit, move || operator.change(change.clone()));
+    change(Change::Enable(Enable { default_replicas: 3, voters: Vec::new() })).await?;
+    for name in (0..options.idle).map(|number| format!("idle-{number}")) {
+        eventually(limit, || operator.create(&name, Strong, Some(3), None)).await?;
+    }
+    for Namespace { name, config, is_declared, replicas, is_sharded } in namespaces(options) {
+        if !is_declared {
+            let (durability, atomics) = (config.durability.to_string(), config.atomics.to_string());
+            let policies = Policies {
+                durability,
+                atomics,
+                ..rdb_proto::convert::policies_to_wire(&Default::default())
+            };
+            let mode = config.mode.unwrap_or_default();
+            eventually(limit, || {
+                operator.create(name, mode, Some(replicas), Some(policies.clone()))
+            })
+            .await?;
+        } else if replicas != ALL {
+            change(Change::SetReplicas(SetReplicas { namespace: name.to_owned(), replicas }))
+                .await?;
+        }
+        if is_sharded {
+            change(Change::MakeSharded(name.to_owned())).await?;
+        }
+    }
+    Ok(())
 }

@@ -1,242 +1,219 @@
-//! Final checks, run after all faults have healed.
-//!
-//! They wait in turn for every store to serve, for switches to finish and for replicas to converge. They then read
-//! and compare all data.
+//! Final checks, which compare the data of a settled cluster with the clients' histories.
 
-use super::{OBSERVE_INTERVAL, World};
-use crate::client_network::CallError;
-use crate::eventual_observer::EventualCoverage;
-use crate::invariants::kept::Writes;
-use crate::invariants::{convergence, done_or_undone, linearizable, liveness};
-use crate::store::SimStore;
-use crate::switch_observer::SwitchObserver;
-use crate::workload::audit;
+use super::{World, setup};
+use crate::client::{Environment, Workload};
+use crate::clock::{ANY_TIME_MS, EPOCH_MS};
+use crate::features::Feature;
+use crate::invariants::kept::{self, Writes};
+use crate::invariants::liveness::{self, WITHIN};
+use crate::invariants::{leaks, linearizable, listed_by_all};
+use crate::operator::eventually;
+use crate::switch_observer::{held_range, live_records};
+use crate::workload::audit::{accepts_writes, call_with_retries, failed_at, read_all};
 use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::keys::{self, KEYED, WATCHED};
+use crate::workload::merging::KEY_PREFIX;
+use crate::workload::requests::{number_of, scan, scan_of};
 use crate::workload::switched::SWITCHED;
-use rdb_region::layout::eventual as layout;
-use rdb_storage::{Family, View};
+use crate::workload::watches::{self, KeyWatch};
+use futures::TryFutureExt;
+use futures::future::try_join_all;
+use rdb_proto::raft::{ConflictRow, NamespaceRow};
+use rdb_region::eventual::listing;
+use rdb_region::meta::shards;
+use rdb_server::peer::Peer;
+use rdb_types::{GlobalKey, Kind, NamespaceId, StoreId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 impl World {
-    /// Heals all faults, and checks the client histories and the stores' data.
-    pub(super) async fn heal_and_check(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
-        self.heal().await;
-        if self.options.members {
-            self.settle_members().await;
-            if self.findings.any() {
-                return EventualCoverage::default();
+    pub(super) async fn check(&mut self, env: &Environment) -> Option<()> {
+        self.account_for_left_out_writes();
+        self.check_collections().await?;
+        if self.has(Feature::Registers) {
+            let (ledger, give_up) = (self.ledger.clone(), Instant::now() + WITHIN);
+            let reads = self.ids().into_iter().map(|id| {
+                read_all(&env.net, &ledger, id, give_up).map_err(failed_at(id, "a read"))
+            });
+            self.require(liveness::NAME, try_join_all(reads).map_ok(drop)).await?;
+            self.findings.check(linearizable::NAME, linearizable::check(&ledger.calls()));
+        }
+        self.switches.check_history(
+            &self.operator.tables(),
+            &self.switched_ledger,
+            self.expiry_ms(),
+        );
+        // Replicas are expected to differ while a stream is held.
+        if self.convergence.held == 0 {
+            self.check_merging().await?;
+            if self.has(Feature::Keys) && self.skewed.is_empty() {
+                self.check_keys(env).await?;
             }
         }
-        let healed = Instant::now();
-        // In-flight calls end by their own deadlines.
-        while let Ok(Some(_)) =
-            timeout_at(Instant::now() + OBSERVE_INTERVAL, clients.join_next()).await
-        {}
-        // Probe first. A stalled store also blocks a switch, which has a longer time limit.
-        self.probe(healed).await;
-        self.wait_for_switches(healed).await;
-        let mut eventual = self.converge().await;
-        while clients.join_next().await.is_some() {}
-        if eventual.held == 0 {
-            // The writes of the last calls may be held too.
-            eventual.held = self.converge().await.held;
-        }
-        self.wait_for_quarantine_reports().await;
-        if self.options.members {
-            self.account_for_left_out_writes();
-        }
-        self.check_collections().await;
-        if eventual.held == 0 {
-            self.check_merging().await;
-        }
-        self.compare_data(eventual.held == 0).await;
-        self.stores.keys().for_each(|id| self.check_journal(*id));
-        let (running, most_clocks_correct) = (self.client_net.running(), self.far_ahead.len() < 2);
-        let disks = self.stores.iter();
-        let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
-        let assumptions = (most_clocks_correct, eventual.held == 0);
-        self.switches.check_history(&running, &disks.collect(), &self.switched_ledger, assumptions);
-        let coverage = self.eventual.coverage();
-        eventual.entries = coverage.entries;
-        eventual.digests = coverage.digests;
-        eventual.acknowledged = self.eventual_ledger.with_writes(|writes| writes.acknowledged());
-        let verdict = linearizable::check(&self.ledger.calls());
-        self.findings.check(linearizable::NAME, verdict);
+        self.check_disks().await?;
         // Run this last, because no ledger records these writes. Skip it if clock skew could justify a rejection.
         if self.eventual_ledger.with_writes(Writes::clocks_are_right) {
-            self.write_everywhere().await;
+            self.write_everywhere(|_| true).await?;
         }
-        eventual
+        Some(())
     }
 
-    /// Waits until every store has reported its quarantined writes to the others.
-    async fn wait_for_quarantine_reports(&mut self) {
-        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        while self.stores.values().any(has_unreported_quarantine) && Instant::now() < give_up {
-            self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
-        }
+    /// The time by which records have expired. If most clocks were ahead, any may have.
+    fn expiry_ms(&self) -> u64 {
+        if self.far_ahead.len() < 2 { EPOCH_MS + self.trace.now_ms() } else { ANY_TIME_MS }
     }
 
-    /// Checks that every store accepts writes in each region of the namespaces that are not always strong.
-    async fn write_everywhere(&self) {
-        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        let (eventual, switched) = (self.options.eventual.0, self.options.switched.0);
-        let namespaces = [(RELAXED, eventual), (SYNCED, eventual), (SWITCHED, switched)];
-        for (namespace, _) in namespaces.into_iter().filter(|(_, clients)| *clients > 0) {
-            for id in &self.ids {
-                let taken = audit::accepts_writes(&self.client_net, *id, namespace, give_up).await;
-                let verdict = taken.map_err(|CallError { reason, message, .. }| {
-                    format!("write to {namespace} failed at store {id}: {reason}: {message}")
-                });
-                self.findings.check(liveness::NAME, verdict);
-            }
-        }
-    }
-
-    /// Waits until the last switch has ended.
-    async fn wait_for_switches(&mut self, healed: Instant) {
-        if self.options.switched.0 == 0 {
-            return;
-        }
-        loop {
-            let running = self.client_net.running();
-            let why = self.switches.unsettled(&running, self.ids.len());
-            let took_ms = healed.elapsed().as_millis() as u64;
-            if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
-                // An isolated store wrote with a skewed clock. The others hold its writes back, yet it still responds,
-                // so no seal can complete without them (docs/reference/limits.md).
-                let by_design = !self.skewed.is_empty() && SwitchObserver::is_held(&running);
-                let why = why.filter(|_| !by_design);
-                return self.switches.settled(took_ms, why.as_deref());
-            }
-            self.advance_until(Instant::now() + Duration::from_millis(50)).await;
-        }
-    }
-
-    /// Waits until all replicas of eventual namespaces have equal version vectors.
-    async fn converge(&mut self) -> EventualCoverage {
-        let began = Instant::now();
-        loop {
-            let running = self.client_net.running();
-            let (differs, held) =
-                self.eventual.differing(&running, self.ids.len(), !self.skewed.is_empty());
-            let took_ms = began.elapsed().as_millis() as u64;
-            let late = took_ms >= convergence::WITHIN_MS;
-            let Some(why) = differs.filter(|_| !late || held == 0) else {
-                return EventualCoverage {
-                    held: if late { held } else { 0 },
-                    converged_ms: took_ms,
-                    ..EventualCoverage::default()
-                };
-            };
-            if late {
-                let verdict = convergence::in_time(None, &why);
-                self.findings.check(convergence::NAME, verdict);
-                return EventualCoverage::default();
-            }
-            self.advance_until(Instant::now() + Duration::from_millis(50)).await;
-        }
-    }
-
-    /// Checks that every store serves again.
-    async fn probe(&mut self, healed: Instant) {
-        let limit = healed + Duration::from_millis(liveness::WITHIN_MS);
-        for id in self.ids.clone() {
-            let (mut took_ms, mut refused) = (None, String::new());
-            while Instant::now() < limit {
-                let (client_net, ledger) = (self.client_net.clone(), self.ledger.clone());
-                let mut probe =
-                    tokio::spawn(async move { audit::probe(&client_net, &ledger, id).await });
-                // Meanwhile, keep restarting stores that stop or are due.
-                while !probe.is_finished() {
-                    self.advance_until(Instant::now() + Duration::from_millis(10)).await;
-                }
-                match (&mut probe).await {
-                    Ok(Ok(())) => {
-                        took_ms = Some(healed.elapsed().as_millis() as u64);
-                        break;
-                    }
-                    Ok(Err(error)) => {
-                        refused = format!(" ({}: {})", error.reason, error.message);
-                    }
-                    Err(_) => {}
-                }
-                self.advance_until(Instant::now() + Duration::from_millis(50)).await;
-            }
-            if took_ms.is_none() {
-                refused.push_str(&self.describe_raft_state());
-            }
-            let verdict = liveness::check(&format!("serving at store {id}{refused}"), took_ms);
-            self.findings.check(liveness::NAME, verdict);
-        }
-    }
-
-    /// Describes each region's Raft state on each store, to help diagnose a stuck run.
-    fn describe_raft_state(&self) -> String {
-        let mut text = String::new();
-        for (id, store) in &self.stores {
-            let Some(process) = store.process() else {
-                continue;
-            };
-            for peer in process.core.manager().peers() {
-                let report = peer.report();
-                text.push_str(&format!(
-                    "; store {id}, region {}: term {}, leader {}, committed {}, applied {}, {} waiting",
-                    peer.id(),
-                    report.term,
-                    report.leader,
-                    report.commit_index,
-                    report.applied_index,
-                    peer.waiting()
-                ));
-            }
-        }
-        text
-    }
-
-    /// Waits until the cluster is idle, then reads and compares all data on every store.
-    async fn compare_data(&mut self, converged: bool) {
-        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        self.advance_until(Instant::now() + Duration::from_secs(1)).await;
-        for id in self.ids.clone() {
-            let read = audit::read_all(&self.client_net, &self.ledger, id, give_up).await;
-            if let Err(error) = read {
-                let CallError { reason, message, .. } = error;
-                let what = format!("read failed at store {id}: {reason}: {message}");
-                self.findings.report(liveness::NAME, what);
-            }
-        }
-        sleep(Duration::from_secs(1)).await;
-        self.observe();
-        for (id, store) in &self.stores {
-            if let Some(process) = store.process() {
-                let disk = store.disk.engine.as_ref();
-                self.observer.recount(*id, &process.core, disk);
-            }
-        }
-        if converged {
-            let most_clocks_correct = self.far_ahead.len() < 2;
-            self.eventual.compare(
-                &self.client_net.running(),
-                &self.eventual_ledger,
-                most_clocks_correct,
+    /// Checks that every store accepts writes to the selected namespaces.
+    pub(super) async fn write_everywhere(&mut self, is_selected: fn(&str) -> bool) -> Option<()> {
+        let (net, give_up, mut writes) =
+            (self.client_net.clone(), Instant::now() + WITHIN, Vec::new());
+        let names =
+            setup::namespaces(&self.options).into_iter().map(|it| it.name).chain(["default"]);
+        for name in names.filter(|name| is_selected(name)) {
+            writes.extend(
+                self.ids()
+                    .into_iter()
+                    .map(|id| accepts_writes(&net, id, name, give_up).map_err(failed_at(id, name))),
             );
         }
+        self.require(liveness::NAME, try_join_all(writes).map_ok(drop)).await
     }
-}
 
-fn has_unreported_quarantine(store: &SimStore) -> bool {
-    let Some(process) = store.process() else {
-        return false;
-    };
-    let tables = process.core.namespaces().tables();
-    process.core.manager().data_peers().iter().any(|peer| {
-        tables.namespaces.keys().any(|namespace| {
-            let unreported = layout::all_unreported(peer.id(), *namespace);
-            let mut rows = store.disk.engine.scan(Family::Conflicts, &unreported, false);
-            rows.next().is_some()
-        })
-    })
+    /// The replicas of every shard of a namespace.
+    pub(super) fn replicas_of(&self, name: &str) -> Vec<(NamespaceRow, StoreId, Arc<Peer>)> {
+        let (tables, mut all) = (self.operator.tables(), Vec::new());
+        for row in tables.namespace(name).into_iter().flat_map(|root| tables.shards_of(root)) {
+            let replicas =
+                tables.own_regions(row).into_iter().flat_map(|it| self.operator.replicas(it));
+            all.extend(replicas.map(|(store, peer)| (row.clone(), store, peer)));
+        }
+        all
+    }
+
+    /// Records in the ledgers the quarantined writes, and those that only a removed store can export.
+    fn account_for_left_out_writes(&self) {
+        let names = Vec::from_iter(setup::namespaces(&self.options).iter().map(|it| it.name));
+        let left_out = |name: &str, ConflictRow { key, timestamp, .. }| {
+            let Some(&name) = names.iter().find(|it| **it == name) else { return };
+            self.counts.add(kept::LEFT_OUT);
+            match name {
+                SWITCHED => self.switched_ledger.left_out(key, Timestamp(timestamp)),
+                SYNCED | RELAXED => {
+                    self.eventual_ledger.left_out((name, key), Timestamp(timestamp))
+                }
+                _ => self
+                    .findings
+                    .check(kept::NAME, self.keys.left_out((name, key), Timestamp(timestamp))),
+            }
+        };
+        for store in &self.fleet.former {
+            self.findings.check(kept::NAME, store.unreplicated(left_out));
+        }
+        for name in &names {
+            let mut lists = BTreeMap::<_, BTreeMap<_, _>>::new();
+            for (row, store, peer) in self.replicas_of(name) {
+                let listed = listing::listed(
+                    self.stores[&store].disk.engine.as_ref(),
+                    peer.home(),
+                    NamespaceId(row.id),
+                    None,
+                );
+                let rows = Vec::from_iter(listed.flatten().filter(|it| it.quarantined));
+                let list = rows.iter().map(|it| (it.key.clone(), Timestamp(it.timestamp)));
+                lists.entry(peer.id()).or_default().insert(store, list.collect());
+                rows.into_iter().for_each(|row| left_out(name, row));
+            }
+            self.findings
+                .check(listed_by_all::NAME, lists.values().try_for_each(listed_by_all::check));
+        }
+    }
+
+    async fn check_keys(&mut self, env: &Environment) -> Option<()> {
+        let (keys, stores) = (&self.keys.clone(), self.ids());
+        let read = |store, name| async move {
+            let pages =
+                call_with_retries(&env.net, store, Instant::now() + WITHIN, || scan(scan_of(name)))
+                    .await;
+            let entries = Vec::from_iter(
+                pages.map_err(failed_at(store, name))?.into_iter().flat_map(|page| page.entries),
+            );
+            keys.check(name, &entries, env.trace.now_ms())
+                .map_err(|why| format!("at store {store}, {why}"))
+        };
+        for (name, _) in KEYED {
+            let reads = stores.iter().map(|store| eventually(WITHIN, || read(*store, name)));
+            self.require(kept::NAME, try_join_all(reads).map_ok(drop)).await?;
+        }
+        for (number, name) in (30..).zip(WATCHED) {
+            let mut client = env.client(&keys::PROFILE, number, Duration::ZERO);
+            let (mut watch, give_up) = (KeyWatch::new(name, keys.clone()), Instant::now() + WITHIN);
+            while watch.check().is_err() && Instant::now() < give_up {
+                self.during(watch.step(&mut client)).await?;
+            }
+            self.findings.check(watches::NAME, watch.check());
+        }
+        Some(())
+    }
+
+    async fn check_disks(&mut self) -> Option<()> {
+        // The followers apply the last writes.
+        self.during(sleep(Duration::from_secs(1))).await?;
+        let is_clean = |world: &World| {
+            let mut running = world.client_net.running().into_iter();
+            running.try_for_each(|(id, it)| {
+                leaks::check(&it.core, world.stores[&id].disk.engine.as_ref())
+            })
+        };
+        if !self.options.bootstrap_split {
+            let verdict = self.poll((0, liveness::WITHIN_MS), is_clean).await?;
+            self.findings.check(leaks::NAME, verdict);
+        }
+        let running = self.client_net.running();
+        for (id, process) in &running {
+            self.observer.recount(*id, &process.core, self.stores[id].disk.engine.as_ref());
+            self.check_journal(*id);
+        }
+        if self.convergence.held == 0 {
+            self.eventual.compare(&running);
+            for name in [SYNCED, RELAXED] {
+                self.eventual_ledger.with_writes(|writes| self.check_kept(name, writes));
+            }
+            self.eventual_ledger.check_absences(self.far_ahead.len() < 2);
+            self.switched_ledger.with(|_, writes, _| self.check_kept(SWITCHED, writes));
+        }
+        Some(())
+    }
+
+    /// Compares each replica's records with the writes to its keys.
+    fn check_kept(&self, name: &'static str, writes: &Writes) {
+        for (row, store, peer) in self.replicas_of(name) {
+            let id = NamespaceId(row.id);
+            let mut held = match live_records(&peer, id, self.stores[&store].disk.engine.as_ref()) {
+                Ok(held) => held,
+                Err(error) => {
+                    return self.findings.report(kept::NAME, format!("store {store}: {error}"));
+                }
+            };
+            // Collections and counters have their own histories.
+            held.retain(|key, it| {
+                it.kind == Kind::String && !key.starts_with(KEY_PREFIX.as_bytes())
+            });
+            let (shard, region) = (shards::range(&row), held_range(peer.descriptor(), id));
+            let mut keys = BTreeSet::from_iter(writes.keys());
+            keys.retain(|(of, key)| {
+                *of == name
+                    && shard.contains(key)
+                    && region.contains(GlobalKey::new(id, key).as_bytes())
+            });
+            keys.extend(held.keys().map(|key| (name, key.clone())));
+            for at in keys {
+                let found = held.get(&at.1).map(|record| (record, number_of(&record.value)));
+                if let Err((invariant, why)) = writes.check(&at, found, self.expiry_ms()) {
+                    self.findings.report(invariant, format!("store {store}: {why}"));
+                }
+            }
+        }
+    }
 }

@@ -13,7 +13,7 @@ use rdb_client::{Compare, KeyValue, TxnOp, TxnRequest, TxnResponse};
 
 const ACCOUNTS: u64 = 4;
 const OPENING: i64 = 1000;
-const ACCOUNT_PREFIX: &str = "bank/account/";
+const ACCOUNT_PREFIX: &str = "{bank}/account/";
 
 /// The state of one bank client.
 pub struct Teller {
@@ -34,7 +34,7 @@ impl Teller {
     /// The teller with this number.
     pub fn new(number: u64, seed: u64) -> Teller {
         Teller {
-            counter: format!("bank/transfers/{number}"),
+            counter: format!("{{bank}}/transfers/{number}"),
             rng: Rng::new(seed ^ (number << 32)),
             acknowledged: 0,
             unknown: 0,

@@ -8,10 +8,10 @@ use rdb_redis::reply::Reply;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-const AUDIT_SET: &str = "HMGET written start end expires; SCARD set; SMEMBERS set";
-const AUDIT_ALL: &str = "HMGET written start end expires; SCARD set; SMEMBERS set; \
-    LLEN taken; LRANGE taken 0 -1; LLEN queue; LRANGE queue 0 -1; \
-    HLEN counters; HKEYS counters; HVALS counters; HGET totals all";
+const AUDIT_SET: &str = "HMGET {j}written start end expires; SCARD {j}set; SMEMBERS {j}set";
+const AUDIT_ALL: &str = "HMGET {j}written start end expires; SCARD {j}set; SMEMBERS {j}set; \
+    LLEN {j}taken; LRANGE {j}taken 0 -1; LLEN {j}queue; LRANGE {j}queue 0 -1; \
+    HLEN {j}counters; HKEYS {j}counters; HVALS {j}counters; HGET {j}totals all";
 
 /// Counts of the acknowledged jobs in a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,35 @@
+//! The runs in which each planted bug shows soonest. They have no other features, which keeps them cheap.
+
+use super::Bug::{self, *};
+use crate::features::Feature::{self, *};
+use crate::world::RunOptions;
+
+impl Bug {
+    /// Returns the options of a run that can catch this bug.
+    pub fn options(self, seed: u64) -> RunOptions {
+        let own: &[Feature] = match self {
+            _ if self <= RecordNotWritten => &[Registers, DiskFaults],
+            _ if self <= NaiveTombstoneRule => &[Sessions, DiskFaults],
+            VotesCountedTwice => &[Votes],
+            IdsForgottenAtSeal | LeftOutUnasked => &[Switched, Switches],
+            _ if self <= LeftOutUnasked => &[Switched, AcceptMissing],
+            _ if self <= TxnAppliedTwice => &[Bank],
+            _ if self.is_about_collections() => &[Collections],
+            _ if self.is_about_merging() => &[Merging, Switches],
+            JournalWatermarkIgnored => &[Registers, Journal, Corruption],
+            _ if self.is_about_journal() => &[Registers, Journal],
+            AbandonedCountsAsDrained => &[Sessions, Members, AcceptMissing],
+            _ if self.is_about_members() => &[Sessions, Members],
+            OlderEpochServed => &[Placement, AcceptMissing],
+            ParentServesChildReads => &[Registers, Moves],
+            BackupHoldUnconfirmed => &[Backups, Moves],
+            _ if self <= FollowerNeverWakes => &[Keys, Moves],
+            _ if self.is_about_placement() => &[Keys, Shards],
+            _ => &[Registers, Grpc],
+        };
+        let stores = if self.is_about_placement() { 5 } else { 3 };
+        let usual =
+            RunOptions::only(seed, stores, &[own, &[Partitions, Weather, Crashes]].concat());
+        RunOptions { bug: Some(self), fault_s: 20, ..usual }
+    }
+}

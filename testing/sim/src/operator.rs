@@ -1,0 +1,234 @@
+//! An operator, who sees all running stores and sends each command to the one with the newest tables.
+
+use crate::client::CALL_TIMEOUT;
+use crate::client_network::ClientNetwork;
+use crate::process::Process;
+use crate::trace::Trace;
+use crate::workload::library;
+use crate::workload::requests::context;
+use bytes::Bytes;
+use rdb_proto::admin::RemoveMemberRequest;
+use rdb_proto::convert::mode_to_wire;
+use rdb_proto::kv::{DeleteRequest, PutRequest};
+use rdb_proto::raft::Policies;
+use rdb_proto::raft::change_placement::Change;
+use rdb_proto::raft::{CreateNamespaceCommand, SetTarget};
+use rdb_region::meta::MetaState;
+use rdb_region::placement::allocator::{Observed, manual_move};
+use rdb_runtime::error::Error;
+use rdb_server::peer::Peer;
+use rdb_types::{Mode, RegionId, StoreId};
+use std::cmp::Reverse;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio::time::sleep;
+
+/// The result of a command. One that fails may still take effect.
+pub(crate) type Done = Result<(), String>;
+
+#[derive(Clone)]
+pub(crate) struct Operator {
+    pub(crate) net: ClientNetwork,
+    trace: Trace,
+}
+
+fn deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}
+
+/// Repeats `attempt` until it succeeds or `limit` has passed.
+pub(crate) async fn eventually<T, F: Future<Output = Result<T, String>>>(
+    limit: Duration,
+    attempt: impl Fn() -> F,
+) -> Result<T, String> {
+    let give_up = Instant::now() + limit;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < give_up => {}
+            result => return result,
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+impl Operator {
+    pub(crate) fn new(net: ClientNetwork, trace: Trace) -> Operator {
+        Operator { net, trace }
+    }
+
+    pub(crate) fn process(&self, store: StoreId) -> Option<Process> {
+        self.net.running().into_iter().find(|(id, _)| *id == store).map(|(_, it)| it)
+    }
+
+    /// Connects as the CLI does on a store's own host.
+    pub(crate) fn cli(&self, store: StoreId) -> Result<rdb_client::Client, String> {
+        let process = self.process(store).ok_or("the store is down")?;
+        Ok(library::connect(vec![process.address], false, process.sockets))
+    }
+
+    fn newest(&self) -> Option<Process> {
+        let running = self.net.running().into_iter().map(|(_, process)| process);
+        // A store that is cut off may have the newest tables too.
+        let term = |it: &Process| {
+            it.core
+                .manager()
+                .peer(RegionId::META)
+                .filter(|it| it.quorum().is_leader())
+                .map(|it| it.position().term)
+        };
+        running.min_by_key(|it| Reverse((it.core.namespaces().applied_index(), term(it))))
+    }
+
+    pub(crate) fn tables(&self) -> Arc<MetaState> {
+        self.newest().map(|it| it.core.namespaces().tables()).unwrap_or_default()
+    }
+
+    pub(crate) fn region_of(&self, namespace: &str) -> Option<RegionId> {
+        let tables = self.tables();
+        tables.regions_of(tables.namespace(namespace)?).first().copied()
+    }
+
+    /// The open replicas of a region.
+    pub(crate) fn replicas(&self, region: RegionId) -> Vec<(StoreId, Arc<Peer>)> {
+        let running = self.net.running().into_iter();
+        running.filter_map(|(id, it)| Some((id, it.core.manager().peer(region)?))).collect()
+    }
+
+    /// The replica that leads the highest term.
+    pub(crate) fn leader(&self, region: RegionId) -> Option<(StoreId, Arc<Peer>)> {
+        let leaders = self.replicas(region).into_iter().filter(|(_, it)| it.quorum().is_leader());
+        leaders.max_by_key(|(_, peer)| peer.position().term)
+    }
+
+    /// Runs a command among the tasks of a store, so that it ends if the store crashes.
+    async fn send<F>(
+        &self,
+        process: Option<Process>,
+        what: impl Debug,
+        command: impl FnOnce(Process) -> F,
+    ) -> Done
+    where
+        F: Future<Output = Result<(), Error>> + Send + 'static,
+    {
+        let process = process.ok_or("the store is down")?;
+        let tasks = process.tasks.clone();
+        let done = match tasks.spawn(command(process)).await {
+            Ok(result) => result.map_err(|error| error.message),
+            Err(_) => Err("the store died".to_owned()),
+        };
+        self.trace.record(format_args!("operator: {what:?}: {done:?}"));
+        done
+    }
+
+    pub(crate) async fn change(&self, change: Change) -> Done {
+        self.send(self.newest(), change.clone(), |it| async move {
+            it.core.namespaces().change_placement(change, deadline()).await
+        })
+        .await
+    }
+
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        mode: Mode,
+        replicas: Option<u32>,
+        policies: Option<Policies>,
+    ) -> Done {
+        let create = CreateNamespaceCommand {
+            name: name.to_owned(),
+            mode: mode_to_wire(mode),
+            replicas,
+            policies,
+            ..CreateNamespaceCommand::default()
+        };
+        self.send(self.newest(), ("create", name), |it| async move {
+            it.core.namespaces().create(create, deadline()).await.map(drop)
+        })
+        .await
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Done {
+        let owned = name.to_owned();
+        self.send(self.newest(), ("delete", name), |it| async move {
+            it.core.namespaces().delete(&owned, deadline()).await
+        })
+        .await
+    }
+
+    /// Writes a key that no history records, with a time to live.
+    pub(crate) async fn put(&self, namespace: &str, number: u64) -> Done {
+        let put = PutRequest {
+            namespace: namespace.to_owned(),
+            key: format!("filler{}", number % 4).into(),
+            ttl_ms: 600_000,
+            ..PutRequest::default()
+        };
+        self.send(self.newest(), ("put", namespace), |it| async move {
+            it.api.keys.put(&context(), put).await.map(drop).map_err(|failed| failed.error)
+        })
+        .await
+    }
+
+    /// Deletes a key that nobody writes, which lengthens its region's log.
+    pub(crate) async fn delete_key(&self, namespace: &str, key: Bytes) -> Done {
+        let delete =
+            DeleteRequest { namespace: namespace.to_owned(), key, ..DeleteRequest::default() };
+        self.send(self.newest(), ("delete a key", namespace), |it| async move {
+            it.api.keys.delete(&context(), delete).await.map(drop).map_err(|failed| failed.error)
+        })
+        .await
+    }
+
+    pub(crate) async fn cancel_switch(&self, name: &str) -> Done {
+        self.set_target(SetTarget { name: name.to_owned(), cancel: true, ..SetTarget::default() })
+            .await
+    }
+
+    /// Switches a namespace to the other mode.
+    pub(crate) async fn switch(&self, name: &str, missing: Option<StoreId>) -> Done {
+        let tables = self.tables();
+        let is_strong =
+            tables.namespace(name).ok_or("not found")?.mode == mode_to_wire(Mode::Strong);
+        self.switch_to(
+            name,
+            if is_strong { Mode::Eventual } else { Mode::Strong },
+            missing.filter(|_| !is_strong),
+        )
+        .await
+    }
+
+    pub(crate) async fn switch_to(&self, name: &str, mode: Mode, missing: Option<StoreId>) -> Done {
+        let set = SetTarget {
+            name: name.to_owned(),
+            mode: mode_to_wire(mode),
+            accept_missing: missing.iter().map(|id| id.get().into()).collect(),
+            cancel: false,
+        };
+        self.set_target(set).await
+    }
+
+    async fn set_target(&self, set: SetTarget) -> Done {
+        self.send(self.newest(), set.clone(), |it| async move {
+            it.core.namespaces().set_target(set, deadline()).await.map(drop)
+        })
+        .await
+    }
+
+    pub(crate) async fn move_replica(&self, region: RegionId, from: StoreId, to: StoreId) -> Done {
+        let running = self.net.running().into_iter();
+        let statuses = Vec::from_iter(running.map(|(id, it)| (id, it.core.manager().status())));
+        let statuses = statuses.iter().map(|(id, status)| (*id, Ok::<_, Duration>(status)));
+        let set = manual_move(&self.tables(), &Observed::of(statuses), region, (from, to));
+        self.change(Change::SetVoters(set.map_err(|error| error.message)?)).await
+    }
+
+    pub(crate) async fn transfer_leader(&self, region: RegionId) -> Done {
+        let (store, peer) = self.leader(region).ok_or("no leader")?;
+        self.send(self.process(store), ("transfer leader", region), |_| async move {
+            peer.transfer_leader(None).await.map(drop)
+        })
+        .await
+    }
+}

@@ -1,0 +1,81 @@
+//! A switch to strong leaves a replica out, which holds a write of its own.
+//!
+//! No store that knows of the switch may use that replica. Once it returns, also after a split, its write can be restored.
+
+use super::{FOR_GOOD_MS, KEYS, World, get, put};
+use crate::client::CALL_TIMEOUT;
+use crate::features::Feature;
+use crate::invariants::{done_or_undone, kept, liveness};
+use crate::operator::eventually;
+use crate::outages::Outage;
+use crate::workload::requests::value_of;
+use rdb_proto::kv;
+use rdb_types::Mode;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const NO_OLDER_EPOCH: &str = "nothing is served in an older epoch";
+const RESTORABLE: &str = "quarantined writes can be restored";
+const NAME: &str = "sealed";
+
+impl World {
+    pub(super) async fn leave_replica_out(&mut self) -> Option<()> {
+        self.create(NAME, Mode::Eventual).await?;
+        let ((holders, others), operator, key) =
+            (self.holders(NAME)?, self.operator.clone(), KEYS[1]);
+        let (victim, store) = (self.pick(&holders), self.pick(&others));
+        self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
+        let written = self.call(victim, || put(NAME, key, 2)).await?;
+        self.expect(
+            liveness::NAME,
+            written.is_ok(),
+            format!("isolated store {victim} answered {written:?}"),
+        )?;
+        let is_strong = |it: &World| {
+            let tables = it
+                .operator
+                .process(store)
+                .map(|it| it.core.namespaces().tables())
+                .unwrap_or_default();
+            tables.namespace(NAME).filter(|row| row.mode() == kv::Mode::Strong).map(drop).ok_or(())
+        };
+        self.command(|| operator.switch_to(NAME, Mode::Strong, Some(victim))).await?;
+        let has_switched = self.poll((0, done_or_undone::WITHIN_MS), is_strong).await?.is_ok();
+        self.expect(
+            done_or_undone::NAME,
+            has_switched,
+            format!("the switch without store {victim} does not end"),
+        )?;
+
+        self.outages.heal();
+        self.outages.begin(Outage::Isolate, &[victim, store], FOR_GOOD_MS);
+        let read = self.call(store, || get(NAME, key)).await?;
+        self.expect(NO_OLDER_EPOCH, read.is_err(), format!("store {store} answered {read:?}"))?;
+        self.outages.heal();
+        if self.has(Feature::Shards) {
+            self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
+            self.split(NAME).await?;
+            self.during(sleep(Duration::from_secs(6))).await?;
+            self.outages.heal();
+        }
+        self.settle_map().await?;
+
+        let restore = async || {
+            let restored = operator
+                .cli(store)?
+                .restore_conflicts(NAME, key, false)
+                .await
+                .map_err(|it| it.message)?;
+            let read = operator
+                .net
+                .call(store, CALL_TIMEOUT, get(NAME, key))
+                .await
+                .map_err(|it| it.message)?;
+            (value_of(&read) == Some(2))
+                .then_some(())
+                .ok_or(format!("the write of store {victim} is missing after {restored:?}"))
+        };
+        self.counts.add(kept::LEFT_OUT);
+        self.require(RESTORABLE, eventually(liveness::WITHIN, restore)).await
+    }
+}

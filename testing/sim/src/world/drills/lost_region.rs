@@ -1,0 +1,138 @@
+//! Two replicas of a region stop for good. Everything else must go on, and commands must report what they did.
+
+use super::{FOR_GOOD_MS, KEYS, World, put};
+use crate::client::CALL_TIMEOUT;
+use crate::features::Feature;
+use crate::invariants::liveness::WITHIN;
+use crate::invariants::{done_or_undone, truthful_errors};
+use crate::operator::eventually;
+use crate::outages::Outage;
+use crate::workload::audit::{call_with_retries, failed_at};
+use crate::workload::requests::delete;
+use crate::workload::restores::export;
+use futures::TryFutureExt;
+use rdb_client::{Outcome, ReadOptions};
+use rdb_proto::kv;
+use rdb_proto::raft::UpdateNamespaceModeRequest;
+use rdb_proto::raft::change_placement::Change;
+use rdb_region::meta::shards;
+use rdb_region::placement::voters;
+use rdb_types::{Mode, RegionId, StoreId};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const OTHERS_SERVE: &str = "regions with a quorum serve";
+const WAY_OUT: &str = "a lost region blocks no command";
+const NAME: &str = "lost";
+
+impl World {
+    pub(super) async fn lose_region(&mut self) -> Option<()> {
+        let dead = self.separate_replicas().await?;
+        let (tables, operator) = (self.operator.tables(), self.operator.clone());
+        let has_quorum = |region: &RegionId| {
+            let voters = voters(&tables.plans[region]);
+            2 * voters.iter().filter(|it| !dead.contains(it)).count() > voters.len()
+        };
+        self.outages.begin(Outage::Crash, &dead, FOR_GOOD_MS);
+        self.counts.exercise(Feature::LostRegion);
+        let store =
+            self.pick(&Vec::from_iter(self.ids().into_iter().filter(|it| !dead.contains(it))));
+        let give_up = Instant::now() + WITHIN;
+        for row in tables
+            .rows()
+            .filter(|row| !row.deleted && tables.own_regions(row).iter().all(has_quorum))
+        {
+            let key = [&shards::start(row)[..], b"\0"].concat().into();
+            let request =
+                kv::DeleteRequest { namespace: row.name.clone(), key, ..Default::default() };
+            let write =
+                call_with_retries(&operator.net, store, give_up, || delete(request.clone()));
+            self.require(OTHERS_SERVE, write.map_ok(drop).map_err(failed_at(store, &row.name)))
+                .await?;
+        }
+        let cli = operator.cli(store).ok()?;
+        let stale = async || match export(&cli, NAME, ReadOptions::stale()).await {
+            Ok(found) if found.len() == KEYS.len() => Ok(()),
+            other => Err(format!("a stale export at store {store} gave {other:?}")),
+        };
+        self.require(OTHERS_SERVE, eventually(WITHIN, stale)).await?;
+        if !has_quorum(&RegionId::META) {
+            return Some(());
+        }
+        let listed = self.during(cli.list_namespaces()).await?;
+        let row = listed.iter().flatten().find(|it| it.name == NAME);
+        self.expect(
+            truthful_errors::NAME,
+            row.is_some_and(|it| it.keys == KEYS.len() as u64),
+            format!("the list has {row:?}"),
+        )?;
+        self.switch_without_quorum(&cli, store).await?;
+        let limit = Duration::from_millis(done_or_undone::WITHIN_MS);
+        self.require(WAY_OUT, eventually(limit, || operator.delete(NAME))).await
+    }
+
+    /// Creates the namespace, and returns two replicas of its last shard. If it has another shard, that one survives them.
+    async fn separate_replicas(&mut self) -> Option<[StoreId; 2]> {
+        self.create(NAME, Mode::Strong).await?;
+        let operator = self.operator.clone();
+        if self.has(Feature::Shards) {
+            self.split(NAME).await?;
+            self.settle_map().await?;
+        }
+        self.command(|| operator.change(Change::Pause(true))).await?;
+        let tables = operator.tables();
+        let regions = tables.regions_of(tables.namespace(NAME)?);
+        let (first, last) = (voters(&tables.plans[&regions[0]]), *regions.last()?);
+        let mut dead = Vec::from_iter(voters(&tables.plans[&last]));
+        dead.sort_by_key(|it| first.contains(it));
+        let mut moves = tables
+            .voters()
+            .into_iter()
+            .filter(|to| !first.contains(to))
+            .flat_map(|to| (0..3).map(move |at| (at, to)));
+        if regions.len() > 1
+            && first.contains(&dead[0])
+            && let Some((at, to)) =
+                moves.find(|(at, to)| tables.zone(dead[*at]) == tables.zone(*to))
+        {
+            self.command(|| operator.move_replica(last, dead[at], to)).await?;
+            self.settle_map().await?;
+            return Some([to, dead[(at + 1) % 3]]);
+        }
+        Some([dead[0], dead[1]])
+    }
+
+    async fn switch_without_quorum(
+        &mut self,
+        cli: &rdb_client::Client,
+        store: StoreId,
+    ) -> Option<()> {
+        let request = UpdateNamespaceModeRequest {
+            namespace: NAME.to_owned(),
+            mode: kv::Mode::Eventual.into(),
+            wait: true,
+            ..Default::default()
+        };
+        let switch = async {
+            let mut changes = cli.update_mode(request).await?;
+            while changes.next().await?.is_some() {}
+            Ok::<_, rdb_client::ClientError>(())
+        };
+        let result = self.during(timeout(2 * WITHIN, switch)).await?;
+        self.expect(
+            WAY_OUT,
+            matches!(result, Ok(Err(_))),
+            format!("a switch without a quorum gave {result:?}"),
+        )?;
+        let error = result.ok()?.err()?;
+        self.during(sleep(CALL_TIMEOUT)).await?;
+        let receipt =
+            self.call(store, || put(NAME, KEYS[0], 2)).await?.ok().and_then(|it| it.receipt);
+        let is_eventual = receipt.is_some_and(|it| it.mode() == kv::Mode::Eventual);
+        self.expect(
+            truthful_errors::NAME,
+            !is_eventual || error.outcome != Outcome::NotApplied,
+            format!("a shard is eventual after: {error}"),
+        )
+    }
+}
