@@ -64,7 +64,9 @@ async fn a_client_does_not_fail_over_to_another_cluster() {
     assert!(!is_locked(&other).await);
 
     local.restart(0).await;
-    assert!(!lock(&clients[1]).await.unwrap());
+    // The client does not wait for its reconnect backoff to end.
+    let attempt = async || lock(&clients[1]).await.map_err(|error| error.to_string());
+    assert!(!eventually(START, "the client reconnects", attempt).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
