@@ -12,9 +12,9 @@ use crate::workload::keys::{FEED, FLAGS, MIXED, QUIET};
 use crate::world::RunOptions;
 use crate::world::setup::{self, DEAD_AFTER_MS, SNAPSHOT_AFTER};
 use futures::future::{OptionFuture, join};
+use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
-use rand::{RngExt, SeedableRng};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::change_placement::{Change, SetReplicas};
 use rdb_region::placement::{ALL, Role, voters};
@@ -22,7 +22,6 @@ use rdb_types::{Mode, RegionId, StoreId};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How long an episode waits for a step.

@@ -2,14 +2,12 @@
 //!
 //! It checks the invariants that need no client history, and compares all replicas at the end of a run.
 
-use crate::clock::{ANY_TIME_MS, EPOCH_MS};
+use crate::clock::EPOCH_MS;
 use crate::disk::Disk;
-use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, kept, synced_first};
+use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, synced_first};
 use crate::network::{Answer, Envelope, Tap};
 use crate::process::Process;
 use crate::trace::Trace;
-use crate::workload::eventual::{EventualLedger, RELAXED, SYNCED};
-use crate::workload::requests::number_of;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -23,7 +21,7 @@ use rdb_server::peer::Peer;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::Kind;
 use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 

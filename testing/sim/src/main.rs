@@ -10,8 +10,6 @@ use rdb_sim::bugs::Bug;
 use rdb_sim::features::Selection;
 use rdb_sim::search::shrink;
 use rdb_sim::world::{Report, RunOptions, run};
-use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -83,7 +81,7 @@ struct RunArgs {
     #[command(flatten)]
     selection: Selection,
     /// Simulated seconds of faults.
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
     /// Namespaces without clients, in a run with placement. With six for each store, namespaces share regions.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=2_000))]

@@ -7,7 +7,6 @@ use crate::trace::Trace;
 use crate::workload::library;
 use crate::workload::requests::context;
 use bytes::Bytes;
-use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;

@@ -3,20 +3,15 @@
 //! An engine wrapper sees every batch before it is written. It thus observes each switch step as it takes effect,
 //! together with the replica's data at that point.
 
-use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::crash_trigger::CrashTrigger;
-use crate::disk::Disk;
 use crate::invariants::merging::Seal;
 use crate::invariants::sealed_alike::{self, Sealed};
-use crate::invariants::{
-    Findings, convergence, digests, done_or_undone, kept, listed_by_all, one_mode,
-};
+use crate::invariants::{Findings, convergence, done_or_undone, one_mode};
 use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_seals};
 use crate::plan::Step;
 use crate::process::Process;
 use crate::store::EngineObserver;
 use crate::trace::Trace;
-use crate::workload::merging::KEY_PREFIX;
 use crate::workload::requests::number_of;
 use crate::workload::switched::{SWITCHED, SwitchedLedger};
 use crate::write_observer::replica_row;
@@ -25,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert;
 use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespaceRow, RegionRow};
-use rdb_region::eventual::{EventualState, listing};
+use rdb_region::eventual::EventualState;
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::meta::{MetaState, shards};
@@ -35,8 +30,7 @@ use rdb_server::peer::Peer;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::collection::Kind;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -12,11 +12,8 @@ use rdb_types::StoreId;
 use std::process::Command;
 
 fn short(seed: u64) -> RunOptions {
-    RunOptions::only(
-        seed,
-        3,
-        &[Registers, Sessions, Switched, Switches, Journal, Partitions, Weather, Crashes],
-    )
+    let features = [Registers, Sessions, Switched, Switches, Journal, Partitions, Weather, Crashes];
+    RunOptions { fault_s: 15, ..RunOptions::only(seed, 3, &features) }
 }
 
 /// Runs the features under faults, here and in another process. Both runs must be equal and clean, and exercise them all.

@@ -3,7 +3,6 @@
 use super::{Bug, Bugs};
 use crate::network::Network;
 use crate::network::{Answer, Envelope, Tap};
-use crate::observer::Observer;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;

@@ -198,6 +198,10 @@ pub enum Bug {
 }
 
 impl Bug {
+    fn is_about_transactions(self) -> bool {
+        (Bug::TxnComparesDropped..=Bug::TxnAppliedTwice).contains(&self)
+    }
+
     /// Whether the bug needs a run with Redis commands on collections.
     fn is_about_collections(self) -> bool {
         (Bug::JobRunTwice..=Bug::SweepSkipsRows).contains(&self)

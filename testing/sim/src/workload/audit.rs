@@ -2,7 +2,7 @@
 
 use super::ledger::Ledger;
 use super::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
-use super::requests::{delete, get, key, number, number_of, put, scan, scan_of, value_of};
+use super::requests::{delete, get, key, number_of, scan, scan_of, value_of};
 use crate::client::CALL_TIMEOUT;
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use rdb_check::{Op, Outcome};

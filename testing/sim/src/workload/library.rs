@@ -6,27 +6,25 @@
 
 use crate::bugs::Bug;
 use crate::client::{self, Profile, Workload};
-use crate::invariants::liveness;
 use crate::network::sockets::Sockets;
 use crate::workload::ledger::Ledger;
 use crate::workload::registers::{
     PUTS_NAMESPACE, REGISTER_NAMESPACE, Registers, WriteResult, put_summary, swap_summary,
 };
-use crate::workload::requests::{key, number, number_of, value_of};
+use crate::workload::requests::{key, number};
 use crate::workload::strong;
 use bytes::Bytes;
 use futures::StreamExt;
 use rand::RngExt;
-use rdb_check::{Op, Outcome};
+use rdb_check::Op;
 use rdb_client::proto::kv;
 use rdb_client::{
     Change, Client, ClientError, ClientOptions, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WriteOptions,
 };
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Time limit for one call, including all its attempts.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use crate::invariants::liveness;
 use crate::world::RunOptions;
 use futures::future::{join, join_all};
 use rand::RngExt;
+use rdb_redis::reply::Reply;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -52,15 +53,25 @@ impl Workload for Waiters {
             sleep(GAP * 3).await;
             client.sleep_ms(0..1_000).await;
             let mut attempts = 1;
-            while net.call(client.pick_store(), CALL_TIMEOUT * 2, run(QUEUES, &push)).await.is_err()
-                && client.now_ms() < give_up_ms
+            while let Err(error) =
+                net.call(client.pick_store(), CALL_TIMEOUT * 2, run(QUEUES, &push)).await
             {
+                if client.now_ms() >= give_up_ms {
+                    return Err(error);
+                }
                 attempts += 1;
                 client.sleep_ms(5..100).await;
             }
-            attempts
+            Ok(attempts)
         };
         let (results, attempts) = join(join_all(waits), pushes).await;
+        let attempts = match attempts {
+            Ok(attempts) => attempts,
+            Err(error) if error.reason == "CLOCK_SKEW" => return,
+            Err(error) => {
+                return client.env.findings.report(liveness::NAME, format!("{push}: {error:?}"));
+            }
+        };
         let mut received = Vec::new();
         for (result, store) in results.into_iter().zip(stores) {
             client.trace_call(
@@ -68,7 +79,7 @@ impl Workload for Waiters {
                 result.as_ref().err().map(|it| &*it.reason),
             );
             match result.as_deref() {
-                Ok([rdb_redis::Reply::Array(reply)]) => {
+                Ok([Reply::Array(reply)]) => {
                     received.extend(numbers_of(&reply[1..2]).into_iter().flatten().flatten())
                 }
                 Err(error) if error.disconnected || !error.message.is_empty() => {}

@@ -1,17 +1,14 @@
 //! Final checks of a run with collections: an audit at every store, then a comparison of each disk's rows and headers.
 
-use super::{OBSERVE_INTERVAL, World};
-use crate::client_network::CallError;
+use super::World;
 use crate::invariants::{liveness, no_leaked_rows};
-use crate::store::SimStore;
 use crate::switch_observer::live_records;
 use crate::workload::audit::call_with_retries;
 use crate::workload::audit::failed_at;
-use crate::workload::collections::{self, History, WORK};
+use crate::workload::collections::{self, WORK};
 use bytes::Bytes;
-use rdb_types::{Mode, NamespaceId, Record, StoreId};
-use std::collections::BTreeMap;
-use std::time::Duration;
+use rdb_redis::reply::Reply;
+use rdb_types::{Mode, NamespaceId, StoreId};
 use tokio::time::Instant;
 
 impl World {
@@ -37,7 +34,7 @@ impl World {
         namespace: &'static str,
         id: StoreId,
         job: &str,
-    ) -> Option<Vec<rdb_redis::Reply>> {
+    ) -> Option<Vec<Reply>> {
         let (net, give_up) = (self.client_net.clone(), Instant::now() + liveness::WITHIN);
         let replies = self
             .during(call_with_retries(&net, id, give_up, || collections::run(namespace, job)))

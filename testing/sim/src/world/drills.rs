@@ -51,6 +51,10 @@ impl World {
         let tables = self.operator.tables();
         let is_redundant = tables.voters().len() >= 3;
         let can_forward = is_redundant && tables.placement().is_some() && self.stores.len() > 3;
+        if tables.placement().is_some() {
+            let operator = self.operator.clone();
+            self.command(|| operator.change(Change::Pause(true))).await?;
+        }
         if can_forward && self.has(Keys) {
             self.fail_sleeping_leader().await?;
         }
@@ -154,6 +158,14 @@ impl World {
     fn holders(&self, name: &str) -> Option<(Vec<StoreId>, Vec<StoreId>)> {
         let holders = self.operator.tables().holders(self.operator.region_of(name)?);
         Some(self.ids().into_iter().partition(|it| holders.contains(it)))
+    }
+
+    /// A store of `holders`, and a voter in its zone to which its replica can move.
+    fn pick_move(&self, holders: &[StoreId]) -> Option<(StoreId, StoreId)> {
+        let tables = self.operator.tables();
+        let targets = tables.voters().into_iter().filter(|to| !holders.contains(to));
+        let mut moves = targets.flat_map(|to| holders.iter().map(move |from| (*from, to)));
+        moves.find(|(from, to)| tables.zone(*from) == tables.zone(*to))
     }
 
     fn pick(&self, stores: &[StoreId]) -> StoreId {

@@ -4,7 +4,6 @@ use super::World;
 use crate::disk::DiskSettings;
 use crate::episodes::Episodes;
 use crate::features::Feature;
-use crate::network::Weather;
 use crate::plan::{CorruptionSite, Fault, Keep, Step, SwitchRequest};
 use crate::store::SimStore;
 use crate::workload::switched::SWITCHED;
@@ -16,7 +15,6 @@ use rdb_raft::transport::Lane;
 use rdb_runtime::error::Outcome;
 use rdb_storage::Family;
 use rdb_types::{Mode, RegionId, StoreId};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 

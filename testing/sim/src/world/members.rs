@@ -1,27 +1,22 @@
 //! Simulates the operator in a run with membership changes, and checks their outcome.
 
-use super::{OBSERVE_INTERVAL, World};
+use super::World;
 use super::{RunOptions, setup};
 use crate::features::Feature;
-use crate::invariants::{kept, members};
+use crate::invariants::members;
 use crate::outages::Outage;
 use crate::plan::Keep;
 use crate::plan::members::Change;
 use crate::store::SimStore;
-use crate::switch_observer::listed;
-use crate::workload::eventual;
-use crate::workload::switched::SWITCHED;
 use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
 use rdb_proto::raft::MemberState;
-use rdb_region::meta::MetaState;
 use rdb_region::{Summary, layout};
 use rdb_runtime::store_keys;
 use rdb_server::api::{Caller, RequestContext};
 use rdb_storage::{Family, View};
-use rdb_types::{NamespaceId, StoreId, Timestamp};
+use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 

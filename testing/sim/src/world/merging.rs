@@ -1,17 +1,11 @@
 //! Final checks of a run with merging commands: every store's rows, then its replies against the history.
 
 use super::World;
-use crate::client_network::CallError;
 use crate::features::Feature;
 use crate::invariants::kept::Writes;
-use crate::invariants::liveness;
 use crate::invariants::merging::{Call, Faults};
-use crate::workload::audit::call_with_retries;
-use crate::workload::collections::run;
 use crate::workload::merging::{History, LEASE_PREFIX, MERGED, durability};
 use rdb_types::{Durability, NamespaceId, StoreId};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// The most commands in one job of the final reads.
 const READS_PER_JOB: usize = 32;

@@ -54,7 +54,7 @@ impl RunOptions {
             bootstrap_split: false,
             idle: 0,
             measures: false,
-            fault_s: 15,
+            fault_s: 10,
             print: false,
         }
     }

@@ -70,8 +70,9 @@ impl World {
             return Some(());
         }
         let mut plans = self.operator.tables().plans.clone();
+        let is_paused = self.operator.tables().placement().is_none_or(|it| it.is_paused);
         let times = (
-            if plans.is_empty() { 0 } else { STEADY_MS },
+            if is_paused { 300 } else { STEADY_MS },
             SETTLED_WITHIN_MS + 1_000 * plans.len() as u64,
         );
         let is_steady = |world: &World| {

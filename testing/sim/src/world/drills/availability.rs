@@ -3,6 +3,7 @@
 use super::{FOR_GOOD_MS, KEYS, WAKES, World, get, put};
 use crate::client::CALL_TIMEOUT;
 use crate::outages::Outage;
+use crate::steps::Step;
 use crate::workload::audit::failed_at;
 use crate::workload::collections::run;
 use crate::workload::keys::QUIET;
@@ -12,6 +13,7 @@ use rdb_types::{GlobalKey, Mode, NamespaceId, StoreId};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
+use tokio::time::timeout;
 
 const FAILS_OVER: &str = "sleeping regions fail over";
 const SEAMLESS: &str = "graceful restarts give no errors";
@@ -123,20 +125,21 @@ impl World {
         self.during(sleep(Duration::from_secs(1))).await
     }
 
-    /// A split is requested while a replica hears the others, but is not heard.
+    /// A split is requested while a replica's links fail on and off. They fail again as soon as a seal begins.
     pub(super) async fn split_in_partition(&mut self) -> Option<()> {
         let name = "divided";
         self.create(name, Mode::Eventual).await?;
-        let (holders, _) = self.holders(name)?;
+        let ((mut holders, _), region) = (self.holders(name)?, self.operator.region_of(name)?);
+        let leader = self.operator.leader(region)?.0;
+        holders.retain(|it| *it != leader);
         let victim = self.pick(&holders);
-        self.outages.begin(Outage::Mute, &[victim], FOR_GOOD_MS);
-        self.during(sleep(Duration::from_millis(self.options.seed % 7 * 100))).await?;
+        self.during(self.outages.clone().inject(Outage::Isolate, &[victim], 3_000)).await?;
+        let seal = timeout(Duration::from_secs(3), self.steps.next(Step::Seal, region));
         self.split(name).await?;
-        for _ in 0..5 {
-            self.during(sleep(Duration::from_millis(100))).await?;
-            let written = self.call(victim, || put(name, KEYS[1], 2)).await?;
-            self.expect(SPLITS, written.is_ok(), format!("store {victim} answered {written:?}"))?;
-        }
+        self.during(seal).await?.ok();
+        self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
+        let written = self.call(victim, || put(name, KEYS[1], 2)).await?;
+        self.expect(SPLITS, written.is_ok(), format!("store {victim} answered {written:?}"))?;
         self.heal().await;
         self.settle_map().await
     }

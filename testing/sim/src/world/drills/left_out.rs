@@ -23,7 +23,8 @@ impl World {
         self.create(NAME, Mode::Eventual).await?;
         let ((holders, others), operator, key) =
             (self.holders(NAME)?, self.operator.clone(), KEYS[1]);
-        let (victim, store) = (self.pick(&holders), self.pick(&others));
+        let planned_move = self.pick_move(&holders);
+        let (victim, store) = planned_move.unwrap_or((self.pick(&holders), self.pick(&others)));
         self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
         let written = self.call(victim, || put(NAME, key, 2)).await?;
         self.expect(
@@ -52,10 +53,26 @@ impl World {
         let read = self.call(store, || get(NAME, key)).await?;
         self.expect(NO_OLDER_EPOCH, read.is_err(), format!("store {store} answered {read:?}"))?;
         self.outages.heal();
-        if self.has(Feature::Shards) {
+        if self.has(Feature::Shards) && planned_move.is_some() {
             self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
+            // A split waits for all voters.
+            let region = operator.region_of(NAME)?;
+            self.command(|| operator.move_replica(region, victim, store)).await?;
+            self.during(sleep(Duration::from_secs(2))).await?;
             self.split(NAME).await?;
-            self.during(sleep(Duration::from_secs(6))).await?;
+            let is_split = |it: &World| {
+                it.replicas_of(NAME)
+                    .iter()
+                    .any(|(.., peer)| peer.id() != region)
+                    .then_some(())
+                    .ok_or(())
+            };
+            let has_split = self.poll((1_000, liveness::WITHIN_MS), is_split).await?.is_ok();
+            self.expect(
+                liveness::NAME,
+                has_split,
+                format!("region {region} does not split without store {victim}"),
+            )?;
             self.outages.heal();
         }
         self.settle_map().await?;
