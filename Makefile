@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo try quick test verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-shards sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
+.PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
 PREFIX ?= $(HOME)/.local
@@ -100,38 +100,17 @@ upgrade-check: setup ## test compatibility with the latest release, including a 
 scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrink it, with the CLI of 0.2.0
 	scripts/upgrade-check.sh --scale 0.2.0
 
-sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270 with three stores, PERCENT=100 of the others, at most MINUTES=8)
+sim: sim-build ## simulate fixed seeds, and require every pair of features to meet (SEEDS=1000, COVERAGE=100 percent)
+	"$(bin)/rdb-sim" search --seeds $(or $(SEEDS),1000) --coverage $(or $(COVERAGE),100)
 
 sim-build:
 	$(call build,$(optimized) --workspace --bin rdb-sim)
 
-sim-three: sim-build
-	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),--at-least-switches $(or $(SWITCHES),0),--at-least-seeds 100 --at-least-switches 1000)
-
-# A number of seeds, reduced to PERCENT.
-share = $$(($(1) * $(or $(PERCENT),100) / 100))
-
-sim-others: sim-build
-	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,10) --stores 5 --seconds 15 --minutes $(or $(MINUTES),8)
-	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,60) --members --seconds 15 --minutes $(or $(MINUTES),8)
-	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,30) --bank --seconds 15 --minutes $(or $(MINUTES),8)
-	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,20) --collections --seconds 15 --minutes $(or $(MINUTES),8)
-	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,20) --merging --seconds 15 --minutes $(or $(MINUTES),8)
-	"$(bin)/rdb-sim" tonic --seeds $(call share,24)
-	"$(bin)/rdb-sim" forming --seeds $(call share,20)
-	"$(bin)/rdb-sim" placement --seeds $(call share,10)
-
 sim-bugs: sim-build ## check that the simulator catches every planted bug
 	"$(bin)/rdb-sim" bugs --known testing/sim/caught-by
 
-sim-placement: sim-build ## simulate nine stores whose regions move and split (SEEDS=100)
-	"$(bin)/rdb-sim" placement --seeds $(or $(SEEDS),100)
-
-sim-shards: sim-build ## the same, with namespaces that split by key (SEEDS=100)
-	"$(bin)/rdb-sim" placement --sharded --seeds $(or $(SEEDS),100)
-
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
-	"$(bin)/rdb-sim" search --state target/sim-next-seed --minutes $(or $(MINUTES),10)
+	"$(bin)/rdb-sim" search --state target/sim-next-seed --seeds 1000000 --coverage 0 --minutes $(or $(MINUTES),10)
 
 chaos-build:
 	@scripts/chaos-setup.sh

@@ -7,6 +7,7 @@ use crate::trace::Trace;
 use crate::workload::library;
 use crate::workload::requests::context;
 use bytes::Bytes;
+use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;
@@ -211,6 +212,20 @@ impl Operator {
     async fn set_target(&self, set: SetTarget) -> Done {
         self.send(self.newest(), set.clone(), |it| async move {
             it.core.namespaces().set_target(set, deadline()).await.map(drop)
+        })
+        .await
+    }
+
+    pub(crate) async fn remove(&self, store: StoreId, accept_missing: bool) -> Done {
+        let request =
+            RemoveMemberRequest { store_id: store.get().into(), accept_missing, dry_run: false };
+        self.send(self.newest(), request, |it| async move {
+            it.api
+                .members
+                .remove_member(&context(), request)
+                .await
+                .map(drop)
+                .map_err(|failed| failed.error)
         })
         .await
     }

@@ -22,14 +22,26 @@ impl Bug {
             _ if self.is_about_members() => &[Sessions, Members],
             OlderEpochServed => &[Placement, AcceptMissing],
             ParentServesChildReads => &[Registers, Moves],
-            BackupHoldUnconfirmed => &[Backups, Moves],
+            BackupHoldUnconfirmed => &[Backups, Placement],
+            RetryAtOtherReplica | FollowerNeverWakes => &[Keys, Placement],
             _ if self <= FollowerNeverWakes => &[Keys, Moves],
             _ if self.is_about_placement() => &[Keys, Shards],
             _ => &[Registers, Grpc],
         };
-        let stores = if self.is_about_placement() { 5 } else { 3 };
-        let usual =
-            RunOptions::only(seed, stores, &[own, &[Partitions, Weather, Crashes]].concat());
+        let stores = match self {
+            BackupHoldUnconfirmed => 6,
+            _ if self.is_about_placement() => 5,
+            _ => 3,
+        };
+        let faults: &[Feature] = match self {
+            OlderEpochServed | BackupHoldUnconfirmed | FollowerNeverWakes | VotesCountedTwice => {
+                &[]
+            }
+            RetryAtOtherReplica => &[Partitions],
+            DrainSkipped | AbandonedCountsAsDrained | RemovalNotAnnounced => &[Weather],
+            _ => &[Partitions, Weather, Crashes],
+        };
+        let usual = RunOptions::only(seed, stores, &[own, faults].concat());
         RunOptions { bug: Some(self), fault_s: 20, ..usual }
     }
 }

@@ -4,10 +4,12 @@ use super::World;
 use super::{RunOptions, setup};
 use crate::features::Feature;
 use crate::invariants::members;
+use crate::operator::eventually;
 use crate::outages::Outage;
 use crate::plan::Keep;
 use crate::plan::members::Change;
 use crate::store::SimStore;
+use crate::workload::requests::context;
 use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
 use rdb_proto::raft::MemberState;
 use rdb_region::{Summary, layout};
@@ -57,7 +59,6 @@ impl Fleet {
 
 impl World {
     pub(super) async fn change_members(&mut self, receiver: StoreId, change: Change) {
-        let (mut removal, mut role) = (None, None);
         match change {
             Change::Join { non_voting } => self.join(non_voting, None).await,
             Change::Replace { store, isolated } => {
@@ -80,31 +81,27 @@ impl World {
                     self.may_leave_out();
                 }
                 self.eventual_ledger.may_fence();
-                let store_id = u32::from(store.get());
-                removal = Some(RemoveMemberRequest { store_id, accept_missing, dry_run: false });
+                // A removal is refused while other faults put the quorum at risk.
+                let operator = self.operator.clone();
+                self.episodes.spawn_local(async move {
+                    eventually(Duration::from_secs(3), || operator.remove(store, accept_missing))
+                        .await
+                        .ok()
+                });
             }
             Change::OtherRole(store) => {
                 let non_voting =
                     self.operator.tables().stores.get(&store).is_some_and(|row| !row.non_voting);
-                role = Some(SetMemberRoleRequest { store_id: u32::from(store.get()), non_voting });
+                let request = SetMemberRoleRequest { store_id: u32::from(store.get()), non_voting };
+                let Some(process) = self.operator.process(receiver) else { return };
+                let trace = self.trace.clone();
+                process.tasks.spawn(async move {
+                    let result = process.api.members.set_member_role(&context(), request).await;
+                    let result = result.map(drop).map_err(|failed| failed.error.message);
+                    trace.record(format_args!("{change:?} at store {receiver}: {result:?}"));
+                });
             }
         }
-        let Some(process) = self.stores.get(&receiver).and_then(SimStore::process) else {
-            return;
-        };
-        let (api, trace) = (process.api.clone(), self.trace.clone());
-        process.tasks.spawn(async move {
-            let context = RequestContext::new(Caller::Local, None);
-            let result = match (removal, role) {
-                (Some(request), _) => api.members.remove_member(&context, request).await.map(drop),
-                (_, Some(request)) => {
-                    api.members.set_member_role(&context, request).await.map(drop)
-                }
-                (None, None) => return,
-            };
-            let result = result.map_err(|failed| failed.error.message);
-            trace.record(format_args!("{change:?} at store {receiver}: {result:?}"));
-        });
     }
 
     fn may_leave_out(&self) {

@@ -86,7 +86,11 @@ pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
             config,
             is_declared: !is_placed_at_first(options)
                 || (name == SWITCHED && options.has(Feature::Votes)),
-            replicas: if [FEED, QUIET].contains(&name) || rng.random_bool(0.6) { 3 } else { ALL },
+            replicas: if [FEED, QUIET, CHAIN[1]].contains(&name) || rng.random_bool(0.6) {
+                3
+            } else {
+                ALL
+            },
             is_sharded: rng.random_bool(0.5) && options.has(Feature::Shards),
         }
     }))
@@ -135,6 +139,19 @@ fn tune(config: &mut Config, options: &RunOptions) {
 
 /// Does the operator's work that precedes the clients.
 pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
+    // Without `replace_lost`, a store whose volume was lost stays a member.
+    let remove_lost = async || {
+        let tables = operator.tables();
+        tables.cluster.as_ref().ok_or("no store has its metadata")?;
+        let Some(lost) = tables.stores.keys().find(|it| operator.process(**it).is_none()) else {
+            return Ok(());
+        };
+        operator.remove(*lost, true).await?;
+        Err(format!("store {lost} is still a member"))
+    };
+    if options.has(Feature::AutoIds) {
+        eventually(Duration::from_secs(60), remove_lost).await?;
+    }
     if is_placed_at_first(options) { enable_placement(operator, options).await } else { Ok(()) }
 }
 

@@ -50,6 +50,8 @@ impl World {
 
         self.outages.heal();
         self.outages.begin(Outage::Isolate, &[victim, store], FOR_GOOD_MS);
+        // The store notices that the other replicas are silent.
+        self.during(sleep(Duration::from_secs(3))).await?;
         let read = self.call(store, || get(NAME, key)).await?;
         self.expect(NO_OLDER_EPOCH, read.is_err(), format!("store {store} answered {read:?}"))?;
         self.outages.heal();

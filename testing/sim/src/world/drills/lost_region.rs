@@ -54,9 +54,7 @@ impl World {
             Ok(found) if found.len() == KEYS.len() => Ok(()),
             other => Err(format!("a stale export at store {store} gave {other:?}")),
         };
-        if std::env::var("NOEXP").is_err() {
-            self.require(OTHERS_SERVE, eventually(WITHIN, stale)).await?;
-        }
+        self.require(OTHERS_SERVE, eventually(WITHIN, stale)).await?;
         if !has_quorum(&RegionId::META) {
             return Some(());
         }
