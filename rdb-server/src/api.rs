@@ -91,6 +91,7 @@ pub struct Api {
     pub(crate) scrub: Arc<scrub::ScrubService>,
     pub(crate) probes: Arc<health::ProbeService>,
     pub(crate) loads: Arc<load::LoadService>,
+    pub(crate) forwarded: Arc<forwarded::ForwardedService>,
     /// Runs Redis commands.
     pub redis: Arc<Redis>,
     /// The peer manager has only a weak reference.
@@ -136,7 +137,7 @@ impl Api {
             redis: redis.clone(),
             backup: backup.clone(),
             restore: restore.clone(),
-            forwarded,
+            forwarded: forwarded.clone(),
         });
         let weak = Arc::downgrade(&dispatcher);
         core.manager().dispatch_to(Box::new(move |from, request, timeout| {
@@ -166,6 +167,7 @@ impl Api {
             scrub,
             probes,
             loads,
+            forwarded,
             redis,
             _dispatcher: dispatcher,
         })

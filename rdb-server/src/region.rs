@@ -38,19 +38,23 @@ pub(crate) use cut::{Cut, Leaders, WriteHold};
 pub(crate) use leader::ChangedKeys;
 #[cfg(test)]
 pub(crate) use pause::announce_hold;
-pub(crate) use pause::notify_on_hold;
+pub(crate) use pause::{Paused, hold_limit, notify_on_hold};
 pub(crate) use read::{Found, Read, Waits, is_stale};
 pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};
-pub(crate) use search::{Earlier, Search, is_about_replica};
+pub(crate) use search::Search;
 pub(crate) use snapshot::{KeyMark, Snapshot};
 pub(crate) use table::Regions;
 pub(crate) use watch::{RegionWatch, WatchSpec};
-pub(crate) use write::{Receipts, WriteResults, Written};
+pub(crate) use write::{Receipts, Written};
 
 use crate::peer::Peer;
+use rdb_runtime::error::Error;
 use rdb_types::{GlobalKey, RegionId};
 use std::sync::Arc;
+
+/// The results of a batch, in order.
+pub(crate) type Results<T> = Vec<Result<T, Error>>;
 
 /// A handle to a region, served by this store's replica.
 #[derive(Clone)]

@@ -4,8 +4,8 @@
 //! opens the data directory, engine and clock, and starts serving. The store joins its cluster in
 //! the background.
 //!
-//! Shutdown transfers leadership, keeps serving for `shutdown_delay`, closes the streams, stops the
-//! regions and flushes the committer.
+//! Shutdown transfers leadership, keeps serving for `shutdown_delay`, moves forwarded requests to
+//! other replicas, closes the streams, stops the regions and flushes the committer.
 //!
 //! Invariant: `/readyz` reports the shutdown from its start until the last step, because that tells
 //! a load balancer more than a closed port does.
@@ -24,6 +24,7 @@ mod survivors;
 mod task_scope;
 mod undo;
 
+use crate::api::Api;
 use crate::config::{AUTO_STORE_ID, Config};
 use crate::frontend::http;
 pub use crate::frontend::http::{
@@ -34,8 +35,8 @@ pub use crate::frontend::{candidate::serve_grpc as serve_candidate, grpc::join_c
 use crate::peer_manager::PeerManager;
 pub use crate::reload::{NewConfig, ReadConfig, Reloaded};
 pub use crate::store::StartError;
-use crate::store::StoreSetup;
 pub use crate::store::discovery::Progress;
+use crate::store::{StoreCore, StoreSetup};
 use crate::telemetry::logging::LogLevel;
 pub use disk::memory_budget_bytes;
 use disk::open_disk;
@@ -301,10 +302,7 @@ impl Store {
     }
 
     async fn run_shutdown(mut self) {
-        self.front_ends.core().announce_stop();
-        self.front_ends.health().begin_shutdown();
-        // The store may have been re-elected since an earlier transfer.
-        self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
+        drain(self.front_ends.core(), self.front_ends.api()).await;
         self.main_task.abort();
         // Start the probe server before the main HTTP server stops, so that the port is always served.
         let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
@@ -348,6 +346,19 @@ impl Store {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
+}
+
+/// Hands a store's work to the others, so that their clients notice nothing when it stops. This is the part of
+/// [`Store::shutdown`] that needs no listeners. The store must stay connected until it ends.
+#[doc(hidden)]
+pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        core.announce_stop();
+        api.probes.health().begin_shutdown();
+        // The store may have been re-elected since an earlier transfer.
+        core.manager().hand_over(TRANSFER_TIMEOUT).await;
+        api.forwarded.drain().await;
+    })
 }
 
 /// Returns a second handle to a listening socket.

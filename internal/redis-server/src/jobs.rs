@@ -60,7 +60,7 @@ use rdb_redis::storage::Server;
 use rdb_redis::{script, table};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::is_moved;
-use rdb_request::operation::name_of;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason, StoreId};
@@ -108,8 +108,8 @@ impl Default for Jobs {
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) context: RequestContext,
-    /// The namespace's name, or while a job runs the address of its shard.
-    pub(crate) namespace: String,
+    /// The whole namespace, or while a job runs its shard.
+    pub(crate) shard: ShardRef,
     /// The id for [`Redis::unblock`].
     pub(crate) id: i64,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
@@ -169,7 +169,7 @@ impl Redis {
         namespace: &str,
         commands: Vec<Vec<Bytes>>,
     ) -> Pending<'a, Vec<Reply>> {
-        let client = self.client_without_connection(context, namespace);
+        let client = self.client_without_connection(context, ShardRef::whole(namespace));
         Box::pin(async move {
             let job = Job::parse(commands)?;
             let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
@@ -187,11 +187,11 @@ impl Redis {
     fn client_without_connection(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: ShardRef,
     ) -> Client {
         Client {
             context: context.clone(),
-            namespace: name_of(namespace).to_owned(),
+            shard,
             id: 0,
             server: Arc::new(Host { redis: self.clone(), script_timeout: Duration::MAX }),
             reservation: Arc::new(Reservation::open(&self.buffers)),
@@ -207,7 +207,7 @@ impl Redis {
         let shape = usage::Shape::of(&job);
         let mut crosses_groups =
             !job.is_optional && job.separable().is_none() && job.crossing().is_some();
-        let namespace = self.store.namespace(name_of(&client.namespace));
+        let namespace = self.store.namespace(&client.shard);
         let across = match namespace.is_some_and(|it| it.is_sharded) {
             true => Box::pin(self.run_across_groups(client, &job)).await?,
             false => None,
@@ -220,8 +220,8 @@ impl Redis {
         let kinds = shape
             .kinds(&done)
             .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
-        self.store.count_usage(&client.context, &client.namespace, &mut { kinds });
-        self.send_published(&client.namespace, &done.published).await;
+        self.store.count_usage(&client.context, client.shard.name(), &mut { kinds });
+        self.send_published(client.shard.name(), &done.published).await;
         Ok(done)
     }
 
@@ -235,14 +235,14 @@ impl Redis {
     /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
     async fn ask_leader(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         request: peer_request::Body,
         timeout: Duration,
     ) -> Result<peer_response::Body, Error> {
         let in_flight = self.jobs.requests.clone();
         let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
         let here = |request| self.lead(self.store_id, request);
-        self.store.ask_leader(namespace, request, timeout, interval, &here).await
+        self.store.ask_leader(shard, request, timeout, interval, &here).await
     }
 
     /// Serves a `RunJobs` or a `SyncWaiters` as the leader.
@@ -273,9 +273,10 @@ impl Redis {
         jobs: RunJobs,
     ) -> Pending<'a, RunJobsReply> {
         Box::pin(async move {
+            let shard = ShardRef::from_wire(&jobs.namespace);
             // In an eventual namespace, the batch tells the sender of the switch.
-            if let Err(error) = self.store.check_leader(&jobs.namespace)
-                && (is_moved(&error) || !self.store.is_eventual(&jobs.namespace))
+            if let Err(error) = self.store.check_leader(&shard)
+                && (is_moved(&error) || !self.store.is_eventual(&shard))
             {
                 return Err(error);
             }
@@ -290,11 +291,11 @@ impl Redis {
         sync: SyncWaiters,
     ) -> Pending<'a, raft::Turns> {
         Box::pin(async move {
-            let namespace = sync.namespace.clone();
-            self.store.check_leader(&namespace)?;
+            let shard = ShardRef::from_wire(&sync.namespace);
+            self.store.check_leader(&shard)?;
             let turns = self.sync_waiters(from, sync).await?;
             // A poll can outlast the leadership, and the next leader would run these turns in any order.
-            self.store.check_leader(&namespace).map(|()| turns)
+            self.store.check_leader(&shard).map(|()| turns)
         })
     }
 }

@@ -1,7 +1,6 @@
 //! Everything that the Redis server asks of a store.
 //!
-//! A call runs on the caller's task, and is neither encoded nor queued. Where a job runs, `namespace` may be the address
-//! of a shard.
+//! A call runs on the caller's task, and is neither encoded nor queued.
 
 mod snapshot;
 mod types;
@@ -29,6 +28,7 @@ use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::Record;
@@ -181,14 +181,14 @@ pub trait Replica {
     fn snapshot<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         needs_strong: bool,
     ) -> Pending<'a, Box<dyn Snapshot>>;
 
     /// Takes a snapshot that is not admitted, counted or audited. Without `needs_barrier`, it may be stale.
     fn leader_snapshot<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         needs_barrier: bool,
         deadline: Instant,
     ) -> Pending<'a, Box<dyn Snapshot>>;
@@ -197,14 +197,14 @@ pub trait Replica {
     fn write_in_epochs<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         writes: Vec<(Write, u64)>,
     ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>>;
 
     /// Commits a transaction with the records of its jobs. It fails, as after a conflict, if one of them has been applied.
     fn commit_jobs<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         epoch_and_id: (u64, Bytes),
@@ -214,17 +214,17 @@ pub trait Replica {
     /// Waits for a write that follows the queued ones, and advances a strong region's time. It may fail unnoticed.
     fn flush_writes<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         key: &'a Bytes,
         is_strong: bool,
         deadline: Instant,
     ) -> BoxFuture<'a, ()>;
 
     /// Holds back other writes of these keys, except for commits of jobs.
-    fn fence(&self, namespace: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error>;
+    fn fence(&self, shard: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error>;
 
     /// Follows the changes of a namespace, which need not exist.
-    fn watch(&self, namespace: &str) -> Box<dyn Watch>;
+    fn watch(&self, shard: &ShardRef) -> Box<dyn Watch>;
 }
 
 /// Finds the store that runs a job, and calls it. An error of a call says whether the request may have arrived.
@@ -232,28 +232,28 @@ pub trait Routing {
     /// Finds the shards of keys.
     fn map(&self) -> &dyn Locate;
 
-    /// Looks up a name, or the address of a shard, in the local metadata.
-    fn namespace(&self, name: &str) -> Option<Namespace>;
+    /// Looks up a namespace or a shard in the local metadata.
+    fn namespace(&self, shard: &ShardRef) -> Option<Namespace>;
 
     /// Whether the namespace exists and is eventual, as far as this store knows.
-    fn is_eventual(&self, namespace: &str) -> bool;
+    fn is_eventual(&self, shard: &ShardRef) -> bool;
 
-    /// The addresses of a namespace's shards.
-    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<String>>;
+    /// The shards of a namespace.
+    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<ShardRef>>;
 
     /// The features that the whole cluster has.
     fn support(&self) -> Support;
 
     /// Whether this store leads the namespace's region.
-    fn is_leader(&self, namespace: &str) -> bool;
+    fn is_leader(&self, shard: &ShardRef) -> bool;
 
     /// Fails, with a hint for the sender, unless this store leads the namespace's region.
-    fn check_leader(&self, namespace: &str) -> Result<(), Error>;
+    fn check_leader(&self, shard: &ShardRef) -> Result<(), Error>;
 
     /// Sends a request to the leader once, or passes it to `here`. It checks for a new leader at `interval`.
     fn ask_leader<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         request: peer_request::Body,
         timeout: Duration,
         interval: Duration,
@@ -270,7 +270,7 @@ pub trait Routing {
     /// Runs a job by itself on another store's replica. The inner future fetches the result of a job that has run.
     fn forward_job<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         job: LocalJob,
         deadline: Instant,
     ) -> Pending<'a, Pending<'a, JobResult>>;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`context`], [`operation`], [`access`] | who asks for what, and whether they may |
 //! | [`mod@write`] | a write before it is checked |
-//! | [`locate`], [`retry`] | where a request goes, and when it goes again |
+//! | [`shard`], [`locate`], [`retry`] | where a request goes, and when it goes again |
 //! | [`admission`], [`client_buffers`], [`read_budget`] | limits on queues, memory and time on a worker |
 //! | [`claims`] | locks that keep optimistic transactions from conflicting |
 
@@ -17,4 +17,5 @@ pub mod locate;
 pub mod operation;
 pub mod read_budget;
 pub mod retry;
+pub mod shard;
 pub mod write;

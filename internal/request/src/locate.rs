@@ -1,56 +1,63 @@
 //! Follows a key to its shard and to a store that has a replica.
 
+use crate::shard::ShardRef;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use rdb_region::meta::shards::SEPARATOR;
 use rdb_runtime::error::{Error, Kind};
 use tokio::time::Instant;
 
 /// A store's view of where keys are.
 pub trait Locate: Send + Sync {
-    /// The address of the shard that holds a key, or `name` itself if it names no sharded namespace.
-    fn address_of(&self, name: &str, key: &Bytes) -> String;
+    /// The shard that holds a key, or `target` itself unless that is the whole of a sharded namespace.
+    fn shard_for(&self, target: &ShardRef, key: &Bytes) -> ShardRef;
 
-    /// Learns of a split from the error of the shard at an address. Unless this fails, route the request again.
+    /// Learns of a split from the error of a shard. Unless this fails, route the request again.
     fn follow_split<'a>(
         &'a self,
-        at: &'a str,
+        at: &'a ShardRef,
         error: Error,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(), Error>>;
 
     /// Whether another store is known to serve the namespace for this one.
-    fn is_remote(&self, namespace: &str) -> bool;
+    fn is_remote(&self, shard: &ShardRef) -> bool;
 }
 
-/// Calls `run` with the address of a key's shard, and again if the key has moved on.
+/// Calls `run` with a key's shard, and again if the key has moved on.
 pub async fn at_key<T, F: Future<Output = Result<T, Error>>>(
     map: &dyn Locate,
-    (name, key): (&str, &Bytes),
+    (target, key): (&ShardRef, &Bytes),
     deadline: Instant,
-    run: impl Fn(String) -> F,
+    run: impl Fn(ShardRef) -> F,
 ) -> Result<T, Error> {
     loop {
-        let at = map.address_of(name, key);
+        let at = map.shard_for(target, key);
         match run(at.clone()).await {
-            Err(error) if !name.contains(SEPARATOR) => {
-                map.follow_split(&at, error, deadline).await?
-            }
+            Err(error) if target.is_whole() => map.follow_split(&at, error, deadline).await?,
             result => return result,
         }
     }
 }
 
 /// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
-pub async fn try_here<T>(
+pub async fn try_shard_here<T>(
     map: &dyn Locate,
-    namespace: &str,
+    shard: &ShardRef,
     here: impl Future<Output = Result<T, Error>>,
 ) -> Option<Result<T, Error>> {
-    if map.is_remote(namespace) {
+    if map.is_remote(shard) {
         return None;
     }
     Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
+}
+
+/// Like [`try_shard_here`], for a shard in its [wire form](ShardRef::to_wire).
+pub async fn try_here<T>(
+    map: &dyn Locate,
+    address: &str,
+    here: impl Future<Output = Result<T, Error>>,
+) -> Option<Result<T, Error>> {
+    try_shard_here(map, &ShardRef::from_wire(address), here).await
 }
 
 /// Whether the error says that another store or region may serve the request.

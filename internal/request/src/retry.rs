@@ -1,4 +1,10 @@
-//! Decides whether and when a request is tried again.
+//! Decides whether and when a request is tried again. [`next_step`] has the rules.
+
+mod decision;
+
+pub use decision::{
+    Attempt, Earlier, Effect, SEEN_EPOCH, Source, Step, is_about_replica, is_interrupted, next_step,
+};
 
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_runtime::error::{Error, Outcome};
@@ -10,6 +16,53 @@ const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// Marks the error of an eventual write that may have been applied without a record of its request id.
 const UNRECORDED: &str = "unrecorded";
+
+/// How far the store goes to get a request served.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy {
+    /// The end of the last attempt.
+    pub deadline: Instant,
+    /// Whether any replica may serve. Otherwise only this store's does, and the caller handles `Kind::Moved`.
+    pub may_forward: bool,
+    /// Whether the store waits out transient errors.
+    pub is_persistent: bool,
+}
+
+impl Policy {
+    /// For a client that retries by itself. The store only follows moves, splits and switches.
+    pub fn until(deadline: Instant) -> Policy {
+        Policy { deadline, may_forward: true, is_persistent: false }
+    }
+
+    /// For a client that cannot retry safely, because its protocol has no request ids.
+    pub fn persistent(deadline: Instant) -> Policy {
+        Policy { is_persistent: true, ..Policy::until(deadline) }
+    }
+
+    /// Keeps the request on this store's replica.
+    #[must_use]
+    pub fn here_only(self) -> Policy {
+        Policy { may_forward: false, ..self }
+    }
+
+    /// Runs an idempotent step, such as a lookup, and again while [`next_step`] says to wait.
+    pub async fn retry<T, F: Future<Output = Result<T, Error>>>(
+        self,
+        run: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let mut backoff = Backoff::until(self.deadline);
+        loop {
+            let error = match run().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            match next_step(self, Attempt::default(), &error, &backoff, Instant::now()) {
+                Step::Wait => backoff.wait().await,
+                _ => return Err(error),
+            }
+        }
+    }
+}
 
 /// Paces the attempts of one request.
 pub struct Backoff {
@@ -25,9 +78,13 @@ impl Backoff {
 
     /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
     pub fn may_retry(&self, error: &Error) -> bool {
+        self.may_retry_at(error, Instant::now())
+    }
+
+    fn may_retry_at(&self, error: &Error, now: Instant) -> bool {
         let is_final =
             (error.reason == Reason::NoQuorum && !error.is_unknown()) || is_unrecorded(error);
-        error.is_transient() && !is_final && Instant::now() + 2 * self.pause < self.deadline
+        error.is_transient() && !is_final && now + 2 * self.pause < self.deadline
     }
 
     /// Pauses, and doubles the next pause.
@@ -37,8 +94,13 @@ impl Backoff {
 
     /// Like [`Backoff::wait`], for a caller that knows what it is waiting for.
     pub async fn wait_as(&mut self, phase: Phase) {
-        sleep(self.pause).during(phase).await;
-        self.pause = LONGEST_PAUSE.min(2 * self.pause);
+        sleep(self.next_pause()).during(phase).await;
+    }
+
+    /// Returns the pause, and doubles the next one.
+    pub fn next_pause(&mut self) -> Duration {
+        let next = LONGEST_PAUSE.min(2 * self.pause);
+        std::mem::replace(&mut self.pause, next)
     }
 }
 
@@ -56,23 +118,4 @@ pub fn mark_unrecorded(error: Error, skips_id_row: bool) -> Error {
 pub fn no_answer() -> Error {
     Error::new(Reason::OutcomeUnknown, "the region's leader did not answer")
         .outcome(Outcome::Unknown)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_write_without_an_id_row_is_retried_only_if_it_was_not_applied() {
-        let backoff = Backoff::until(Instant::now() + Duration::from_secs(3600));
-        for (outcome, skips_id_row, expected) in [
-            (Outcome::Unknown, true, false),
-            (Outcome::Unknown, false, true),
-            (Outcome::NotApplied, true, true),
-        ] {
-            let error = Error::new(Reason::NotReady, "the disk failed").outcome(outcome);
-            let error = mark_unrecorded(error, skips_id_row);
-            assert_eq!(backoff.may_retry(&error), expected, "{error:?}");
-        }
-    }
 }

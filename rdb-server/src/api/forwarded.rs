@@ -7,6 +7,7 @@
 //! - A store that is joining serves nothing. One that is leaving serves for as long as its replica does.
 
 mod cursors;
+mod draining;
 
 pub(super) use cursors::Cursors;
 
@@ -15,7 +16,7 @@ use super::conflicts::ConflictService;
 use super::handles::Handles;
 use super::kv::KeyService;
 use crate::namespace::Namespaces;
-use crate::region::{Read, Receipts, Region, Regions, Waits, is_about_replica};
+use crate::region::{Read, Receipts, Region, Regions, Waits};
 use crate::router::{PageTimeout, Pages, Router, ScanSpec};
 use crate::stores::Stores;
 use bytes::Bytes;
@@ -24,14 +25,17 @@ use futures::stream::{self, Stream};
 use prost::Message;
 use rdb_proto::raft::forward::{self, Replica, Request, inspect::Subject};
 use rdb_proto::raft::{
-    Forward, ForwardReply, MemberState, NamespaceRow, peer_request, peer_response,
+    Forward, ForwardReply, JobOutcome, MemberState, NamespaceRow, RunJobsReply, job_outcome,
+    peer_request, peer_response,
 };
 use rdb_proto::{convert, kv};
 use rdb_redis_server::Redis;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::is_moved;
+use rdb_request::retry::{Policy, is_about_replica};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_types::{Mode, NamespaceId, StoreId};
+use rdb_types::{Mode, NamespaceId, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,6 +56,7 @@ pub(crate) struct ForwardedService {
     namespaces: Namespaces,
     stores: Stores,
     cursors: Cursors,
+    draining: draining::Draining,
 }
 
 impl ForwardedService {
@@ -71,6 +76,7 @@ impl ForwardedService {
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
             cursors: Cursors::default(),
+            draining: Default::default(),
         })
     }
 
@@ -89,10 +95,15 @@ impl ForwardedService {
             }
             _ => return Err(unknown_request()),
         };
+        if forward.is_stopping {
+            self.leave_store(from, deadline).await;
+            return Ok(peer_response::Body::Forward(ForwardReply::default()));
+        }
+        let in_flight = self.admit(from, &forward)?;
         let row = self.forwarded_row(&forward, deadline).await?;
         let min_epoch = forward.min_epoch;
         let mut reply = match self.answer(from, &row, forward, deadline).await {
-            Ok(cursor) => self.first_piece(from, cursor).await,
+            Ok(cursor) => self.first_piece(from, cursor.counted_as(in_flight)).await,
             Err(error) => ForwardReply { error: Some(error.to_wire()), ..ForwardReply::default() },
         };
         if let Ok(region) = self.regions.serving(&row)
@@ -153,7 +164,7 @@ impl ForwardedService {
         forward: Forward,
         deadline: Instant,
     ) -> Result<Cursor, Error> {
-        let (router, name) = (&self.router, &rdb_region::meta::shards::address(row));
+        let (router, shard) = (&self.router, &ShardRef::of(row));
         let request = forward.request.ok_or_else(unknown_request)?;
         if matches!(&request, Request::Inspect(it) if it.subject() == Subject::Position) {
             let session = self.regions.position(row)?;
@@ -195,45 +206,50 @@ impl ForwardedService {
                 }))?
             }
             Request::ReadTxn(txn) => {
-                Cursor::only(router.read_txn_here(name, &txn, deadline).await?)
+                Cursor::only(router.read_txn_here(shard, &txn, deadline).await?)
             }
             Request::CatchUp(session) => {
                 Cursor::only(region.order_after_session(row, &session, deadline).await?)
             }
             Request::Inspect(inspect) => {
                 let context = RequestContext::forwarded(deadline);
-                let replica = self.keys.inspect(&context, name, inspect.subject()).await?;
+                let replica = self.keys.inspect(&context, shard, inspect.subject()).await?;
                 region.check_range(row).map(|()| Cursor::only(replica))?
             }
             Request::StrongJobs(jobs) => Cursor::only(self.redis.lead_jobs(from, jobs).await?),
-            Request::EventualJobs(jobs) => {
-                Cursor::only(self.redis.receive_jobs(from, Mode::Eventual, jobs).await?)
-            }
+            Request::EventualJobs(jobs) => Cursor::only(unless_corrupt(
+                self.redis.receive_jobs(from, Mode::Eventual, jobs).await?,
+            )?),
             Request::SyncWaiters(sync) => Cursor::only(self.redis.lead_waiters(from, sync).await?),
             Request::LocalJob(job) => {
-                Cursor::only(self.redis.serve_job(name, job, deadline).await?)
+                Cursor::only(self.redis.serve_job(shard, job, deadline).await?)
             }
             Request::Mark(it) => {
-                Cursor::only(self.keys.serve_marks(name, &it.keys, deadline).await?)
+                Cursor::only(self.keys.serve_marks(shard, &it.keys, deadline).await?)
             }
             Request::ReadCollection(read) => {
-                Cursor::only(self.keys.read_collection_here(name, &read, deadline).await?)
+                Cursor::only(self.keys.read_collection_here(shard, &read, deadline).await?)
             }
             Request::Export(export) => {
-                let pages = self.keys.export_here(name, &export, deadline).await?;
+                let pages = self.keys.export_here(shard, &export, deadline).await?;
                 self.cursors.scan(stream_of(pages), READER_TIMEOUT.0)?
             }
             Request::Folder(folder) => {
-                Cursor::only(self.keys.serve_folder(name, folder, deadline).await?)
+                Cursor::only(self.keys.serve_folder(shard, folder, deadline).await?)
             }
             Request::ListConflicts(list) => {
-                let pages = self.conflicts.serve_conflicts(name, &list, deadline).await?;
+                let pages =
+                    self.conflicts.serve_conflicts(&shard.to_wire(), &list, deadline).await?;
                 region.check_range(row)?;
                 self.cursors.scan(pages, READER_TIMEOUT.0)?
             }
             Request::RestoreConflicts(restore) => {
                 region.check_range(row)?;
-                Cursor::only(self.conflicts.restore_conflicts_here(name, &restore, deadline).await?)
+                Cursor::only(
+                    self.conflicts
+                        .restore_conflicts_here(&shard.to_wire(), &restore, deadline)
+                        .await?,
+                )
             }
         })
     }
@@ -248,7 +264,7 @@ impl ForwardedService {
             |get: kv::GetRequest| Read { key: get.key, options: get.read.unwrap_or_default() };
         let reads = Vec::from_iter(reads.reads.into_iter().map(read));
         let _permit = self.router.admit_reads(&reads)?;
-        let found = self.router.read_here(row, &reads, deadline).await;
+        let found = self.router.read_here(row, &Vec::from_iter(&reads), deadline).await;
         if let Some(Err(moved)) = found.iter().find(|it| it.as_ref().is_err_and(is_moved)) {
             return Err(moved.clone());
         }
@@ -277,7 +293,7 @@ impl ForwardedService {
         let mut quota_errors = vec![None; ops.len()];
         let _reservation = match writes.is_within_quota || row.shard.is_some() {
             true => None,
-            false => self.keys.reserve(row, &ops, &mut quota_errors, deadline).await,
+            false => self.keys.reserve(row, &ops, &mut quota_errors, Policy::until(deadline)).await,
         };
         for (error, of_quota) in errors.iter_mut().zip(quota_errors) {
             *error = error.take().or(of_quota);
@@ -285,7 +301,9 @@ impl ForwardedService {
         let mut rejections = errors.iter();
         ops.retain(|_| rejections.next().is_some_and(Option::is_none));
         let receipts = if writes.omits_receipts { Receipts::Omit } else { Receipts::Build };
-        let mut written = region.write(row, ops, receipts, deadline).await.results.into_iter();
+        let (shard, policy) = (ShardRef::of(row), Policy::until(deadline).here_only());
+        let mut written =
+            self.router.write_row(&shard, row, ops, receipts, policy).await.into_iter();
         let results = errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next()));
         results_of(results.collect(), |written| forward::Result {
             applied: Some(written.applied),
@@ -314,11 +332,23 @@ fn results_of<T>(
     Ok(forward::Results { results: results.collect() })
 }
 
+/// Returns the `CORRUPTION` of a single job as that of the request, which sends it to another replica.
+fn unless_corrupt(reply: RunJobsReply) -> Result<RunJobsReply, Error> {
+    match &reply.outcomes[..] {
+        [JobOutcome { outcome: Some(job_outcome::Outcome::Error(error)), .. }]
+            if error.reason == Reason::Corruption.as_str() =>
+        {
+            Err(Error::from_wire(error.clone()))
+        }
+        _ => Ok(reply),
+    }
+}
+
 fn stream_of<Page: Send + 'static>(pages: Pages<Page>) -> impl Stream<Item = Result<Page, Error>> {
     stream::unfold(pages, |mut pages| async move { Some((pages.next().await?, pages)) })
 }
 
 fn unknown_request() -> Error {
     let text = "this store does not know that request; upgrade it";
-    Error::new(rdb_types::Reason::Unimplemented, text).outcome(Outcome::NotApplied)
+    Error::new(Reason::Unimplemented, text).outcome(Outcome::NotApplied)
 }

@@ -50,6 +50,7 @@ use rdb_request::access::{Authorize, Principal};
 use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Operation, name_of};
+use rdb_request::retry::Policy;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
@@ -355,7 +356,11 @@ impl KeyService {
         let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
-                match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
+                match self
+                    .execute(context, &caller, op.into_group(), Policy::until(deadline))
+                    .await
+                    .pop()
+                {
                     Some((_, result)) => result.and_then(OpOutput::into_response).inspect(|_| {
                         let kind = kind.filter(|_| !context.is_probe);
                         self.gate.count_usage_at(&caller, &namespace, kind, started);
@@ -375,29 +380,29 @@ impl KeyService {
         context: &RequestContext,
         caller: &Principal,
         group: Group,
-        deadline: Instant,
+        policy: Policy,
     ) -> Vec<OpResult> {
         // Origin logs bypass Raft, so nothing later would keep such a write from an older store.
         if let Group::Writes { ids, ops, .. } = &group
             && ops.iter().any(|(op, _)| op.kind() == write_op::Kind::Collections)
             && let Err(error) =
-                Box::pin(self.await_support(write_op::Kind::Collections, deadline)).await
+                Box::pin(self.await_support(write_op::Kind::Collections, policy.deadline)).await
         {
             return ids.iter().map(|id| (*id, Err(ApiError::idempotent(error.clone())))).collect();
         }
-        let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
+        let (tables, name) = (self.namespaces.tables(), group.namespace());
         let is_read = matches!(group, Group::Reads { .. });
         let receipts = receipts_for(context);
         let readable = Readable::of(caller, name);
         let mut results = match tables.namespace(name) {
             Some(row) if row.quota.is_some() => {
                 let rate = if context.is_forwarded { Rate::Counted } else { Rate::Check };
-                Box::pin(self.execute_within_quota(row, group, rate, receipts, deadline)).await
+                Box::pin(self.execute_within_quota(row, group, rate, receipts, policy)).await
             }
             None if matches!(group, Group::Writes { .. }) => {
-                Box::pin(self.execute_creating(context, caller, group, deadline)).await
+                Box::pin(self.execute_creating(context, caller, group, policy)).await
             }
-            _ => group.execute(&self.router, receipts, deadline).await,
+            _ => group.execute(&self.router, receipts, policy).await,
         };
         if is_read && let Err(error) = self.access.recheck(context, Operation::Get, caller) {
             for (_, result) in &mut results {
@@ -419,23 +424,21 @@ impl KeyService {
         context: &RequestContext,
         caller: &Principal,
         group: Group,
-        deadline: Instant,
+        policy: Policy,
     ) -> Vec<OpResult> {
-        let name = name_of(group.namespace()).to_owned();
+        let name = group.namespace().to_owned();
         let call = Operation::CreateNamespace.on(&name).detail("by its first write".to_owned());
         let receipts = receipts_for(context);
         if caller.may(&call) {
-            let results = group.execute(&self.router, receipts, deadline).await;
+            let results = group.execute(&self.router, receipts, policy).await;
             if self.namespaces.tables().namespace(&name).is_some_and(|row| row.from_default) {
                 self.access.audit.begin(context, caller.token(), &call).finish(None);
             }
             return results;
         }
-        let error = match self.namespaces.find(&name, deadline).await {
+        let error = match policy.retry(|| self.namespaces.find(&name, policy.deadline)).await {
             Ok(row) => {
-                return self
-                    .execute_within_quota(&row, group, Rate::Check, receipts, deadline)
-                    .await;
+                return self.execute_within_quota(&row, group, Rate::Check, receipts, policy).await;
             }
             Err(error)
                 if error.reason == Reason::NamespaceNotFound

@@ -39,6 +39,7 @@ use rdb_request::access::Principal;
 use rdb_request::claims::Claim;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::Kind;
@@ -89,9 +90,9 @@ impl RedisStore {
 
     /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
     /// namespace that does not exist, that is the first data region.
-    fn job_region(&self, namespace: &str) -> Result<Region, Error> {
+    fn job_region(&self, shard: &ShardRef) -> Result<Region, Error> {
         let tables = self.namespaces.tables();
-        if let Some(row) = tables.namespace(namespace) {
+        if let Some(row) = shard.row(&tables) {
             return self.regions.serving(row);
         }
         let first =
@@ -263,23 +264,21 @@ impl Replica for RedisStore {
     fn snapshot<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         needs_strong: bool,
     ) -> Pending<'a, Box<dyn Snapshot>> {
-        Box::pin(
-            self.keys.snapshot(context, namespace, needs_strong).map_ok(|it| Box::new(it) as _),
-        )
+        Box::pin(self.keys.snapshot(context, shard, needs_strong).map_ok(|it| Box::new(it) as _))
     }
 
     fn leader_snapshot<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         needs_barrier: bool,
         deadline: Instant,
     ) -> Pending<'a, Box<dyn Snapshot>> {
         Box::pin(
             self.keys
-                .leader_snapshot(namespace, needs_barrier, deadline)
+                .leader_snapshot(shard, needs_barrier, deadline)
                 .map_ok(|it| Box::new(it) as _),
         )
     }
@@ -287,39 +286,39 @@ impl Replica for RedisStore {
     fn write_in_epochs<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         writes: Vec<(Write, u64)>,
     ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>> {
-        Box::pin(self.keys.write_in_epochs(context, namespace, writes))
+        Box::pin(self.keys.write_in_epochs(context, shard, writes))
     }
 
     fn commit_jobs<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         epoch_and_id: (u64, Bytes),
         deadline: Instant,
     ) -> Pending<'a, TxnResponse> {
-        Box::pin(self.keys.commit_jobs(namespace, write, jobs, epoch_and_id, deadline))
+        Box::pin(self.keys.commit_jobs(shard, write, jobs, epoch_and_id, deadline))
     }
 
     fn flush_writes<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         key: &'a Bytes,
         is_strong: bool,
         deadline: Instant,
     ) -> BoxFuture<'a, ()> {
-        Box::pin(self.keys.flush_writes(namespace, key, is_strong, deadline))
+        Box::pin(self.keys.flush_writes(shard, key, is_strong, deadline))
     }
 
-    fn fence(&self, namespace: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
-        Ok(self.job_region(namespace)?.fence(id, keys))
+    fn fence(&self, shard: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+        Ok(self.job_region(shard)?.fence(id, keys))
     }
 
-    fn watch(&self, namespace: &str) -> Box<dyn Watch> {
-        Box::new(Followed::new(self.namespaces.clone(), self.regions.clone(), namespace))
+    fn watch(&self, shard: &ShardRef) -> Box<dyn Watch> {
+        Box::new(Followed::new(self.namespaces.clone(), self.regions.clone(), shard))
     }
 }
 

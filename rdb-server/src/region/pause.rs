@@ -2,17 +2,13 @@
 //!
 //! A held request stays on its caller's task, and wakes when this replica applies the entry that ends the seal.
 //!
-//! # Invariants
-//!
-//! - Only a write that was certainly not applied is submitted again.
-//! - A write for one epoch is never applied in another.
-//! - A request is given up before its deadline, so that its caller learns that it was not applied.
+//! Invariant: a request is given up before its deadline, so that its caller learns that it was not applied.
 
-use super::route::{Route, SEEN_EPOCH, resolve_route};
+use super::route::{Route, resolve_route};
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_proto::raft::NamespaceRow;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::NamespaceId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -45,19 +41,32 @@ pub(super) enum Hold {
 }
 
 /// The time until which a request that arrives at `now` may be held.
-pub(super) fn hold_limit(now: Instant, deadline: Instant) -> Instant {
+pub(crate) fn hold_limit(now: Instant, deadline: Instant) -> Instant {
     let left = deadline.saturating_duration_since(now);
     now + (left - DEADLINE_MARGIN.min(left / 2))
 }
 
-/// Whether a write failed only because of a switch, and can be submitted again in the next epoch. A write for one epoch
-/// waits for a seal too, and then gets `MODE_CHANGED`.
-pub(super) fn is_interrupted(op: &WriteOp, error: &Error) -> bool {
-    let is_switch = error.reason == Reason::ModeSwitching
-        || (error.reason == Reason::ModeChanged
-            && op.epoch == 0
-            && !error.metadata.contains_key(SEEN_EPOCH));
-    is_switch && error.outcome == Some(Outcome::NotApplied)
+/// The writes that a switch has rejected on a route.
+pub(crate) struct Paused {
+    pub(super) route: Route,
+    /// The leader's epoch. A lagging replica must not accept the writes in an eventual period that has ended.
+    pub(super) min_epoch: u64,
+    pub(super) count: usize,
+    pub(super) bytes: usize,
+}
+
+impl Paused {
+    /// Waits for the next route. Returns false if the time is up, and the rejections stand.
+    pub(crate) async fn hold(&self, row: &NamespaceRow, limit: Instant) -> Result<bool, Error> {
+        let peer = &self.route.peer;
+        let _permit = peer.held_writes().take_for(NamespaceId(row.id), self.count, self.bytes)?;
+        match hold(&self.route, row, self.min_epoch, limit).await {
+            Hold::QuorumLost => {
+                Err(peer.quorum().lost(Some((Some("the write"), Outcome::NotApplied))))
+            }
+            ended => Ok(ended == Hold::Released),
+        }
+    }
 }
 
 /// Waits until this replica no longer serves the namespace on `route`, and has reached `min_epoch`.
@@ -103,21 +112,5 @@ mod tests {
             assert_eq!(hold_limit(now, now + ms(timeout)), now + ms(held));
         }
         assert_eq!(hold_limit(now + ms(1), now), now + ms(1), "the deadline has passed");
-    }
-
-    #[test]
-    fn only_a_write_that_a_switch_certainly_rejected_is_submitted_again() {
-        for (reason, outcome, epoch, expected) in [
-            (Reason::ModeSwitching, Outcome::NotApplied, 0, true),
-            (Reason::ModeSwitching, Outcome::NotApplied, 3, true),
-            (Reason::ModeChanged, Outcome::NotApplied, 0, true),
-            (Reason::ModeChanged, Outcome::NotApplied, 3, false),
-            (Reason::ModeChanged, Outcome::Unknown, 0, false),
-            (Reason::NoQuorum, Outcome::NotApplied, 0, false),
-        ] {
-            let op = WriteOp { epoch, ..WriteOp::default() };
-            let error = Error::new(reason, "").outcome(outcome);
-            assert_eq!(is_interrupted(&op, &error), expected, "{error:?} for epoch {epoch}");
-        }
     }
 }

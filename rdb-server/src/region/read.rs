@@ -31,7 +31,7 @@ const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
 
 /// One read.
 #[derive(Clone, Debug)]
-pub struct Read {
+pub(crate) struct Read {
     /// The user's key.
     pub key: Bytes,
     /// Consistency and session options.
@@ -40,7 +40,7 @@ pub struct Read {
 
 /// The result of a read.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub(crate) struct Found {
     /// The record, unless absent or expired.
     pub record: Option<Record>,
     /// The response metadata.

@@ -12,6 +12,7 @@ use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
 use rdb_region::apply::restore;
 use rdb_region::meta::shards;
 use rdb_region::session::SessionToken;
+use rdb_request::retry::SEEN_EPOCH;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Atomics, Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
 use std::sync::Arc;
@@ -24,9 +25,6 @@ pub(super) const EPOCH_WAIT: Duration = Duration::from_millis(150);
 
 /// How long the leader may take to confirm that there is no later epoch. That needs two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
-
-/// Marks a `MODE_CHANGED` that must reach the client, because it changes the client's retry rule.
-pub(super) const SEEN_EPOCH: &str = "seen_epoch";
 
 /// A region, with the mode and epoch in which it serves a namespace.
 #[derive(Clone)]

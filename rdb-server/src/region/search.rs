@@ -3,7 +3,6 @@
 //! # Invariants
 //!
 //! - A store that is joining is never offered.
-//! - A request that may have been applied is sent again only if it is repeatable, and its later errors stay unknown.
 //! - A search ends before its deadline, so that its caller learns that the request was not applied.
 
 use super::Regions;
@@ -12,58 +11,15 @@ use rdb_proto::raft::{MemberState, peer_request, peer_response};
 use rdb_raft::transport::{Lane, PeerHandler, TransportError};
 use rdb_region::placement::Role;
 use rdb_request::locate::is_moved;
-use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_request::retry::{Attempt, Backoff, Earlier, Effect, Policy, Source, Step, next_step};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// Silent replicas end a search only once its pauses have grown to this, because the map may be stale.
 const STALE_MAP_PAUSE: Duration = Duration::from_millis(32);
-
-/// Whether the error describes the replica that gave it, rather than the request.
-pub(crate) fn is_about_replica(error: &Error) -> bool {
-    use Reason::{Compacted, NoQuorum, NotLeader, NotReady, OutcomeUnknown, StaleReplica};
-    matches!(
-        error.reason,
-        NotReady | NotLeader | OutcomeUnknown | NoQuorum | StaleReplica | Compacted
-    )
-}
-
-/// The effect that earlier attempts of a request may have had.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Earlier {
-    #[default]
-    NotApplied,
-    /// A former replica could not tell. The response of a current one is final.
-    Undecided,
-    /// An attempt may still be applied.
-    Unanswered,
-}
-
-impl Earlier {
-    pub(crate) fn of(error: &Error) -> Earlier {
-        match (error.is_unknown(), is_moved(error)) {
-            (false, _) => Earlier::NotApplied,
-            (true, true) => Earlier::Undecided,
-            (true, false) => Earlier::Unanswered,
-        }
-    }
-
-    /// Converts the error of the last attempt to that of the request.
-    pub(crate) fn conclude(self, mut error: Error) -> Error {
-        error.kind.take_if(|kind| *kind == Kind::Moved);
-        let is_unknown = match self {
-            Earlier::NotApplied => false,
-            Earlier::Undecided => error.is_transient() || error.reason == Reason::DeadlineExceeded,
-            // `WRONG_MODE` comes only after a search for the earlier attempt.
-            Earlier::Unanswered => error.reason != Reason::WrongMode,
-        };
-        if is_unknown { error.outcome(Outcome::Unknown) } else { error }
-    }
-}
 
 /// The attempts of one request.
 pub(crate) struct Search<'a> {
@@ -72,13 +28,15 @@ pub(crate) struct Search<'a> {
     deadline: Instant,
     /// No attempt but the first starts after this.
     limit: Instant,
-    pause: Duration,
+    backoff: Backoff,
+    pub(crate) started: Instant,
     /// The failures since the last pause.
     failures: BTreeMap<StoreId, TransportError>,
     /// The leader that the last failure named.
     leader: Option<StoreId>,
-    /// The stores that may still apply the request.
-    pub(crate) unanswered: BTreeSet<StoreId>,
+    /// A store that is offered only after the others.
+    pub(crate) avoided: Option<StoreId>,
+    /// The effect of the attempts that were passed to [`Search::failed`].
     pub(crate) earlier: Earlier,
 }
 
@@ -89,10 +47,11 @@ impl<'a> Search<'a> {
             is_repeatable,
             deadline,
             limit: hold_limit(Instant::now(), deadline),
-            pause: FIRST_PAUSE,
+            backoff: Backoff::until(deadline),
+            started: Instant::now(),
             failures: BTreeMap::new(),
             leader: None,
-            unanswered: BTreeSet::new(),
+            avoided: None,
             earlier: Earlier::NotApplied,
         }
     }
@@ -103,7 +62,8 @@ impl<'a> Search<'a> {
         region: RegionId,
         preferred: Option<StoreId>,
     ) -> Result<Option<StoreId>, Error> {
-        let stores = self.regions.candidates(region);
+        let mut stores = self.regions.candidates(region);
+        stores.sort_by_key(|it| (self.regions.is_silent(*it), Some(*it) == self.avoided));
         let first = [self.leader.take(), preferred].into_iter().flatten();
         // An attempt at a store behind a partition would take until the deadline.
         let first = first.filter(|it| stores.contains(it) && !self.regions.is_silent(*it));
@@ -120,42 +80,58 @@ impl<'a> Search<'a> {
             !matches!(failure, TransportError::Refused(_)) && self.regions.is_silent(*store)
         };
         let is_lost = !self.failures.is_empty() && self.failures.iter().all(is_lost);
-        if now + self.pause >= self.limit || (is_lost && self.pause >= STALE_MAP_PAUSE) {
+        let pause = self.backoff.next_pause();
+        if now + pause >= self.limit || (is_lost && pause >= STALE_MAP_PAUSE) {
             return Err(self.unserved(region, is_lost));
         }
-        let until = now + self.pause;
+        let until = now + pause;
         if let Some(meta) = self.regions.get(RegionId::META) {
             // It only hastens the map's arrival.
             let _ = meta.barrier(until).await;
         }
         sleep_until(until).await;
-        self.pause = LONGEST_PAUSE.min(2 * self.pause);
         self.failures.clear();
         Ok(None)
     }
 
-    /// Records a failed attempt. Returns an error if the request must not be sent again.
-    pub(crate) fn failed(&mut self, store: StoreId, failure: TransportError) -> Result<(), Error> {
-        let error = match &failure {
+    /// The error of a failed attempt.
+    pub(crate) fn error_of(&self, failure: &TransportError) -> Error {
+        match failure {
             TransportError::Refused(error) => error.clone(),
-            TransportError::Unreachable { .. } => Error::new(Reason::NotReady, ""),
+            TransportError::Unreachable { .. } => Error::new(Reason::NotReady, failure.to_string()),
             TransportError::NoAnswer { .. } => {
                 let is_late = Instant::now() >= self.deadline;
                 let reason =
                     if is_late { Reason::DeadlineExceeded } else { Reason::OutcomeUnknown };
                 Error::new(reason, failure.to_string()).outcome(Outcome::Unknown)
             }
-        };
-        if !is_about_replica(&error) || (error.is_unknown() && !self.is_repeatable) {
-            return Err(error);
         }
-        self.earlier = self.earlier.max(Earlier::of(&error));
-        if Earlier::of(&error) == Earlier::Unanswered {
-            self.unanswered.insert(store);
-        }
+    }
+
+    /// Leaves a store out until the next pause.
+    pub(crate) fn record(&mut self, store: StoreId, failure: TransportError) {
+        let error = self.error_of(&failure);
         let leader = error.metadata.get("leader").filter(|_| error.reason == Reason::NotLeader);
         self.leader = leader.and_then(|id| StoreId::new(id.parse().ok()?));
         self.failures.insert(store, failure);
+    }
+
+    /// Decides and records a failure, for a message that the router does not carry. Fails if it must not be sent again.
+    pub(crate) fn failed(&mut self, store: StoreId, failure: TransportError) -> Result<(), Error> {
+        let (error, policy) = (self.error_of(&failure), Policy::until(self.deadline));
+        let effect =
+            Effect { writes: true, is_single_use: !self.is_repeatable, ..Effect::default() };
+        let attempt = Attempt {
+            effect,
+            source: Source::Replica,
+            earlier: self.earlier,
+            ..Attempt::default()
+        };
+        if next_step(policy, attempt, &error, &self.backoff, Instant::now()) == Step::Return {
+            return Err(error);
+        }
+        self.earlier = self.earlier.max(Earlier::of(&error));
+        self.record(store, failure);
         Ok(())
     }
 
@@ -242,25 +218,6 @@ impl Regions {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn errors_after_an_unanswered_attempt_stay_unknown() {
-        use Earlier::{NotApplied, Unanswered, Undecided};
-        for (earlier, reason, is_unknown) in [
-            (NotApplied, Reason::NoQuorum, false),
-            (Undecided, Reason::NoQuorum, true),
-            (Undecided, Reason::InvalidArgument, false),
-            (Unanswered, Reason::InvalidArgument, true),
-            (Unanswered, Reason::WrongMode, false),
-        ] {
-            let error = earlier.conclude(Error::new(reason, "").outcome(Outcome::NotApplied));
-            assert_eq!(error.is_unknown(), is_unknown, "{earlier:?}, then {reason:?}");
-        }
-        assert!(
-            !is_moved(&NotApplied.conclude(Error::moved(RegionId(2)))),
-            "clients see no redirect"
-        );
-    }
 
     #[test]
     fn a_search_waits_for_moves_and_elections_but_not_for_a_lost_quorum() {

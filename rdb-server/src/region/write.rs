@@ -1,24 +1,20 @@
 //! Writes a batch of operations, through Raft or the eventual writer.
 //!
-//! Writes that a mode switch rejects are [held](super::pause) and submitted again.
-//!
-//! Invariant: the operations of one call are applied in order. Each attempt submits them under one mode and epoch, so a
+//! Invariant: the operations of one call are applied in order. They are submitted under one mode and epoch, so a
 //! switch that rejects one of them also rejects those after it.
 
-use super::pause::{Hold, hold, is_interrupted};
+use super::pause::Paused;
 use super::route::{
-    Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, resolve_route,
-    wait_for_epoch,
+    Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, wait_for_epoch,
 };
-use super::{Region, Waits};
+use super::{Region, Results, Waits};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
 use rdb_region::apply::reserved_key;
 use rdb_region::session::SessionToken;
-use rdb_request::locate::is_moved;
-use rdb_request::retry::mark_unrecorded;
+use rdb_request::retry::{is_interrupted, mark_unrecorded};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::PREFIX;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};
@@ -28,19 +24,11 @@ use tokio::time::Instant;
 
 /// The result of a write.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub(crate) struct Written {
     /// The result from the state machine.
     pub applied: Applied,
     /// The response metadata. It may be empty if the caller needs none.
     pub receipt: Receipt,
-}
-
-/// The results of a batch of writes.
-pub(crate) struct WriteResults {
-    /// One per operation, in order.
-    pub(crate) results: Vec<Result<Written, Error>>,
-    /// The operations whose result is `Kind::Moved`, in order.
-    pub(crate) moved: Pending,
 }
 
 /// Whether the results of writes need receipts, which take a session token to build.
@@ -50,91 +38,60 @@ pub(crate) enum Receipts {
     Omit,
 }
 
-/// Operations without a final result, with their positions in the response.
-type Pending = Vec<(usize, WriteOp)>;
-
 impl Region {
-    /// Writes to the namespace in `row`. Each operation comes with the latest epoch that its client has seen.
+    /// Makes one attempt to write to the namespace in `row`. The caller can hold the writes that a switch has rejected.
     pub(crate) async fn write(
         &self,
         row: &NamespaceRow,
-        ops: Vec<(WriteOp, u64)>,
+        ops: &[&WriteOp],
         receipts: Receipts,
         deadline: Instant,
-    ) -> WriteResults {
-        let (id, mut moved) = (NamespaceId(row.id), Pending::new());
-        let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
-        let mut results_by_position: Vec<Option<Result<Written, Error>>> =
-            ops.iter().map(|_| None).collect();
-        let waits = Waits::until(deadline);
-        let outdated = self.await_known_epoch(row, 0, &waits).await.err();
-        let (mut pending, mut next_route) = (Pending::with_capacity(ops.len()), None);
-        let mut checked_epochs = BTreeMap::new();
-        for (position, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
-            op.namespace_id = id.0;
-            op.seen_epoch = seen_epoch;
-            if op.ttl_ms == 0 {
-                op.ttl_ms = default_ttl_ms;
-            }
-            let rejection = match checked_epochs.entry(seen_epoch) {
+    ) -> (Results<Written>, Option<Paused>) {
+        if let Err(error) = self.await_known_epoch(row, 0, &Waits::until(deadline)).await {
+            return (vec![Err(error); ops.len()], None);
+        }
+        let mut results = vec![None; ops.len()];
+        let (mut checked_epochs, mut route) = (BTreeMap::new(), None);
+        for (op, result) in ops.iter().zip(&mut results) {
+            let rejection = match checked_epochs.entry(op.seen_epoch) {
                 Entry::Occupied(checked) => checked.into_mut(),
-                Entry::Vacant(unchecked) if outdated.is_some() => {
-                    unchecked.insert(outdated.clone())
-                }
                 Entry::Vacant(unchecked) => {
-                    wait_for_epoch(&self.peer, id, seen_epoch, deadline).await;
-                    let resolved = await_route(self.peer.clone(), row, seen_epoch, deadline).await;
+                    wait_for_epoch(&self.peer, NamespaceId(row.id), op.seen_epoch, deadline).await;
+                    let resolved =
+                        await_route(self.peer.clone(), row, op.seen_epoch, deadline).await;
                     // Epochs only grow, so the latest route suits the earlier operations too.
-                    unchecked.insert(resolved.map(|route| next_route = Some(route)).err())
+                    unchecked.insert(resolved.map(|resolved| route = Some(resolved)).err())
                 }
             };
-            match rejection {
-                Some(error) => {
-                    moved.extend(is_moved(error).then_some((position, op)));
-                    results_by_position[position] = Some(Err(error.clone()));
-                }
-                None => pending.push((position, op)),
-            }
+            *result = rejection.clone().map(Err);
         }
-        while let Some(route) = next_route.take() {
-            self.attempt(&route, row, &pending, &mut results_by_position, receipts, deadline).await;
-            pending.retain(|(position, op)| {
-                let Some(Err(error)) = &results_by_position[*position] else { return false };
-                moved.extend(is_moved(error).then(|| (*position, op.clone())));
-                is_interrupted(op, error)
-            });
-            if pending.is_empty() {
-                break;
-            }
-            // A lagging replica must not accept the writes in an eventual period that the leader has already ended.
-            let results = results_by_position.iter().flatten();
-            let min_epoch = results.filter_map(|it| changed_to(it.as_ref())).max().unwrap_or(0);
-            match await_next_route(&route, row, &pending, min_epoch, waits.hold_limit).await {
-                Ok(route) => next_route = route,
-                Err(error) => {
-                    for (position, _) in &pending {
-                        results_by_position[*position] = Some(Err(error.clone()));
-                    }
-                    moved.extend(pending.drain(..).filter(|_| is_moved(&error)));
-                }
-            }
+        if let Some(route) = &route {
+            self.attempt(route, row, ops, &mut results, receipts, deadline).await;
         }
         let no_result = || {
             Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
                 .outcome(Outcome::Unknown)
         };
-        moved.sort_unstable_by_key(|(position, _)| *position);
-        let results = results_by_position.into_iter();
-        let results = results.map(|answer| answer.unwrap_or_else(|| Err(no_result())));
-        WriteResults { results: results.collect(), moved }
+        let results =
+            Vec::from_iter(results.into_iter().map(|it| it.unwrap_or_else(|| Err(no_result()))));
+        let held =
+            ops.iter().zip(&results).filter(|(_, it)| it.as_ref().is_err_and(is_interrupted));
+        let count = held.clone().count();
+        let paused = route.filter(|_| count > 0).map(|route| Paused {
+            route,
+            min_epoch: results.iter().filter_map(|it| changed_to(it.as_ref())).max().unwrap_or(0),
+            count,
+            bytes: held.map(|(op, _)| op.key.len() + op.value.len()).sum(),
+        });
+        (results, paused)
     }
 
-    /// Submits the operations that `route` allows, and stores a result for every operation.
+    /// Submits the operations that `route` allows, and stores a result for every operation that has none.
     async fn attempt(
         &self,
         route: &Route,
         row: &NamespaceRow,
-        pending: &[(usize, WriteOp)],
+        pending: &[&WriteOp],
         results_by_position: &mut [Option<Result<Written, Error>>],
         receipts: Receipts,
         deadline: Instant,
@@ -142,18 +99,24 @@ impl Region {
         let id = NamespaceId(row.id);
         let mut positions = Vec::with_capacity(pending.len());
         let mut ops = Vec::with_capacity(pending.len());
-        for (position, op) in pending {
-            match check_mode_and_epoch(route, row, op).and_then(|()| check_keys(route, id, op)) {
-                Err(error) => results_by_position[*position] = Some(replay(route, op, error).await),
+        let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
+        for (position, &op) in pending.iter().enumerate() {
+            if results_by_position[position].is_some() {
+                continue;
+            }
+            let ttl_ms = if op.ttl_ms == 0 { default_ttl_ms } else { op.ttl_ms };
+            // The copy shares the key and the value.
+            let op = WriteOp { namespace_id: id.0, ttl_ms, ..op.clone() };
+            match check_mode_and_epoch(route, row, &op).and_then(|()| check_keys(route, id, &op)) {
+                Err(error) => results_by_position[position] = Some(replay(route, &op, error).await),
                 Ok(()) => {
-                    positions.push(*position);
-                    // The copy shares the key and the value.
+                    positions.push(position);
                     ops.push(WriteOp {
                         epoch: route.epoch,
                         only_strong: false,
                         seen_epoch: 0,
                         skips_id_row: op.skips_id_row && route.mode == Mode::Eventual,
-                        ..op.clone()
+                        ..op
                     });
                 }
             }
@@ -272,26 +235,6 @@ impl Region {
             }
         };
         tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
-    }
-}
-
-/// Holds writes that a switch rejected on `route`. Returns `None` if their time is up, and their rejections stand.
-async fn await_next_route(
-    route: &Route,
-    row: &NamespaceRow,
-    pending: &[(usize, WriteOp)],
-    min_epoch: u64,
-    limit: Instant,
-) -> Result<Option<Route>, Error> {
-    let peer = &route.peer;
-    let bytes = pending.iter().map(|(_, op)| op.key.len() + op.value.len()).sum();
-    let _permit = peer.held_writes().take_for(NamespaceId(row.id), pending.len(), bytes)?;
-    match hold(route, row, min_epoch, limit).await {
-        Hold::Released => resolve_route(peer.clone(), row, 0)
-            .map(Some)
-            .map_err(|error| error.outcome(Outcome::NotApplied)),
-        Hold::TimedOut => Ok(None),
-        Hold::QuorumLost => Err(peer.quorum().lost(Some((Some("the write"), Outcome::NotApplied)))),
     }
 }
 

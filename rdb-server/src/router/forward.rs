@@ -1,4 +1,4 @@
-//! Sends a request that this store's replica cannot serve to one that can. `api::forwarded` is the other end.
+//! Makes one attempt of a [call](super::call) that this store's replica cannot serve. `api::forwarded` is the other end.
 //!
 //! This store is among the destinations, because its own replica may be about to open. [`crate::region::Search`] chooses
 //! them, [`affinity`] keeps to one, and [`answer`] reads the reply.
@@ -16,14 +16,16 @@ use super::Router;
 use crate::region::Search;
 use affinity::{Affinity, Sent};
 use prost::Message;
-use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, WriteOp, peer_request};
 use rdb_raft::transport::{Lane, TransportError};
-use rdb_request::locate::{is_moved, try_here};
+use rdb_request::locate::is_moved;
+use rdb_request::retry::{Effect, Source};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -41,7 +43,6 @@ fn id_time_ms(op: &WriteOp) -> Option<u64> {
 #[derive(Clone, Copy, Default)]
 struct Shape {
     writes: bool,
-    is_single_use: bool,
     needs_leader: bool,
     /// Any replica of a strong namespace serves it equally well.
     is_local: bool,
@@ -52,13 +53,12 @@ struct Shape {
 impl Shape {
     fn of(request: &Request) -> Shape {
         let read = Shape::default();
-        let write = Shape { writes: true, is_single_use: true, ..read };
+        let write = Shape { writes: true, ..read };
         let is_stale = |options: &Option<kv::ReadOptions>| {
             options.as_ref().is_some_and(|it| it.consistency() == Consistency::Stale)
         };
         match request {
             Request::Writes(writes) => Shape {
-                is_single_use: writes.ops.iter().any(|op| op.request_id.is_empty()),
                 newest_id_ms: writes.ops.iter().filter_map(id_time_ms).max().unwrap_or(0),
                 ..write
             },
@@ -84,6 +84,19 @@ impl Shape {
     }
 }
 
+pub(super) fn effect_of(request: &Request) -> Effect {
+    let writes = Shape::of(request).writes;
+    Effect { writes, is_single_use: writes, is_for_one_epoch: false }
+}
+
+/// The result of [`Router::deliver`].
+pub(super) enum Delivery {
+    Answered(StoreId, Box<Answer>),
+    Failed(StoreId, Source, TransportError),
+    /// The search has paused, or the replica has changed. Choose again.
+    Unsent,
+}
+
 impl Router {
     /// Whether this store's replica serves its clients' requests for a namespace. It may still answer `Kind::Moved`.
     pub(crate) fn is_local(&self, row: &NamespaceRow) -> bool {
@@ -99,12 +112,12 @@ impl Router {
     }
 
     /// Whether this store's replica must check that it has seen these writes before it accepts them.
-    pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> bool {
+    pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[&WriteOp]) -> bool {
         let state = self.affinities.state(row);
         let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
-        doubt_ms > 0 && ops.iter().any(|(op, _)| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
+        doubt_ms > 0 && ops.iter().any(|op| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
@@ -119,159 +132,100 @@ impl Router {
         replied.map_or(row.mode() == kv::Mode::Strong, |(_, is_strong)| is_strong)
     }
 
-    /// Reads from this store's replica with `here`, or else from another with `request`.
-    pub(crate) async fn read_anywhere<T: Message + Default>(
-        &self,
-        namespace: &str,
-        here: impl Future<Output = Result<T, Error>>,
-        request: impl FnOnce() -> Request,
-        deadline: Instant,
-    ) -> Result<T, Error> {
-        if let Some(result) = try_here(self, namespace, here).await {
-            return result;
-        }
-        let answer = self.forward_to(namespace, request(), deadline).await?;
-        answer.only().during(Phase::Forward).await.map_err(Error::without_outcome)
-    }
-
-    /// Like [`Router::forward`], for a namespace's name.
-    pub(crate) async fn forward_to(
-        &self,
-        namespace: &str,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Answer, Error> {
-        let row = self.namespaces.find(namespace, deadline).await?;
-        self.forward_to_shard(&row, request, deadline).await
-    }
-
-    /// Like [`Router::forward`], but tells a namespace that was deleted from one that was created again.
-    pub(crate) async fn forward_to_shard(
-        &self,
-        row: &NamespaceRow,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Answer, Error> {
-        let forward = async {
-            match self.forward(row, request, deadline).await {
-                Err(error) if !error.is_unknown() => {
-                    let outcome = error.outcome;
-                    Err(Error { outcome, ..self.map_recreated_error(row, error, deadline).await })
-                }
-                answer => answer,
-            }
-        };
-        Box::pin(forward).await
-    }
-
-    /// Sends a request to a replica of the namespace, and to others until one serves it. An error has an outcome if
-    /// the request may write.
-    pub(crate) async fn forward(
-        &self,
-        row: &NamespaceRow,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Answer, Error> {
-        let shape = Shape::of(&request);
-        let mut search = Search::new(&self.regions, !shape.is_single_use, deadline);
-        let found = Box::pin(self.search(&mut search, row, request, shape, deadline));
-        match found.during(Phase::Forward).await {
-            Ok(mut answer) => {
-                answer.earlier = search.earlier;
-                Ok(answer)
-            }
-            Err(error) => {
-                let error = search.earlier.conclude(error);
-                let outcome = shape.writes.then(|| error.outcome.unwrap_or(Outcome::NotApplied));
-                Err(Error { outcome, ..error })
-            }
-        }
-    }
-
-    async fn search(
+    /// Sends a request to the next replica of a search. The `unanswered` stores may still apply an earlier attempt.
+    pub(super) async fn deliver(
         &self,
         search: &mut Search<'_>,
         row: &NamespaceRow,
         request: Request,
-        shape: Shape,
+        unanswered: &BTreeSet<StoreId>,
         deadline: Instant,
-    ) -> Result<Answer, Error> {
-        let affinity = self.affinities.of(row, &self.namespaces.tables());
-        let patient_until = Instant::now() + HANDOVER_TIMEOUT;
-        loop {
-            let tables = self.namespaces.tables();
-            // The replica checks the caller's idea of the shard's range.
-            let current = tables.row(NamespaceId(row.id)).unwrap_or(row);
-            let row = &NamespaceRow { shard: row.shard.clone(), ..current.clone() };
-            if row.deleted {
-                return Err(rdb_region::meta::not_found(&row.name));
-            }
-            let (is_strong, current) = (self.is_strong(row), affinity.state.lock().store);
-            let preferred = match self.regions.serving(row) {
-                Ok(_) => Some(self.me),
-                Err(_) if is_strong && shape.is_local => None,
-                Err(_) => Some(current),
-            };
-            let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
-                continue;
-            };
-            let is_sticky = !is_strong && !shape.needs_leader;
-            if is_sticky && store != current {
-                let is_patient = Instant::now() < patient_until;
-                let change = self.hand_over(row, &affinity, (current, store), is_patient, deadline);
-                change.await.or_else(|failure| search.failed(store, failure))?;
-                continue;
-            }
-            let _shared = match is_sticky {
-                true => Some(timeout_at(deadline, affinity.gate.read()).await.map_err(|_| late())?),
-                false => None,
-            };
-            let state = *affinity.state.lock();
-            if is_sticky && state.store != store {
-                continue;
-            }
-            let doubt_ms = match search.unanswered.iter().any(|other| *other != store) {
-                true => u64::MAX,
-                false => state.doubt_ms,
-            };
-            let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
-            if is_sticky && store != self.me {
-                let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
-                timeout_at(deadline, stored).await.map_err(|_| late())??;
-            }
-            let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
-            let follows_leader = is_strong && !shape.is_local;
-            if follows_leader && state.store != store {
-                affinity.state.lock().move_to(store, true);
-            }
-            match self.send(row, &affinity, store, request.clone(), doubt_ms, deadline).await {
-                Ok((answer, leader)) => {
-                    sent.is_answered = true;
-                    drop(sent);
-                    if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
-                        affinity.state.lock().move_to(leader, true);
-                    }
-                    return Ok(answer);
+    ) -> Result<Delivery, Error> {
+        let tables = self.namespaces.tables();
+        // The replica checks the caller's idea of the shard's range.
+        let current = tables.row(NamespaceId(row.id)).unwrap_or(row);
+        let row = &NamespaceRow { shard: row.shard.clone(), ..current.clone() };
+        if row.deleted {
+            return Err(rdb_region::meta::not_found(&row.name));
+        }
+        let (affinity, shape) = (self.affinities.of(row, &tables), Shape::of(&request));
+        let corrupt = affinity.state.lock().corrupt.take();
+        search.avoided = corrupt.or_else(|| self.affinities.stopping());
+        let (is_strong, current) = (self.is_strong(row), affinity.state.lock().store);
+        let preferred = match self.regions.serving(row) {
+            Ok(_) => Some(self.me),
+            Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
+            Err(_) => Some(current),
+        };
+        let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
+            return Ok(Delivery::Unsent);
+        };
+        let is_sticky = !is_strong && !shape.needs_leader;
+        if is_sticky && store != current {
+            let is_patient = search.started.elapsed() < HANDOVER_TIMEOUT;
+            let change = self.hand_over(row, &affinity, (current, store), is_patient, deadline);
+            let failed = |failure| Delivery::Failed(store, Source::Replica, failure);
+            return Ok(change.await.map_or_else(failed, |()| Delivery::Unsent));
+        }
+        let _shared = match is_sticky {
+            true => Some(timeout_at(deadline, affinity.gate.read()).await.map_err(|_| late())?),
+            false => None,
+        };
+        let state = *affinity.state.lock();
+        if is_sticky && state.store != store {
+            return Ok(Delivery::Unsent);
+        }
+        let doubt_ms = match unanswered.iter().any(|other| *other != store) {
+            true => u64::MAX,
+            false => state.doubt_ms,
+        };
+        let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
+        if is_sticky && store != self.me {
+            let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
+            timeout_at(deadline, stored).await.map_err(|_| late())??;
+        }
+        let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
+        let follows_leader = is_strong && !shape.is_local;
+        if follows_leader && state.store != store {
+            affinity.state.lock().move_to(store, true);
+        }
+        match self.send(row, &affinity, store, request, doubt_ms, deadline).await {
+            Ok((answer, leader)) => {
+                sent.is_answered = true;
+                drop(sent);
+                if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
+                    affinity.state.lock().move_to(leader, true);
                 }
-                Err(failure) => {
-                    match &failure {
-                        TransportError::Unreachable { .. } => sent.id_ms = 0,
-                        TransportError::Refused(it) if !it.is_unknown() || is_moved(it) => {
-                            sent.id_ms = 0;
-                        }
-                        _ => {}
+                Ok(Delivery::Answered(store, answer.into()))
+            }
+            Err(failure) => {
+                match &failure {
+                    TransportError::Unreachable { .. } => sent.id_ms = 0,
+                    TransportError::Refused(it) if !it.is_unknown() || is_moved(it) => {
+                        sent.id_ms = 0;
                     }
-                    // A lagging replica is no reason for all of this store's clients to change theirs.
-                    if let TransportError::Refused(error) = &failure
-                        && is_sticky
-                        && error.reason != Reason::NotReady
-                    {
-                        return Err(error.clone());
-                    }
-                    search.failed(store, failure)?;
+                    _ => {}
                 }
+                let is_kept = is_sticky && matches!(failure, TransportError::Refused(_));
+                let source = if is_kept { Source::KeptReplica } else { Source::Replica };
+                Ok(Delivery::Failed(store, source, failure))
             }
         }
+    }
+
+    /// Turns away from a store that is shutting down, while it can still hand over. It rejects each of these requests.
+    pub(crate) async fn leave_store(&self, store: StoreId, deadline: Instant) {
+        let (tables, mut handovers) = (self.namespaces.tables(), Vec::new());
+        for id in self.affinities.note_stopping(store) {
+            let has_others = |row: &&NamespaceRow| {
+                tables.holders(self.regions.region_of(row)).iter().any(|it| *it != store)
+            };
+            if let Some(row) = tables.row(id).filter(|row| !row.deleted).filter(has_others) {
+                handovers.push(self.forward(row, Request::CatchUp(Default::default()), deadline));
+            }
+        }
+        // After a failure, the namespace's next request changes the replica.
+        futures::future::join_all(handovers).await;
     }
 
     /// Changes the replica of an eventual namespace, once the requests in flight have ended. If the old replica
@@ -279,7 +233,7 @@ impl Router {
     async fn hand_over(
         &self,
         row: &NamespaceRow,
-        affinity: &Affinity,
+        affinity: &Arc<Affinity>,
         (from, to): (StoreId, StoreId),
         is_patient: bool,
         deadline: Instant,
@@ -329,7 +283,7 @@ impl Router {
     async fn send(
         &self,
         row: &NamespaceRow,
-        affinity: &Affinity,
+        affinity: &Arc<Affinity>,
         store: StoreId,
         request: Request,
         doubt_through_ms: u64,
@@ -343,6 +297,7 @@ impl Router {
             doubt_through_ms,
             min_epoch: affinity.state.lock().epoch,
             request: Some(request),
+            is_stopping: false,
         });
         let timeout = deadline.saturating_duration_since(Instant::now());
         let response =
@@ -362,7 +317,7 @@ impl Router {
         }
         let leader = StoreId::new(reply.leader.into());
         let leader = leader.filter(|leader| is_strong && !self.regions.is_silent(*leader));
-        Ok((Answer::new(self.regions.clone(), store, lane, reply), leader))
+        Ok((Answer::new(self.regions.clone(), affinity.clone(), store, lane, reply), leader))
     }
 }
 

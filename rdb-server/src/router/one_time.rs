@@ -6,6 +6,7 @@ use super::{Router, ScanSpec};
 use crate::region::{Cut, Part, Snapshot, Waits, WriteHold, is_stale};
 use rdb_proto::WIRE_MINOR_PLACEMENT;
 use rdb_proto::raft::NamespaceRow;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::NamespaceId;
 use tokio::time::{Instant, sleep};
@@ -14,12 +15,12 @@ impl Router {
     /// Like [`Router::snapshot_of`], at one point in time even if the range has several regions.
     pub(crate) async fn snapshot_at_one_time(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         spec: &ScanSpec,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
+        let row = self.namespace_to_read(shard, &spec.options, deadline).await?;
         let parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
         let take = |parts| Snapshot::take(NamespaceId(row.id), parts);
         self.at_one_time((&row, spec), parts, deadline, take).await

@@ -8,12 +8,12 @@
 mod shards;
 
 use super::pages::{PageTimeout, Pages};
-use super::{Router, ScanSpec};
+use super::{Router, ScanSpec, Served};
 use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
-use rdb_request::locate::is_moved;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason};
@@ -32,7 +32,8 @@ impl Router {
         spec: ScanSpec,
         deadline: Instant,
     ) -> Result<Pages, Error> {
-        let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
+        let row =
+            self.namespace_to_read(&ShardRef::whole(namespace), &spec.options, deadline).await?;
         match row.shard {
             Some(_) => Box::pin(self.scan_shards(row, spec, deadline)).await,
             None => self.scan_shard(&row, &spec, deadline).await.map_err(super::give_up),
@@ -45,14 +46,12 @@ impl Router {
         spec: &ScanSpec,
         deadline: Instant,
     ) -> Result<Pages, Error> {
-        if self.is_local(row) {
-            match self.scan_here(row, spec, deadline).await {
-                Err(error) if is_moved(&error) => {}
-                pages => return pages,
-            }
-        }
-        let answer = self.forward_to_shard(row, Request::Scan(spec.to_wire()), deadline).await?;
-        Ok(Pages::remote(answer, spec.reader_timeout))
+        let (here, request) =
+            (|_| self.scan_here(row, spec, deadline), || Request::Scan(spec.to_wire()));
+        Ok(match self.read_anywhere((row, None), here, request, deadline).await? {
+            Served::Here(pages) => pages,
+            Served::There(answer) => Pages::remote(answer, spec.reader_timeout),
+        })
     }
 
     /// Scans this store's replicas.
@@ -87,7 +86,7 @@ impl Router {
     /// Finds a namespace. For a stale read, this contacts no other store.
     pub(crate) async fn namespace_to_read(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         options: &kv::ReadOptions,
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
@@ -95,8 +94,8 @@ impl Router {
             Box::pin(self.learn_shards(&options.session, deadline)).await?;
         }
         let row = match is_stale(options) {
-            true => self.namespaces.find_local(namespace),
-            false => self.namespaces.find(namespace, deadline).await,
+            true => self.find_local(shard),
+            false => self.find(shard, deadline).await,
         };
         row.map_err(Error::without_outcome)
     }

@@ -1,8 +1,5 @@
 //! Finds the shard of a key, and follows splits that the local map does not show yet.
 //!
-//! A request that names a sharded namespace is divided among its shards. One that has a shard's [`address`] goes only there,
-//! and gets `Kind::OutOfRange` for keys that the shard has given up.
-//!
 //! Invariant: a request goes to a pending shard only after its parent, or a session token, has shown that it exists.
 
 use super::Router;
@@ -11,13 +8,14 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use rdb_diagnostics::timeline::keeping_label;
 use rdb_proto::raft::NamespaceRow;
-use rdb_region::meta::shards::{self, SEPARATOR, address, is_pending};
+use rdb_region::meta::shards::{self, is_pending};
 use rdb_region::session::{self, Token};
 use rdb_region::sharding::end_in;
 use rdb_request::locate::{Locate, is_out_of_range};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
-use rdb_types::{NamespaceId, NamespaceName, Reason};
+use rdb_types::{NamespaceId, Reason};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
@@ -28,11 +26,6 @@ const MAP_WAIT: Duration = Duration::from_millis(20);
 /// The longest wait for the metadata that a session has seen.
 const SESSION_WAIT: Duration = Duration::from_secs(2);
 
-/// Whether a request for `name` must be divided among the shards of its row.
-pub(crate) fn is_divided(name: &str, row: &NamespaceRow) -> bool {
-    row.shard.is_some() && !name.contains(SEPARATOR)
-}
-
 /// Turns `Kind::OutOfRange` into an error after which a client tries again.
 pub(crate) fn give_up(error: Error) -> Error {
     match is_out_of_range(&error) {
@@ -42,16 +35,15 @@ pub(crate) fn give_up(error: Error) -> Error {
 }
 
 impl Locate for Router {
-    fn address_of(&self, name: &str, key: &Bytes) -> String {
+    fn shard_for(&self, target: &ShardRef, key: &Bytes) -> ShardRef {
         let tables = self.namespaces.tables();
-        let root = tables.namespace(if name.is_empty() { NamespaceName::DEFAULT } else { name });
-        let root = root.filter(|row| is_divided(name, row));
-        root.map_or_else(|| name.to_owned(), |root| address(&self.shard_of(root, key)))
+        let root = target.row(&tables).filter(|row| target.is_whole() && row.shard.is_some());
+        root.map_or_else(|| target.clone(), |root| ShardRef::of(&self.shard_of(root, key)))
     }
 
     fn follow_split<'a>(
         &'a self,
-        at: &'a str,
+        at: &'a ShardRef,
         error: Error,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(), Error>> {
@@ -61,7 +53,7 @@ impl Locate for Router {
                 return Err(give_up(error));
             }
             let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
-            let Some(parent) = tables.namespace(at) else { return Err(give_up(error)) };
+            let Some(parent) = at.row(&tables) else { return Err(give_up(error)) };
             let child = tables.pending_child(parent).filter(|child| shards::start(child) >= end);
             child.inspect(|child| self.record_birth(child));
             let known_end = child.map(shards::start).or(shards::range(parent).end);
@@ -72,9 +64,8 @@ impl Locate for Router {
         })
     }
 
-    fn is_remote(&self, namespace: &str) -> bool {
-        self.affinities.is_used()
-            && self.namespaces.find_local(namespace).is_ok_and(|it| !self.is_local(&it))
+    fn is_remote(&self, shard: &ShardRef) -> bool {
+        self.affinities.is_used() && self.find_local(shard).is_ok_and(|it| !self.is_local(&it))
     }
 }
 
@@ -156,7 +147,7 @@ impl Router {
             let shard = self.last_shard(root, bound.clone());
             match run(shard.clone()).await {
                 Ok(result) => return Ok((result, shard)),
-                Err(error) => self.follow_split(&address(&shard), error, deadline).await?,
+                Err(error) => self.follow_split(&ShardRef::of(&shard), error, deadline).await?,
             }
         }
     }
@@ -178,6 +169,26 @@ impl Router {
         Ok(results)
     }
 
+    /// Groups items by their keys' shards, in key order. The items of a shard stay in order.
+    pub(super) fn group_by_shard<I>(
+        &self,
+        root: &NamespaceRow,
+        items: impl Iterator<Item = (Bytes, I)>,
+    ) -> Vec<(NamespaceRow, Vec<I>)> {
+        let mut groups = BTreeMap::<Bytes, (NamespaceRow, Vec<I>)>::new();
+        for (key, item) in items {
+            let known = groups.range_mut(..=key.clone()).next_back().map(|(_, group)| group);
+            match known.filter(|(shard, _)| shards::range(shard).contains(&key)) {
+                Some((_, items)) => items.push(item),
+                None => {
+                    let shard = self.shard_of(root, &key);
+                    groups.entry(shards::start(&shard)).or_insert((shard, Vec::new())).1.push(item);
+                }
+            }
+        }
+        groups.into_values().collect()
+    }
+
     /// Divides items among their keys' shards, of which `concurrency` run at a time. Returns a result for each item, in order.
     /// The items of one key stay in order.
     pub(crate) async fn divide<I: Clone, T, F: Future<Output = Vec<Result<T, Error>>>>(
@@ -189,25 +200,11 @@ impl Router {
     ) -> Vec<Result<T, Error>> {
         let (mut pending, mut results) = (Vec::from_iter(0..items.len()), BTreeMap::new());
         while !pending.is_empty() {
-            let mut groups = BTreeMap::<Bytes, (NamespaceRow, Vec<usize>)>::new();
-            for at in pending.drain(..) {
-                let key = &items[at].0;
-                let known = groups.range_mut(..=key.clone()).next_back().map(|(_, group)| group);
-                match known.filter(|(shard, _)| shards::range(shard).contains(key)) {
-                    Some((_, positions)) => positions.push(at),
-                    None => {
-                        let shard = self.shard_of(root, key);
-                        groups
-                            .entry(shards::start(&shard))
-                            .or_insert((shard, Vec::new()))
-                            .1
-                            .push(at);
-                    }
-                }
-            }
+            let groups =
+                self.group_by_shard(root, pending.drain(..).map(|at| (items[at].0.clone(), at)));
             let mut calls = Vec::new();
-            for (shard, positions) in groups.into_values() {
-                let at = address(&shard);
+            for (shard, positions) in groups {
+                let at = ShardRef::of(&shard);
                 let call = run(shard, positions.iter().map(|at| items[*at].1.clone()).collect());
                 calls.push(async move {
                     let results = call.await;

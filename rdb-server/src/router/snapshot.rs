@@ -9,55 +9,55 @@ use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
-use rdb_request::locate::at_key;
 use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
 
 impl Router {
     /// Takes a snapshot of a namespace, or of the keys that a shard has. With `needs_strong`, an eventual namespace is an error.
-    pub(crate) async fn snapshot(
+    pub(crate) async fn snapshot_shard(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         needs_strong: bool,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency =
             if needs_strong { kv::Consistency::Linearizable } else { Default::default() };
-        self.snapshot_with(namespace, consistency, deadline).await
+        self.snapshot_with(shard, consistency, deadline).await
     }
 
-    /// Like [`Router::snapshot`], at any consistency level.
+    /// Like [`Router::snapshot_shard`], at any consistency level.
     pub(crate) async fn snapshot_with(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         consistency: kv::Consistency,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let mut spec = ScanSpec::default();
         spec.options.set_consistency(consistency);
-        self.take_snapshot(namespace, (&spec, true), deadline).await
+        self.take_snapshot(shard, (&spec, true), deadline).await
     }
 
     /// Takes a snapshot of the range of a scan, with its read options.
     pub(crate) async fn snapshot_of(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         spec: &ScanSpec,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        self.take_snapshot(namespace, (spec, false), deadline).await
+        self.take_snapshot(shard, (spec, false), deadline).await
     }
 
     async fn take_snapshot(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         (spec, is_whole): (&ScanSpec, bool),
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
+        let row = self.namespace_to_read(shard, &spec.options, deadline).await?;
         let mut parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
         parts.iter_mut().for_each(|part| part.is_whole = is_whole);
         Snapshot::take(NamespaceId(row.id), parts)
@@ -70,13 +70,13 @@ impl Router {
         request: &kv::TxnRequest,
         deadline: Instant,
     ) -> Result<kv::TxnResponse, Error> {
-        let read = |at: String| async move {
-            let here = self.read_txn_here(&at, request, deadline);
-            self.read_anywhere(&at, here, || Request::ReadTxn(request.clone()), deadline).await
-        };
+        let here = |at| async move { self.read_txn_here(&at, request, deadline).await };
+        let remote = || Request::ReadTxn(request.clone());
         let response = async {
             self.learn_shards(&request.session, deadline).await?;
-            at_key(self, (&request.namespace, &request.bounds().0), deadline, read).await
+            let root = self.namespaces.find(&request.namespace, deadline).await?;
+            let key = request.bounds().0;
+            self.read_anywhere((&root, Some(&key)), here, remote, deadline).await?.only().await
         };
         let response = response.await;
         response.map_err(|error| error.outcome(Outcome::NotApplied))
@@ -85,12 +85,12 @@ impl Router {
     /// Like [`Router::read_txn`], on this store's replica.
     pub(crate) async fn read_txn_here(
         &self,
-        at: &str,
+        at: &ShardRef,
         request: &kv::TxnRequest,
         deadline: Instant,
     ) -> Result<kv::TxnResponse, Error> {
         let (start, end) = request.bounds();
-        let row = self.namespaces.find(at, deadline).await;
+        let row = self.find(at, deadline).await;
         let row = row.map_err(|error| error.outcome(Outcome::NotApplied))?;
         let mut spec = ScanSpec { start, end, ..ScanSpec::default() };
         if request.only_strong || row.atomics() == Atomics::Reject {

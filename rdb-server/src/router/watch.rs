@@ -11,16 +11,17 @@ mod local;
 mod shards;
 
 use super::forward::Answer;
-use super::{Router, give_up};
-use crate::region::{WatchSpec, is_about_replica};
-use futures::future;
+use super::{Router, Served, give_up};
+use crate::region::WatchSpec;
+use futures::{TryFutureExt, future};
 use local::LocalWatch;
 use rdb_proto::kv::{WatchRequest, WatchResponse};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_request::locate::{is_moved, is_out_of_range};
-use rdb_runtime::error::Error;
+use rdb_request::retry::is_about_replica;
+use rdb_runtime::error::{Error, Kind};
 use rdb_types::{NamespaceId, Reason};
 use shards::ShardedWatch;
 use std::time::Duration;
@@ -154,20 +155,17 @@ impl ShardWatch {
         spec: WatchSpec,
         deadline: Instant,
     ) -> Result<ShardWatch, Error> {
-        let local = match router.is_local(&row) {
-            true => Some(router.watch_here(&row, &spec, deadline).await),
-            false => None,
-        };
         // A replica that has just arrived has less history than the others.
-        let is_elsewhere = |error: &Error| {
-            is_moved(error) || (error.reason == Reason::Compacted && row.region_id != 0)
+        let elsewhere = |error: Error| match error.reason {
+            Reason::Compacted if row.region_id != 0 => error.kind(Kind::Moved),
+            _ => error,
         };
-        let replica = match local.filter(|local| !local.as_ref().is_err_and(is_elsewhere)) {
-            Some(local) => Replica::Local(local?),
-            None => Replica::Remote(
-                router.forward_to_shard(&row, request_of(&spec), deadline).await?.into(),
-            ),
-        };
+        let here = |_| router.watch_here(&row, &spec, deadline).map_err(elsewhere);
+        let replica =
+            match router.read_anywhere((&row, None), here, || request_of(&spec), deadline).await? {
+                Served::Here(local) => Replica::Local(local),
+                Served::There(answer) => Replica::Remote(answer.into()),
+            };
         Ok(ShardWatch { router, row, spec, replica })
     }
 

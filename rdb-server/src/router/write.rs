@@ -1,217 +1,192 @@
-//! Routes writes to their regions, on this store or on another.
-//!
-//! Invariant: the writes of one request to one region are applied in order.
+//! Writes, as an operation of the [call](super::call).
 
-use super::{Router, absent, give_up, is_divided};
+use super::call::{Item, Local, Operation};
+use super::forward::Answer;
+use super::{Router, absent};
 use crate::namespace::Lookup;
-use crate::region::{Earlier, Receipts, Region, WriteResults, Written};
+use crate::region::{Paused, Receipts, Region, Results, Written};
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
-use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
-use rdb_request::locate::is_moved;
-use rdb_request::retry::is_unrecorded;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_request::retry::{Effect, Policy, no_answer};
+use rdb_request::shard::ShardRef;
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{GlobalKey, NamespaceId};
-use std::collections::{BTreeMap, VecDeque};
-use tokio::time::Instant;
+use std::collections::BTreeMap;
 
 /// A forwarded message holds this many bytes of writes, or a single write.
 const MESSAGE_BYTES: usize = 4 << 20;
 
 impl Router {
-    /// Writes to one namespace, in one batch per region. Results are in request order.
+    /// Writes in one batch per region, and creates the namespace if need be. Results are in request order.
     ///
     /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. The region fills
-    /// in both.
-    pub async fn write(
-        &self,
-        namespace: &str,
-        ops: Vec<(WriteOp, u64)>,
-        deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        self.write_with(namespace, ops, Receipts::Build, deadline).await
-    }
-
-    /// Like [`Router::write`], for a caller that may need no receipts.
+    /// in both. Each comes with the latest epoch that its client has seen.
     pub(crate) async fn write_with(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
-        deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        let count = ops.len();
-        let fail_all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
+        policy: Policy,
+    ) -> Results<Written> {
         let stores = |rules| ops.iter().any(|(op, _)| absent::stores(op, rules));
-        let row = match self.namespaces.find_or_create(namespace, stores, deadline).await {
-            Ok(Lookup::Found(row)) => row,
-            Ok(Lookup::Absent(rules)) => {
-                let answer =
-                    |(op, _): &(WriteOp, u64)| absent::answer(self.me, namespace, rules, op);
-                return ops.iter().map(answer).collect();
-            }
-            // The namespace lookup failed, so nothing was written.
-            Err(error) => return fail_all(error.outcome(Outcome::NotApplied)),
-        };
-        let results = match is_divided(namespace, &row) {
+        let found = match shard.is_whole() {
             true => {
-                let ops = ops.into_iter().map(|op| (op.0.key.clone(), op)).collect();
-                let write = |shard, ops| async move {
-                    self.write_shard(&shard, ops, receipts, deadline).await
-                };
-                Box::pin(self.divide(&row, ops, (usize::MAX, deadline), write)).await
+                policy
+                    .retry(|| self.namespaces.find_or_create(shard.name(), stores, policy.deadline))
+                    .await
             }
-            false => self.write_shard(&row, ops, receipts, deadline).await,
+            false => self.find_local(shard).map(Lookup::Found),
         };
-        let mut results = self.map_recreated_errors(&row, results, |error| error, deadline).await;
-        // This store does not know yet that the namespace is sharded.
-        for error in
-            results.iter_mut().filter_map(|it| it.as_mut().err()).filter(|_| row.shard.is_none())
-        {
-            *error = give_up(error.clone());
+        match found {
+            Ok(Lookup::Found(row)) => self.write_row(shard, &row, ops, receipts, policy).await,
+            Ok(Lookup::Absent(rules)) => {
+                ops.iter().map(|(op, _)| absent::answer(self.me, shard.name(), rules, op)).collect()
+            }
+            Err(error) => vec![Err(error.outcome(Outcome::NotApplied)); ops.len()],
         }
-        results
     }
 
-    async fn write_shard(
+    /// Like [`Router::write_with`], for a caller that has the row.
+    pub(crate) async fn write_row(
         &self,
+        shard: &ShardRef,
         row: &NamespaceRow,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
-        deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        let is_local = self.is_local(row);
-        let WriteResults { mut results, moved } = match self.sole_region(row, &ops) {
-            _ if !is_local || self.has_doubts(row, &ops) => self.all_moved(row, ops),
-            Some(region) => region.write(row, ops, receipts, deadline).await,
-            None => self.write_split(row, ops, receipts, deadline).await,
-        };
-        if !moved.is_empty() {
-            let (omits_receipts, is_within_quota) =
-                (receipts == Receipts::Omit, is_local || row.shard.is_some());
-            let form = forward::Writes { ops: Vec::new(), omits_receipts, is_within_quota };
-            Box::pin(self.forward_writes(row, form, moved, &mut results, deadline)).await;
+        policy: Policy,
+    ) -> Results<Written> {
+        let ops = ops.into_iter().map(|(op, seen_epoch)| WriteOp { seen_epoch, ..op }).collect();
+        let is_within_quota = row.shard.is_some() || (row.quota.is_some() && self.is_local(row));
+        self.call(
+            shard,
+            row,
+            &Writes { router: self, ops, receipts, is_within_quota, policy },
+            policy,
+        )
+        .await
+    }
+}
+
+struct Writes<'a> {
+    router: &'a Router,
+    ops: Vec<WriteOp>,
+    receipts: Receipts,
+    /// Whether the caller has checked the size quota. Otherwise the replica does.
+    is_within_quota: bool,
+    policy: Policy,
+}
+
+impl Operation for Writes<'_> {
+    type Output = Written;
+
+    fn count(&self) -> usize {
+        self.ops.len()
+    }
+
+    fn key(&self, at: usize) -> Option<&Bytes> {
+        Some(&self.ops[at].key)
+    }
+
+    fn effect(&self, at: usize) -> Effect {
+        Effect::of(&self.ops[at])
+    }
+
+    fn here<'a>(&'a self, row: &'a NamespaceRow, items: &'a [Item]) -> Option<Local<'a, Written>> {
+        let ops = Vec::from_iter(items.iter().map(|item| &self.ops[item.at]));
+        if self.policy.may_forward && self.router.has_doubts(row, &ops) {
+            return None;
         }
-        results
-    }
-
-    /// The results of writes for which this store has no replica.
-    fn all_moved(&self, row: &NamespaceRow, ops: Vec<(WriteOp, u64)>) -> WriteResults {
-        let results = vec![Err(self.regions.missing(row)); ops.len()];
-        let ops = ops.into_iter().map(|(op, seen_epoch)| WriteOp { seen_epoch, ..op });
-        WriteResults { results, moved: ops.enumerate().collect() }
-    }
-
-    /// Sends the writes that got `Kind::Moved` to a replica that serves them, and replaces their results.
-    async fn forward_writes(
-        &self,
-        row: &NamespaceRow,
-        form: forward::Writes,
-        moved: Vec<(usize, WriteOp)>,
-        results: &mut [Result<Written, Error>],
-        deadline: Instant,
-    ) {
-        // Otherwise this store is leaving, and its clients must use another.
-        let is_placed = self.namespaces.tables().placement().is_some();
-        let mut earlier = vec![Earlier::NotApplied; results.len()];
-        let (mut pending, mut returned) = (VecDeque::new(), moved);
-        loop {
-            for (at, op) in returned.drain(..).rev() {
-                let Err(error) = &mut results[at] else { continue };
-                earlier[at] = earlier[at].max(Earlier::of(error));
-                let is_unsafe =
-                    error.is_unknown() && (op.request_id.is_empty() || is_unrecorded(error));
-                match is_placed && is_moved(error) && !is_unsafe {
-                    // With a row for its id, the write can be sent again if its answer is lost.
-                    true => pending.push_front((at, WriteOp { skips_id_row: false, ..op })),
-                    false => *error = earlier[at].conclude(error.clone()),
-                }
-            }
-            if pending.is_empty() {
-                return;
-            }
-            returned.extend(pending.drain(..message_len(&pending)));
-            let ops = returned.iter().map(|(_, op)| op.clone()).collect();
-            let request = Request::Writes(forward::Writes { ops, ..form.clone() });
-            let mut replied = match self.forward(row, request, deadline).await {
-                Ok(answer) => {
-                    returned
-                        .iter()
-                        .for_each(|(at, _)| earlier[*at] = earlier[*at].max(answer.earlier));
-                    let replied = answer.only::<forward::Results>().during(Phase::Forward).await;
-                    replied.map(|replied| replied.results.into_iter())
-                }
-                Err(error) => Err(error),
+        Some(Box::pin(async move {
+            let (mut results, paused) = match self.sole_region(row, &ops) {
+                Some(region) => region.write(row, &ops, self.receipts, self.policy.deadline).await,
+                None => Box::pin(self.write_each_region(row, &ops)).await,
             };
-            for (at, _) in &returned {
-                results[*at] = match replied.as_mut().map(Iterator::next) {
-                    Ok(Some(forward::Result { error: Some(error), .. })) => {
-                        Err(Error::from_wire(error))
-                    }
-                    Ok(Some(forward::Result { applied: Some(applied), receipt, .. })) => {
-                        Ok(Written { applied, receipt: receipt.unwrap_or_default() })
-                    }
-                    Ok(_) => Err(rdb_request::retry::no_answer()),
-                    Err(error) => Err(error.clone()),
-                };
+            for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
+                error.kind.take_if(|kind| *kind == Kind::Moved && self.must_stay());
             }
+            (results, paused)
+        }))
+    }
+
+    /// The writes of a message all have request ids, or none has.
+    fn encode(&self, row: &NamespaceRow, items: &[Item]) -> Result<(Request, usize), Error> {
+        if self.must_stay() {
+            return Err(self.router.regions.missing(row));
         }
+        let (mut ops, mut bytes) = (Vec::<WriteOp>::new(), 0);
+        for op in items.iter().map(|item| &self.ops[item.at]) {
+            bytes += op.encoded_len();
+            let fits = |first: &WriteOp| {
+                bytes <= MESSAGE_BYTES && op.request_id.is_empty() == first.request_id.is_empty()
+            };
+            if !ops.first().is_none_or(fits) {
+                break;
+            }
+            // With a row for its id, the write can be sent again if its answer is lost.
+            ops.push(WriteOp { skips_id_row: false, ..op.clone() });
+        }
+        let (count, omits_receipts) = (ops.len(), self.receipts == Receipts::Omit);
+        let writes = forward::Writes { ops, omits_receipts, is_within_quota: self.is_within_quota };
+        Ok((Request::Writes(writes), count))
+    }
+
+    fn decode(&self, answer: Answer) -> BoxFuture<'_, Result<Results<Written>, Error>> {
+        let written = |result: forward::Result| match (result.error, result.applied) {
+            (Some(error), _) => Err(Error::from_wire(error)),
+            (None, Some(applied)) => {
+                Ok(Written { applied, receipt: result.receipt.unwrap_or_default() })
+            }
+            (None, None) => Err(no_answer()),
+        };
+        Box::pin(async move {
+            Ok(answer.only::<forward::Results>().await?.results.into_iter().map(written).collect())
+        })
+    }
+}
+
+impl Writes<'_> {
+    /// Without placement, a store that lacks a replica is joining or leaving, and its clients must use another.
+    fn must_stay(&self) -> bool {
+        self.policy.may_forward && self.router.namespaces.tables().placement().is_none()
     }
 
     /// The region that holds all of the keys, if one does.
-    fn sole_region(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> Option<Region> {
+    fn sole_region(&self, row: &NamespaceRow, ops: &[&WriteOp]) -> Option<Region> {
         // A region is one range, so the lowest and the highest key decide.
-        let keys = ops.iter().map(|(op, _)| &op.key[..]);
+        let keys = ops.iter().map(|op| &op.key[..]);
         let (lowest, highest) = (keys.clone().min()?, keys.max()?);
         let global = |key: &[u8]| GlobalKey::new(NamespaceId(row.id), key);
-        let region = self.regions.of_key(global(lowest).as_bytes())?;
+        let region = self.router.regions.of_key(global(lowest).as_bytes())?;
         (lowest == highest || region.covers(&global(highest))).then_some(region)
     }
 
     /// Groups the operations by region, and writes the groups concurrently.
-    async fn write_split(
+    async fn write_each_region(
         &self,
         row: &NamespaceRow,
-        ops: Vec<(WriteOp, u64)>,
-        receipts: Receipts,
-        deadline: Instant,
-    ) -> WriteResults {
-        let (mut answers, mut moved) = (Vec::with_capacity(ops.len()), Vec::new());
+        ops: &[&WriteOp],
+    ) -> (Results<Written>, Option<Paused>) {
+        let mut results = vec![Err(self.router.regions.missing(row)); ops.len()];
         let mut groups = BTreeMap::new();
-        for (position, op) in ops.into_iter().enumerate() {
-            match self.region_of(row, &op.0.key) {
-                Ok(region) => {
-                    let (_, positions, ops) =
-                        groups.entry(region.id()).or_insert((region, Vec::new(), Vec::new()));
-                    positions.push(position);
-                    ops.push(op);
-                }
-                Err(error) => {
-                    answers.push((position, Err(error)));
-                    moved.push((position, WriteOp { seen_epoch: op.1, ..op.0 }));
-                }
-            }
+        for (at, op) in ops.iter().enumerate() {
+            let Ok(region) = self.router.region_of(row, &op.key) else { continue };
+            let (_, positions, ops) =
+                groups.entry(region.id()).or_insert((region, Vec::new(), Vec::new()));
+            positions.push(at);
+            ops.push(*op);
         }
-        let writes = groups.into_values().map(|(region, positions, ops)| async move {
-            (positions, region.write(row, ops, receipts, deadline).await)
-        });
-        for (positions, written) in futures::future::join_all(writes).await {
-            moved.extend(written.moved.into_iter().map(|(at, op)| (positions[at], op)));
-            answers.extend(positions.into_iter().zip(written.results));
+        let (mut writes, mut first_paused) = (Vec::new(), None);
+        for (region, _, ops) in groups.values() {
+            writes.push(region.write(row, ops, self.receipts, self.policy.deadline));
         }
-        answers.sort_unstable_by_key(|(position, _)| *position);
-        moved.sort_unstable_by_key(|(position, _)| *position);
-        WriteResults { results: answers.into_iter().map(|(_, answer)| answer).collect(), moved }
+        let written = futures::future::join_all(writes).await;
+        for ((_, positions, _), (written, paused)) in groups.values().zip(written) {
+            positions.iter().zip(written).for_each(|(at, result)| results[*at] = result);
+            first_paused = first_paused.or(paused);
+        }
+        (results, first_paused)
     }
-}
-
-/// The number of leading writes that share a message. They all have request ids, or none has.
-fn message_len(pending: &VecDeque<(usize, WriteOp)>) -> usize {
-    let mut bytes = 0;
-    let fits = |(_, op): &&(usize, WriteOp)| {
-        bytes += op.encoded_len();
-        bytes <= MESSAGE_BYTES && op.request_id.is_empty() == pending[0].1.request_id.is_empty()
-    };
-    pending.iter().take_while(fits).count().max(1)
 }

@@ -27,6 +27,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
 use rdb_request::claims::Claim;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -88,7 +89,7 @@ impl Batch {
                 return self.unreached;
             };
             let last = last.clone();
-            if let Err(error) = self.attempt(&last.namespace, last.deadline).await {
+            if let Err(error) = self.attempt(&last.shard, last.deadline).await {
                 let answer = self.answer_to(error);
                 self.jobs.drain(..).for_each(|queued| queued.answer(answer.clone()));
             }
@@ -112,9 +113,9 @@ impl Batch {
     }
 
     /// Leaves the jobs that must run again.
-    async fn attempt(&mut self, namespace: &str, deadline: Instant) -> Result<(), Error> {
+    async fn attempt(&mut self, shard: &ShardRef, deadline: Instant) -> Result<(), Error> {
         let redis = self.redis.clone();
-        let snapshot = redis.store.leader_snapshot(namespace, self.needs_barrier, deadline).await?;
+        let snapshot = redis.store.leader_snapshot(shard, self.needs_barrier, deadline).await?;
         if !snapshot.exists() {
             self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
             return Ok(());
@@ -153,10 +154,10 @@ impl Batch {
         {
             self.has_advanced_time = true;
             // If this fails, the key expires a little later.
-            redis.store.flush_writes(namespace, key, true, deadline).await;
+            redis.store.flush_writes(shard, key, true, deadline).await;
             return Ok(());
         }
-        if self.validate(namespace, changes, &results, deadline).await? {
+        if self.validate(shard, changes, &results, deadline).await? {
             for (queued, result) in self.jobs.drain(..).zip(results) {
                 queued.answer(Answer::Result(result));
             }
@@ -201,7 +202,7 @@ impl Batch {
     /// Commits the changes or confirms the reads. Returns false if the jobs must run again.
     async fn validate(
         &mut self,
-        namespace: &str,
+        shard: &ShardRef,
         changes: Changes,
         results: &[JobResult],
         deadline: Instant,
@@ -211,7 +212,7 @@ impl Batch {
             if std::mem::replace(&mut self.needs_barrier, true) {
                 return Ok(true);
             }
-            let now = self.redis.store.leader_snapshot(namespace, true, deadline).await?;
+            let now = self.redis.store.leader_snapshot(shard, true, deadline).await?;
             return tasks::blocking(move || reads_hold(&changes, &*now)).await.map_err(panicked)?;
         }
         if Instant::now() >= deadline {
@@ -228,8 +229,7 @@ impl Batch {
         };
         let write = write.ok_or_else(super::unexpected)?;
         let commit = (self.epoch, self.redis.store.new_request_id());
-        let committed =
-            self.redis.store.commit_jobs(namespace, write, records, commit, deadline).await;
+        let committed = self.redis.store.commit_jobs(shard, write, records, commit, deadline).await;
         self.fence = None;
         let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
         if commit_succeeded(vec![committed])? {
@@ -239,7 +239,7 @@ impl Batch {
             self.needs_barrier = true;
             return Ok(false);
         }
-        self.protect(namespace, keys, deadline).await.map(|()| false)
+        self.protect(shard, keys, deadline).await.map(|()| false)
     }
 
     /// The records that the commit carries. There are none if no commit is needed.
@@ -262,11 +262,11 @@ impl Batch {
     /// Keeps other writers away from the keys of a batch that has had a conflict.
     async fn protect(
         &mut self,
-        namespace: &str,
+        shard: &ShardRef,
         keys: BTreeSet<Bytes>,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let (redis, id) = (&self.redis, self.redis.namespace_id(namespace));
+        let (redis, id) = (&self.redis, self.redis.namespace_id(shard));
         (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
         let last_start = redis.last_start(deadline);
         if Instant::now() >= last_start
@@ -282,8 +282,8 @@ impl Batch {
         let Some(first) = keys.first().cloned() else {
             return Ok(());
         };
-        self.fence = Some(redis.store.fence(namespace, id, keys)?);
-        redis.store.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
+        self.fence = Some(redis.store.fence(shard, id, keys)?);
+        redis.store.flush_writes(shard, &first, self.mode == Mode::Strong, deadline).await;
         Ok(())
     }
 }

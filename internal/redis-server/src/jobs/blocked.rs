@@ -18,6 +18,7 @@ use rdb_redis::reply::Reply;
 use rdb_request::access::RECHECK_INTERVAL;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::Reason;
@@ -48,8 +49,8 @@ pub(super) struct BlockedClients {
 #[derive(Default)]
 struct State {
     waiters: BTreeMap<u64, Entry>,
-    /// By namespace. A task serves each.
-    sessions: BTreeMap<String, Session>,
+    /// A task serves each.
+    sessions: BTreeMap<ShardRef, Session>,
     bytes: usize,
     last_id: u64,
 }
@@ -71,6 +72,7 @@ impl Session {
 
 struct Entry {
     client: i64,
+    shard: ShardRef,
     waiter: raft::Waiter,
     /// `None` while it repeats its command.
     wake: Option<oneshot::Sender<Wake>>,
@@ -89,7 +91,12 @@ struct Registration<'a> {
 }
 
 impl<'a> Registration<'a> {
-    fn new(redis: &'a Arc<Redis>, client: i64, mut waiter: raft::Waiter) -> Result<Self, Error> {
+    fn new(
+        redis: &'a Arc<Redis>,
+        client: i64,
+        shard: ShardRef,
+        mut waiter: raft::Waiter,
+    ) -> Result<Self, Error> {
         let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
         let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
         let state = &mut *redis.jobs.blocked.state.lock();
@@ -99,13 +106,12 @@ impl<'a> Registration<'a> {
         }
         (state.last_id, state.bytes) = (state.last_id + 1, state.bytes + bytes);
         waiter.id = state.last_id;
-        let session =
-            state.sessions.entry(waiter.namespace.clone()).or_insert_with_key(|namespace| {
-                redis.tasks.spawn(redis.clone().keep_registered(namespace.clone()));
-                Session::default()
-            });
+        let session = state.sessions.entry(shard.clone()).or_insert_with(|| {
+            redis.tasks.spawn(redis.clone().keep_registered(shard.clone()));
+            Session::default()
+        });
         session.waiters.insert(waiter.id);
-        state.waiters.insert(waiter.id, Entry { client, waiter, wake: None });
+        state.waiters.insert(waiter.id, Entry { client, shard, waiter, wake: None });
         Ok(Registration { redis, id: state.last_id, bytes })
     }
 
@@ -114,7 +120,7 @@ impl<'a> Registration<'a> {
         let (wake, woken) = oneshot::channel();
         let state = &mut *self.redis.jobs.blocked.state.lock();
         if let Some(entry) = state.waiters.get_mut(&self.id)
-            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+            && let Some(session) = state.sessions.get_mut(&entry.shard)
         {
             entry.wake = Some(wake);
             entry.waiter.blocked.get_or_insert_default().keys = keys;
@@ -129,7 +135,7 @@ impl Drop for Registration<'_> {
         let state = &mut *self.redis.jobs.blocked.state.lock();
         state.bytes -= self.bytes;
         if let Some(entry) = state.waiters.remove(&self.id)
-            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+            && let Some(session) = state.sessions.get_mut(&entry.shard)
         {
             session.waiters.remove(&self.id);
             session.send(self.id);
@@ -138,8 +144,8 @@ impl Drop for Registration<'_> {
 }
 
 impl State {
-    fn take_unsent(&mut self, sync: &mut SyncWaiters) {
-        let Some(session) = self.sessions.get_mut(&sync.namespace) else { return };
+    fn take_unsent(&mut self, shard: &ShardRef, sync: &mut SyncWaiters) {
+        let Some(session) = self.sessions.get_mut(shard) else { return };
         let mut bytes = 0;
         while bytes < SYNC_BYTES
             && let Some(id) = session.unsent.pop_first()
@@ -192,24 +198,24 @@ impl Redis {
         let repeat = Job::parse(vec![blocked.repeat.take().unwrap_or_default().arguments])?;
         let mut keys = blocked.keys.clone();
         let is_reader = !repeat.commands.iter().any(|(command, _)| command.writes);
-        let (name, key) = (client.namespace.clone(), repeat.first_key().unwrap_or_default());
-        let (client_id, mut at) = (client.id, self.store.map().address_of(&name, &key));
-        let register = |at: &str| {
+        let (whole, key) = (client.shard.clone(), repeat.first_key().unwrap_or_default());
+        let (client_id, mut at) = (client.id, self.store.map().shard_for(&whole, &key));
+        let register = |at: &ShardRef| {
             let waiter = raft::Waiter {
                 id: 0,
-                namespace: at.to_owned(),
+                namespace: at.to_wire(),
                 blocked: Some(blocked.clone()),
                 is_reader,
             };
-            Registration::new(self, client_id, waiter)
+            Registration::new(self, client_id, at.clone(), waiter)
         };
         let mut registration = register(&at)?;
         let mut repeat = Job { may_block: true, waiter: registration.id, ..repeat };
         let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
         loop {
             // A split has moved the keys. The waiter keeps its place, which is its time of arrival.
-            if at != self.store.map().address_of(&name, &key) {
-                at = self.store.map().address_of(&name, &key);
+            if at != self.store.map().shard_for(&whole, &key) {
+                at = self.store.map().shard_for(&whole, &key);
                 registration = register(&at)?;
                 repeat.waiter = registration.id;
             }
@@ -264,7 +270,7 @@ impl Redis {
         // Auth needs TLS.
         while self.access.has_tls() {
             sleep(RECHECK_INTERVAL).await;
-            let call = Operation::UseNamespace.on(&client.namespace);
+            let call = Operation::UseNamespace.on(client.shard.name());
             if let Err(error) = self.access.authorize(&client.context, &call)
                 && error.is_denial()
             {
@@ -288,26 +294,25 @@ impl Redis {
         is_error: bool,
     ) -> Result<bool, Error> {
         let caller = self.access.authorize(context, &Operation::Connect.into())?;
-        let is_allowed = |raft::Waiter { namespace, blocked, .. }: &raft::Waiter| {
-            let mut keys = blocked.iter().flat_map(|blocked| &blocked.keys);
-            keys.all(|seen| caller.may(&Operation::Put.on(namespace).prefix(&seen.key)))
+        let is_allowed = |Entry { shard, waiter, .. }: &Entry| {
+            let mut keys = waiter.blocked.iter().flat_map(|blocked| &blocked.keys);
+            keys.all(|seen| caller.may(&Operation::Put.on(shard.name()).prefix(&seen.key)))
         };
         let state = &mut *self.jobs.blocked.state.lock();
         let entry = state.waiters.values_mut().find(|entry| entry.client == client);
-        let wake = entry.filter(|it| is_allowed(&it.waiter)).and_then(|entry| entry.wake.take());
+        let wake = entry.filter(|it| is_allowed(it)).and_then(|entry| entry.wake.take());
         Ok(wake.is_some_and(|wake| wake.send(Wake::Unblocked { is_error }).is_ok()))
     }
 
     /// Runs while this store has waiters in the namespace.
-    async fn keep_registered(self: Arc<Self>, namespace: String) {
+    async fn keep_registered(self: Arc<Self>, shard: ShardRef) {
         let mut is_resumed = false;
         loop {
             let changed = {
                 let sessions = &mut self.jobs.blocked.state.lock().sessions;
-                let Some(session) =
-                    sessions.get_mut(&namespace).filter(|it| !it.waiters.is_empty())
+                let Some(session) = sessions.get_mut(&shard).filter(|it| !it.waiters.is_empty())
                 else {
-                    sessions.remove(&namespace);
+                    sessions.remove(&shard);
                     return;
                 };
                 session.unsent = session.waiters.clone();
@@ -315,7 +320,7 @@ impl Redis {
             };
             // Until the cluster is upgraded, no key can be a collection.
             is_resumed = self.store.support() < Support::Waiters
-                || self.run_session(&namespace, &changed, is_resumed).await.is_err();
+                || self.run_session(&shard, &changed, is_resumed).await.is_err();
             if is_resumed {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -325,23 +330,23 @@ impl Redis {
     /// Returns once there have been no waiters for a while, or fails when the leader may have lost them.
     async fn run_session(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         changed: &Notify,
         is_resumed: bool,
     ) -> Result<(), Error> {
         let clients = &self.jobs.blocked;
         let session = tasks::random().random();
-        let poll = SyncWaiters { session, namespace: namespace.to_owned(), ..Default::default() };
+        let poll = SyncWaiters { session, namespace: shard.to_wire(), ..Default::default() };
         let mut sync = SyncWaiters { is_first: true, is_resumed, ..poll.clone() };
         loop {
-            clients.state.lock().take_unsent(&mut sync);
+            clients.state.lock().take_unsent(shard, &mut sync);
             let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
             let next = SyncWaiters { received: sync.received, ..poll.clone() };
             let request = peer_request::Body::SyncWaiters(std::mem::replace(&mut sync, next));
             // A poll changes nothing, and the leader repeats a turn until it is confirmed.
             let answer = tokio::select! {
                 biased;
-                answer = self.ask_leader(namespace, request, 3 * POLL_TIME) => answer?,
+                answer = self.ask_leader(shard, request, 3 * POLL_TIME) => answer?,
                 () = changed.notified(), if is_poll => continue,
             };
             let peer_response::Body::Turns(turns) = answer else {
@@ -356,7 +361,7 @@ impl Redis {
             }
             let is_idle =
                 |session: &Session| session.waiters.is_empty() && session.unsent.is_empty();
-            if is_poll && state.sessions.get(namespace).is_none_or(is_idle) {
+            if is_poll && state.sessions.get(shard).is_none_or(is_idle) {
                 return Ok(());
             }
         }

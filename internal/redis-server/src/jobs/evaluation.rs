@@ -137,7 +137,7 @@ impl Evaluation {
         }
         let mut emptied = Changes::default();
         for key in work.job.keys() {
-            let waiters = self.host.redis.waiting_pops(&work.namespace, &key);
+            let waiters = self.host.redis.waiting_pops(&work.shard, &key);
             if waiters > 0 && self.elements(&key)? <= waiters {
                 emptied.writes.insert(key, None);
             } else if self.changes.writes.contains_key(&key) {

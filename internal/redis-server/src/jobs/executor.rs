@@ -26,6 +26,7 @@ use rdb_request::admission::AdmissionLimiter;
 use rdb_request::claims::Claims;
 use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_request::context::MAX_TIMEOUT;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::btree_map::Entry;
@@ -38,8 +39,8 @@ use tokio::time::{Instant, timeout_at};
 const MAX_JOBS: usize = 1 << 16;
 
 pub(super) struct Executor {
-    /// By namespace. A task serves each.
-    queues: Mutex<BTreeMap<String, VecDeque<Queued>>>,
+    /// A task serves each.
+    queues: Mutex<BTreeMap<ShardRef, VecDeque<Queued>>>,
     pub(super) claims: Claims,
     load: AdmissionLimiter,
 }
@@ -54,7 +55,7 @@ impl Default for Executor {
 /// A job that has been accepted.
 pub(super) struct Work {
     pub(super) job: Job,
-    pub(super) namespace: String,
+    pub(super) shard: ShardRef,
     /// The mode for which it was sent to this store. It does not run in the other.
     pub(super) mode: Mode,
     pub(super) id: Bytes,
@@ -93,7 +94,7 @@ pub(super) fn moved(placement: Placement, result_bytes: usize) -> Answer {
 }
 
 impl Work {
-    fn decode(namespace: &str, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
+    fn decode(shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
         let placement = sent.placement();
         let job = Job {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
@@ -103,7 +104,7 @@ impl Work {
         };
         Ok(Work {
             job,
-            namespace: namespace.to_owned(),
+            shard: shard.clone(),
             mode,
             id: sent.id,
             caller: sent.caller.map_or(Principal::Unrestricted, Principal::of),
@@ -124,15 +125,15 @@ impl Redis {
     ) -> Pending<'a, RunJobsReply> {
         Box::pin(async move {
             let bytes = request.encoded_len();
-            let id = NamespaceId(self.namespace_id(&request.namespace));
+            let shard = &ShardRef::from_wire(&request.namespace);
+            let id = NamespaceId(self.namespace_id(shard));
             let _permit = self.jobs.executor.load.take_for(id, request.jobs.len(), bytes)?;
             let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
             if let Some(charge) = &mut charge {
                 charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
             }
-            let namespace = &request.namespace;
             let run = |job| async move {
-                let (answer, phases) = match Work::decode(namespace, mode, job) {
+                let (answer, phases) = match Work::decode(shard, mode, job) {
                     Ok(work) => self.run_work(from, work).await,
                     // A newer store may know more commands.
                     Err(_) => (moved(Placement::Local, 0), Phases::default()),
@@ -150,7 +151,7 @@ impl Redis {
     async fn run_work(self: &Arc<Self>, from: StoreId, work: Work) -> (Answer, Phases) {
         let (answer, answered) = timeline::channel();
         let (is_alone, waiter) = (work.placement == Placement::Alone, work.job.waiter);
-        let namespace = self.namespace_id(&work.namespace);
+        let namespace = self.namespace_id(&work.shard);
         let claim = self.jobs.executor.claims.add(namespace, work.job.keys(), is_alone);
         if !claim.is_granted() {
             if work.placement == Placement::Shared {
@@ -177,19 +178,19 @@ impl Redis {
         let unanswered = || (failed(&rdb_request::retry::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
         if waiter != 0 && matches!(&answer, Answer::Result(result) if result.blocked.is_none()) {
-            self.end_turn(&work.namespace, (from, waiter));
+            self.end_turn(&work.shard, (from, waiter));
         }
         (answer, phases)
     }
 
     /// Returns 0 for an unknown namespace.
-    pub(super) fn namespace_id(&self, name: &str) -> u32 {
-        self.store.namespace(name).map_or(0, |row| row.id)
+    pub(super) fn namespace_id(&self, shard: &ShardRef) -> u32 {
+        self.store.namespace(shard).map_or(0, |row| row.id)
     }
 
     pub(super) fn enqueue(self: &Arc<Self>, queued: Queued) {
         let mut queues = self.jobs.executor.queues.lock();
-        match queues.entry(queued.work.namespace.clone()) {
+        match queues.entry(queued.work.shard.clone()) {
             Entry::Occupied(queue) => queue.into_mut().push_back(queued),
             Entry::Vacant(queue) => {
                 self.tasks.spawn(self.clone().run_batches(queue.key().clone()));
@@ -198,12 +199,12 @@ impl Redis {
         }
     }
 
-    async fn run_batches(self: Arc<Self>, namespace: String) {
+    async fn run_batches(self: Arc<Self>, shard: ShardRef) {
         let mut unreached = Vec::new();
         loop {
             // A commit costs as much as many jobs. Let those that have already arrived join this one.
             tokio::task::yield_now().await;
-            let Some(jobs) = self.jobs.executor.next_batch(&namespace, unreached) else {
+            let Some(jobs) = self.jobs.executor.next_batch(&shard, unreached) else {
                 return;
             };
             unreached = Batch::new(&self, jobs, None).run().await;
@@ -213,9 +214,9 @@ impl Redis {
 
 impl Executor {
     /// Extends `jobs` from the queue, or removes the queue if there are none.
-    fn next_batch(&self, namespace: &str, mut jobs: Vec<Queued>) -> Option<Vec<Queued>> {
+    fn next_batch(&self, shard: &ShardRef, mut jobs: Vec<Queued>) -> Option<Vec<Queued>> {
         let mut queues = self.queues.lock();
-        let queue = queues.get_mut(namespace)?;
+        let queue = queues.get_mut(shard)?;
         // Two attempts of one job must not share a commit.
         let mut ids: BTreeSet<Bytes> = jobs.iter().map(|queued| queued.work.id.clone()).collect();
         while jobs.len() < BATCH_JOBS
@@ -224,7 +225,7 @@ impl Executor {
             jobs.extend(queue.pop_front());
         }
         if jobs.is_empty() {
-            queues.remove(namespace);
+            queues.remove(shard);
             return None;
         }
         Some(jobs)

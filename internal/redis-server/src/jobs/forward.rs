@@ -111,10 +111,10 @@ impl Redis {
         if !commands().any(|command| command.writes) || !commands().all(is_portable) {
             return None;
         }
-        let row = self.store.namespace(&client.namespace)?;
+        let row = self.store.namespace(&client.shard)?;
         let is_batched = !commands().all(is_blind)
             || row.atomics == Atomics::Local
-            || !self.store.is_eventual(&client.namespace);
+            || !self.store.is_eventual(&client.shard);
         (is_batched && self.store.support() == Support::Batches)
             .then(|| LeaderForm::of(client, job))?
     }
@@ -129,7 +129,7 @@ impl Redis {
         let started = Instant::now();
         let result = match self.ask_until_known(client, &mut form).await.transpose() {
             Some(result) => {
-                self.count_job(&client.namespace, started, &result);
+                self.count_job(client.shard.name(), started, &result);
                 result
             }
             None => {
@@ -154,13 +154,13 @@ impl Redis {
         client: &Client,
         form: &mut LeaderForm,
     ) -> Result<Option<Done>, Error> {
-        let Client { context, namespace, reservation, .. } = client;
-        let (caller, mut deadline) = self.store.admit_retrying(context, namespace).await?;
-        self.store.check_rate(namespace)?;
+        let Client { context, shard, reservation, .. } = client;
+        let (caller, mut deadline) = self.store.admit_retrying(context, shard.name()).await?;
+        self.store.check_rate(shard.name())?;
         form.job.caller = caller.to_wire();
         let mut backoff = Backoff::until(deadline);
         loop {
-            let namespace = &self.store.map().address_of(namespace, &form.key);
+            let shard = &self.store.map().shard_for(shard, &form.key);
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
@@ -171,12 +171,12 @@ impl Redis {
             };
             // An earlier attempt may have used some of the grace.
             let timeout = (deadline + grace).saturating_duration_since(Instant::now());
-            let is_eventual = self.store.is_eventual(namespace);
+            let is_eventual = self.store.is_eventual(shard);
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
-                true => self.run_eventual_job(namespace, form.job.clone(), timeout).await,
-                false => self.send_job(namespace, form.job.clone(), timeout).await,
+                true => self.run_eventual_job(shard, form.job.clone(), timeout).await,
+                false => self.send_job(shard, form.job.clone(), timeout).await,
             };
             let error = match answer {
                 Ok(Answer::Result(result)) => return Done::from_wire(result).map(Some),
@@ -201,7 +201,7 @@ impl Redis {
             }
             // The child knows the job's id, if an earlier attempt was applied.
             if is_out_of_range(&error) {
-                self.store.map().follow_split(namespace, error, deadline).await?;
+                self.store.map().follow_split(shard, error, deadline).await?;
                 continue;
             }
             if is_eventual && error.is_unknown() {
@@ -223,8 +223,8 @@ impl Redis {
             };
             if error.reason == Reason::ModeChanged && Instant::now() < self.last_start(deadline) {
                 // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
-                drop(self.store.leader_snapshot(namespace, true, deadline).await);
-                if self.store.is_eventual(namespace) == is_eventual {
+                drop(self.store.leader_snapshot(shard, true, deadline).await);
+                if self.store.is_eventual(shard) == is_eventual {
                     backoff.wait_as(pause).await;
                 }
                 continue;

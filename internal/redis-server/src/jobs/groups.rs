@@ -108,13 +108,11 @@ impl Redis {
 
     /// Takes a key of the first shard that has one, in a random order.
     async fn random_key(self: &Arc<Self>, client: &Client, job: &Job) -> Result<Done, Error> {
-        let mut shards = self.store.shards(&client.namespace, self.deadline_of(client)).await?;
+        let mut shards = self.store.shards(client.shard.name(), self.deadline_of(client)).await?;
         shards.shuffle(&mut tasks::random());
         let mut done = Done::default();
         for shard in shards {
-            done = self
-                .run_alone(&Client { namespace: shard, ..client.clone() }, job.clone(), None)
-                .await?;
+            done = self.run_alone(&Client { shard, ..client.clone() }, job.clone(), None).await?;
             if !matches!(done.replies.as_deref(), Some([Reply::Nil])) {
                 break;
             }

@@ -15,6 +15,7 @@ use rdb_redis::db::Db;
 use rdb_redis::elements::{self, Batch, Element, StreamId};
 use rdb_redis::reply::{self, Abort, Reply};
 use rdb_request::context::RequestContext;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind as ErrorKind};
 use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Reason};
@@ -37,7 +38,7 @@ impl Redis {
         context: &RequestContext,
         request: LoadRequest,
     ) -> Pending<'a, ()> {
-        let client = self.client_without_connection(context, &request.namespace);
+        let client = self.client_without_connection(context, ShardRef::whole(&request.namespace));
         Box::pin(async move {
             let encoded = Bytes::from(request.encode_to_vec());
             let id = (!request.request_id.is_empty()).then(|| {
@@ -68,7 +69,7 @@ impl Redis {
         let is_applied = match error.reason {
             // A local job records no reply, so this is how an earlier attempt shows.
             Reason::RequestIdExpired => {
-                let snapshot = self.store.snapshot(&client.context, &client.namespace, false).await;
+                let snapshot = self.store.snapshot(&client.context, &client.shard, false).await;
                 snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())
             }
             // In an eventual namespace, an earlier attempt has used the id for a commit with another header.

@@ -18,6 +18,7 @@ use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -49,7 +50,7 @@ impl Default for KeyLocks {
 }
 
 impl KeyLocks {
-    async fn lock(&self, namespace: &str, job: &Job) -> Vec<MutexGuard<'_, ()>> {
+    async fn lock(&self, shard: &ShardRef, job: &Job) -> Vec<MutexGuard<'_, ()>> {
         // A write that reads nothing cannot conflict.
         let is_blind = |name, args: &Args| {
             matches!(name, "mset" | "setex" | "psetex") || (name == "set" && args.len() == 3)
@@ -62,7 +63,7 @@ impl KeyLocks {
         // A fixed hash keeps simulations repeatable.
         let hasher = std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default();
         let in_order: BTreeSet<usize> =
-            keys.map(|key| hasher.hash_one((namespace, key)) as usize % LOCKS).collect();
+            keys.map(|key| hasher.hash_one((shard, key)) as usize % LOCKS).collect();
         let mut guards = Vec::with_capacity(in_order.len());
         for at in in_order {
             guards.push(self.0[at].lock().await);
@@ -108,16 +109,16 @@ impl Redis {
         job: &Arc<Job>,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        let Client { context, namespace, reservation, .. } = client;
+        let Client { context, shard, reservation, .. } = client;
         let deadline = self.deadline_of(client);
-        let _guards = timeout_at(deadline, self.jobs.locks.lock(namespace, job))
+        let _guards = timeout_at(deadline, self.jobs.locks.lock(shard, job))
             .during(Phase::Queue)
             .await
             .map_err(|_| too_contended())?;
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
         loop {
-            let snapshot = self.store.snapshot(context, namespace, rejection.is_some()).await;
+            let snapshot = self.store.snapshot(context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
             let snapshot = snapshot.map_err(|error| {
                 rejection.clone().filter(|_| error.reason == Reason::WrongMode).unwrap_or(error)
@@ -154,9 +155,7 @@ impl Redis {
                 has_advanced_time = true;
                 // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances
                 // its time. If this fails, the key expires a little later.
-                self.store
-                    .write_in_epochs(context, namespace, vec![(Write::Txn(no_op(key)), 0)])
-                    .await;
+                self.store.write_in_epochs(context, shard, vec![(Write::Txn(no_op(key)), 0)]).await;
                 continue;
             }
             let request_id = job.request_id.clone().filter(|_| !is_strong);
@@ -172,14 +171,14 @@ impl Redis {
                     drop(snapshot);
                     let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
                     let commit = (epoch, request_id.unwrap_or_else(|| self.store.new_request_id()));
-                    vec![self.store.commit_jobs(namespace, write, records, commit, deadline).await]
+                    vec![self.store.commit_jobs(shard, write, records, commit, deadline).await]
                 }
                 _ if writes.is_empty() => Vec::new(),
                 _ => {
                     let writes =
                         writes.into_iter().map(|write| in_epoch_of(&*snapshot, write)).collect();
                     drop(snapshot);
-                    self.store.write_in_epochs(context, namespace, writes).await
+                    self.store.write_in_epochs(context, shard, writes).await
                 }
             };
             let mut errors = results.iter().filter_map(|result| result.as_ref().err());

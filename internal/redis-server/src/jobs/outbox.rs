@@ -10,6 +10,7 @@ use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, Reason};
 use std::collections::{BTreeMap, VecDeque};
@@ -21,9 +22,8 @@ use tokio::time::Instant;
 /// The most shared messages in flight for one namespace.
 const IN_FLIGHT: usize = 8;
 
-/// By namespace.
 #[derive(Default)]
-pub(super) struct Outbox(Mutex<BTreeMap<String, Queue>>);
+pub(super) struct Outbox(Mutex<BTreeMap<ShardRef, Queue>>);
 
 #[derive(Default)]
 struct Queue {
@@ -41,9 +41,9 @@ struct Unsent {
 
 impl Outbox {
     /// Takes the jobs of the next message. If there are none, the sender must end.
-    fn take(&self, namespace: &str) -> Option<Vec<Unsent>> {
+    fn take(&self, shard: &ShardRef) -> Option<Vec<Unsent>> {
         let mut queues = self.0.lock();
-        let queue = queues.get_mut(namespace)?;
+        let queue = queues.get_mut(shard)?;
         queue.jobs.retain(|unsent| !unsent.answer.is_closed());
         let sizes = queue.jobs.iter().map(|unsent| unsent.job.encoded_len());
         let count = prefix_within(sizes, MESSAGE_JOBS, MESSAGE_BYTES);
@@ -52,7 +52,7 @@ impl Outbox {
         }
         queue.senders -= 1;
         if queue.senders == 0 {
-            queues.remove(namespace);
+            queues.remove(shard);
         }
         None
     }
@@ -62,23 +62,23 @@ impl Redis {
     /// Makes one attempt.
     pub(super) async fn send_job(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         job: raft::Job,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if job.placement() != Placement::Shared || self.store.is_leader(namespace) {
+        if job.placement() != Placement::Shared || self.store.is_leader(shard) {
             let mut outcomes =
-                self.send_jobs(namespace, vec![job], timeout).during(Phase::Unanswered).await?;
+                self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered).await?;
             return answer_of(outcomes.pop(), Phase::Replication);
         }
         let (answer, answered) = oneshot::channel();
         {
             let mut queues = self.jobs.outbox.0.lock();
-            let queue = queues.entry(namespace.to_owned()).or_default();
+            let queue = queues.entry(shard.clone()).or_default();
             queue.jobs.push_back(Unsent { job, since: Instant::now(), timeout, answer });
             if queue.jobs.len() % MESSAGE_JOBS == 1 && queue.senders < IN_FLIGHT {
                 queue.senders += 1;
-                self.tasks.spawn(self.clone().send_queued(namespace.to_owned()));
+                self.tasks.spawn(self.clone().send_queued(shard.clone()));
             }
         }
         let answered = tokio::time::timeout(timeout, answered).during(Phase::Unanswered).await;
@@ -90,11 +90,11 @@ impl Redis {
     /// Makes one attempt in the batches of the replica that serves an eventual namespace.
     pub(super) async fn run_eventual_job(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         job: raft::Job,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
+        let request = RunJobs { namespace: shard.to_wire(), jobs: vec![job] };
         let request = match self.store.forward_eventual(request, timeout) {
             Ok(reply) => return answer_of(reply.await?.outcomes.pop(), Phase::Disk),
             Err(request) => request,
@@ -109,11 +109,11 @@ impl Redis {
         answer_of(reply.outcomes.pop(), Phase::Disk)
     }
 
-    async fn send_queued(self: Arc<Self>, namespace: String) {
+    async fn send_queued(self: Arc<Self>, shard: ShardRef) {
         loop {
             // Let the jobs that have already arrived join this message.
             tokio::task::yield_now().await;
-            let Some(unsent) = self.jobs.outbox.take(&namespace) else {
+            let Some(unsent) = self.jobs.outbox.take(&shard) else {
                 return;
             };
             let timeout = unsent.iter().map(|it| it.timeout).max().unwrap_or_default();
@@ -122,7 +122,7 @@ impl Redis {
                 (job, answer)
             };
             let (jobs, callers): (Vec<_>, Vec<_>) = unsent.into_iter().map(split).unzip();
-            let answers = match self.send_jobs(&namespace, jobs, timeout).await {
+            let answers = match self.send_jobs(&shard, jobs, timeout).await {
                 Ok(answers) => answers.into_iter().map(Ok).collect(),
                 Err(error) => vec![Err(error); callers.len()],
             };
@@ -134,14 +134,12 @@ impl Redis {
 
     async fn send_jobs(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         jobs: Vec<raft::Job>,
         timeout: Duration,
     ) -> Result<Vec<JobOutcome>, Error> {
-        let request =
-            peer_request::Body::RunJobs(RunJobs { namespace: namespace.to_owned(), jobs });
-        let peer_response::Body::RunJobs(reply) =
-            self.ask_leader(namespace, request, timeout).await?
+        let request = peer_request::Body::RunJobs(RunJobs { namespace: shard.to_wire(), jobs });
+        let peer_response::Body::RunJobs(reply) = self.ask_leader(shard, request, timeout).await?
         else {
             return Err(super::unexpected());
         };

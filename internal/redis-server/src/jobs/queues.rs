@@ -1,4 +1,4 @@
-//! The leader's queues of blocked clients. Pure: the time and the state of keys are arguments.
+//! The leader's queues of the blocked clients of one shard. Pure: the time and the state of keys are arguments.
 //!
 //! A *turn* tells a waiter's store to repeat its command. Turns follow from the current state of a key, not from
 //! individual writes, so none can be missed. A list of `n` elements gives turns to its first `n` waiters. A stream gives
@@ -30,8 +30,6 @@ const SETTLE_TIME: Duration = Duration::from_millis(250);
 const MAX_TURNS: u64 = 256;
 
 pub(super) type WaiterId = (StoreId, u64);
-/// A namespace and a key.
-pub(super) type LineId = (String, Bytes);
 /// The arrival time, and a tie-break.
 type Place = (u64, WaiterId);
 
@@ -52,9 +50,9 @@ pub(super) enum Found {
 pub(super) struct Queues<J> {
     sessions: BTreeMap<StoreId, Session>,
     waiters: BTreeMap<WaiterId, Entry>,
-    lines: BTreeMap<String, BTreeMap<Bytes, Line<J>>>,
+    lines: BTreeMap<Bytes, Line<J>>,
     /// The lines whose keys must be read and passed to [`Queues::offer`].
-    stale: BTreeSet<LineId>,
+    stale: BTreeSet<Bytes>,
     closed_until: Option<Instant>,
     /// The jobs that may run, in order.
     pub(super) released: Vec<J>,
@@ -145,29 +143,25 @@ impl<J> Queues<J> {
         let Some(blocked) = waiter.blocked.as_ref().filter(|it| !it.keys.is_empty()) else {
             return;
         };
-        let lines = self.lines.entry(waiter.namespace.clone()).or_default();
         for seen in &blocked.keys {
             let empty = || Line { waiters: BTreeMap::new(), turns: BTreeMap::new() };
-            let line = lines.entry(seen.key.clone()).or_insert_with(empty);
+            let line = self.lines.entry(seen.key.clone()).or_insert_with(empty);
             let of_kind = line.waiters.entry(blocked.r#type()).or_default();
             of_kind.insert((blocked.arrival, id), seen.version);
-            self.stale.insert((waiter.namespace.clone(), seen.key.clone()));
+            self.stale.insert(seen.key.clone());
         }
         self.waiters.insert(id, Entry { waiter, turn: None });
     }
 
     pub(super) fn remove(&mut self, id: WaiterId) {
-        let Some(Entry { waiter: Waiter { namespace, blocked: Some(blocked), .. }, .. }) =
+        let Some(Entry { waiter: Waiter { blocked: Some(blocked), .. }, .. }) =
             self.waiters.remove(&id)
         else {
             return;
         };
-        let Some(lines) = self.lines.get_mut(&namespace) else {
-            return;
-        };
         let (kind, place) = (blocked.r#type(), (blocked.arrival, id));
         for seen in blocked.keys {
-            let Some(line) = lines.get_mut(&seen.key) else {
+            let Some(line) = self.lines.get_mut(&seen.key) else {
                 continue;
             };
             line.waiters.entry(kind).or_default().remove(&place);
@@ -175,13 +169,10 @@ impl<J> Queues<J> {
             self.released.extend(line.turns.remove(&place).and_then(|(_, job)| job));
             line.release(&mut self.released);
             if line.waiters.is_empty() {
-                lines.remove(&seen.key);
+                self.lines.remove(&seen.key);
             } else if kind != ValueType::Stream {
-                self.stale.insert((namespace.clone(), seen.key));
+                self.stale.insert(seen.key);
             }
-        }
-        if lines.is_empty() {
-            self.lines.remove(&namespace);
         }
     }
 
@@ -196,8 +187,7 @@ impl<J> Queues<J> {
     pub(super) fn expire(&mut self, now: Instant) {
         let silent =
             self.sessions.iter().filter(|(_, it)| now >= it.last_contact + SESSION_TIMEOUT);
-        let lines = self.lines.values().flat_map(BTreeMap::values);
-        let turns = lines.flat_map(|line| &line.turns);
+        let turns = self.lines.values().flat_map(|line| &line.turns);
         let unused =
             turns.filter(|(_, (since, job))| job.is_none() && now >= *since + TURN_TIMEOUT);
         let stores: BTreeSet<StoreId> = silent
@@ -208,20 +198,19 @@ impl<J> Queues<J> {
     }
 
     /// Notes that a key has changed.
-    pub(super) fn touch(&mut self, namespace: &str, key: &[u8]) {
-        if let Some((key, _)) = self.lines.get(namespace).and_then(|it| it.get_key_value(key)) {
-            self.stale.insert((namespace.to_owned(), key.clone()));
+    pub(super) fn touch(&mut self, key: &[u8]) {
+        if let Some((key, _)) = self.lines.get_key_value(key) {
+            self.stale.insert(key.clone());
         }
     }
 
-    /// Notes that any key of a namespace may have changed.
-    pub(super) fn touch_all(&mut self, namespace: &str) {
-        let keys = self.lines.get(namespace).into_iter().flat_map(BTreeMap::keys);
-        self.stale.extend(keys.map(|key| (namespace.to_owned(), key.clone())));
+    /// Notes that any key may have changed.
+    pub(super) fn touch_all(&mut self) {
+        self.stale.extend(self.lines.keys().cloned());
     }
 
     /// Takes the keys to read now. They are returned in order.
-    pub(super) fn take_stale(&mut self, now: Instant) -> BTreeSet<LineId> {
+    pub(super) fn take_stale(&mut self, now: Instant) -> BTreeSet<Bytes> {
         match self.closed_until.is_some_and(|until| now < until) {
             true => BTreeSet::new(),
             false => std::mem::take(&mut self.stale),
@@ -229,8 +218,8 @@ impl<J> Queues<J> {
     }
 
     /// Gives the turns that the state of a key allows, and returns whether there were any.
-    pub(super) fn offer(&mut self, (namespace, key): &LineId, found: Found, now: Instant) -> bool {
-        let Some(line) = self.lines.get_mut(namespace).and_then(|it| it.get_mut(key)) else {
+    pub(super) fn offer(&mut self, key: &Bytes, found: Found, now: Instant) -> bool {
+        let Some(line) = self.lines.get_mut(key) else {
             return false;
         };
         let mut has_offered = false;
@@ -274,7 +263,7 @@ impl<J> Queues<J> {
     /// Takes the job of a waiter's turn, and releases it once those of earlier turns have arrived.
     pub(super) fn arrive(&mut self, id: WaiterId, job: J) {
         let line = self.waiters.get(&id).and_then(|Entry { waiter, turn }| {
-            let line = self.lines.get_mut(&waiter.namespace)?.get_mut(turn.as_ref()?)?;
+            let line = self.lines.get_mut(turn.as_ref()?)?;
             Some((line, (waiter.blocked.as_ref()?.arrival, id)))
         });
         if let Some((line, place)) = line
@@ -287,8 +276,8 @@ impl<J> Queues<J> {
     }
 
     /// The number of clients that wait to pop from a key.
-    pub(super) fn pops(&self, namespace: &str, key: &[u8]) -> usize {
-        let line = self.lines.get(namespace).and_then(|lines| lines.get(key));
+    pub(super) fn pops(&self, key: &[u8]) -> usize {
+        let line = self.lines.get(key);
         let waiters = line.into_iter().flat_map(|line| &line.waiters);
         waiters.filter(|(kind, _)| **kind != ValueType::Stream).map(|(_, it)| it.len()).sum()
     }

@@ -20,8 +20,9 @@ use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_request::access::Principal;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
-use rdb_request::locate::{at_key, try_here};
+use rdb_request::locate::{at_key, try_shard_here};
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;
@@ -56,14 +57,14 @@ impl Redis {
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &Arc::new(job), &sent_as);
-        let run = |at: String| async move {
-            if at == client.namespace {
+        let run = |at: ShardRef| async move {
+            if at == client.shard {
                 return self.run_at_replica(client, job, sent_as).await;
             }
-            Box::pin(self.run_at_replica(&Client { namespace: at, ..client.clone() }, job, sent_as))
+            Box::pin(self.run_at_replica(&Client { shard: at, ..client.clone() }, job, sent_as))
                 .await
         };
-        at_key(self.store.map(), (&client.namespace, &key), self.deadline_of(client), run).await
+        at_key(self.store.map(), (&client.shard, &key), self.deadline_of(client), run).await
     }
 
     async fn run_at_replica(
@@ -73,7 +74,7 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = try_here(self.store.map(), &client.namespace, here()).await {
+        if let Some(result) = try_shard_here(self.store.map(), &client.shard, here()).await {
             return result;
         }
         let started = Instant::now();
@@ -84,11 +85,7 @@ impl Redis {
             }
             Err(error) if rdb_request::locate::is_out_of_range(&error) => Err(error),
             result => {
-                self.count_job(
-                    rdb_request::operation::name_of(&client.namespace),
-                    started,
-                    &result,
-                );
+                self.count_job(client.shard.name(), started, &result);
                 result
             }
         }
@@ -112,9 +109,9 @@ impl Redis {
         job: &Job,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        let Client { context, namespace, reservation, .. } = client;
-        let (caller, deadline) = self.store.admit_retrying(context, namespace).await?;
-        self.store.check_rate(namespace)?;
+        let Client { context, shard, reservation, .. } = client;
+        let (caller, deadline) = self.store.admit_retrying(context, shard.name()).await?;
+        self.store.check_rate(shard.name())?;
         let (commands, watched) = (job.commands.iter(), job.watched.iter());
         let may_write = commands.clone().any(|(command, _)| command.writes);
         let sent = raft::Job {
@@ -135,8 +132,8 @@ impl Redis {
         let has_script = job.commands.iter().any(|(command, _)| command.is_script());
         let grace = if has_script { self.store.settings().script_timeout } else { Duration::ZERO };
         let until = deadline + ANSWER_GRACE + grace.min(MAX_TIMEOUT);
-        let answer = self.store.forward_job(namespace, request, until).await.map_err(|error| {
-            self.access.deny(context, caller.token(), &Operation::Txn.on(namespace), error)
+        let answer = self.store.forward_job(shard, request, until).await.map_err(|error| {
+            self.access.deny(context, caller.token(), &Operation::Txn.on(shard.name()), error)
         })?;
         let result = answer.during(Phase::Forward).await;
         let done = Done::from_wire(
@@ -156,7 +153,7 @@ impl Redis {
     /// Runs another store's job on this store's replica.
     pub fn serve_job<'a>(
         self: &'a Arc<Self>,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         request: LocalJob,
         deadline: Instant,
     ) -> Pending<'a, JobResult> {
@@ -181,10 +178,7 @@ impl Redis {
             let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
             let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
             context.principal = sent.caller.map(Principal::of);
-            let client = Client {
-                namespace: namespace.to_owned(),
-                ..self.client_without_connection(&context, namespace)
-            };
+            let client = self.client_without_connection(&context, shard.clone());
             let done =
                 self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
             Ok(done.into_wire())

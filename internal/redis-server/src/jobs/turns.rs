@@ -1,4 +1,4 @@
-//! Drives the [`Queues`] of the namespaces that this store leads: serves the stores' sessions, and reads the keys
+//! Drives the [`Queues`] of the shards that this store leads: serves the stores' sessions, and reads the keys
 //! that applied writes have changed.
 //!
 //! Invariant: a namespace's changes are followed from before its keys are read, so no write falls between the two.
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{self, SyncWaiters};
 use rdb_request::context::MAX_TIMEOUT;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{tasks, watch};
 use rdb_types::{Reason, StoreId};
@@ -29,8 +30,8 @@ const TICK: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Turns {
-    /// The namespaces in which a store has a session. A task drives each.
-    namespaces: Mutex<BTreeMap<String, Driven>>,
+    /// The shards in which a store has a session. A task drives each.
+    shards: Mutex<BTreeMap<ShardRef, Driven>>,
     last_arrival: AtomicU64,
 }
 
@@ -46,21 +47,21 @@ impl Redis {
     /// Changes a namespace's queues, and starts the jobs that this releases.
     fn with_queues<T>(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         change: impl FnOnce(&mut Driven) -> T,
     ) -> T {
-        let namespaces = &mut *self.jobs.turns.namespaces.lock();
+        let shards = &mut *self.jobs.turns.shards.lock();
         let mut new = None;
-        let driven = namespaces.get_mut(namespace).unwrap_or_else(|| {
+        let driven = shards.get_mut(shard).unwrap_or_else(|| {
             let (changed, offered) = (Arc::default(), watch::channel(()).0);
             new.insert(Driven { queues: Queues::default(), changed, offered })
         });
         let result = change(driven);
         driven.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
         if let Some(driven) = new.filter(|it| !it.queues.is_idle()) {
-            let driver = self.clone().drive_turns(namespace.to_owned(), driven.changed.clone());
+            let driver = self.clone().drive_turns(shard.clone(), driven.changed.clone());
             self.tasks.spawn(driver);
-            namespaces.insert(namespace.to_owned(), driven);
+            shards.insert(shard.clone(), driven);
         }
         result
     }
@@ -77,19 +78,19 @@ impl Redis {
         }
     }
 
-    pub(super) fn waiting_pops(&self, namespace: &str, key: &[u8]) -> u64 {
-        let namespaces = self.jobs.turns.namespaces.lock();
-        namespaces.get(namespace).map_or(0, |it| it.queues.pops(namespace, key) as u64)
+    pub(super) fn waiting_pops(&self, shard: &ShardRef, key: &[u8]) -> u64 {
+        let shards = self.jobs.turns.shards.lock();
+        shards.get(shard).map_or(0, |it| it.queues.pops(key) as u64)
     }
 
     pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) {
         let work = queued.work.clone();
-        self.with_queues(&work.namespace, |it| it.queues.arrive(waiter, queued));
+        self.with_queues(&work.shard, |it| it.queues.arrive(waiter, queued));
     }
 
     /// Removes a waiter that has been served, without waiting for its store to do so.
-    pub(super) fn end_turn(self: &Arc<Self>, namespace: &str, waiter: WaiterId) {
-        self.with_queues(namespace, |it| {
+    pub(super) fn end_turn(self: &Arc<Self>, shard: &ShardRef, waiter: WaiterId) {
+        self.with_queues(shard, |it| {
             it.queues.remove(waiter);
             it.changed.notify_one();
         });
@@ -100,9 +101,10 @@ impl Redis {
         from: StoreId,
         sync: SyncWaiters,
     ) -> Result<raft::Turns, Error> {
-        let (namespace, session, now) = (sync.namespace.clone(), sync.session, Instant::now());
+        let (shard, session, now) =
+            (ShardRef::from_wire(&sync.namespace), sync.session, Instant::now());
         let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
-        let mut offered = self.with_queues(&namespace, |it| {
+        let mut offered = self.with_queues(&shard, |it| {
             it.queues.sync(from, sync, now);
             if !is_poll {
                 it.changed.notify_one();
@@ -110,7 +112,7 @@ impl Redis {
             it.offered.subscribe()
         });
         loop {
-            let turns = self.with_queues(&namespace, |it| it.queues.turns(from, session));
+            let turns = self.with_queues(&shard, |it| it.queues.turns(from, session));
             let ended = || Error::new(Reason::Refused, "the session has ended");
             let turns = turns.ok_or_else(|| ended().outcome(Outcome::NotApplied))?;
             if !is_poll
@@ -123,31 +125,29 @@ impl Redis {
     }
 
     /// Runs while any store has a session in the namespace. It ends them all if this store no longer leads its region.
-    async fn drive_turns(self: Arc<Self>, namespace: String, changed: Arc<Notify>) {
-        let (mut followed, mut next_tick) = (self.store.watch(&namespace), Instant::now());
+    async fn drive_turns(self: Arc<Self>, shard: ShardRef, changed: Arc<Notify>) {
+        let (mut followed, mut next_tick) = (self.store.watch(&shard), Instant::now());
         loop {
             let now = Instant::now();
-            let leads = self.store.check_leader(&namespace).is_ok();
+            let leads = self.store.check_leader(&shard).is_ok();
             if now >= next_tick || !leads {
                 next_tick = now + TICK;
-                self.with_queues(&namespace, |it| {
+                self.with_queues(&shard, |it| {
                     it.queues.expire(if leads { now } else { now + MAX_TIMEOUT })
                 });
-                let namespaces = &mut *self.jobs.turns.namespaces.lock();
-                if namespaces.get(&namespace).is_none_or(|it| it.queues.is_idle()) {
-                    namespaces.remove(&namespace);
+                let shards = &mut *self.jobs.turns.shards.lock();
+                if shards.get(&shard).is_none_or(|it| it.queues.is_idle()) {
+                    shards.remove(&shard);
                     return;
                 }
             }
-            if !followed
-                .read(&|key| self.with_queues(&namespace, |it| it.queues.touch(&namespace, key)))
-            {
-                self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
+            if !followed.read(&|key| self.with_queues(&shard, |it| it.queues.touch(key))) {
+                self.with_queues(&shard, |it| it.queues.touch_all());
             }
-            let stale = self.with_queues(&namespace, |it| it.queues.take_stale(Instant::now()));
-            let keys = Vec::from_iter(stale.into_iter().map(|(_, key)| key));
-            if !keys.is_empty() && self.offer_turns(&namespace, keys).await.is_err() {
-                self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
+            let stale = self.with_queues(&shard, |it| it.queues.take_stale(Instant::now()));
+            let keys = Vec::from_iter(stale);
+            if !keys.is_empty() && self.offer_turns(&shard, keys).await.is_err() {
+                self.with_queues(&shard, |it| it.queues.touch_all());
                 tokio::time::sleep(TICK).await;
             }
             tokio::select! {
@@ -159,9 +159,12 @@ impl Redis {
         }
     }
 
-    async fn offer_turns(self: &Arc<Self>, namespace: &str, keys: Vec<Bytes>) -> Result<(), Error> {
-        let snapshot =
-            self.store.leader_snapshot(namespace, false, Instant::now() + POLL_TIME).await?;
+    async fn offer_turns(
+        self: &Arc<Self>,
+        shard: &ShardRef,
+        keys: Vec<Bytes>,
+    ) -> Result<(), Error> {
+        let snapshot = self.store.leader_snapshot(shard, false, Instant::now() + POLL_TIME).await?;
         let read = move || {
             let state_of = |key: Bytes| {
                 let found = match snapshot.get(&key).map_err(super::from_abort) {
@@ -182,9 +185,8 @@ impl Redis {
             keys.into_iter().map(state_of).collect::<Result<Vec<_>, Error>>()
         };
         for (key, found) in tasks::blocking(read).await.map_err(super::local::panicked)?? {
-            let line = (namespace.to_owned(), key);
-            self.with_queues(namespace, |it| {
-                let has_offered = it.queues.offer(&line, found, Instant::now());
+            self.with_queues(shard, |it| {
+                let has_offered = it.queues.offer(&key, found, Instant::now());
                 it.offered.send_if_modified(|()| has_offered);
             });
         }

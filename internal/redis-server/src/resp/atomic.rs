@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +40,7 @@ impl Blocked {
 pub(super) fn client(session: &Session) -> Client {
     Client {
         context: session.context(),
-        namespace: session.namespace.clone(),
+        shard: ShardRef::whole(&session.namespace),
         id: session.id,
         server: session.shared.clone(),
         reservation: session.reservation.clone(),

@@ -9,6 +9,7 @@ use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::NamespaceName;
 use rdb_types::counter::parse_integer;
@@ -87,10 +88,10 @@ impl Session {
             return Ok(if source == Reply::Nil { false.into() } else { source });
         };
         drop(source);
-        let client = Client { namespace, ..atomic::client(self) };
+        let client = Client { shard: ShardRef::whole(&namespace), ..atomic::client(self) };
         let done =
             self.shared.redis.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
-        self.used_namespaces.insert(client.namespace);
+        self.used_namespaces.insert(namespace);
         Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 

@@ -25,6 +25,7 @@ use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::{Call, Operation};
 use rdb_request::retry::no_answer;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
@@ -171,14 +172,14 @@ impl Replica for MapStore {
     fn snapshot<'a>(
         &'a self,
         _: &'a RequestContext,
-        _: &'a str,
+        _: &'a ShardRef,
         _: bool,
     ) -> Pending<'a, Box<dyn Snapshot>> {
         ready(Ok(self.view()))
     }
     fn leader_snapshot<'a>(
         &'a self,
-        _: &'a str,
+        _: &'a ShardRef,
         _: bool,
         _: Instant,
     ) -> Pending<'a, Box<dyn Snapshot>> {
@@ -187,14 +188,14 @@ impl Replica for MapStore {
     fn write_in_epochs<'a>(
         &'a self,
         _: &'a RequestContext,
-        _: &'a str,
+        _: &'a ShardRef,
         _: Vec<(Write, u64)>,
     ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>> {
         unreachable!()
     }
     fn commit_jobs<'a>(
         &'a self,
-        _: &'a str,
+        _: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         _: (u64, Bytes),
@@ -207,17 +208,17 @@ impl Replica for MapStore {
     }
     fn flush_writes<'a>(
         &'a self,
-        _: &'a str,
+        _: &'a ShardRef,
         _: &'a Bytes,
         _: bool,
         _: Instant,
     ) -> BoxFuture<'a, ()> {
         ready(())
     }
-    fn fence(&self, _: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+    fn fence(&self, _: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
         Ok(Claims::default().add(id, keys, true))
     }
-    fn watch(&self, _: &str) -> Box<dyn Watch> {
+    fn watch(&self, _: &ShardRef) -> Box<dyn Watch> {
         Box::new(self.map.subscribe())
     }
 }
@@ -226,27 +227,27 @@ impl Routing for MapStore {
     fn map(&self) -> &dyn Locate {
         self
     }
-    fn namespace(&self, _: &str) -> Option<Namespace> {
+    fn namespace(&self, _: &ShardRef) -> Option<Namespace> {
         Some(Namespace { id: 1, atomics: Atomics::Reject, is_sharded: false })
     }
-    fn is_eventual(&self, _: &str) -> bool {
+    fn is_eventual(&self, _: &ShardRef) -> bool {
         false
     }
-    fn shards<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, Vec<String>> {
+    fn shards<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, Vec<ShardRef>> {
         unreachable!()
     }
     fn support(&self) -> Support {
         Support::Batches
     }
-    fn is_leader(&self, _: &str) -> bool {
+    fn is_leader(&self, _: &ShardRef) -> bool {
         true
     }
-    fn check_leader(&self, _: &str) -> Result<(), Error> {
+    fn check_leader(&self, _: &ShardRef) -> Result<(), Error> {
         Ok(())
     }
     fn ask_leader<'a>(
         &'a self,
-        _: &'a str,
+        _: &'a ShardRef,
         request: peer_request::Body,
         _: Duration,
         _: Duration,
@@ -266,7 +267,7 @@ impl Routing for MapStore {
     }
     fn forward_job<'a>(
         &'a self,
-        _: &'a str,
+        _: &'a ShardRef,
         _: LocalJob,
         _: Instant,
     ) -> Pending<'a, Pending<'a, JobResult>> {
@@ -298,13 +299,13 @@ impl Operations for MapStore {
 }
 
 impl Locate for MapStore {
-    fn address_of(&self, name: &str, _: &Bytes) -> String {
-        name.to_owned()
+    fn shard_for(&self, target: &ShardRef, _: &Bytes) -> ShardRef {
+        target.clone()
     }
-    fn follow_split<'a>(&'a self, _: &'a str, error: Error, _: Instant) -> Pending<'a, ()> {
+    fn follow_split<'a>(&'a self, _: &'a ShardRef, error: Error, _: Instant) -> Pending<'a, ()> {
         ready(Err(error))
     }
-    fn is_remote(&self, _: &str) -> bool {
+    fn is_remote(&self, _: &ShardRef) -> bool {
         false
     }
 }

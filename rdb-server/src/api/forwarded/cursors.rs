@@ -6,6 +6,7 @@
 //! - A cursor is closed when its reader has been idle for its timeout, or its store has been silent for [`LOST_AFTER`].
 
 use super::ForwardedService;
+use super::draining::InFlight;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Peekable};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
@@ -41,6 +42,7 @@ pub(super) struct Cursor {
     messages: Peekable<BoxStream<'static, Result<Bytes, Error>>>,
     idle_timeout: Duration,
     _permit: Option<OwnedSemaphorePermit>,
+    _in_flight: Option<InFlight>,
 }
 
 pub(in crate::api) struct Cursors {
@@ -103,12 +105,23 @@ impl Cursor {
         _permit: Option<OwnedSemaphorePermit>,
     ) -> Cursor {
         let messages = messages.map_ok(|message| Bytes::from(message.encode_to_vec()));
-        Cursor { rest: None, messages: messages.fuse().boxed().peekable(), idle_timeout, _permit }
+        Cursor {
+            rest: None,
+            messages: messages.fuse().boxed().peekable(),
+            idle_timeout,
+            _permit,
+            _in_flight: None,
+        }
     }
 
     pub(super) fn only(message: impl Message) -> Cursor {
         let rest = Some(message.encode_to_vec().into());
         Cursor { rest, ..Cursor::of(stream::empty::<Result<(), Error>>(), IDLE_TIMEOUT, None) }
+    }
+
+    /// Keeps a request in flight until its answer has been read.
+    pub(super) fn counted_as(self, in_flight: Option<InFlight>) -> Cursor {
+        Cursor { _in_flight: in_flight, ..self }
     }
 
     /// Returns the next piece, and whether another may follow.

@@ -22,6 +22,7 @@ use rdb_request::access::{Authorize, Principal};
 use rdb_request::client_buffers::{Account, Charge, SMALL_BYTES};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::Operation;
+use rdb_request::retry::Policy;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,10 +209,12 @@ impl KeyService {
                 let first = operations.first().unwrap_or(&Operation::Batch).on(&key.namespace);
                 let mut timer = self.gate.timer(&context, &first.prefix(group.first_key()));
                 timer.subject.operations = operations.len();
-                let results =
-                    catch_panic(pending, self.execute(&context, &caller, group, deadline))
-                        .recorded(&mut timer.timeline)
-                        .await;
+                let results = catch_panic(
+                    pending,
+                    self.execute(&context, &caller, group, Policy::until(deadline)),
+                )
+                .recorded(&mut timer.timeline)
+                .await;
                 timer.finish(results.iter().find_map(|(_, it)| Some(&it.as_ref().err()?.error)));
                 results
             }

@@ -12,7 +12,7 @@ use crate::api::walk::{PAGE_BYTES, Page, Walk};
 use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
-use crate::router::{Pages, ScanSpec, give_up};
+use crate::router::{Pages, ScanSpec, Served, give_up};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -25,8 +25,8 @@ use rdb_proto::raft::forward::Request;
 use rdb_region::txn::Records;
 use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
-use rdb_request::locate::{at_key, try_here};
 use rdb_request::operation::{Operation, name_of};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
@@ -53,18 +53,21 @@ impl KeyService {
             if request.limit > MAX_ELEMENTS {
                 return Err(Error::over_limit("limit", MAX_ELEMENTS.into(), request.limit.into()));
             }
-            self.spec_of(key, request.read.clone())?;
+            let spec = self.spec_of(key, request.read.clone())?;
             self.check_rate(name)?;
             let request = &request;
-            let read = |at: String| async move {
-                let here = self.read_collection_here(&at, request, deadline);
-                let remote = || Request::ReadCollection(request.clone());
-                self.router.read_anywhere(&at, here, remote, deadline).await
-            };
-            self.router
-                .learn_shards(request.read.as_ref().map_or(&[], |it| &it.session), deadline)
+            let root = self
+                .router
+                .namespace_to_read(&ShardRef::whole(name), &spec.options, deadline)
                 .await?;
-            let page = at_key(&self.router, (name, key), deadline, read).await?;
+            let here = |at| async move { self.read_collection_here(&at, request, deadline).await };
+            let remote = || Request::ReadCollection(request.clone());
+            let page = self
+                .router
+                .read_anywhere((&root, Some(key)), here, remote, deadline)
+                .await?
+                .only()
+                .await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -81,7 +84,7 @@ impl KeyService {
 
     pub(in crate::api) async fn read_collection_here(
         &self,
-        at: &str,
+        at: &ShardRef,
         request: &ReadRequest,
         deadline: Instant,
     ) -> Result<ReadResponse, Error> {
@@ -105,26 +108,24 @@ impl KeyService {
         let (name, prefix) = (&request.namespace, &request.prefix);
         let timed = Timed::start(&self.metrics, Operation::Scan.name(), name);
         let open = async |deadline| {
-            self.spec_of(prefix, request.read.clone())?;
+            let spec = self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
             if self.catalog.is_sharded(name) {
                 return Box::pin(self.backup.export_shards(name_of(name), prefix, deadline)).await;
             }
-            let pages = match try_here(
-                &self.router,
-                name,
-                self.export_here(name, &request, deadline),
-            )
-            .await
+            let whole = ShardRef::whole(name);
+            let row = self.router.namespace_to_read(&whole, &spec.options, deadline).await?;
+            let here = |_| self.export_here(&whole, &request, deadline);
+            let remote = || Request::Export(request.clone());
+            match self
+                .router
+                .read_anywhere((&row, None), here, remote, deadline)
+                .await
+                .map_err(give_up)?
             {
-                Some(pages) => pages,
-                None => {
-                    let answer =
-                        self.router.forward_to(name, Request::Export(request.clone()), deadline);
-                    answer.await.map(|answer| Pages::remote(answer, READER_TIMEOUT))
-                }
-            };
-            pages.map_err(give_up)
+                Served::Here(pages) => Ok(pages),
+                Served::There(answer) => Ok(Pages::remote(answer, READER_TIMEOUT)),
+            }
         };
         let opened =
             self.gate.run_timed(context, Operation::Scan.on(name).prefix(prefix), open).await;
@@ -149,13 +150,13 @@ impl KeyService {
 
     pub(in crate::api) async fn export_here(
         &self,
-        name: &str,
+        shard: &ShardRef,
         request: &ExportRequest,
         deadline: Instant,
     ) -> Result<Pages<ExportResponse>, Error> {
         let prefix = &request.prefix;
         let spec = self.spec_of(prefix, request.read.clone())?;
-        let snapshot = self.router.snapshot_at_one_time(name, &spec, deadline).await?;
+        let snapshot = self.router.snapshot_at_one_time(shard, &spec, deadline).await?;
         let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
         let next = move || {
             let Some(mut current) = walk.take() else { return Ok(None) };

@@ -28,6 +28,8 @@ use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
+use rdb_request::retry::{Attempt, Backoff, Earlier, Effect, Policy, Step, next_step};
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -205,7 +207,23 @@ impl KeyService {
             Ok(answer) => answer,
             Err(_) => return vec![Err(unanswered()); count],
         };
-        let results = self.attempt_all(context, &caller, namespace, writes, first, deadline).await;
+        let shard = &ShardRef::whole(namespace);
+        let execute = |writes| self.execute_checked(context, &caller, shard, writes, deadline);
+        let results = match first {
+            None => execute(writes).await,
+            Some(first) => {
+                let mut results = Vec::from_iter(
+                    first.into_iter().map(|(_, it)| it.map_err(|failed| failed.error)),
+                );
+                let retried = to_retry(&writes, &results, deadline);
+                let again =
+                    execute(retried.iter().map(|(at, _)| writes[*at].clone()).collect()).await;
+                for ((at, earlier), result) in retried.into_iter().zip(again) {
+                    results[at] = result.map_err(|error| earlier.conclude(error));
+                }
+                results
+            }
+        };
         self.record_results(namespace, labels.iter().map(|it| it.0), &results, started);
         let succeeded = labels.iter().zip(&results).filter(|(_, result)| result.is_ok());
         self.gate.count_usage_at(&caller, namespace, succeeded.filter_map(|(it, _)| it.1), started);
@@ -253,10 +271,10 @@ impl KeyService {
         let count = members.iter().map(|member| member.request.writes.len()).sum();
         let mut ops = Vec::with_capacity(count);
         ops.extend(members.iter().flat_map(|it| it.request.ops()).map(|op| (op.clone(), 0)));
-        let group = Group::Writes { namespace: namespace.clone(), ids: vec![0; count], ops };
+        let group = Group::Writes { shard: ShardRef::whole(&namespace), ids: vec![0; count], ops };
         let mut timeline = Timeline::start(Instant::now());
         let results = self
-            .execute_within_quota(row, group, Rate::Check, Receipts::Omit, deadline)
+            .execute_within_quota(row, group, Rate::Check, Receipts::Omit, Policy::until(deadline))
             .recorded(&mut timeline)
             .await;
         let (_, phases) = timeline.finish();
@@ -303,6 +321,32 @@ impl Member {
         // The connection may have been closed.
         let _ = self.answer.send((self.request, results, phases));
     }
+}
+
+/// The positions of the writes that a member repeats after its batch, and what the batch may have done to each.
+fn to_retry(
+    writes: &[Slot<Validated>],
+    results: &[Slot<OpOutput>],
+    deadline: Instant,
+) -> Vec<(usize, Earlier)> {
+    let (policy, backoff) = (Policy::persistent(deadline), Backoff::until(deadline));
+    let (mut retried, mut written) = (Vec::new(), BTreeSet::new());
+    for (at, (write, result)) in writes.iter().zip(results).enumerate().rev() {
+        let Ok(Validated::Write { op, .. }) = write else { continue };
+        let Err(error) = result else {
+            written.insert(&op.key);
+            continue;
+        };
+        let attempt = Attempt {
+            effect: Effect::of(op),
+            is_superseded: written.contains(&op.key),
+            ..Attempt::default()
+        };
+        if next_step(policy, attempt, error, &backoff, Instant::now()) != Step::Return {
+            retried.insert(0, (at, Earlier::of(error)));
+        }
+    }
+    retried
 }
 
 /// Sends back the members that write a key of an earlier one. Within a group, a size quota would count a new key once

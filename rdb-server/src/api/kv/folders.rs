@@ -22,6 +22,7 @@ use rdb_region::txn::Records;
 use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
@@ -84,7 +85,11 @@ impl KeyService {
             request.clone();
         let root = self
             .router
-            .namespace_to_read(&namespace, &read.clone().unwrap_or_default(), deadline)
+            .namespace_to_read(
+                &ShardRef::whole(namespace),
+                &read.clone().unwrap_or_default(),
+                deadline,
+            )
             .await?;
         let (mut page, mut from) = (FolderPage::default(), Bytes::new());
         loop {
@@ -110,13 +115,14 @@ impl KeyService {
                 end: None,
             };
             let read = |shard: NamespaceRow| async move {
-                let (at, folder) = (
-                    shards::address(&shard),
-                    Folder { end: shards::range(&shard).end, ..folder.clone() },
-                );
-                let here = self.serve_folder(&at, folder.clone(), deadline);
+                let folder = &Folder { end: shards::range(&shard).end, ..folder.clone() };
+                let here =
+                    |at| async move { self.serve_folder(&at, folder.clone(), deadline).await };
+                let remote = || Request::Folder(folder.clone());
                 self.router
-                    .read_anywhere::<FolderPage>(&at, here, || Request::Folder(folder), deadline)
+                    .read_anywhere((&shard, None), here, remote, deadline)
+                    .await?
+                    .only()
                     .await
             };
             let (part, shard) =
@@ -137,7 +143,7 @@ impl KeyService {
     /// Reads a page from this store's replica.
     pub(in crate::api) async fn serve_folder(
         &self,
-        at: &str,
+        at: &ShardRef,
         folder: Folder,
         deadline: Instant,
     ) -> Result<FolderPage, Error> {

@@ -8,10 +8,11 @@ use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_request::operation::{Call, Operation};
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::collection;
 use std::collections::BTreeMap;
-use tokio::time::Instant;
 
 /// The id of an operation and its result.
 pub(super) type OpResult = (u64, ApiResult<OpOutput>);
@@ -55,19 +56,21 @@ pub(super) enum Validated {
 }
 
 pub(super) enum Group {
-    Reads { namespace: String, ids: Vec<u64>, reads: Vec<Read> },
-    Writes { namespace: String, ids: Vec<u64>, ops: Vec<(WriteOp, u64)> },
+    Reads { shard: ShardRef, ids: Vec<u64>, reads: Vec<Read> },
+    Writes { shard: ShardRef, ids: Vec<u64>, ops: Vec<(WriteOp, u64)> },
 }
 
 impl Validated {
     pub(super) fn into_group(self) -> Group {
         match self {
             Validated::Read { namespace, read } => {
-                Group::Reads { namespace, ids: vec![0], reads: vec![read] }
+                Group::Reads { shard: ShardRef::whole(namespace), ids: vec![0], reads: vec![read] }
             }
-            Validated::Write { namespace, op, seen_epoch } => {
-                Group::Writes { namespace, ids: vec![0], ops: vec![(op, seen_epoch)] }
-            }
+            Validated::Write { namespace, op, seen_epoch } => Group::Writes {
+                shard: ShardRef::whole(namespace),
+                ids: vec![0],
+                ops: vec![(op, seen_epoch)],
+            },
         }
     }
 
@@ -87,7 +90,7 @@ impl Validated {
                     session: !read.options.session.is_empty(),
                 };
                 let group = groups.entry(key).or_insert_with(|| Group::Reads {
-                    namespace,
+                    shard: ShardRef::whole(namespace),
                     ids: Vec::new(),
                     reads: Vec::new(),
                 });
@@ -105,7 +108,7 @@ impl Validated {
                     session: false,
                 };
                 let group = groups.entry(key).or_insert_with(|| Group::Writes {
-                    namespace,
+                    shard: ShardRef::whole(namespace),
                     ids: Vec::new(),
                     ops: Vec::new(),
                 });
@@ -153,10 +156,10 @@ impl Group {
 
     /// Groups operations that are all reads or all writes.
     pub(super) fn from_operations(
-        namespace: &str,
+        shard: &ShardRef,
         operations: impl Iterator<Item = Validated>,
     ) -> Group {
-        let (namespace, mut reads, mut ops) = (namespace.to_owned(), Vec::new(), Vec::new());
+        let (shard, mut reads, mut ops) = (shard.clone(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
                 Validated::Read { read, .. } => reads.push(read),
@@ -165,14 +168,14 @@ impl Group {
         }
         let ids = vec![0; reads.len() + ops.len()];
         match ops.is_empty() {
-            true => Group::Reads { namespace, ids, reads },
-            false => Group::Writes { namespace, ids, ops },
+            true => Group::Reads { shard, ids, reads },
+            false => Group::Writes { shard, ids, ops },
         }
     }
 
     pub(super) fn namespace(&self) -> &str {
-        let (Group::Reads { namespace, .. } | Group::Writes { namespace, .. }) = self;
-        namespace
+        let (Group::Reads { shard, .. } | Group::Writes { shard, .. }) = self;
+        shard.name()
     }
 
     pub(super) fn first_key(&self) -> &[u8] {
@@ -206,11 +209,11 @@ impl Group {
         self,
         router: &Router,
         receipts: Receipts,
-        deadline: Instant,
+        policy: Policy,
     ) -> Vec<OpResult> {
         match self {
-            Group::Reads { namespace, ids, reads } => {
-                let found = router.read(&namespace, reads, deadline).await.into_iter();
+            Group::Reads { shard, ids, reads } => {
+                let found = router.read(&shard, &reads, policy).await.into_iter();
                 let results = found.map(|found| {
                     let mut found = found.map_err(ApiError::idempotent)?;
                     found.record.take_if(|record| record.kind == collection::Kind::Row);
@@ -218,11 +221,10 @@ impl Group {
                 });
                 ids.into_iter().zip(results).collect()
             }
-            Group::Writes { namespace, ids, ops } => {
+            Group::Writes { shard, ids, ops } => {
                 let kinds: Vec<_> =
                     ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())).collect();
-                let written =
-                    router.write_with(&namespace, ops, receipts, deadline).await.into_iter();
+                let written = router.write_with(&shard, ops, receipts, policy).await.into_iter();
                 let results = written.zip(kinds).map(|(written, (kind, has_id))| match written {
                     Ok(written) => Ok(OpOutput::Written(kind, written)),
                     Err(error) => Err(ApiError::new(error, has_id)),

@@ -19,9 +19,10 @@ use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::cross_group;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
-use rdb_request::locate::{at_key, try_here};
-use rdb_request::operation::{Operation, name_of};
+use rdb_request::locate::{at_key, try_shard_here};
+use rdb_request::operation::Operation;
 use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, group};
 use std::sync::Arc;
@@ -49,41 +50,41 @@ impl KeyService {
             return Err(cross_group("WATCH", &first, other));
         }
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
-        let mark = |at: String| async move { self.mark_anywhere(context, &at, keys).await };
-        at_key(&self.router, (namespace, &first), deadline, mark).await
+        let mark = |at| async move { self.mark_anywhere(context, &at, keys).await };
+        at_key(&self.router, (&ShardRef::whole(namespace), &first), deadline, mark).await
     }
 
     async fn mark_anywhere(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
-        let here = self.mark_here(context, namespace, keys);
-        if let Some(marks) = try_here(&self.router, namespace, here).await {
+        let here = self.mark_here(context, shard, keys);
+        if let Some(marks) = try_shard_here(&self.router, shard, here).await {
             return marks;
         }
         let check = |caller: &Principal| {
             keys.iter().try_for_each(|key| {
                 check_key(key, LARGEST_KEY.as_bytes())?;
-                self.access.check(context, caller, &Operation::Get.on(namespace).prefix(key))
+                self.access.check(context, caller, &Operation::Get.on(shard.name()).prefix(key))
             })
         };
         let request = Request::Mark(Keys { keys: keys.to_vec() });
-        let Marks { marks } = self.ask_replica(context, namespace, check, request).await?;
+        let Marks { marks } = self.ask_replica(context, shard, check, request).await?;
         Ok((0..keys.len()).map(|at| marks.get(at)?.mark).collect())
     }
 
     async fn mark_here(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
-        let mut snapshot = self.snapshot(context, namespace, false).await?;
+        let mut snapshot = self.snapshot(context, shard, false).await?;
         if !snapshot.offers(Needs::Atomics) {
             // The router can tell an eventual namespace from one that is about to be strong.
-            snapshot = self.snapshot(context, namespace, true).await?;
+            snapshot = self.snapshot(context, shard, true).await?;
             snapshot.require(Needs::Atomics)?;
         }
         let (keys, deadline) =
@@ -94,11 +95,11 @@ impl KeyService {
 
     pub(in crate::api) async fn serve_marks(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         keys: &[Bytes],
         deadline: Instant,
     ) -> Result<Marks, Error> {
-        let marks = self.mark_here(&RequestContext::forwarded(deadline), namespace, keys).await?;
+        let marks = self.mark_here(&RequestContext::forwarded(deadline), shard, keys).await?;
         Ok(Marks {
             marks: marks.into_iter().map(|mark| Watched { key: Bytes::new(), mark }).collect(),
         })
@@ -144,8 +145,10 @@ impl KeyService {
     ) -> Result<Vec<(Replica, NamespaceRow)>, Error> {
         let row = || self.namespaces.tables().namespace(namespace).cloned();
         let Some(root) = row().filter(|row| row.shard.is_some()) else {
-            let replica =
-                self.inspect_anywhere(context, namespace, subject).await.map_err(give_up)?;
+            let replica = self
+                .inspect_anywhere(context, &ShardRef::whole(namespace), subject)
+                .await
+                .map_err(give_up)?;
             return Ok(Vec::from_iter(row().map(|row| (replica, row))));
         };
         let (caller, deadline) = self.admit_retrying(context, namespace).await?;
@@ -164,34 +167,34 @@ impl KeyService {
     async fn inspect_anywhere(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         subject: Subject,
     ) -> Result<Replica, Error> {
-        let here = self.inspect(context, namespace, subject);
-        if let Some(replica) = try_here(&self.router, namespace, here).await {
+        let here = self.inspect(context, shard, subject);
+        if let Some(replica) = try_shard_here(&self.router, shard, here).await {
             return replica;
         }
         let check = |caller: &Principal| match subject {
-            Subject::Count => self.access.check(context, caller, &Operation::Scan.on(namespace)),
+            Subject::Count => self.access.check(context, caller, &Operation::Scan.on(shard.name())),
             _ => Ok(()),
         };
-        self.ask_replica(context, namespace, check, request_for(subject)).await
+        self.ask_replica(context, shard, check, request_for(subject)).await
     }
 
     /// Inspects this store's replica. A report is only for another store.
     pub(in crate::api) async fn inspect(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         subject: Subject,
     ) -> Result<Replica, Error> {
         let mut replica = Replica { store_id: self.store_id.get().into(), ..Replica::default() };
-        let row = || self.namespaces.tables().namespace(namespace).cloned();
+        let row = || shard.row(&self.namespaces.tables()).cloned();
         if subject == Subject::Estimate {
             replica.keys = row().map_or(0, |row| self.stored_size(&row)[0]);
             return Ok(replica);
         }
-        let snapshot = self.snapshot(context, namespace, false).await?;
+        let snapshot = self.snapshot(context, shard, false).await?;
         if subject == Subject::Count {
             replica.keys = snapshot.count()?;
         } else if let Some(row) = row().filter(|_| context.is_forwarded) {
@@ -204,16 +207,16 @@ impl KeyService {
     async fn ask_replica<T: Message + Default>(
         &self,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         check: impl FnOnce(&Principal) -> Result<(), Error>,
         request: Request,
     ) -> Result<T, Error> {
-        let timed = Timed::start(&self.metrics, Operation::Get.name(), name_of(namespace));
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let asked = async {
-            let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+            let (caller, deadline) = self.admit_retrying(context, shard.name()).await?;
             check(&caller)?;
-            self.check_rate(namespace)?;
-            let reply = match self.router.forward_to(namespace, request, deadline).await {
+            self.check_rate(shard.name())?;
+            let reply = match self.router.find_and_forward(shard, request, deadline).await {
                 Err(error) if error.reason == Reason::NamespaceNotFound => T::default(),
                 answer => answer?.only().await.map_err(Error::without_outcome)?,
             };

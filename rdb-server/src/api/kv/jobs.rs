@@ -6,11 +6,14 @@
 use super::KeyService;
 use super::group::{OpOutput, Validated};
 use super::txn::response_of;
+use crate::region::Receipts;
 use bytes::Bytes;
 use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::Error;
 use tokio::time::Instant;
@@ -20,23 +23,19 @@ impl KeyService {
     /// them, but one must be given, because that exempts the commit from fences.
     pub(in crate::api) async fn commit_jobs(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         (epoch, request_id): (u64, Bytes),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         let context = RequestContext::forwarded(deadline);
-        let op = self.checked_write(&context, &Principal::Unrestricted, namespace, write)?;
+        let op = self.checked_write(&context, &Principal::Unrestricted, shard.name(), write)?;
         let op = WriteOp { jobs, epoch, request_id, ..op };
         let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
-        match self
-            .attempt_all(&context, &caller, namespace, vec![write], None, deadline)
-            .await
-            .pop()
-        {
+        match self.execute_checked(&context, &caller, shard, vec![write], deadline).await.pop() {
             Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),
@@ -47,7 +46,7 @@ impl KeyService {
     /// fail unnoticed.
     pub(in crate::api) async fn flush_writes(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         key: &Bytes,
         is_strong: bool,
         deadline: Instant,
@@ -56,6 +55,6 @@ impl KeyService {
             true => self.txn_op(no_op(key)),
             false => self.collections_op(no_op(key), &CollectionWrites::default()),
         };
-        self.router.write(namespace, vec![(op, 0)], deadline).await;
+        self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, Policy::until(deadline)).await;
     }
 }

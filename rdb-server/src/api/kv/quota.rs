@@ -21,7 +21,9 @@ use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, collection_write::Row, write_op::Kind};
 use rdb_region::txn::{Entries, Records};
-use rdb_request::locate::Locate;
+use rdb_request::locate::{Locate, is_moved};
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
@@ -115,7 +117,7 @@ impl KeyService {
         mut group: Group,
         rate: Rate,
         receipts: Receipts,
-        deadline: Instant,
+        policy: Policy,
     ) -> Vec<OpResult> {
         let ids = group.ids().to_vec();
         let admitted = match rate {
@@ -126,14 +128,14 @@ impl KeyService {
             (0..ids.len()).map(|at| (at >= admitted).then(|| rate_exceeded(row))).collect();
         let _reservation = match &group {
             Group::Writes { ops, .. } if row.shard.is_some() || self.router.is_local(row) => {
-                self.reserve(row, &ops[..admitted], &mut errors, deadline).await
+                self.reserve(row, &ops[..admitted], &mut errors, policy).await
             }
             _ => None,
         };
         group.retain(|at| errors[at].is_none());
         let mut results = match group.ids() {
             [] => Vec::new().into_iter(),
-            _ => group.execute(&self.router, receipts, deadline).await.into_iter(),
+            _ => group.execute(&self.router, receipts, policy).await.into_iter(),
         };
         let merged = ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
             Some(error) => Some((id, Err(ApiError::new(error, false)))),
@@ -189,16 +191,19 @@ impl KeyService {
         row: &NamespaceRow,
         write: &WriteOp,
         growth: Vec<&mut Size>,
-        deadline: Instant,
+        policy: Policy,
     ) -> Result<(), Error> {
         let total = growth.iter().map(|size| **size).fold([0; 2], plus);
         if total == [0; 2] {
             return Ok(());
         }
-        let stored = self
-            .router
-            .snapshot(&self.router.address_of(&row.name, &write.key), false, deadline)
-            .await?;
+        let shard = self.router.shard_for(&ShardRef::whole(&row.name), &write.key);
+        let take = || self.router.snapshot_shard(&shard, false, policy.deadline);
+        let stored = match policy.here_only().retry(take).await {
+            // The replica has just left, so the whole growth counts.
+            Err(error) if is_moved(&error) => return Ok(()),
+            stored => stored?,
+        };
         let write = write.clone();
         let freed = tasks::blocking(move || freed_by(&write, &stored, total[1]))
             .during(Phase::Execution)
@@ -217,7 +222,7 @@ impl KeyService {
         row: &NamespaceRow,
         ops: &[(WriteOp, u64)],
         errors: &mut [Option<Error>],
-        deadline: Instant,
+        policy: Policy,
     ) -> Option<Reservation<'_>> {
         let Quota { max_keys, max_bytes, .. } = row.quota?;
         let limit = [max_keys, max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit });
@@ -257,7 +262,10 @@ impl KeyService {
                 let reads = puts
                     .iter()
                     .map(|(_, put)| Read { key: put.key.clone(), options: Default::default() });
-                let found = self.router.read(&row.name, reads.collect(), deadline).await;
+                let found = self
+                    .router
+                    .read(&ShardRef::whole(&row.name), &Vec::from_iter(reads), policy)
+                    .await;
                 for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
                     match found.map(|found| found.record) {
                         Ok(Some(old)) if put.is_header && old.kind.is_collection() => {
@@ -274,7 +282,7 @@ impl KeyService {
                 for &(at, _) in &rows {
                     let sizes = growth.iter_mut().filter(|it| it.0 == at).map(|it| &mut it.1);
                     let sizes: Vec<_> = sizes.collect();
-                    if let Err(error) = self.offset_growth(row, &ops[at].0, sizes, deadline).await {
+                    if let Err(error) = self.offset_growth(row, &ops[at].0, sizes, policy).await {
                         errors[at] = Some(error.outcome(Outcome::NotApplied));
                     }
                 }
@@ -289,7 +297,7 @@ impl KeyService {
                 let lower_bound = [0, 1].map(|at| used[at].min(used_before[at]));
                 if rejected.is_empty()
                     || rejected == admit_in_order(&growth, lower_bound, limit).1
-                    || Instant::now() + RECHECK_INTERVAL >= deadline
+                    || Instant::now() + RECHECK_INTERVAL >= policy.deadline
                 {
                     for (at, limit_index) in rejected {
                         let quota = ["max_keys", "max_bytes"][limit_index];

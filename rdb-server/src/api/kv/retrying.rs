@@ -1,4 +1,4 @@
-//! Reads and writes that the store retries itself, for protocols without request ids.
+//! Reads and writes that the router [retries itself](Policy::persistent), for protocols without request ids.
 //!
 //! A leader change thus shows only as a pause. A namespace that does not exist reads as empty.
 //!
@@ -7,29 +7,26 @@
 //! - Every attempt of a write has the same request id, so it is applied at most once.
 //! - An eventual namespace does not record the id of a put or a delete, which is therefore not retried once the eventual
 //!   writer may have applied it. That writer leaves an outcome unknown only if the deadline passes or the store stops.
-//! - A write is not retried once a later one of its key has been applied.
-//! - A write is reported as not applied only if no attempt was.
 
 use super::KeyService;
-use super::group::{Group, OpOutput, OpResult, Validated};
+use super::group::{Group, OpOutput, Validated};
 use super::txn::response_of;
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::{TryFutureExt, TryStreamExt};
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_redis::glob::Glob;
-use rdb_region::meta::shards::name_in;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
-use rdb_request::retry::Backoff;
+use rdb_request::retry::{Backoff, Policy};
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::{Expiry, Reason, Record, collection};
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
@@ -63,7 +60,8 @@ impl KeyService {
             self.validate(Op::Get(kv::GetRequest { key: key.clone(), ..Default::default() }))
         };
         let operations = vec![Operation::Get; keys.len()];
-        let results = self.execute_retrying(context, namespace, operations, |caller| {
+        let shard = &ShardRef::whole(namespace);
+        let results = self.execute_retrying(context, shard, operations, |caller| {
             keys.iter().map(|key| check(caller, key)).collect()
         });
         let record = |result| match result {
@@ -80,16 +78,16 @@ impl KeyService {
     pub(in crate::api) async fn write_in_epochs(
         &self,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         writes: Vec<(Write, u64)>,
     ) -> Vec<Result<kv::TxnResponse, Error>> {
         let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
         let needed = Write::needed_support(writes.iter().map(|(write, _)| write));
         let support = self.support_of(context, needed).await;
         let check = |caller: &Principal, (write, epoch)| {
-            self.identified_write(context, caller, namespace, write, epoch, &support)
+            self.identified_write(context, caller, shard.name(), write, epoch, &support)
         };
-        let results = self.execute_retrying(context, namespace, operations, |caller| {
+        let results = self.execute_retrying(context, shard, operations, |caller| {
             writes.into_iter().map(|write| check(caller, write)).collect()
         });
         let response = |done| match done {
@@ -190,16 +188,16 @@ impl KeyService {
     async fn execute_retrying(
         &self,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         operations: Vec<Operation>,
         check: impl FnOnce(&Principal) -> Vec<Slot<Validated>>,
     ) -> Vec<Slot<OpOutput>> {
-        let started = Instant::now();
+        let (namespace, started) = (shard.name(), Instant::now());
         let results = match self.admit_retrying(context, namespace).await {
             Ok((caller, deadline)) => {
                 let checked = check(&caller);
                 let results =
-                    self.attempt_all(context, &caller, namespace, checked, None, deadline).await;
+                    self.execute_checked(context, &caller, shard, checked, deadline).await;
                 // Reads count here, where the caller is known, to avoid a second authentication.
                 let reads = results.iter().filter(|it| matches!(it, Ok(OpOutput::Read(_))));
                 self.gate.count_usage_at(
@@ -230,12 +228,7 @@ impl KeyService {
             if operations.clone().any(|it| it == kind) {
                 let of_kind = results.iter().zip(operations.clone()).filter(|(_, it)| *it == kind);
                 let errors = of_kind.map(|(result, _)| result.as_ref().err());
-                self.metrics.record_requests(
-                    kind.name(),
-                    name_in(namespace),
-                    [started.elapsed()],
-                    errors,
-                );
+                self.metrics.record_requests(kind.name(), namespace, [started.elapsed()], errors);
             }
         }
     }
@@ -249,7 +242,7 @@ impl KeyService {
         let mut backoff =
             Backoff::until(context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
         loop {
-            match self.gate.admit(context, &Operation::UseNamespace.on(name_in(namespace))) {
+            match self.gate.admit(context, &Operation::UseNamespace.on(namespace)) {
                 // A store that is leaving will not serve again.
                 Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
                     backoff.wait_as(Phase::Admission).await
@@ -259,70 +252,23 @@ impl KeyService {
         }
     }
 
-    /// Executes and retries operations. `first` holds the results of the valid ones if they have been attempted once.
-    pub(super) async fn attempt_all(
+    /// Executes the operations that have passed their checks, and returns the results of all.
+    pub(super) async fn execute_checked(
         &self,
         context: &RequestContext,
         caller: &Principal,
-        namespace: &str,
+        shard: &ShardRef,
         checked: Vec<Slot<Validated>>,
-        mut first: Option<Vec<OpResult>>,
         deadline: Instant,
     ) -> Vec<Slot<OpOutput>> {
-        let (mut results, mut pending) = (Vec::with_capacity(checked.len()), Vec::new());
-        for (at, op) in checked.into_iter().enumerate() {
-            match op {
-                Ok(op) => pending.push((at, op, false)),
-                Err(error) => results.push((at, Err(error))),
-            }
-        }
-        let mut backoff = Backoff::until(deadline);
-        while !pending.is_empty() {
-            let done = match first.take() {
-                Some(done) => done,
-                None => {
-                    let ops = pending.iter().map(|(_, op, _)| op.clone());
-                    let group = Group::from_operations(namespace, ops);
-                    self.execute(context, caller, group, deadline).await
-                }
-            };
-            let has_errors = done.iter().any(|(_, result)| result.is_err());
-            let (mut to_retry, mut written) = (Vec::new(), BTreeSet::new());
-            for ((at, op, was_unknown), (_, result)) in pending.into_iter().zip(done).rev() {
-                let write = match &op {
-                    Validated::Write { op, .. } => Some(op),
-                    Validated::Read { .. } => None,
-                };
-                let error = match result {
-                    Ok(done) => {
-                        written.extend(write.filter(|_| has_errors).map(|write| write.key.clone()));
-                        results.push((at, Ok(done)));
-                        continue;
-                    }
-                    Err(failed) => failed.error,
-                };
-                let is_unknown = write.is_some() && (was_unknown || error.is_unknown());
-                let is_final = write.is_some_and(|write| {
-                    written.contains(&write.key)
-                        || (write.epoch != 0 && error.reason == Reason::ModeChanged)
-                });
-                // The router gives `WRONG_MODE` only after it has looked for an earlier attempt.
-                let error = match is_unknown && error.reason != Reason::WrongMode {
-                    true => error.outcome(Outcome::Unknown),
-                    false => error,
-                };
-                match backoff.may_retry(&error) && !is_final {
-                    true => to_retry.push((at, op, is_unknown)),
-                    false => results.push((at, Err(error))),
-                }
-            }
-            pending = to_retry.into_iter().rev().collect();
-            if !pending.is_empty() {
-                backoff.wait().await;
-            }
-        }
-        results.sort_unstable_by_key(|(at, _)| *at);
-        results.into_iter().map(|(_, result)| result).collect()
+        let errors = Vec::from_iter(checked.iter().map(|op| op.as_ref().err().cloned()));
+        let group = Group::from_operations(shard, checked.into_iter().flatten());
+        let results = match group.ids() {
+            [] => Vec::new(),
+            _ => self.execute(context, caller, group, Policy::persistent(deadline)).await,
+        };
+        let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));
+        errors.into_iter().filter_map(|error| error.map(Err).or_else(|| results.next())).collect()
     }
 
     /// Lists the keys of a scan that match `pattern`, with their types. After each page, `reserve` gets their size so far.
@@ -334,15 +280,11 @@ impl KeyService {
         reserve: impl Fn(usize) -> Result<(), Error>,
     ) -> Result<Vec<(Bytes, collection::Kind)>, Error> {
         let request = kv::ScanRequest { keys_only: true, ..request };
-        let mut backoff =
-            Backoff::until(context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
-        let mut pages = loop {
-            match self.scan(context, request.clone(), None).await.map_err(|failed| failed.error) {
-                Ok(pages) => break pages,
-                Err(error) if error.reason == Reason::NamespaceNotFound => return Ok(Vec::new()),
-                Err(error) if backoff.may_retry(&error) => backoff.wait().await,
-                Err(error) => return Err(error),
-            }
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
+        let open = || self.scan(context, request.clone(), None).map_err(|failed| failed.error);
+        let mut pages = match Policy::persistent(deadline).retry(open).await {
+            Err(error) if error.reason == Reason::NamespaceNotFound => return Ok(Vec::new()),
+            pages => pages?,
         };
         let (mut keys, mut bytes) = (Vec::new(), 0);
         while let Some(page) =

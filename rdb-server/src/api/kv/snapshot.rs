@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use rdb_proto::kv::Consistency;
 use rdb_redis::changes::Needs;
 use rdb_redis_server::store::Snapshot as _;
-use rdb_region::meta::shards::{SEPARATOR, name_in};
 use rdb_region::sharding::{self, cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::access::{Authorize, Principal};
@@ -20,7 +19,8 @@ use rdb_request::context::RequestContext;
 use rdb_request::locate::is_moved;
 use rdb_request::operation::Operation;
 use rdb_request::read_budget::ReadBudget;
-use rdb_request::retry::Backoff;
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
@@ -34,8 +34,7 @@ pub(crate) struct Snapshot {
     service: Arc<KeyService>,
     context: RequestContext,
     caller: Principal,
-    /// The namespace's name, or a shard's address.
-    namespace: String,
+    shard: ShardRef,
     /// `None` if the namespace does not exist.
     records: Option<region::Snapshot>,
     group: Mutex<Option<Group>>,
@@ -64,32 +63,26 @@ impl KeyService {
     pub(crate) async fn snapshot(
         self: &Arc<Self>,
         context: &RequestContext,
-        namespace: &str,
+        shard: &ShardRef,
         needs_strong: bool,
     ) -> Result<Snapshot, Error> {
-        let timed = Timed::start(&self.metrics, Operation::Get.name(), name_in(namespace));
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let taken = async {
-            let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+            let (caller, deadline) = self.admit_retrying(context, shard.name()).await?;
             if !context.is_forwarded {
-                self.check_rate(namespace)?;
+                self.check_rate(shard.name())?;
             }
-            let mut backoff = Backoff::until(deadline);
-            let records = loop {
-                match self.router.snapshot(namespace, needs_strong, deadline).await {
-                    Ok(records) => break Some(records),
-                    Err(error) if error.reason == Reason::NamespaceNotFound => break None,
-                    Err(error) if backoff.may_retry(&error) && !is_moved(&error) => {
-                        backoff.wait().await
-                    }
-                    Err(error) => return Err(error),
-                }
+            let take = || self.router.snapshot_shard(shard, needs_strong, deadline);
+            let records = match Policy::persistent(deadline).here_only().retry(take).await {
+                Err(error) if error.reason == Reason::NamespaceNotFound => None,
+                taken => Some(taken?),
             };
             self.access.recheck(context, Operation::Get, &caller)?;
             Ok(Snapshot {
                 service: self.clone(),
                 context: context.clone(),
                 caller,
-                namespace: namespace.to_owned(),
+                shard: shard.clone(),
                 records,
                 group: Mutex::default(),
                 absent_budget: ReadBudget::default(),
@@ -106,12 +99,12 @@ impl KeyService {
     /// may be stale.
     pub(in crate::api) async fn leader_snapshot(
         self: &Arc<Self>,
-        namespace: &str,
+        shard: &ShardRef,
         needs_barrier: bool,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency = if needs_barrier { Consistency::default() } else { Consistency::Stale };
-        let taken = self.router.snapshot_with(namespace, consistency, deadline);
+        let taken = self.router.snapshot_with(shard, consistency, deadline);
         let records = match taken.await {
             Err(error) if error.reason == Reason::NamespaceNotFound => None,
             taken => Some(taken?),
@@ -120,7 +113,7 @@ impl KeyService {
             service: self.clone(),
             context: RequestContext::forwarded(deadline),
             caller: Principal::Unrestricted,
-            namespace: namespace.to_owned(),
+            shard: shard.clone(),
             records,
             group: Mutex::default(),
             absent_budget: ReadBudget::default(),
@@ -131,8 +124,7 @@ impl KeyService {
 impl Snapshot {
     /// Whether this is a shard.
     pub(in crate::api) fn is_sharded(&self) -> bool {
-        self.namespace.contains(SEPARATOR)
-            || self.records.as_ref().is_some_and(|it| !it.end().is_empty())
+        !self.shard.is_whole() || self.records.as_ref().is_some_and(|it| !it.end().is_empty())
     }
 
     /// Checks that a key, or the keys with a prefix, are in the job's group and in this shard.
@@ -164,7 +156,7 @@ impl Snapshot {
     pub(crate) fn is_strong(&self) -> bool {
         match &self.records {
             Some(records) => records.is_strong(),
-            None => self.service.namespaces.tables().mode_of_new(&self.namespace) == Mode::Strong,
+            None => self.service.namespaces.tables().mode_of_new(self.shard.name()) == Mode::Strong,
         }
     }
 
@@ -174,14 +166,14 @@ impl Snapshot {
         if self.offers(needs) {
             return Ok(());
         }
-        let error = Error::new(Reason::WrongMode, "").with("namespace", name_in(&self.namespace));
+        let error = Error::new(Reason::WrongMode, "").with("namespace", self.shard.name());
         Err(if needs == Needs::Strong { error.with("needs_strong", true) } else { error })
     }
 
     /// The namespace's default time to live.
     pub(crate) fn default_ttl_ms(&self) -> Option<i64> {
         let tables = self.service.namespaces.tables();
-        let ttl_ms = tables.namespace(&self.namespace)?.policies.as_ref()?.ttl_ms;
+        let ttl_ms = self.shard.row(&tables)?.policies.as_ref()?.ttl_ms;
         (ttl_ms > 0).then_some(ttl_ms)
     }
 
@@ -190,7 +182,7 @@ impl Snapshot {
         operation: Operation,
         prefix: &[u8],
     ) -> Result<Option<&region::Snapshot>, Error> {
-        let call = operation.on(&self.namespace).prefix(prefix);
+        let call = operation.on(self.shard.name()).prefix(prefix);
         self.service.access.check(&self.context, &self.caller, &call)?;
         self.check_place(prefix, operation == Operation::Scan)?;
         Ok(self.records.as_ref())
@@ -246,7 +238,7 @@ impl Snapshot {
             return records.count_eventual();
         }
         let tables = self.service.namespaces.tables();
-        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.service.stored_size(row)[0]))
+        Ok(self.shard.row(&tables).map_or(0, |row| self.service.stored_size(row)[0]))
     }
 
     /// Records the state of a key for `WATCH`. `None` if the namespace does not exist.
@@ -257,9 +249,10 @@ impl Snapshot {
 
     /// Checks the grant, the sizes and the key of a put or delete without making it.
     pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
-        let op = self.service.checked_write(&self.context, &self.caller, &self.namespace, write)?;
+        let op =
+            self.service.checked_write(&self.context, &self.caller, self.shard.name(), write)?;
         self.check_place(&op.key, false)?;
         let checked = self.records.as_ref().map_or(Ok(()), |records| records.check_write(&op));
-        checked.map_err(|error| error.with("namespace", name_in(&self.namespace)))
+        checked.map_err(|error| error.with("namespace", self.shard.name()))
     }
 }

@@ -26,6 +26,8 @@ use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, request_id};
 use tokio::time::Instant;
@@ -103,11 +105,11 @@ impl KeyService {
         }
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
         let group = Group::Writes {
-            namespace,
+            shard: ShardRef::whole(namespace),
             ids: vec![0],
             ops: vec![(self.txn_op(request), seen_epoch)],
         };
-        match self.execute(context, caller, group, deadline).await.pop() {
+        match self.execute(context, caller, group, Policy::until(deadline)).await.pop() {
             Some((_, Ok(OpOutput::Written(_, written)))) => response_of(written),
             Some((_, Err(failed))) => Err(failed.error),
             _ => unreachable!("a write has a write's result"),

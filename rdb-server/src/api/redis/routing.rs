@@ -6,8 +6,8 @@ use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::forward::{LocalJob, Request};
 use rdb_proto::raft::{JobResult, RunJobs, RunJobsReply, peer_request, peer_response};
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
-use rdb_region::meta::shards::address;
 use rdb_request::locate::{Locate, is_moved};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use std::time::Duration;
@@ -18,20 +18,20 @@ impl Routing for RedisStore {
         &self.router
     }
 
-    fn namespace(&self, name: &str) -> Option<Namespace> {
+    fn namespace(&self, shard: &ShardRef) -> Option<Namespace> {
         let tables = self.namespaces.tables();
-        let row = tables.namespace(name)?;
+        let row = shard.row(&tables)?;
         Some(Namespace { id: row.id, atomics: row.atomics(), is_sharded: row.shard.is_some() })
     }
 
-    fn is_eventual(&self, namespace: &str) -> bool {
-        self.namespaces.tables().namespace(namespace).is_some_and(|row| !self.router.is_strong(row))
+    fn is_eventual(&self, shard: &ShardRef) -> bool {
+        shard.row(&self.namespaces.tables()).is_some_and(|row| !self.router.is_strong(row))
     }
 
-    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<String>> {
+    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<ShardRef>> {
         Box::pin(async move {
             let root = self.namespaces.find(namespace, deadline).await?;
-            Ok(self.router.shards_in(&root, &KeyRange::all()).iter().map(address).collect())
+            Ok(self.router.shards_in(&root, &KeyRange::all()).iter().map(ShardRef::of).collect())
         })
     }
 
@@ -47,26 +47,24 @@ impl Routing for RedisStore {
         }
     }
 
-    fn is_leader(&self, namespace: &str) -> bool {
-        self.job_region(namespace).is_ok_and(|it| it.is_leader())
+    fn is_leader(&self, shard: &ShardRef) -> bool {
+        self.job_region(shard).is_ok_and(|it| it.is_leader())
     }
 
-    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
-        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
+    fn check_leader(&self, shard: &ShardRef) -> Result<(), Error> {
+        self.job_region(shard)?.not_leader_error().map_or(Ok(()), Err)
     }
 
     fn ask_leader<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         request: peer_request::Body,
         timeout: Duration,
         interval: Duration,
         here: &'a Handler<'a>,
     ) -> Pending<'a, peer_response::Body> {
-        match self.job_region(namespace) {
-            Err(error) if is_moved(&error) => {
-                Box::pin(self.find_leader(namespace, request, timeout))
-            }
+        match self.job_region(shard) {
+            Err(error) if is_moved(&error) => Box::pin(self.find_leader(shard, request, timeout)),
             region => Box::pin(async move {
                 let transport = &self.regions.context().transport;
                 region?.ask_leader(transport, request, timeout, interval, here).await
@@ -80,7 +78,9 @@ impl Routing for RedisStore {
         timeout: Duration,
     ) -> Result<Pending<'_, RunJobsReply>, RunJobs> {
         let tables = self.namespaces.tables();
-        let row = tables.namespace(&jobs.namespace).filter(|row| !self.router.is_local(row));
+        let row = ShardRef::from_wire(&jobs.namespace)
+            .row(&tables)
+            .filter(|row| !self.router.is_local(row));
         let Some(row) = row.cloned() else { return Err(jobs) };
         let (request, deadline) = (Request::EventualJobs(jobs), Instant::now() + timeout);
         Ok(Box::pin(
@@ -90,11 +90,11 @@ impl Routing for RedisStore {
 
     fn forward_job<'a>(
         &'a self,
-        namespace: &'a str,
+        shard: &'a ShardRef,
         job: LocalJob,
         deadline: Instant,
     ) -> Pending<'a, Pending<'a, JobResult>> {
-        let answer = self.router.forward_to(namespace, Request::LocalJob(job), deadline);
+        let answer = self.router.find_and_forward(shard, Request::LocalJob(job), deadline);
         Box::pin(answer.map_ok(|answer| answer.only().boxed()))
     }
 }
@@ -103,12 +103,12 @@ impl RedisStore {
     /// Like [`Routing::ask_leader`], on a store without a replica.
     async fn find_leader(
         &self,
-        namespace: &str,
+        shard: &ShardRef,
         request: peer_request::Body,
         timeout: Duration,
     ) -> Result<peer_response::Body, Error> {
         let forward =
-            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
+            |request| self.router.find_and_forward(shard, request, Instant::now() + timeout);
         match request {
             peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
                 .await?

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use rdb_redis_server::store::Watch;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::watch;
 use rdb_types::{NamespaceId, RegionId};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use std::time::Duration;
 pub(super) struct Followed {
     namespaces: Namespaces,
     regions: Regions,
-    name: String,
+    shard: ShardRef,
     /// The index of the metadata at the last read.
     metadata_index: u64,
     /// The namespace's id, or 0 if it does not exist, its first region and the end of its shard.
@@ -24,12 +25,12 @@ pub(super) struct Followed {
 }
 
 impl Followed {
-    pub(super) fn new(namespaces: Namespaces, regions: Regions, name: &str) -> Followed {
+    pub(super) fn new(namespaces: Namespaces, regions: Regions, shard: &ShardRef) -> Followed {
         let (metadata_index, source, applied, feeds) = Default::default();
         Followed {
             namespaces,
             regions,
-            name: name.to_owned(),
+            shard: shard.clone(),
             metadata_index,
             source,
             applied,
@@ -42,7 +43,7 @@ impl Watch for Followed {
     fn read(&mut self, visit: &dyn Fn(&[u8])) -> bool {
         self.metadata_index = self.namespaces.applied_index();
         let tables = self.namespaces.tables();
-        let row = tables.namespace(&self.name);
+        let row = self.shard.row(&tables);
         let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
         let id = row.map_or(0, |row| row.id);
         let source = (id, regions.first().map(|it| (it.id(), it.end(NamespaceId(id)))));

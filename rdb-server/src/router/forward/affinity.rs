@@ -16,12 +16,16 @@ use rdb_types::{NamespaceId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::RwLock;
+use tokio::time::Instant;
 
 /// The prefix of the rows that hold [`State::stored_ms`], followed by the namespace's id.
 const BOUND_ROW: &str = "forwarded/";
 /// The stored bound is this far ahead of the newest request id, so that few writes wait for a sync.
 const BOUND_LEAD_MS: u64 = 60_000;
+/// How long a store that has announced its shutdown is the last choice.
+const AVOID_STOPPING: Duration = Duration::from_secs(10);
 
 /// The namespaces for which this store has forwarded a request.
 pub(in crate::router) struct Affinities {
@@ -29,6 +33,8 @@ pub(in crate::router) struct Affinities {
     /// Spares the lock on a store that has never forwarded.
     is_used: AtomicBool,
     initial: State,
+    /// The last store that announced its shutdown, and when.
+    stopping: Mutex<Option<(StoreId, Instant)>>,
 }
 
 pub(super) struct Affinity {
@@ -54,6 +60,8 @@ pub(super) struct State {
     unanswered_ms: u64,
     /// The durable bound on the eventual writes that went to other stores.
     pub(super) stored_ms: u64,
+    /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
+    pub(super) corrupt: Option<StoreId>,
 }
 
 impl Affinity {
@@ -92,7 +100,16 @@ impl Affinity {
 impl State {
     fn new(store: StoreId, started_ms: u64) -> State {
         let (sent_ms, unanswered_ms) = (started_ms, started_ms);
-        State { store, mode: None, epoch: 0, doubt_ms: 0, sent_ms, unanswered_ms, stored_ms: 0 }
+        State {
+            store,
+            mode: None,
+            epoch: 0,
+            doubt_ms: 0,
+            sent_ms,
+            unanswered_ms,
+            stored_ms: 0,
+            corrupt: None,
+        }
     }
 
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
@@ -146,11 +163,30 @@ impl Affinities {
             by_namespace.insert(namespace, Affinity::new(state));
         }
         let is_used = AtomicBool::new(!by_namespace.is_empty());
-        Affinities { by_namespace: by_namespace.into(), is_used, initial }
+        Affinities {
+            by_namespace: by_namespace.into(),
+            is_used,
+            initial,
+            stopping: Mutex::default(),
+        }
     }
 
     pub(in crate::router) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
+    }
+
+    /// Records that a store is shutting down, and returns the namespaces whose requests go to it.
+    pub(super) fn note_stopping(&self, store: StoreId) -> Vec<NamespaceId> {
+        *self.stopping.lock() = Some((store, Instant::now()));
+        let all = self.by_namespace.lock();
+        all.iter().filter(|(_, it)| it.state.lock().store == store).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn stopping(&self) -> Option<StoreId> {
+        self.stopping
+            .lock()
+            .filter(|(_, since)| since.elapsed() < AVOID_STOPPING)
+            .map(|(store, _)| store)
     }
 
     pub(super) fn state(&self, row: &NamespaceRow) -> State {

@@ -2,13 +2,15 @@
 //!
 //! Invariant: a piece is asked for only once, so a stream that has lost one fails instead of skipping it.
 
-use crate::region::{Earlier, Regions};
+use super::affinity::Affinity;
+use crate::region::Regions;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{ForwardReply, NextPiece, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Reading a page or waiting for a watch's progress takes much less.
@@ -17,13 +19,13 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica's answer. Dropping it closes the cursor on that store.
 pub(crate) struct Answer {
     regions: Regions,
+    affinity: Arc<Affinity>,
     store: StoreId,
     lane: Lane,
     first: Option<ForwardReply>,
     cursor: u64,
     /// Set if a call of [`Answer::next`] failed or was cancelled.
     is_broken: bool,
-    pub(in crate::router) earlier: Earlier,
 }
 
 /// Extracts the reply to a `Forward` or a `NextPiece`.
@@ -39,9 +41,15 @@ fn interrupted(why: impl std::fmt::Display) -> Error {
 }
 
 impl Answer {
-    pub(super) fn new(regions: Regions, store: StoreId, lane: Lane, first: ForwardReply) -> Answer {
-        let (cursor, earlier) = (first.cursor, Earlier::NotApplied);
-        Answer { regions, store, lane, first: Some(first), cursor, is_broken: false, earlier }
+    pub(super) fn new(
+        regions: Regions,
+        affinity: Arc<Affinity>,
+        store: StoreId,
+        lane: Lane,
+        first: ForwardReply,
+    ) -> Answer {
+        let cursor = first.cursor;
+        Answer { regions, store, lane, first: Some(first), cursor, is_broken: false, affinity }
     }
 
     /// The only message. After an error, the request may have been applied.
@@ -59,8 +67,11 @@ impl Answer {
         let mut start = Vec::new();
         let message = loop {
             let reply = self.next_reply().await?;
-            if let Some(error) = reply.error {
-                return Err(Error::from_wire(error));
+            if let Some(error) = reply.error.map(Error::from_wire) {
+                if error.reason == Reason::Corruption {
+                    self.affinity.state.lock().corrupt = Some(self.store);
+                }
+                return Err(error);
             }
             match reply.piece {
                 Some(piece) if reply.is_partial => start.push(piece),

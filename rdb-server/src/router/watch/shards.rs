@@ -17,10 +17,11 @@ use prost::Message;
 use rdb_proto::kv::WatchResponse;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::shards::{self, address, is_pending};
+use rdb_region::meta::shards::{self, is_pending};
 use rdb_region::session::{self, Token};
 use rdb_region::sharding::{crossing_range, end_in, overlap};
 use rdb_request::locate::{Locate, is_out_of_range};
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, SessionToken, WatchCursor, WatchToken};
@@ -92,13 +93,13 @@ impl ShardedWatch {
     }
 
     /// Waits until every shard has a position. Only a watch without a token needs a message of each for that.
-    async fn first_message(&mut self) -> Result<WatchResponse, (String, Error)> {
+    async fn first_message(&mut self) -> Result<WatchResponse, (ShardRef, Error)> {
         let mut first = WatchResponse::default();
         let opening = std::mem::take(&mut self.receiving);
         let is_resumed = !self.spec.session.is_empty();
         let mut opening = opening.take(if is_resumed { 1 } else { usize::MAX });
         while let Some((start, received)) = opening.next().await {
-            let at = address(&self.shards[&start].0);
+            let at = ShardRef::of(&self.shards[&start].0);
             let message = self.accept(start, received.map_err(|error| (at, error))?);
             first = WatchResponse { events: [first.events, message.events].concat(), ..message };
         }

@@ -40,7 +40,7 @@ impl Leader {
 
     /// Returns the waiters that get a turn.
     fn offer(&mut self, found: Found) -> Vec<u64> {
-        self.queues.touch("n", b"k");
+        self.queues.touch(b"k");
         for line in self.queues.take_stale(self.now) {
             self.queues.offer(&line, found, self.now);
         }
@@ -89,7 +89,7 @@ fn dead_store_loses_all_its_places_after_one_turn() {
     leader.queues.arrive((store(2), 20), 20);
     leader.queues.expire(leader.now + TURN_TIMEOUT);
     assert_eq!(leader.queues.released, [20]);
-    assert_eq!(leader.queues.pops("n", b"k"), 1);
+    assert_eq!(leader.queues.pops(b"k"), 1);
     assert!(!leader.queues.sync(store(1), SyncWaiters::default(), leader.now));
     leader.queues.expire(leader.now + SESSION_TIMEOUT);
     assert!(leader.queues.is_idle() && leader.queues.lines.is_empty());

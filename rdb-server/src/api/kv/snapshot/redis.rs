@@ -7,7 +7,6 @@ use rdb_redis::changes::Needs;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Records, Storage, Value};
 use rdb_redis_server::{store, to_abort, write_of};
-use rdb_region::meta::shards::name_in;
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
@@ -27,7 +26,7 @@ impl store::Snapshot for Snapshot {
     fn offers(&self, needs: Needs) -> bool {
         let is_local = || {
             let tables = self.service.namespaces.tables();
-            tables.namespace(&self.namespace).is_some_and(|row| row.atomics() == Atomics::Local)
+            self.shard.row(&tables).is_some_and(|row| row.atomics() == Atomics::Local)
         };
         needs <= Needs::Merging || self.is_strong() || (needs <= Needs::Atomics && is_local())
     }
@@ -52,7 +51,7 @@ impl store::Snapshot for Snapshot {
     }
 
     fn caller(&self) -> (&RequestContext, &Principal, &str) {
-        (&self.context, &self.caller, name_in(&self.namespace))
+        (&self.context, &self.caller, self.shard.name())
     }
 
     fn enter_group(&self, key: Option<Bytes>) {

@@ -1,0 +1,94 @@
+//! Moves the requests of other stores to other replicas before this store stops.
+//!
+//! Invariant: once draining has begun, a request is either answered in full or rejected as not applied, unless
+//! [`DRAIN_TIMEOUT`] passes first.
+
+use super::ForwardedService;
+use futures::future::join_all;
+use rdb_proto::raft::forward::{Request, inspect::Subject};
+use rdb_proto::raft::{Forward, peer_request};
+use rdb_raft::transport::Lane;
+use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_types::{Reason, RegionId, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+/// The longest wait for the handovers of the other stores, and for their requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which the requests in flight are counted. The last answers also get this long to leave.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Counts a request until it is dropped.
+pub(super) type InFlight = Arc<()>;
+
+#[derive(Default)]
+pub(super) struct Draining {
+    begun: CancellationToken,
+    in_flight: InFlight,
+}
+
+impl ForwardedService {
+    /// Rejects new requests, tells the other stores, and waits until they need nothing more from this one.
+    pub(crate) async fn drain(&self) {
+        // Without placement, every store serves its own clients.
+        if self.namespaces.tables().placement().is_none() {
+            return;
+        }
+        self.draining.begun.cancel();
+        let (until, mut notices) = (Instant::now() + DRAIN_TIMEOUT, Vec::new());
+        for store in self.regions.context().cluster.others() {
+            if !self.regions.is_silent(store) {
+                let notice = peer_request::Body::Forward(Forward {
+                    is_stopping: true,
+                    ..Forward::default()
+                });
+                notices.push(self.regions.call(
+                    store,
+                    Lane::Forward,
+                    RegionId(0),
+                    notice,
+                    DRAIN_TIMEOUT,
+                ));
+            }
+        }
+        // Release 0.3.0 rejects the notice, and hands over when its next request is rejected.
+        join_all(notices).await;
+        while Arc::strong_count(&self.draining.in_flight) > 1 && Instant::now() < until {
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+
+    /// Answers another store's notice. Stores that stop together do not wait for each other.
+    pub(super) async fn leave_store(&self, store: StoreId, deadline: Instant) {
+        tokio::select! {
+            biased;
+            () = self.draining.begun.cancelled() => {}
+            () = self.router.leave_store(store, deadline) => {}
+        }
+    }
+
+    /// Counts a request that draining must wait for, or rejects it if draining has begun.
+    pub(super) fn admit(
+        &self,
+        from: StoreId,
+        forward: &Forward,
+    ) -> Result<Option<InFlight>, Error> {
+        // Count first, so that draining cannot miss a request that it was too late to reject.
+        let in_flight = self.draining.in_flight.clone();
+        match &forward.request {
+            _ if from == self.store_id => Ok(None),
+            // A handover asks for this.
+            Some(Request::Inspect(it)) if it.subject() == Subject::Position => Ok(Some(in_flight)),
+            _ if self.draining.begun.is_cancelled() => {
+                let error = Error::new(Reason::NotReady, "it is shutting down");
+                Err(error.kind(Kind::Moved).outcome(Outcome::NotApplied))
+            }
+            // These have no end, and their senders resume them elsewhere.
+            Some(Request::Watch(_) | Request::SyncWaiters(_)) => Ok(None),
+            _ => Ok(Some(in_flight)),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Reads of single keys, as an operation of the [call](super::call).
+
+use super::Router;
+use super::call::{Item, Local, Operation};
+use super::forward::Answer;
+use crate::region::{Found, Read, Results, Waits, is_stale};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_proto::kv::GetRequest;
+use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::forward::{self, Request};
+use rdb_request::admission::AdmissionPermit;
+use rdb_request::retry::{Effect, Policy};
+use rdb_request::shard::ShardRef;
+use rdb_runtime::error::Error;
+use rdb_runtime::prefetch::{Readers, prefetch};
+use rdb_types::{GlobalKey, NamespaceId, Reason, Record};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::time::Instant;
+
+/// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
+/// GB.
+const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
+
+impl Router {
+    /// Reads keys, with one barrier per region. Results are in request order.
+    pub(crate) async fn read(
+        &self,
+        shard: &ShardRef,
+        reads: &[Read],
+        policy: Policy,
+    ) -> Results<Found> {
+        let (_permit, row) =
+            match policy.retry(|| self.start_reads(shard, reads, policy.deadline)).await {
+                Ok(started) => started,
+                Err(error) => return vec![Err(error); reads.len()],
+            };
+        let reads = Reads { router: self, reads, policy, bytes: AtomicUsize::new(0) };
+        self.call(shard, &row, &reads, policy).await
+    }
+
+    async fn start_reads(
+        &self,
+        shard: &ShardRef,
+        reads: &[Read],
+        deadline: Instant,
+    ) -> Result<(AdmissionPermit, NamespaceRow), Error> {
+        let permit = self.admit_reads(reads)?;
+        for read in reads.iter().filter(|read| !read.options.session.is_empty()) {
+            Box::pin(self.learn_shards(&read.options.session, deadline)).await?;
+        }
+        let row = match reads.iter().all(|read| is_stale(&read.options)) {
+            true => self.find_local(shard),
+            false => self.find(shard, deadline).await,
+        };
+        Ok((permit, row.map_err(Error::without_outcome)?))
+    }
+
+    /// Counts reads against the store's limit.
+    pub(crate) fn admit_reads(&self, reads: &[Read]) -> Result<AdmissionPermit, Error> {
+        self.reads.take_reads(reads.len(), reads.iter().map(|read| read.key.len()).sum())
+    }
+
+    /// Reads from this store's replicas.
+    pub(crate) async fn read_here(
+        &self,
+        row: &NamespaceRow,
+        reads: &[&Read],
+        deadline: Instant,
+    ) -> Results<Found> {
+        let key = |read: &&Read| GlobalKey::new(NamespaceId(row.id), &read.key);
+        let loaded =
+            prefetch(&self.regions.context().engine, &mut reads.iter().map(key), Readers::One);
+        loaded.during(Phase::Disk).await;
+        let mut waits = Waits::until(deadline);
+        let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
+        for read in reads {
+            let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
+                true => match self.region_of(row, &read.key) {
+                    Ok(region) => region.read(row, read, &mut waits).await,
+                    Err(error) => Err(error.without_outcome()),
+                },
+                false => Err(response_too_large()),
+            };
+            if let Ok(Found { record: Some(record), .. }) = &answer {
+                bytes += record.value.len();
+            }
+            answers.push(answer);
+        }
+        answers
+    }
+}
+
+struct Reads<'a> {
+    router: &'a Router,
+    reads: &'a [Read],
+    policy: Policy,
+    /// The size of the values so far, over all shards.
+    bytes: AtomicUsize,
+}
+
+impl Reads<'_> {
+    /// A persistent call is limited only in each attempt, because its client cannot request the rest.
+    fn is_full(&self) -> bool {
+        !self.policy.is_persistent && self.bytes.load(Ordering::Relaxed) >= MAX_RESPONSE_VALUE_BYTES
+    }
+
+    fn counted(&self, results: Results<Found>) -> Results<Found> {
+        let records = results.iter().flatten().filter_map(|found| found.record.as_ref());
+        self.bytes.fetch_add(records.map(|record| record.value.len()).sum(), Ordering::Relaxed);
+        results
+    }
+}
+
+impl Operation for Reads<'_> {
+    type Output = Found;
+
+    fn count(&self) -> usize {
+        self.reads.len()
+    }
+
+    fn key(&self, at: usize) -> Option<&Bytes> {
+        Some(&self.reads[at].key)
+    }
+
+    fn effect(&self, _: usize) -> Effect {
+        Effect::default()
+    }
+
+    fn here<'a>(&'a self, row: &'a NamespaceRow, items: &'a [Item]) -> Option<Local<'a, Found>> {
+        let reads = Vec::from_iter(items.iter().map(|item| &self.reads[item.at]));
+        Some(Box::pin(async move {
+            if self.is_full() {
+                return (vec![Err(response_too_large()); reads.len()], None);
+            }
+            (self.counted(self.router.read_here(row, &reads, self.policy.deadline).await), None)
+        }))
+    }
+
+    fn encode(&self, _: &NamespaceRow, items: &[Item]) -> Result<(Request, usize), Error> {
+        if self.is_full() {
+            return Err(response_too_large());
+        }
+        let get = |item: &Item| {
+            let Read { key, options } = self.reads[item.at].clone();
+            GetRequest { key, read: Some(options), ..Default::default() }
+        };
+        Ok((Request::Reads(forward::Reads { reads: items.iter().map(get).collect() }), items.len()))
+    }
+
+    fn decode(&self, answer: Answer) -> BoxFuture<'_, Result<Results<Found>, Error>> {
+        let found = |result: forward::Result| {
+            result.error.map_or(Ok(()), |error| Err(Error::from_wire(error)))?;
+            let record = (!result.record.is_empty()).then(|| Record::decode(result.record));
+            let record =
+                record.transpose().map_err(|it| Error::new(Reason::Corruption, it.to_string()))?;
+            Ok(Found { record, receipt: result.receipt.unwrap_or_default() })
+        };
+        Box::pin(async move {
+            let forward::Results { results } = answer.only().await?;
+            Ok(self.counted(results.into_iter().map(found).collect()))
+        })
+    }
+}
+
+fn response_too_large() -> Error {
+    Error::new(
+        Reason::Overloaded,
+        format!(
+            "the requested values exceed {} MiB in total: request the rest separately",
+            MAX_RESPONSE_VALUE_BYTES >> 20
+        ),
+    )
+    .with("limit", MAX_RESPONSE_VALUE_BYTES)
+}
