@@ -1,6 +1,7 @@
 //! Tests placement with real stores. Store index `i` has the id `i + 1`.
 
 mod backups;
+mod blocking;
 mod failover;
 mod forwarding;
 mod growth;

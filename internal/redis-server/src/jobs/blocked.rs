@@ -17,6 +17,7 @@ use rdb_proto::raft::{self, SyncWaiters, peer_request, peer_response};
 use rdb_redis::reply::Reply;
 use rdb_request::access::RECHECK_INTERVAL;
 use rdb_request::context::RequestContext;
+use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -96,6 +97,7 @@ impl<'a> Registration<'a> {
         client: i64,
         shard: ShardRef,
         mut waiter: raft::Waiter,
+        has_moved: bool,
     ) -> Result<Self, Error> {
         let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
         let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
@@ -107,7 +109,7 @@ impl<'a> Registration<'a> {
         (state.last_id, state.bytes) = (state.last_id + 1, state.bytes + bytes);
         waiter.id = state.last_id;
         let session = state.sessions.entry(shard.clone()).or_insert_with(|| {
-            redis.tasks.spawn(redis.clone().keep_registered(shard.clone()));
+            redis.tasks.spawn(redis.clone().keep_registered(shard.clone(), has_moved));
             Session::default()
         });
         session.waiters.insert(waiter.id);
@@ -200,23 +202,23 @@ impl Redis {
         let is_reader = !repeat.commands.iter().any(|(command, _)| command.writes);
         let (whole, key) = (client.shard.clone(), repeat.first_key().unwrap_or_default());
         let (client_id, mut at) = (client.id, self.store.map().shard_for(&whole, &key));
-        let register = |at: &ShardRef| {
+        let register = |at: &ShardRef, has_moved| {
             let waiter = raft::Waiter {
                 id: 0,
                 namespace: at.to_wire(),
                 blocked: Some(blocked.clone()),
                 is_reader,
             };
-            Registration::new(self, client_id, at.clone(), waiter)
+            Registration::new(self, client_id, at.clone(), waiter, has_moved)
         };
-        let mut registration = register(&at)?;
+        let mut registration = register(&at, false)?;
         let mut repeat = Job { may_block: true, waiter: registration.id, ..repeat };
         let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
         loop {
-            // A split has moved the keys. The waiter keeps its place, which is its time of arrival.
+            // The keys have another shard. The waiter keeps its place, which is its time of arrival.
             if at != self.store.map().shard_for(&whole, &key) {
                 at = self.store.map().shard_for(&whole, &key);
-                registration = register(&at)?;
+                registration = register(&at, true)?;
                 repeat.waiter = registration.id;
             }
             let timed_out = async {
@@ -233,6 +235,8 @@ impl Redis {
                 error = self.until_denied(&client) => return Err(error),
             };
             match wake {
+                // A turn in the old shard's queue gives no place in the new one.
+                Wake::Turn if at != self.store.map().shard_for(&whole, &key) => continue,
                 Wake::Turn => {}
                 Wake::Unblocked { is_error: false } => return Ok(Some(first.into_reply())),
                 Wake::Unblocked { is_error: true } => {
@@ -257,6 +261,7 @@ impl Redis {
                 Err(error) if error.is_unknown() || self.store.is_leaving() => {
                     return Err(error);
                 }
+                Err(error) if is_out_of_range(&error) => {}
                 Err(error) if error.is_transient() || error.reason == Reason::DeadlineExceeded => {
                     sleep(RETRY_INTERVAL).await;
                 }
@@ -304,9 +309,8 @@ impl Redis {
         Ok(wake.is_some_and(|wake| wake.send(Wake::Unblocked { is_error }).is_ok()))
     }
 
-    /// Runs while this store has waiters in the namespace.
-    async fn keep_registered(self: Arc<Self>, shard: ShardRef) {
-        let mut is_resumed = false;
+    /// Runs while this store has waiters in the shard. With `is_resumed`, those of other stores may be about to register.
+    async fn keep_registered(self: Arc<Self>, shard: ShardRef, mut is_resumed: bool) {
         loop {
             let changed = {
                 let sessions = &mut self.jobs.blocked.state.lock().sessions;

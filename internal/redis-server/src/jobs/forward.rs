@@ -128,6 +128,7 @@ impl Redis {
         form.job.id = self.store.new_request_id();
         let started = Instant::now();
         let result = match self.ask_until_known(client, &mut form).await.transpose() {
+            Some(Err(error)) if is_out_of_range(&error) => Err(error),
             Some(result) => {
                 self.count_job(client.shard.name(), started, &result);
                 result
@@ -201,7 +202,11 @@ impl Redis {
             }
             // The child knows the job's id, if an earlier attempt was applied.
             if is_out_of_range(&error) {
-                self.store.map().follow_split(shard, error, deadline).await?;
+                self.store.map().follow_split(shard, error.clone(), deadline).await?;
+                // A blocked client first takes its place in the child's queue.
+                if form.job.waiter != 0 && !form.job.is_resent {
+                    return Err(error);
+                }
                 continue;
             }
             if is_eventual && error.is_unknown() {

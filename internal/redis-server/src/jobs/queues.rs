@@ -42,7 +42,7 @@ pub(super) enum Found {
         elements: u64,
         version: u64,
     },
-    /// The namespace is not strong, or a split has moved the key. Every command must be repeated.
+    /// The namespace is not strong, or the key has another shard. Every command must be repeated.
     Elsewhere,
 }
 

@@ -43,6 +43,13 @@ struct Driven {
     offered: watch::Sender<()>,
 }
 
+impl Driven {
+    fn offer(&mut self, key: &Bytes, found: Found) {
+        let has_offered = self.queues.offer(key, found, Instant::now());
+        self.offered.send_if_modified(|()| has_offered);
+    }
+}
+
 impl Redis {
     /// Changes a namespace's queues, and starts the jobs that this releases.
     fn with_queues<T>(
@@ -141,6 +148,17 @@ impl Redis {
                     return;
                 }
             }
+            if self.is_superseded(&shard) {
+                self.with_queues(&shard, |it| {
+                    it.queues.touch_all();
+                    for key in it.queues.take_stale(now) {
+                        it.offer(&key, Found::Elsewhere);
+                    }
+                });
+                // A store with an older map registers its waiters here again.
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
             if !followed.read(&|key| self.with_queues(&shard, |it| it.queues.touch(key))) {
                 self.with_queues(&shard, |it| it.queues.touch_all());
             }
@@ -185,11 +203,13 @@ impl Redis {
             keys.into_iter().map(state_of).collect::<Result<Vec<_>, Error>>()
         };
         for (key, found) in tasks::blocking(read).await.map_err(super::local::panicked)?? {
-            self.with_queues(shard, |it| {
-                let has_offered = it.queues.offer(&key, found, Instant::now());
-                it.offered.send_if_modified(|()| has_offered);
-            });
+            self.with_queues(shard, |it| it.offer(&key, found));
         }
         Ok(())
+    }
+
+    /// Whether the waiters belong in other queues, because their namespace has become sharded or their shard was deleted.
+    fn is_superseded(&self, shard: &ShardRef) -> bool {
+        shard.is_whole() == self.store.namespace(shard).is_some_and(|it| it.is_sharded)
     }
 }
