@@ -21,6 +21,10 @@ use writer::LogWriter;
 /// Process-wide, like the subscriber. Unset until [`start`].
 static WRITER: OnceLock<LogWriter> = OnceLock::new();
 
+/// These modules log an error for each call that meets a stopped Raft group, as at every shutdown under load. The caller gets
+/// that error too, and the store logs a group that has failed.
+const RAFT_CALLS_OFF: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
+
 type InstallFilter = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
 /// The log level of a running process.
@@ -77,7 +81,7 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
     let directives = if level.contains('=') {
         targets::expand(level)
     } else {
-        format!("{level},openraft=error,h2=error,tonic=error")
+        format!("{level},openraft=error,{RAFT_CALLS_OFF},h2=error,tonic=error")
     };
     EnvFilter::try_new(&directives).map_err(|error| format!("log.level {level:?}: {error}"))
 }
