@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Receipt};
 use rdb_proto::raft::WriteOp;
+use rdb_region::eventual::EventualState;
 use rdb_region::eventual::live_keys::live_keys;
 use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
@@ -201,6 +202,12 @@ impl Snapshot {
         past.map_or(Ok(false), |past| past.contains(id))
     }
 
+    /// The state that belongs to this view. The replica publishes its own only after a batch has become visible.
+    fn eventual_state(&self, part: &Part) -> Result<EventualState, Error> {
+        let state = EventualState::load(part.peer.home(), self.namespace, self.view.as_ref());
+        part.peer.corruption().check(ReadKind::Record, state)
+    }
+
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
         let (global, part) = self.part(key);
         let (revision, version) = if self.is_strong() {
@@ -209,7 +216,7 @@ impl Snapshot {
             let stored = self.read_row(part, &global)?;
             let record = stored.map(|stored| part.decode(ReadKind::Record, stored)).transpose()?;
             let tag = |it: Record| (it.change_tag() << 1) | u64::from(part.is_live(&it));
-            (part.peer.eventual().state(self.namespace).last_timestamp.0, record.map_or(0, tag))
+            (self.eventual_state(part)?.last_timestamp.0, record.map_or(0, tag))
         };
         Ok(KeyMark { namespace_id: self.namespace.0, epoch: part.receipt.epoch, revision, version })
     }
@@ -222,7 +229,7 @@ impl Snapshot {
         }
         // A tombstone has a version too, whose lowest bit is 0, but only until it is garbage-collected.
         if now.version == 0 && !self.is_strong() {
-            let state = self.part(key).1.peer.eventual().state(self.namespace);
+            let state = self.eventual_state(self.part(key).1)?;
             return Ok(before.version & 1 == 1 || state.collected_through.0 > before.revision);
         }
         if now.version != 0 || before.version != 0 {
