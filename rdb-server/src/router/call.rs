@@ -300,6 +300,10 @@ impl<T: Send> Call<'_, T> {
             }
             let effect = if self.writes { Earlier::of(&error) } else { Earlier::NotApplied };
             item.earlier = item.earlier.max(effect);
+            if step == Step::Wait && item.earlier == Earlier::Undecided {
+                // No current replica has decided it, and the next lookup may even find another namespace.
+                item.earlier = Earlier::Unanswered;
+            }
             item.unanswered.extend(tried.store.filter(|_| effect == Earlier::Unanswered));
             kept.push(item);
             retried.push((step, error));

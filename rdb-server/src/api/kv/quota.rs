@@ -8,7 +8,8 @@
 //!
 //! The elements of a collection count as bytes, and the collection as one key. A write of collections is offset by what it removes.
 //!
-//! Invariant: a size quota rejects only a put that would make the namespace larger.
+//! Invariant: a size quota rejects only a put that would make the namespace larger. The exception is a write of
+//! collections through a store without a replica of its shard, which is not offset.
 
 use super::KeyService;
 use super::group::{Group, OpResult};
@@ -200,7 +201,7 @@ impl KeyService {
         let shard = self.router.shard_for(&ShardRef::whole(&row.name), &write.key);
         let take = || self.router.snapshot_shard(&shard, false, policy.deadline);
         let stored = match policy.here_only().retry(take).await {
-            // The replica has just left, so the whole growth counts.
+            // Without a replica of the shard on this store, the whole growth counts.
             Err(error) if is_moved(&error) => return Ok(()),
             stored => stored?,
         };
