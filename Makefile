@@ -8,7 +8,7 @@
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install uninstall up down demo try quick test verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-shards sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
@@ -29,7 +29,7 @@ release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
 build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 
 help: ## list the targets
-	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, api-check, chaos, fuzz-parsers and image'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
@@ -71,6 +71,10 @@ quick: setup ## run rustfmt, clippy and the tests that start no process
 test: ## run the tests, with cargo-nextest if it is installed
 	@scripts/test-setup.sh && scripts/setup.sh
 	scripts/test.sh $(ARGS)
+
+test-forwarding: ## run the Redis and HTTP tests through a store without a replica (needs cargo-nextest)
+	@scripts/test-setup.sh && scripts/setup.sh
+	scripts/test.sh --forwarding $(ARGS)
 
 verify: ## check formatting, lints, doc links, scripts and dependencies
 	@scripts/verify-setup.sh && scripts/setup.sh

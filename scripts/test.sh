@@ -2,11 +2,12 @@
 # Runs the workspace's tests (`make test`). Uses cargo-nextest if it is installed, which isolates tests in processes, kills
 # hung tests, shares the cores between them (.config/nextest.toml), and records their times in target/nextest/*/junit.xml.
 #
-#   scripts/test.sh [--build] [--quick] [ARGUMENT...]
+#   scripts/test.sh [--build] [--quick | --forwarding] [ARGUMENT...]
 #
-#   --build    only compile
-#   --quick    only the tests that start no process and run no long search, unoptimized (`make quick`)
-#   ARGUMENT   passed to nextest, for example security::tokens or -E 'package(rdb-raft)'
+#   --build       only compile
+#   --quick       only the tests that start no process and run no long search, unoptimized (`make quick`)
+#   --forwarding  only the Redis and HTTP tests, through a store without a replica (`make test-forwarding`)
+#   ARGUMENT      passed to nextest, for example security::tokens or -E 'package(rdb-raft)'
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -19,6 +20,10 @@ for argument; do
   case $argument in
     --build) only_build=true ;;
     --quick) quick=true ;;
+    --forwarding)
+      export FLAREDB_TEST_FORWARDING=1
+      arguments+=(--profile forwarding)
+      ;;
     *) arguments+=("$argument") ;;
   esac
 done

@@ -2,7 +2,7 @@
 
 use super::Redis;
 use rdb_e2e::calls::{Plain, refused};
-use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::cluster::START;
 use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, ValueType};
@@ -27,14 +27,12 @@ impl Redis {
     /// Waits until all replicas of `default` have the same digest, and this many keys and bytes.
     async fn holds(&self, keys: u64, bytes: impl Fn(u64) -> bool) -> u64 {
         eventually(START, "the replicas agree", async || {
-            let mut all = Vec::new();
-            for store in 0..self.cluster.len() {
-                let reports = self.cluster.report(store, DATA).await?.namespaces;
-                let report =
-                    reports.into_iter().find(|it| it.namespace_id == 1).ok_or("no report")?;
-                all.push((report.keys, report.bytes, report.digest));
-            }
-            let agree = all.iter().all(|it| *it == all[0] && it.0 == keys && bytes(it.1));
+            let stores = self.cluster.cluster_status(0).await?.stores.into_iter();
+            let regions = stores.filter_map(|it| it.status).flat_map(|it| it.regions);
+            let reports = regions.flat_map(|it| it.namespaces).filter(|it| it.namespace_id == 1);
+            let all = Vec::from_iter(reports.map(|it| (it.keys, it.bytes, it.digest)));
+            let agree = all.len() == self.cluster.len()
+                && all.iter().all(|it| *it == all[0] && it.0 == keys && bytes(it.1));
             ensure(agree, format!("{all:?}")).map(|()| all[0].1)
         })
         .await
