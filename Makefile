@@ -144,9 +144,9 @@ chaos-build:
 chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
 	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)
 
-chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth
+chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth, the last five with shards
 	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
-	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --longest 5 --patience 5 --secure $(ARGS)
+	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --unplaced-rounds 10 --longest 5 --patience 5 --secure $(ARGS)
 
 fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
 	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_

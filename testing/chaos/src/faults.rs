@@ -15,6 +15,7 @@ mod partition;
 mod torn_tail;
 
 use crate::load::Load;
+use crate::placed::Placed;
 use crate::testbed::Testbed;
 use rdb_testkit::Error;
 use rdb_testkit::rng::Rng;
@@ -37,6 +38,8 @@ pub struct Context<'a> {
     pub eventual: &'a Load,
     /// Like `eventual`, on the namespace that switches modes.
     pub switched: &'a Load,
+    /// The workloads on sharded namespaces, once placement is enabled.
+    pub placed: Option<&'a mut Placed>,
 }
 
 /// The result of injecting a fault.

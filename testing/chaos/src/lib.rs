@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`faults`] | the faults and their recovery targets, one file each |
 //! | [`schedule`] | the order of faults, derived from a seed |
-//! | [`load`] | workloads that follow membership changes |
+//! | [`load`], [`redis`] | gRPC and Redis workloads that follow membership changes |
+//! | [`placed`] | sharded namespaces that split and move during the faults |
 //! | [`run`] | the main loop and the final checks |
 //! | [`control`], [`etcd`] | tests of the harness itself |
 //! | [`heal`] | convergence after a long partition |
@@ -24,6 +25,8 @@ pub mod faults;
 pub mod heal;
 pub mod load;
 pub mod netns;
+pub mod placed;
+mod redis;
 pub mod run;
 pub mod run_dir;
 pub mod schedule;

@@ -1,5 +1,7 @@
 //! A [`Workload`] whose pinned clients can be paused, and pinned again after their store was removed.
 
+use crate::redis::Redis;
+use crate::testbed::{STORES, Testbed};
 use rdb_testkit::Error;
 use rdb_testkit::workload::registers::{CallError, FlareDb, Registers};
 use rdb_testkit::workload::{History, Workload, WorkloadOptions};
@@ -8,9 +10,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
-/// A running workload with one pinned client for each store.
+/// A running workload with pinned clients for each store.
 pub struct Load {
     workload: Workload,
+    /// Client N uses store N modulo [`STORES`].
     pinned: Vec<Slot>,
 }
 
@@ -26,24 +29,41 @@ impl Load {
     /// Like [`Workload::on`].
     pub fn on(endpoints: &[String], options: WorkloadOptions) -> Result<Load, Error> {
         let clients = FlareDb::clients(endpoints, &options)?.into_iter();
-        let slots = Vec::from_iter(clients.map(|client| Slot {
-            sends_request_ids: client.sends_request_ids(),
-            client: Arc::new(RwLock::new(client)),
-        }));
-        Ok(Load {
+        Ok(Load::start(clients.map(|grpc| Slot::new(grpc, None)).collect(), options))
+    }
+
+    /// Pins a gRPC client and a Redis client to each store.
+    pub fn with_redis(cluster: &Testbed, options: WorkloadOptions) -> Result<Load, Error> {
+        let grpc = FlareDb::readers(&cluster.endpoints(), &options)?;
+        let slots = (0..2 * STORES).map(|at| {
+            let redis =
+                (at >= STORES).then(|| Redis::new(cluster.resp_addr(at % STORES), &options));
+            Slot::new(grpc[at % STORES].clone(), redis)
+        });
+        Ok(Load::start(slots.collect(), WorkloadOptions { clients: 0, ..options }))
+    }
+
+    fn start(slots: Vec<Slot>, options: WorkloadOptions) -> Load {
+        Load {
             pinned: slots[options.clients..].to_vec(),
             workload: Workload::start(slots, options),
-        })
+        }
     }
 
-    /// Waits for the current call of a store's pinned client, and holds back its next one until the guard is dropped.
-    pub async fn pause(&self, store: usize) -> RwLockWriteGuard<'_, FlareDb> {
-        self.pinned[store].client.write().await
+    /// Waits for the current calls of a store's pinned clients, and holds back their next ones until the guards are dropped.
+    pub(crate) async fn pause(&self, store: usize) -> Vec<RwLockWriteGuard<'_, Client>> {
+        let slots = self.pinned.iter().skip(store).step_by(STORES);
+        futures::future::join_all(slots.map(|slot| slot.client.write())).await
     }
 
-    /// Replaces a store's pinned client. The old one started to use the other stores when its own left.
-    pub async fn pin(&self, store: usize, endpoint: &str) -> Result<(), Error> {
-        *self.pause(store).await = FlareDb::pinned(endpoint, &self.options)?;
+    /// Points the pinned clients of a store that has left at its successor.
+    pub async fn pin(&self, store: usize, cluster: &Testbed) -> Result<(), Error> {
+        for mut client in self.pause(store).await {
+            client.grpc = FlareDb::pinned(&cluster.addr(store).to_string(), &self.options)?;
+            if let Some(redis) = &mut client.redis {
+                *redis = Redis::new(cluster.resp_addr(store), &self.options);
+            }
+        }
         Ok(())
     }
 
@@ -53,11 +73,26 @@ impl Load {
     }
 }
 
+/// With `redis`, only scans use gRPC.
+pub(crate) struct Client {
+    grpc: FlareDb,
+    redis: Option<Redis>,
+}
+
 /// A replaceable client. Each call holds the read lock.
 #[derive(Clone)]
 struct Slot {
-    client: Arc<RwLock<FlareDb>>,
+    client: Arc<RwLock<Client>>,
     sends_request_ids: bool,
+}
+
+impl Slot {
+    fn new(grpc: FlareDb, redis: Option<Redis>) -> Slot {
+        Slot {
+            sends_request_ids: grpc.sends_request_ids(),
+            client: Arc::new(RwLock::new(Client { grpc, redis })),
+        }
+    }
 }
 
 impl Registers for Slot {
@@ -66,22 +101,36 @@ impl Registers for Slot {
     }
 
     async fn read(&self, key: String) -> Result<(u64, Option<u64>), CallError> {
-        self.client.read().await.read(key).await
+        match &*self.client.read().await {
+            Client { redis: Some(redis), .. } => redis.read(&key).await,
+            Client { grpc, .. } => grpc.read(key).await,
+        }
     }
 
     async fn write(&self, key: String, value: u64) -> Result<(), CallError> {
-        self.client.read().await.write(key, value).await
+        match &*self.client.read().await {
+            Client { redis: Some(redis), .. } => {
+                redis.call(&["SET", &key, &value.to_string()]).await.map(drop)
+            }
+            Client { grpc, .. } => grpc.write(key, value).await,
+        }
     }
 
     async fn delete(&self, key: String) -> Result<(), CallError> {
-        self.client.read().await.delete(key).await
+        match &*self.client.read().await {
+            Client { redis: Some(redis), .. } => redis.call(&["DEL", &key]).await.map(drop),
+            Client { grpc, .. } => grpc.delete(key).await,
+        }
     }
 
     async fn swap(&self, key: String, version: u64, value: u64) -> Result<bool, CallError> {
-        self.client.read().await.swap(key, version, value).await
+        match &*self.client.read().await {
+            Client { redis: Some(redis), .. } => redis.swap(&key, version, value).await,
+            Client { grpc, .. } => grpc.swap(key, version, value).await,
+        }
     }
 
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>, CallError> {
-        self.client.read().await.keys(prefix).await
+        self.client.read().await.grpc.keys(prefix).await
     }
 }

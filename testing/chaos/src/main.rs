@@ -75,6 +75,9 @@ struct Run {
     /// Number of faults, including skipped ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
+    /// Number of faults before placement is enabled and the sharded namespaces start
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    unplaced_rounds: u32,
     /// Seed of the fault schedule [default: random, and printed]
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
@@ -150,6 +153,7 @@ async fn chaos(args: Run) -> Result<bool, Error> {
         longest: Duration::from_secs(args.longest.into()),
         time: minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
         rounds: args.rounds,
+        unplaced_rounds: args.unplaced_rounds,
         timeout_factor: args.timeout_factor,
         cluster: args.on.options()?,
     };

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 /// Every store uses the same ports, each in its own network namespace.
 const PORT: u16 = 50051;
 const HTTP_PORT: u16 = 50052;
+const RESP_PORT: u16 = 6379;
 /// An unused, locally administered MAC address.
 const BLACKHOLE_MAC: &str = "02:00:00:00:de:ad";
 
@@ -67,6 +68,11 @@ impl Namespaces {
     /// A store's HTTP address, for probes.
     pub fn http_addr(&self, store: usize) -> SocketAddr {
         self.at(store, HTTP_PORT)
+    }
+
+    /// A store's address for Redis clients.
+    pub fn resp_addr(&self, store: usize) -> SocketAddr {
+        self.at(store, RESP_PORT)
     }
 
     fn at(&self, store: usize, port: u16) -> SocketAddr {

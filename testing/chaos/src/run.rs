@@ -1,10 +1,11 @@
 //! Injects and heals one fault after another, measures recovery, and runs the final checks.
 //!
 //! Bank transfers run in transactions. Other workloads run on a strong namespace, an eventual one, and one that switches modes continuously.
-//! Faults that this machine does not support are reported as skipped.
+//! After the first rounds, those of [`crate::placed`] join them. Faults that this machine does not support are reported as skipped.
 
 use crate::faults::{Context, Fault, Kind};
 use crate::load::Load;
+use crate::placed::Placed;
 use crate::schedule::Schedule;
 use crate::testbed::{STORES, Testbed, TestbedOptions};
 use rdb_testkit::Error;
@@ -38,6 +39,8 @@ pub struct RunOptions {
     pub time: Option<Duration>,
     /// The maximum number of rounds, including skipped ones.
     pub rounds: Option<u32>,
+    /// The number of rounds before placement is enabled.
+    pub unplaced_rounds: u32,
     /// Timeouts as a multiple of the recovery targets.
     pub timeout_factor: u32,
     /// The testbed to run on.
@@ -242,7 +245,7 @@ async fn rounds(
     progress: &dyn Fn(String),
 ) -> Result<(), Error> {
     let mut schedule = Schedule::new(options.seed, &options.kinds, options.longest);
-    let (started, mut round) = (Instant::now(), 0);
+    let (started, mut round, mut placed) = (Instant::now(), 0, None);
 
     // Ensure that there is a history to check, even if the first faults are skipped.
     loads.strong.more(2 * CALM_WRITES).await?;
@@ -250,11 +253,15 @@ async fn rounds(
     loop {
         let late = options.time.is_some_and(|time| started.elapsed() >= time);
         if late || options.rounds.is_some_and(|rounds| round >= rounds) {
-            return Ok(());
+            break;
         }
         let Some((kind, mut fault)) = schedule.next() else {
-            return Ok(());
+            break;
         };
+        if round == options.unplaced_rounds {
+            placed = Some(Placed::start(cluster, options.seed).await?);
+            progress("placement is enabled".to_owned());
+        }
         round += 1;
         let times = summary.kinds.entry(kind.name()).or_default();
         let head = format!("round {round:>3} {:<13}", kind.name());
@@ -269,6 +276,7 @@ async fn rounds(
             load: &loads.strong,
             eventual: &loads.eventual,
             switched: &loads.switched,
+            placed: placed.as_mut(),
         };
         let report = one_round(options, fault.as_mut(), &mut ctx, loads, times).await;
         let report =
@@ -276,6 +284,10 @@ async fn rounds(
         progress(report);
         loads.strong.rotate_keys();
     }
+    if let Some(placed) = placed {
+        progress(placed.check(cluster).await?);
+    }
+    Ok(())
 }
 
 /// Injects a fault, heals it and waits for full recovery. Returns the round's report.
@@ -293,6 +305,9 @@ async fn one_round(
     ctx.load.more(CALM_WRITES).await?;
     let (failed_before, ids_before) = (ctx.load.errors(), ctx.cluster.ids());
 
+    if let Some(placed) = &mut ctx.placed {
+        line(&mut report, &placed.change(ctx.cluster).await?);
+    }
     let injected = fault.inject(ctx).await?;
     line(&mut report, &injected.description);
     let watched = fault.watch(ctx).await?;
@@ -353,6 +368,9 @@ async fn one_round(
         }
     }
     ctx.cluster.converged(ctx.eventual).await?;
+    if let Some(placed) = &ctx.placed {
+        placed.recovered(ctx.cluster).await?;
+    }
     loads.bank.more(5).await?;
     // Wait for the switch that the fault interrupted, and for one in the other direction.
     loads.switching.more(2).await?;
@@ -394,7 +412,7 @@ async fn final_checks(
     Ok(format!("{report}; {switches}\nreplicas: {replicas}"))
 }
 
-/// Writes the history to `history.txt`, one call per line, for debugging a violation.
+/// Writes the history to `history.txt`, or to `history-NAMESPACE.txt`, one call per line, for debugging a violation.
 pub(crate) fn write_history(loaded: &History, dir: &Path) {
     let mut text = String::from("# invoked_ns returned_ns process key operation: outcome\n");
     for call in loaded.recorder.calls() {
@@ -405,6 +423,10 @@ pub(crate) fn write_history(loaded: &History, dir: &Path) {
             call.invoked_ns, call.process, call.key, call.op, call.outcome
         );
     }
+    let name = match loaded.options.namespace.as_str() {
+        "default" => "history.txt".to_owned(),
+        other => format!("history-{other}.txt"),
+    };
     // Best effort: the verdict is reported even without the file.
-    let _ = fs::write(dir.join("history.txt"), text);
+    let _ = fs::write(dir.join(name), text);
 }

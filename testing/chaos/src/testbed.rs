@@ -15,9 +15,11 @@ use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::node::Node;
+use rdb_testkit::ports::Port;
 use rdb_testkit::security;
 use rdb_testkit::workload::History;
 use rdb_testkit::workload::registers::FlareDb;
+use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,6 +71,8 @@ pub struct Testbed {
     /// The host of each store.
     hosts: Vec<usize>,
     clients: Vec<Client>,
+    /// The Redis port of each host, if the hosts have no network namespaces.
+    resp_ports: Vec<Port>,
     /// Describes the network and disks in use.
     pub description: String,
 }
@@ -124,6 +128,7 @@ impl Testbed {
             run_dir,
             hosts: Vec::new(),
             clients: Vec::new(),
+            resp_ports: (0..HOSTS).map(|_| Port::take()).collect::<Result<_, _>>()?,
             description,
         };
         (0..STORES).try_for_each(|host| testbed.place_next(host))?;
@@ -139,7 +144,11 @@ impl Testbed {
 
     /// Gives the first store that has no host yet the network and disk of `host`.
     fn place_next(&mut self, host: usize) -> Result<(), Error> {
-        let node = self.cluster.node_mut(self.hosts.len());
+        let store = self.hosts.len();
+        self.hosts.push(host);
+        let resp_addr = self.resp_addr(store).to_string();
+        let node = self.cluster.node_mut(store);
+        node.set_flag("--resp-addr", &resp_addr);
         let mut wrapper = Vec::new();
         if let Network::Namespaces(net) = &self.network {
             node.set_addrs(net.addr(host), net.http_addr(host));
@@ -152,13 +161,20 @@ impl Testbed {
         if let Ok(disks) = &self.disks {
             node.set_data_dir(disks.path(host).join("data"));
         }
-        self.hosts.push(host);
         self.clients.push(security::client(ClientOptions {
             request_timeout: Duration::from_secs(3),
             retry: RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() },
             ..ClientOptions::new([node.addr().to_string()])
         })?);
         Ok(())
+    }
+
+    /// A store's address for Redis clients.
+    pub fn resp_addr(&self, store: usize) -> SocketAddr {
+        match &self.network {
+            Network::Namespaces(net) => net.resp_addr(self.hosts[store]),
+            Network::Proxies(_) => self.resp_ports[self.hosts[store]].addr(),
+        }
     }
 
     /// Whether a store that joins can be partitioned. Proxies connect only the initial stores.

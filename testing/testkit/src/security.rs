@@ -29,7 +29,8 @@ pub fn secure_everything() -> Result<TempDir, Error> {
     Ok(dir)
 }
 
-pub(crate) fn everywhere() -> Option<&'static Authority> {
+/// The authority of [`secure_everything`], once that has been called.
+pub fn everywhere() -> Option<&'static Authority> {
     EVERYWHERE.get()
 }
 

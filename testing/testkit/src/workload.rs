@@ -76,7 +76,8 @@ impl WorkloadOptions {
         format!("{}unique/", self.prefix)
     }
 
-    fn register(&self, key: u64) -> String {
+    /// The key of a register.
+    pub fn register(&self, key: u64) -> String {
         format!("{}register/{key:06}", self.prefix)
     }
 }

@@ -119,6 +119,12 @@ impl Change {
     /// Destroys the leaver's disk. Eventual writes that only the leaver holds would be lost by design,
     /// so they replicate first.
     async fn destroy_leaver(&self, ctx: &mut Context<'_>) -> Result<(), Error> {
+        let mut paused = Vec::new();
+        if let Some(placed) = &ctx.placed {
+            placed.replicate_fully(ctx.cluster).await?;
+            paused.extend(placed.eventual.pause(self.leaver).await);
+            ctx.cluster.converged(&placed.eventual).await?;
+        }
         let _paused =
             futures::join!(ctx.eventual.pause(self.leaver), ctx.switched.pause(self.leaver));
         ctx.cluster.converged(ctx.eventual).await?;
@@ -297,9 +303,9 @@ impl Fault for Change {
             ctx.cluster.wait_ready(JOINER).await?;
             self.retire_leaver(ctx.cluster).await?;
             ctx.cluster.succeed(self.leaver);
-            let endpoint = ctx.cluster.addr(self.leaver).to_string();
-            for load in [ctx.load, ctx.eventual, ctx.switched] {
-                load.pin(self.leaver, &endpoint).await?;
+            let placed = ctx.placed.iter().flat_map(|it| [&it.strong, &it.eventual]);
+            for load in [ctx.load, ctx.eventual, ctx.switched].into_iter().chain(placed) {
+                load.pin(self.leaver, ctx.cluster).await?;
             }
             members_agree(ctx.cluster).await
         })
