@@ -8,7 +8,7 @@
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install uninstall up down demo try quick test verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
@@ -29,7 +29,7 @@ release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
 build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 
 help: ## list the targets
-	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, api-check, chaos, fuzz-parsers and image'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
@@ -71,6 +71,10 @@ quick: setup ## run rustfmt, clippy and the tests that start no process
 test: ## run the tests, with cargo-nextest if it is installed
 	@scripts/test-setup.sh && scripts/setup.sh
 	scripts/test.sh $(ARGS)
+
+test-forwarding: ## run the Redis and HTTP tests through a store without a replica (needs cargo-nextest)
+	@scripts/test-setup.sh && scripts/setup.sh
+	scripts/test.sh --forwarding $(ARGS)
 
 verify: ## check formatting, lints, doc links, scripts and dependencies
 	@scripts/verify-setup.sh && scripts/setup.sh
@@ -119,9 +123,9 @@ chaos-build:
 chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
 	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)
 
-chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth
+chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth, the last five with shards
 	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
-	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --longest 5 --patience 5 --secure $(ARGS)
+	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --unplaced-rounds 10 --longest 5 --patience 5 --secure $(ARGS)
 
 fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
 	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_
