@@ -12,6 +12,7 @@ use rdb_proto::convert;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
+use rdb_region::meta::modes::is_rolling_back;
 use rdb_region::meta::{self, MetaState, WriteRules};
 use rdb_region::placement;
 use rdb_runtime::disk_space::Level;
@@ -466,6 +467,14 @@ impl Namespaces {
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
         tables.require_wire_minor(rdb_proto::WIRE_MINOR_DELETES, "delete a namespace")?;
         let target_id = tables.namespace(&name).map(|row| NamespaceId(row.id));
+        let deletable = tables.namespace(&name).filter(|_| name != NamespaceName::DEFAULT);
+        if let Some(row) = deletable.filter(|row| is_rolling_back(row)) {
+            // The rollback may wait for a region that is lost, and every release rejects a deletion until it has ended. If the
+            // deletion then fails, the regions still follow the row's target, and serve nothing until they have.
+            let (namespace_id, attempt) = (row.id, row.attempt);
+            let end = raft::SettleTarget { namespace_id, attempt, ..Default::default() };
+            self.settle(end, deadline).await?;
+        }
         let delete = command::Kind::DeleteNamespace(raft::DeleteNamespaceCommand { name });
         let row = match self.change(delete, deadline).await {
             Err(error) if error.is_unknown() => self

@@ -4,6 +4,7 @@
 mod dry_run;
 pub(super) mod impact;
 mod listing;
+mod quorums;
 mod switching;
 
 use super::access::Access;

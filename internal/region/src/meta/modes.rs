@@ -269,7 +269,10 @@ pub(super) fn in_progress(row: &NamespaceRow) -> Error {
                 "; if it is waiting for a store that will not return: `flaredb ns set-mode {name} strong --accept-missing ID`"
             );
         }
-        (to, text)
+        (
+            to,
+            text + "; if a region is lost for good, delete the namespace or see `rdb-server --recover`",
+        )
     } else {
         let text = format!(
             "{name} is being switched from {mode} to {target}: wait until that is done, or cancel it with `flaredb ns set-mode {name} --cancel`"

@@ -6,7 +6,7 @@ use rdb_region::members::stores_from_wire;
 use rdb_region::meta::members::{is_abandoned, refused};
 use rdb_region::placement::{self, ALL, Role};
 use rdb_runtime::error::Error;
-use rdb_types::{RegionId, StoreId};
+use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
 
 /// The number of regions whose waits are listed for a store. The rest are counted.
@@ -77,7 +77,7 @@ impl View {
     }
 
     /// Whether dropping a region loses nothing, except on a `lost` store. A replica that has yet to apply a split still holds
-    /// the child's eventual writes.
+    /// the child's eventual writes, which matter unless their namespace is deleted.
     fn can_drop(&self, plan: &RegionPlan, lost: Option<StoreId>) -> bool {
         let region = RegionId(plan.id);
         let has_applied_splits = |holder: &StoreId| {
@@ -87,6 +87,8 @@ impl View {
         };
         let children =
             self.tables.plans.values().filter(|it| it.parent_id.max(it.home_id) == plan.id);
+        let is_deleted = |id| self.tables.row(NamespaceId(id)).is_some_and(|row| row.deleted);
+        let children = children.filter(|child| !is_deleted(child.namespace_id));
         let holders = self.tables.holders(region);
         let mut shared = children.flat_map(|child| self.tables.holders(RegionId(child.id)));
         self.tables.is_unused(region)

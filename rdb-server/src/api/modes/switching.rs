@@ -7,13 +7,13 @@
 //! Invariants: a dry run writes nothing, and `done` is reported only after every region has
 //! switched.
 
-use super::ModeService;
 use super::dry_run::{self, DryRun};
-use crate::api::namespaces::{find_row, voters};
+use super::{ModeService, quorums};
+use crate::api::namespaces::{find_row, holders, voters};
 use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
-use crate::stores::{Stores, poll_interval};
+use crate::stores::{Query, Stores, poll_interval};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rdb_proto::convert;
@@ -21,8 +21,8 @@ use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
 use rdb_region::members::stores_to_wire;
-use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
+use rdb_region::meta::{self, MetaState};
 use rdb_region::modes::reconciler::{progress_of, why_of};
 use rdb_region::modes::{RegionView, mode_name, regions, state, write_pause_us};
 use rdb_request::access::Principal;
@@ -76,6 +76,7 @@ impl Switching {
             let change = self.dry_run(&set, caller, deadline).await?;
             return Ok(futures::stream::iter([Ok(change)]).boxed());
         }
+        self.check_quorums(&set, deadline).await?;
         let row = self.namespaces.set_target(set, deadline).await?;
         if !request.wait || !is_switching(&row) {
             let others = match self.regions.of_namespace(&row).filter(|_| row.shard.is_none()) {
@@ -104,6 +105,21 @@ impl Switching {
         };
         tasks::spawn(watcher.run(row));
         Ok(ReceiverStream::new(receiver).boxed())
+    }
+
+    /// Checks the regions of a request that would start a switch. Without placement they have the meta region's voters.
+    async fn check_quorums(&self, set: &SetTarget, deadline: Instant) -> Result<(), Error> {
+        if set.cancel || self.namespaces.tables().placement().is_none() {
+            return Ok(());
+        }
+        let tables = self.namespaces.refresh(deadline).await;
+        let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let starts = |row: &&NamespaceRow| !is_switching(row) && row.mode != set.mode;
+        let Some(row) = tables.namespace(&set.name).filter(starts) else { return Ok(()) };
+        let mut stores = holders(&tables, row);
+        stores.retain(|store| !self.regions.is_silent(*store));
+        let query = Query::brief().of(tables.regions_of(row));
+        quorums::check(&tables, row, &self.stores.query(stores, &query).await)
     }
 
     async fn dry_run(
@@ -265,10 +281,13 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, accept_missing: &[u32], voters: 
         end.waiting_for.iter().chain(accept_missing).copied().collect();
     let missing_voters = voters.iter().filter(|voter| suggested_missing.contains(voter)).count();
     let suggested_missing: Vec<String> = suggested_missing.iter().map(u32::to_string).collect();
-    let undone = if is_rolling_back(row) {
-        format!("it is being undone, after which the namespace is {from}")
+    let (undone, outcome) = if is_rolling_back(row) {
+        let text = format!(
+            "it is being undone, and keys may be {to} until `flaredb ns modes` shows the namespace as stable"
+        );
+        (text, Outcome::Unknown)
     } else {
-        format!("the namespace is {from} as before")
+        (format!("the namespace is {from} as before"), Outcome::NotApplied)
     };
     let mut hint = String::new();
     if !stores.is_empty() && to != "eventual" {
@@ -299,7 +318,7 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, accept_missing: &[u32], voters: 
         .with("to", to)
         .with("why", &end.why)
         .with("stores", stores.join(","))
-        .outcome(Outcome::NotApplied)
+        .outcome(outcome)
 }
 
 /// Watches one switch for one caller.
@@ -353,6 +372,11 @@ impl Watcher {
                 && known.attempt >= row.attempt
             {
                 row = known.clone();
+            }
+            if row.deleted {
+                let error = meta::not_found(&row.name).without_outcome();
+                let _ = self.changes.send(Err(ApiError::idempotent(error))).await;
+                break;
             }
             let views = self.switching.views(&row, &tables, &self.others);
             match attempt_state(&row, self.attempt) {
@@ -528,6 +552,15 @@ mod tests {
         let error = aborted(&row, &end(4, false), &[2], &[1, 2, 3]);
         assert!(!error.message.contains("--accept-missing"), "{error}");
         assert!(error.message.contains("once store 3 is reachable"), "{error}");
+    }
+
+    #[test]
+    fn an_aborted_switch_is_not_applied_only_once_it_is_rolled_back() {
+        let is_unknown = |settled_attempt| {
+            aborted(&row(EVENTUAL, EVENTUAL, 5, settled_attempt), &end(4, false), &[], &[])
+                .is_unknown()
+        };
+        assert!(is_unknown(3) && !is_unknown(5));
     }
 
     #[test]
