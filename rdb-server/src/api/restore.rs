@@ -3,6 +3,7 @@
 //! The client drives the steps, and any store accepts each one. [`rdb_region::apply::restore`] has
 //! the rules that make them safe to repeat, also in the region to which the namespace has moved.
 
+mod progress;
 mod shards;
 mod step;
 

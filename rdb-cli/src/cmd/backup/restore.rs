@@ -117,6 +117,10 @@ impl Restore {
                 ));
                 continue;
             }
+            if job.run.target.finishing && job.run.target.source == job.source {
+                finish_earlier(&client, &job.run).await?;
+                continue;
+            }
             while !matches!(blocks.next().transpose()?, Some(Kind::Namespace(it)) if it == job.summary.namespace)
             {
             }
@@ -181,11 +185,25 @@ async fn abort(shared: &Shared) -> Result<(), Error> {
     }
     let mut out = Output::list(shared.output, &["ABORTED"]);
     for run in runs {
-        run.begin(&client, backup::Begin::default()).await?;
-        run.finish(&client).await?;
+        match (run.target.finishing, run.target.source) {
+            (false, _) => {
+                run.begin(&client, backup::Begin::default()).await?;
+                run.finish(&client).await?;
+            }
+            (true, 0) => run.finish_earlier(&client).await?,
+            (true, _) => {
+                finish_earlier(&client, &run).await?;
+                continue;
+            }
+        }
         let name = run.name;
+        let after = client.inspect_restore(vec![name.clone()]).await?.targets;
+        let state = match after.iter().all(|it| it.keys == 0) {
+            true => "is empty, strong and open again",
+            false => "is strong and open again, and keeps the keys of the shards that were open",
+        };
         exit::note(&format!(
-            "flaredb: {name} is empty, strong and open again; check its policies with `flaredb ns describe {name}`"
+            "flaredb: {name} {state}; check its policies with `flaredb ns describe {name}`"
         ));
         out.add(Item {
             json: json!({ "name": name }),
@@ -194,6 +212,15 @@ async fn abort(shared: &Shared) -> Result<(), Error> {
         })?;
     }
     out.end()
+}
+
+async fn finish_earlier(client: &Client, run: &Run) -> Result<(), Error> {
+    run.finish_earlier(client).await?;
+    exit::note(&format!(
+        "flaredb: an interrupted restore had loaded all of {} and opened a part of it, and is now finished",
+        run.name
+    ));
+    Ok(())
 }
 
 async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), Error> {

@@ -1,11 +1,14 @@
 //! Runs one step of a restore in the shards of a namespace. They may split meanwhile: a child inherits the restore's phase.
 
-use super::RestoreService;
+use super::{RestoreService, progress};
 use bytes::Bytes;
 use rdb_proto::backup::restore_request::Step;
-use rdb_proto::backup::{Conflicts, Records, RestoreRequest};
+use rdb_proto::backup::{Conflicts, Records, RestoreRequest, RestoreResponse};
 use rdb_proto::raft::{NamespaceRow, RestoreReply};
-use rdb_runtime::error::Error;
+use rdb_region::meta::shards;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::KeyRange;
+use rdb_types::Reason;
 use rdb_types::element::user_key;
 use tokio::time::Instant;
 
@@ -44,20 +47,66 @@ impl RestoreService {
                 )
                 .await?
             }
-            step => {
-                let request = &with(step);
-                let run = |shard| async move {
-                    self.restore_shard(&shard, request.clone(), deadline).await
-                };
-                self.router
-                    .at_each_shard(root, deadline, run)
-                    .await?
-                    .into_iter()
-                    .map(|(reply, _)| reply)
-                    .collect()
+            Some(step @ Step::Begin(_)) => {
+                self.step_checked(root, with(Some(step)), deadline).await?
             }
+            Some(step @ Step::Finish(_)) => {
+                let request = with(Some(step));
+                match self.step_shards(root, request.clone(), &[], deadline).await {
+                    // An abort may have left that shard out.
+                    Err(error) if error.reason == Reason::AlreadyExists => {
+                        self.step_checked(root, request, deadline).await?
+                    }
+                    finished => finished?.0,
+                }
+            }
+            None => self.step_shards(root, None, &[], deadline).await?.0,
         };
-        Ok(replies.into_iter().reduce(add).unwrap_or_default())
+        let responses = || replies.iter().filter_map(|reply| reply.response);
+        let response = RestoreResponse {
+            leftover_keys: responses().map(|it| it.leftover_keys).sum(),
+            expired: responses().map(|it| it.expired).sum(),
+        };
+        let parts = Vec::from_iter(replies.iter().filter_map(|reply| reply.target));
+        Ok(RestoreReply { response: Some(response), target: Some(progress::combine(&parts)) })
+    }
+
+    /// Inspects all shards, and then sends a first or last step to those that must take it.
+    async fn step_checked(
+        &self,
+        root: &NamespaceRow,
+        request: Option<RestoreRequest>,
+        deadline: Instant,
+    ) -> Result<Vec<RestoreReply>, Error> {
+        let (replies, ranges) = self.step_shards(root, None, &[], deadline).await?;
+        let Some(RestoreRequest { restore_id, step: Some(step), .. }) = &request else {
+            return Ok(replies);
+        };
+        let parts = Vec::from_iter(replies.iter().map(|it| it.target.unwrap_or_default()));
+        let left_out = progress::left_out(*restore_id, step, &parts)?.into_iter().zip(ranges);
+        let left_out = Vec::from_iter(left_out.filter_map(|(is, keys)| is.then_some(keys)));
+        Ok(self.step_shards(root, request, &left_out, deadline).await?.0)
+    }
+
+    /// Sends a request to each shard in key order, but only inspects those in `left_out`. Also returns their ranges.
+    async fn step_shards(
+        &self,
+        root: &NamespaceRow,
+        request: Option<RestoreRequest>,
+        left_out: &[KeyRange],
+        deadline: Instant,
+    ) -> Result<(Vec<RestoreReply>, Vec<KeyRange>), Error> {
+        let run = |shard: NamespaceRow| {
+            let is_left_out = left_out.iter().any(|keys| keys.contains(&shards::start(&shard)));
+            let request = request.clone().filter(|_| !is_left_out);
+            async move { self.restore_shard(&shard, request, deadline).await }
+        };
+        let replies = self.router.at_each_shard(root, deadline, run).await;
+        let replies = replies.map_err(|error| match request {
+            Some(_) => partly_applied(error),
+            None => error,
+        })?;
+        Ok(replies.into_iter().map(|(reply, shard)| (reply, shards::range(&shard))).unzip())
     }
 
     async fn load_shards<I: Clone>(
@@ -79,20 +128,11 @@ impl RestoreService {
             }
         };
         let results = self.router.divide(root, items, (CONCURRENT_SHARDS, deadline), load).await;
-        results.into_iter().filter_map(Result::transpose).collect()
+        results.into_iter().filter_map(|it| it.map_err(partly_applied).transpose()).collect()
     }
 }
 
-fn add(mut sum: RestoreReply, reply: RestoreReply) -> RestoreReply {
-    if let Some((sum, more)) = sum.response.as_mut().zip(reply.response) {
-        sum.expired += more.expired;
-        sum.leftover_keys += more.leftover_keys;
-    }
-    if let Some((sum, more)) = sum.target.as_mut().zip(reply.target) {
-        sum.keys += more.keys;
-        if more.restoring && !sum.restoring {
-            (sum.restoring, sum.source) = (true, more.source);
-        }
-    }
-    sum
+/// Other shards may have taken the step that one has failed.
+fn partly_applied(error: Error) -> Error {
+    error.outcome(Outcome::Unknown)
 }

@@ -1,16 +1,14 @@
 //! Runs one step of a restore on this store's replicas of the namespace.
 
-use super::{RestoreService, invalid};
-use crate::api::namespaces::holders;
+use super::{RestoreService, invalid, progress};
 use crate::region::Region;
-use crate::stores::Query;
 use bytes::Bytes;
 use rdb_diagnostics::events::kind;
 use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::Step};
 use rdb_proto::events::Event;
 use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};
 use rdb_region::apply::restore;
-use rdb_region::meta::shards::root_id;
+use rdb_region::meta::shards::{self, root_id};
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{Kind, row_key};
@@ -77,15 +75,21 @@ impl RestoreStep<'_> {
     }
 
     fn target(&self) -> backup::Target {
-        let states = || self.regions.iter().filter_map(|region| state_in(region, self.row));
-        let usage = self.regions.iter().filter_map(|it| it.usage(NamespaceId(self.row.id)));
-        backup::Target {
-            mode: self.row.mode,
-            keys: usage.map(|(keys, _)| keys).sum(),
-            restoring: states().any(|state| state.is_restoring()),
-            source: states().find_map(|state| state.restore).map_or(0, |restore| restore.source),
-            replicas: self.row.replicas,
-        }
+        let part = |region: &Region| {
+            let state = state_in(region, self.row);
+            let restoring = state.as_ref().is_some_and(NamespaceState::is_restoring);
+            let restore = state.and_then(|state| state.restore).unwrap_or_default();
+            backup::Target {
+                mode: self.row.mode,
+                keys: region.usage(NamespaceId(self.row.id)).map_or(0, |(keys, _)| keys),
+                restoring,
+                source: restore.source,
+                replicas: self.row.replicas,
+                restore_id: restore.id,
+                finishing: false,
+            }
+        };
+        progress::combine(&Vec::from_iter(self.regions.iter().map(part)))
     }
 
     /// Returns how many records of an unfinished restore remain to be cleared.
@@ -196,6 +200,11 @@ impl RestoreStep<'_> {
     }
 
     async fn finish(&self) -> Result<(), Error> {
+        let (before, is_last) = (self.target(), shards::range(self.row).end.is_none());
+        // A step that ran out of time must get further when it is repeated.
+        if before.restore_id == self.id && !before.restoring && !is_last {
+            return Ok(());
+        }
         for region in &self.regions {
             let command = command::Kind::FinishRestore(raft::FinishRestore {
                 namespace_id: self.row.id,
@@ -207,8 +216,9 @@ impl RestoreStep<'_> {
         let source = self.target().source;
         self.check_still_holds()?;
         match source {
-            0 => self.record(kind::RESTORE_ABORTED, "was aborted: it is empty"),
-            _ => self.record(kind::RESTORE_FINISHED, "has finished"),
+            0 => self.record(kind::RESTORE_ABORTED, "was aborted: its records are deleted"),
+            _ if is_last => self.record(kind::RESTORE_FINISHED, "has finished"),
+            _ => {}
         }
         // The restore is complete. Waiting only spares the first readers a retry.
         let opened = async {
@@ -222,11 +232,10 @@ impl RestoreStep<'_> {
     }
 
     async fn is_closed_somewhere(&self) -> bool {
-        let query = Query::brief().of(self.regions.iter().map(Region::id));
-        let stores = holders(&self.service.namespaces.tables(), self.row);
-        let statuses = self.service.stores.query(stores, &query).await;
-        let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
-        let mut reports = regions.flat_map(|region| region.namespaces);
+        let (tables, ids) =
+            (self.service.namespaces.tables(), self.regions.iter().map(Region::id).collect());
+        let regions = self.service.stores.reports(&tables, ids).await;
+        let mut reports = regions.into_iter().flat_map(|region| region.namespaces);
         reports.any(|report| report.namespace_id == root_id(self.row) && report.restoring)
     }
 

@@ -26,6 +26,10 @@ impl Run {
 
     /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
     pub(super) async fn begin(&self, client: &Client, begin: backup::Begin) -> Result<(), Error> {
+        if self.target.restoring {
+            // The interrupted attempt may have left a switch running.
+            self.update_mode(client, 0, true).await?;
+        }
         self.switch_to(client, kv::Mode::Strong.into()).await?;
         loop {
             match self.step(client, Step::Begin(begin)).await {
@@ -63,6 +67,11 @@ impl Run {
         Ok(())
     }
 
+    /// Repeats the last step of the earlier attempt, which has opened only a part of the namespace.
+    pub(super) async fn finish_earlier(&self, client: &Client) -> Result<(), Error> {
+        Run { id: self.target.restore_id, ..Run::new(&self.name, self.target) }.finish(client).await
+    }
+
     async fn step(&self, client: &Client, step: Step) -> Result<RestoreResponse, ClientError> {
         let request = backup::RestoreRequest {
             namespace: self.name.clone(),
@@ -73,9 +82,14 @@ impl Run {
     }
 
     pub(super) async fn switch_to(&self, client: &Client, mode: i32) -> Result<(), Error> {
+        self.update_mode(client, mode, false).await
+    }
+
+    async fn update_mode(&self, client: &Client, mode: i32, cancel: bool) -> Result<(), Error> {
         let request = UpdateNamespaceModeRequest {
             namespace: self.name.clone(),
             mode,
+            cancel,
             wait: true,
             ..Default::default()
         };
