@@ -119,6 +119,7 @@ interface NamespaceStatus {
   mode: string;
   keys: string;
   bytes: string;
+  missing_regions: number;
   conflicts: string;
   max_lag_ms: string;
   mismatched_stores: number[];
@@ -130,6 +131,7 @@ interface Namespace {
   mode: string;
   keys: string;
   bytes: string;
+  missing_regions: number;
   replicas: number | "all";
   sharded: boolean;
   policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string };

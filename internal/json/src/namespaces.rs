@@ -166,6 +166,8 @@ pub struct Namespace {
     keys: Digits,
     bytes: Digits,
     regions: u32,
+    /// The regions that no replica reported. `keys`, `bytes` and `regions` leave them out.
+    missing_regions: u32,
     replicas: Replicas,
     /// Whether it can split by key range.
     sharded: bool,
@@ -196,6 +198,7 @@ impl From<raft::Namespace> for Namespace {
             keys: it.keys.into(),
             bytes: it.bytes.into(),
             regions: it.regions,
+            missing_regions: it.missing_regions,
             replicas: Replicas(it.replicas),
             sharded: it.sharded,
             restoring: it.restoring,

@@ -2,7 +2,7 @@
 
 use crate::text::mode;
 use crate::verdict::Verdict;
-use crate::view::{Region, keys, name, reports, switches, total};
+use crate::view::{Region, keys, missing_regions, name, reports, switches, total};
 use crate::{lag, regions};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::member_state_name;
@@ -102,6 +102,7 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "mismatched_stores": mismatches.remove(&row.id).unwrap_or_default(),
                 "replication_factor": replicas_json(row.replicas),
                 "keys": keys(answer, row.id).to_string(),
+                "missing_regions": missing_regions(answer, row),
                 "replicas": replicas,
             })
         })

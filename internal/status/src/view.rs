@@ -128,6 +128,11 @@ pub fn keys(answer: &ClusterStatusResponse, namespace: u32) -> u64 {
     total(answer, namespace, |report| report.keys)
 }
 
+/// The number of a namespace's regions that no store reports.
+pub(crate) fn missing_regions(answer: &ClusterStatusResponse, row: &NamespaceRow) -> usize {
+    regions_of(answer, row).into_iter().filter(|id| reports(answer, *id).next().is_none()).count()
+}
+
 /// A count of a namespace: the highest of each region's replicas, summed over the regions.
 pub(crate) fn total(
     answer: &ClusterStatusResponse,

@@ -249,7 +249,9 @@ impl Ns {
                 show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
             Ns::Describe { name } => {
-                show_namespace(shared, &client.describe_namespace(&name).await?)?
+                let namespace = client.describe_namespace(&name).await?;
+                warn_of_missing_regions(&namespace);
+                show_namespace(shared, &namespace)?;
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
             Ns::Update { name, replicas, sharded, dry_run: true, .. } => {
@@ -308,9 +310,20 @@ const NAMESPACE: &[&str] = &[
 fn show_namespaces(shared: &Shared, namespaces: Vec<raft::Namespace>) -> Result<(), Error> {
     let mut out = Output::list(shared.output, NAMESPACE);
     for namespace in &namespaces {
+        warn_of_missing_regions(namespace);
         out.add(namespace_item(namespace))?;
     }
     out.end()
+}
+
+fn warn_of_missing_regions(namespace: &raft::Namespace) {
+    let raft::Namespace { name, regions, missing_regions, .. } = namespace;
+    if *missing_regions > 0 {
+        exit::note(&format!(
+            "flaredb: the counts of {name} are incomplete, because {missing_regions} of its {} regions did not respond: see `flaredb region list -n {name}`",
+            regions + missing_regions
+        ));
+    }
 }
 
 fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Error> {
@@ -333,6 +346,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
     // No replica has reported a size.
     let known = |count: u64| match (namespace.regions, namespace.replicas) {
         (0, 1..) => "unknown".to_owned(),
+        (1.., _) if namespace.missing_regions > 0 => format!("{count}+"),
         _ => count.to_string(),
     };
     let mut json = json!(json::Namespace::from(namespace.clone()));

@@ -115,7 +115,7 @@ const policiesView = ({ policies, replicas, sharded }) =>
   ]);
 
 /** @param {Namespace} namespace */
-function quotaView({ name, keys, bytes, quota }) {
+function quotaView({ name, keys, bytes, missing_regions, quota }) {
   /**
    * @param {string} title
    * @param {string} used
@@ -126,6 +126,7 @@ function quotaView({ name, keys, bytes, quota }) {
   const usage = (title, used, limit, format) =>
     [title, Number(limit) ? [`${format(used)} of ${format(limit)}`, meter(`${title} quota used`, Number(used), Number(limit))] : `${format(used)}, no limit`];
   return [
+    missing_regions > 0 && notice("plain", `These counts leave out ${plural(missing_regions, "region")} that did not respond.`),
     facts([
       usage("Keys", keys, quota.max_keys, count),
       usage("Size", bytes, quota.max_bytes, size),

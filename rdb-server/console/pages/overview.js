@@ -39,12 +39,20 @@ function clusterOverview() {
   return [banner, verdict, h("div", { class: "columns" }, card("Stores", diagram), card("Requests", charts)), namespaces.card];
 }
 
+/**
+ * @param {string} keys
+ * @param {number} missing the regions that did not respond
+ */
+function keyCount(keys, missing) {
+  return missing ? [badge("warn", `${plural(missing, "region")} not counted`), " ", count(keys)] : count(keys);
+}
+
 function ownNamespaces() {
   const namespaces = namespaceTable(["Namespace", "Mode", ">Keys", ">Size"]);
   const banner = poll(2000, [namespaces.view], async () => {
     /** @type {{ namespaces: Namespace[] }} */
     const list = await call("/v1/namespaces");
-    namespaces.set(list.namespaces.map(({ name, mode, keys, bytes }) => ({ name, cells: [namespaceLink(name), modeBadge(mode), count(keys), size(bytes)] })));
+    namespaces.set(list.namespaces.map(({ name, mode, keys, bytes, missing_regions }) => ({ name, cells: [namespaceLink(name), modeBadge(mode), keyCount(keys, missing_regions), size(bytes)] })));
   });
   return [banner, notice("plain", prose("Cluster health needs a token with the grant `monitor`. These are the namespaces that your token can see.")), namespaces.card];
 }
@@ -80,7 +88,7 @@ function verdictView({ verdict, findings, notes, stores: all, regions, placement
  * @param {Status} status
  * @returns {NamedRow}
  */
-function namespaceRow({ name, mode, keys, bytes, conflicts, replicas, max_lag_ms, mismatched_stores }, { switches }) {
+function namespaceRow({ name, mode, keys, bytes, missing_regions, conflicts, replicas, max_lag_ms, mismatched_stores }, { switches }) {
   const target = switches.find((it) => it.namespace === name)?.to;
   /** @param {"lag_writes" | "lag_ms"} field */
   const worst = (field) => Math.max(0, ...(replicas ?? []).map((replica) => Number(replica[field])));
@@ -93,7 +101,7 @@ function namespaceRow({ name, mode, keys, bytes, conflicts, replicas, max_lag_ms
     cells: [
       namespaceLink(name),
       [modeBadge(mode), target && [" ", badge("warn", `switching to ${target}`)]],
-      count(keys),
+      keyCount(keys, missing_regions),
       size(bytes),
       replicas ? (isLate ? badge("warn", lag) : lag) : "–",
       Number(conflicts) ? h("a", { href: `/ui/namespaces/${name}/conflicts` }, plural(conflicts, "conflict")) : "none",

@@ -271,6 +271,8 @@ impl NamespaceService {
             if !reports.is_empty() {
                 *local = description(row, &reports);
             }
+            let missing = tables.shards_of(row).filter(|it| !newest.contains_key(&(row.id, it.id)));
+            local.missing_regions = missing.count() as u32;
         }
         described
     }
@@ -325,6 +327,7 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
         bytes: parts.iter().map(|part| part.bytes).sum(),
         regions: parts.len() as u32,
         restoring: parts.iter().any(|part| part.restoring),
+        missing_regions: 0,
         replicas: row.replicas,
         sharded: row.shard.is_some(),
     }
