@@ -5,9 +5,11 @@
 
 mod snapshot;
 mod types;
+mod written;
 
 pub use snapshot::{Snapshot, Watch};
 pub use types::{Copies, Databases, Namespace, Settings, Support};
+pub use written::WrittenRanges;
 
 use crate::jobs::Reservation;
 use bytes::Bytes;
@@ -31,6 +33,7 @@ use rdb_request::locate::Locate;
 use rdb_request::operation::Operation;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
 use rdb_types::Record;
 use rdb_types::collection::Kind;
 use std::collections::BTreeSet;
@@ -299,10 +302,13 @@ pub trait Operations {
         reset: bool,
     ) -> Pending<'a, Vec<SlowRequest>>;
 
+    /// The range of the shard that holds a key, by the local metadata. Without shards, it is all keys.
+    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange;
+
     /// Polls the stores for the writes acknowledged so far. Each item has the number of stores that have yet to respond.
     fn count_copies<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespaces: &'a BTreeSet<String>,
+        written: &'a WrittenRanges,
     ) -> Pending<'a, BoxStream<'a, (Copies, usize)>>;
 }

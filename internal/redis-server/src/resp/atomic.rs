@@ -8,6 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
+use rdb_redis::pubsub;
 use rdb_redis::reply::Reply;
 use rdb_runtime::error::Error;
 use tokio_util::sync::CancellationToken;
@@ -46,9 +47,28 @@ pub(super) fn client(session: &Session) -> Client {
     }
 }
 
+/// Runs a job, and records the keys that it may have written.
+async fn submit(session: &mut Session, job: Job) -> Result<Done, Error> {
+    let (mut keys, mut may_write_any) = (Vec::new(), false);
+    for (command, args) in job.commands.iter().filter(|(command, _)| command.writes) {
+        let named = command.keys_of(args);
+        // In a sharded namespace, a script stays in the group of the keys that it names.
+        may_write_any |= named.is_empty() && !pubsub::has(command);
+        keys.extend_from_slice(&named);
+    }
+    let done = session.shared.redis.run_job(&client(session), job).await;
+    if done.as_ref().err().is_none_or(Error::is_unknown) {
+        keys.iter().for_each(|key| session.record_write(key));
+        if may_write_any {
+            session.written.add_all(&session.namespace);
+        }
+    }
+    done
+}
+
 /// Returns the replies, or `None` if a watched key has changed.
-pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
-    Ok(session.shared.redis.run_job(&client(session), job).await?.replies)
+pub(super) async fn run(session: &mut Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
+    Ok(submit(session, job).await?.replies)
 }
 
 /// Runs a command outside a transaction. If that sets [`Session::blocked`], the result is not its reply.
@@ -58,7 +78,7 @@ pub(super) async fn run_one(
     args: Args,
 ) -> Outcome {
     let job = Job { may_block: is_blocking(command), ..Job::of(vec![(command, args)]) };
-    let done = session.shared.redis.run_job(&client(session), job).await?;
+    let done = submit(session, job).await?;
     if done.blocked.is_none() {
         return Ok(done.into_reply());
     }

@@ -90,7 +90,9 @@ impl Session {
         let client = Client { namespace, ..atomic::client(self) };
         let done =
             self.shared.redis.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
-        self.used_namespaces.insert(client.namespace);
+        self.written.add(&client.namespace, &to, || {
+            self.shared.redis.store.range_of(&client.namespace, &to)
+        });
         Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
@@ -112,7 +114,6 @@ impl Session {
         if namespace != self.namespace && self.subscriber.is_some() {
             return err("channels belong to a database: unsubscribe before SELECT");
         }
-        self.note_namespace();
         (self.database, self.namespace) = (number, namespace);
         Ok(Reply::ok())
     }

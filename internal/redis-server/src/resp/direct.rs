@@ -26,7 +26,7 @@ const MAX_READ_BYTES: u64 = 32 << 20;
 type ToReply = fn(&TxnResult) -> Reply;
 
 /// Runs a batch from the front of `commands`. Returns no replies if the first command is of another kind.
-pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) -> Vec<Reply> {
     let redis = &session.shared.redis;
     let most_reads =
         (MAX_READ_BYTES / redis.store.settings().max_value_bytes.max(1)).clamp(1, 512) as usize;
@@ -41,8 +41,13 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
     if writes.is_empty() {
         return Vec::new();
     }
-    commands.drain(..writes.len());
+    let count = writes.len();
     let results = redis.store.write_all(&session.context(), &session.namespace, writes).await;
+    for (args, result) in commands.drain(..count).zip(&results) {
+        if result.as_ref().err().is_none_or(Error::is_unknown) {
+            session.record_write(&args[1]);
+        }
+    }
     let replies = results.into_iter().zip(to_replies).map(|(result, to_reply)| match result {
         Ok(result) => to_reply(&result),
         Err(error) => Failure::Api(error).into(),
@@ -50,7 +55,7 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
     replies.collect()
 }
 
-async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
+async fn get_all(session: &mut Session, gets: Vec<Args>) -> Vec<Reply> {
     let redis = &session.shared.redis;
     let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
     let records = loop {

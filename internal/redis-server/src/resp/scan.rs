@@ -181,7 +181,7 @@ impl Session {
         let namespaces = databases::all(redis).await?.into_values().collect();
         let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
         for namespace in namespaces {
-            self.used_namespaces.insert(namespace.clone());
+            self.written.add_all(&namespace);
             self.flush(&namespace).await?;
         }
         Ok(Reply::ok())

@@ -10,6 +10,7 @@ use super::{Shared, direct, server_commands};
 use crate::channels::Subscriber;
 use crate::clients::Listing;
 use crate::jobs::{Job, Reservation, Watched, is_blocking};
+use crate::store::WrittenRanges;
 use bytes::Bytes;
 use multi::Multi;
 use rdb_diagnostics::subject::Subject;
@@ -23,7 +24,7 @@ use rdb_request::context::{Caller, Credentials, RequestContext, require_tls};
 use rdb_runtime::tasks;
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -39,8 +40,7 @@ pub(super) struct Session {
     pub(super) namespace: String,
     /// The number of `namespace`, or 0 if it has none.
     pub(super) database: i64,
-    /// The namespaces that the connection may have written to, as of [`Session::note_namespace`].
-    pub(super) used_namespaces: BTreeSet<String>,
+    pub(super) written: WrittenRanges,
     pub(super) names: Names,
     pub(super) listing: Arc<Listing>,
     /// `None` without subscriptions.
@@ -54,8 +54,6 @@ pub(super) struct Session {
     pub(super) is_closing: bool,
     /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
     has_logged_in: bool,
-    /// Whether a command may have written since [`Session::note_namespace`].
-    may_have_written: bool,
     /// Whether `listing` is up to date.
     is_described: bool,
     multi: Option<Multi>,
@@ -100,11 +98,10 @@ impl Session {
             origin,
             namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
             database: 0,
-            used_namespaces: BTreeSet::new(),
+            written: WrittenRanges::default(),
             names: Names::default(),
             listing,
             subscriber: None,
-            may_have_written: false,
             is_described: false,
             is_resp3: false,
             output: Output::default(),
@@ -151,11 +148,9 @@ impl Session {
         !self.watched.is_empty()
     }
 
-    /// Brings `used_namespaces` up to date.
-    pub(super) fn note_namespace(&mut self) {
-        if std::mem::take(&mut self.may_have_written) {
-            self.used_namespaces.insert(self.namespace.clone());
-        }
+    pub(super) fn record_write(&mut self, key: &Bytes) {
+        let shard = || self.shared.redis.store.range_of(&self.namespace, key);
+        self.written.add(&self.namespace, key, shard);
     }
 
     pub(super) fn send(&mut self, reply: Reply) {
@@ -243,7 +238,6 @@ impl Session {
                 replies = Box::pin(self.run_merged(commands)).await;
             }
             if !replies.is_empty() {
-                self.may_have_written = true;
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
         }
@@ -298,7 +292,6 @@ impl Session {
                 self.end_transaction();
             }
         })?;
-        self.may_have_written |= command.writes;
         let is_subscriber_mode = self.is_in_subscriber_mode();
         match (command.handler, &mut self.multi) {
             (Handler::Control, _) => self.control(command.name, &args).await,
@@ -321,7 +314,12 @@ impl Session {
                 Ok(Reply::ok())
             }
             (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
-            (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
+            (Handler::Whole(_), None) => {
+                if command.writes {
+                    self.written.add_all(&self.namespace);
+                }
+                self.run_on_all_keys(command.name, &args).await
+            }
             (_, None) if may_name_database(command, &args) => self.copy(command, args).await,
             (Handler::Data(_), None) => atomic::run_one(self, command, args).await,
         }
@@ -368,11 +366,10 @@ impl Session {
                     self.origin.clone(),
                 );
                 let was_subscribed = self.subscriber.is_some();
-                self.note_namespace();
                 *self = Session {
                     output: std::mem::take(&mut self.output),
                     has_logged_in: self.has_logged_in,
-                    used_namespaces: std::mem::take(&mut self.used_namespaces),
+                    written: std::mem::take(&mut self.written),
                     ..fresh
                 };
                 if was_subscribed {

@@ -3,7 +3,7 @@
 use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::Redis;
-use crate::store::Copies;
+use crate::store::{Copies, WrittenRanges};
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_redis::args::integer;
@@ -11,7 +11,6 @@ use rdb_redis::reply::Reply;
 use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use rdb_types::counter::parse_integer;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -21,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub(super) struct Wait {
     redis: Arc<Redis>,
     context: RequestContext,
-    namespaces: BTreeSet<String>,
+    written: WrittenRanges,
     /// For `WAITAOF`, whether this store must have synced the writes.
     local: Option<bool>,
     others: i64,
@@ -29,7 +28,7 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    pub(super) fn parse(session: &mut Session, args: &[Bytes]) -> Outcome<Wait> {
+    pub(super) fn parse(session: &Session, args: &[Bytes]) -> Outcome<Wait> {
         let (local, others, timeout_ms) = match args {
             [_, others, timeout_ms] => (None, integer(others)?, timeout_ms),
             [_, local, others, timeout_ms] => match (parse_integer(local), parse_integer(others)) {
@@ -45,9 +44,8 @@ impl Wait {
             Some(0) => Duration::MAX,
             Some(ms) => Duration::from_millis(ms.unsigned_abs()),
         };
-        session.note_namespace();
-        let (redis, namespaces) = (session.shared.redis.clone(), session.used_namespaces.clone());
-        Ok(Wait { redis, context: session.context(), namespaces, local, others, timeout })
+        let (redis, written) = (session.shared.redis.clone(), session.written.clone());
+        Ok(Wait { redis, context: session.context(), written, local, others, timeout })
     }
 
     /// The form for a transaction, which asks each store only once.
@@ -57,7 +55,7 @@ impl Wait {
 
     /// Replies with the numbers so far at the timeout, or once `stop` is cancelled.
     pub(super) async fn run(self, stop: CancellationToken) -> Result<Reply, Error> {
-        let mut counts = self.redis.store.count_copies(&self.context, &self.namespaces).await?;
+        let mut counts = self.redis.store.count_copies(&self.context, &self.written).await?;
         let mut copies = Copies::default();
         let wait = async {
             while let Some((latest, unanswered)) = counts.next().await {

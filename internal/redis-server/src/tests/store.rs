@@ -288,10 +288,13 @@ impl Operations for MapStore {
     fn slow_log<'a>(&'a self, _: &'a RequestContext, _: bool) -> Pending<'a, Vec<SlowRequest>> {
         unreachable!()
     }
+    fn range_of(&self, _: &str, _: &Bytes) -> rdb_storage::KeyRange {
+        rdb_storage::KeyRange::all()
+    }
     fn count_copies<'a>(
         &'a self,
         _: &'a RequestContext,
-        _: &'a BTreeSet<String>,
+        _: &'a crate::store::WrittenRanges,
     ) -> Pending<'a, BoxStream<'a, (Copies, usize)>> {
         unreachable!()
     }

@@ -3,13 +3,16 @@
 //! Invariant: a store is counted only on the evidence of a status report that was made after those writes.
 
 use super::RedisStore;
+use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
-use rdb_proto::raft::{NamespaceReport, RegionReport, VectorPart};
-use rdb_redis_server::store::Copies;
+use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionReport, VectorPart};
+use rdb_redis_server::store::{Copies, WrittenRanges};
+use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
 use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -104,19 +107,31 @@ impl Written {
 }
 
 impl RedisStore {
-    /// Polls the stores for the writes that this store has acknowledged in these namespaces. The stream yields after each
+    pub(super) fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
+        let shard = self
+            .namespaces
+            .tables()
+            .namespace(namespace)
+            .map(|root| self.router.shard_of(root, key));
+        shard.as_ref().map_or_else(KeyRange::all, shards::range)
+    }
+
+    /// Polls the stores for the writes that this store has acknowledged in these ranges. The stream yields after each
     /// response or failure, with the number of stores that have yet to give their first. It never ends.
     pub(crate) async fn count_copies(
         &self,
         context: &RequestContext,
-        namespaces: &BTreeSet<String>,
+        ranges: &WrittenRanges,
     ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
         let (mut written, mut stores) = (Vec::new(), BTreeSet::new());
         let everyone = || self.store.context().cluster.others().into_iter().chain([self.store_id]);
         let mut replicas = Vec::new();
-        for name in namespaces {
+        for name in ranges.namespaces() {
+            let is_written = |shard: &NamespaceRow| ranges.overlaps(name, &shards::range(shard));
             // In a strong namespace, this waits until the replica has applied the writes.
-            replicas.extend(self.keys.inspect_shards(context, name, Subject::Report).await?);
+            replicas.extend(
+                self.keys.inspect_shards(context, name, Subject::Report, is_written).await?,
+            );
         }
         let tables = self.namespaces.tables();
         for (replica, row) in replicas {
@@ -127,10 +142,8 @@ impl RedisStore {
             };
             let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
             for region in replica.report.map_or_else(own, |report| vec![report]) {
-                let reports = region
-                    .namespaces
-                    .iter()
-                    .filter(|it| it.namespace_id == rdb_region::meta::shards::root_id(row));
+                let reports =
+                    region.namespaces.iter().filter(|it| it.namespace_id == shards::root_id(row));
                 targets.extend(
                     reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
                 );
