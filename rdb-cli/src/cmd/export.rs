@@ -61,10 +61,6 @@ impl Export {
         }
         // A namespace that cannot be read produces no output at all.
         let (mut source, receipt) = Source::open(client, namespace, options, is_csv).await?;
-        if let Some(receipt) = receipt.filter(|_| self.stale) {
-            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
-            exit::note(&format!("flaredb: {staleness}"));
-        }
         let written = self.file.write(async |out| {
             let mut gzip = is_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
             let failed = |error| Error::io("cannot compress", &error);
@@ -92,6 +88,10 @@ impl Export {
             Ok(count)
         });
         let count = written.await?;
+        if let Some(receipt) = source.stalest(receipt).filter(|_| self.stale) {
+            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
+            exit::note(&format!("flaredb: {staleness}"));
+        }
         if self.file != Location::Standard {
             exit::note(&format!("flaredb: exported {count} records to {}", self.file));
         }

@@ -159,7 +159,9 @@ impl BackupService {
         started: &Started,
         created_at_ms: u64,
     ) -> Result<backup::Header, Error> {
-        let Started { tables, namespaces, .. } = started;
+        let Started { tables, namespaces, skipped, .. } = started;
+        let namespaces =
+            Vec::from_iter(namespaces.iter().filter(|(row, ..)| !skipped.contains(&row.name)));
         // An empty backup could replace a good one.
         if namespaces.is_empty() {
             let text = "every namespace has an unfinished restore, so there is nothing to back up: finish it, or run `flaredb backup restore --abort`";
@@ -243,8 +245,8 @@ impl Sender {
         self.send(Kind::Header(header)).await?;
         let mut pages_read = BTreeMap::<StoreId, u64>::new();
         for shards in started.namespaces.chunk_by(|one, other| one.0.name == other.0.name) {
-            self.totals.namespaces += 1;
             let row = &shards[0].0;
+            let is_skipped = started.skipped.contains(&row.name);
             let namespace = backup::Namespace {
                 name: row.name.clone(),
                 mode: row.mode,
@@ -254,15 +256,23 @@ impl Sender {
                 replicas: started.tables.placement().map(|_| row.replicas),
                 sharded: row.shard.is_some(),
             };
-            self.send(Kind::Namespace(namespace)).await?;
+            if !is_skipped {
+                self.totals.namespaces += 1;
+                self.send(Kind::Namespace(namespace)).await?;
+            }
             for (_, source, _) in shards {
                 let (number, mut is_last) = (pages_read.entry(*source).or_default(), false);
                 while !is_last {
                     *number += 1;
                     let page = started.views.read(*source, *number).await?;
                     is_last = page.is_last;
-                    self.send_records(page.records).await?;
+                    if !is_skipped {
+                        self.send_records(page.records).await?;
+                    }
                 }
+            }
+            if is_skipped {
+                continue;
             }
             if is_stale {
                 for (shard, ..) in shards {

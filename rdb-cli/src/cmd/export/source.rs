@@ -40,6 +40,8 @@ struct Scan {
     entries: VecDeque<KeyValue>,
     /// The cursor and the version of the first entry, if it is a collection that has been read in part.
     position: Option<(Bytes, u64)>,
+    /// The receipt with the highest staleness bound, among the pages after the first.
+    stalest: Option<Receipt>,
 }
 
 /// Fails for a collection, which CSV cannot hold.
@@ -52,6 +54,10 @@ fn not_for_csv(key: &[u8], type_name: &str) -> Error {
         "{} is a {type_name}, and CSV holds only strings: use --format jsonl, or a --prefix that leaves collections out",
         text::cell(key)
     ))
+}
+
+fn stalest(one: Option<Receipt>, other: Option<Receipt>) -> Option<Receipt> {
+    one.into_iter().chain(other).max_by_key(|it| it.staleness_bound_ms)
 }
 
 impl Source {
@@ -86,7 +92,8 @@ impl Source {
         let mut pages = client.scanner(namespace, options).single_snapshot().with_collections();
         let first = pages.next().await.transpose()?.unwrap_or_default();
         let (namespace, entries) = (namespace.to_owned(), first.entries.into());
-        let scan = Scan { client, namespace, read, is_csv, pages, entries, position: None };
+        let scan =
+            Scan { client, namespace, read, is_csv, pages, entries, position: None, stalest: None };
         Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv }, first.receipt))
     }
 
@@ -99,6 +106,14 @@ impl Source {
             Reader::Scan(scan) => scan.next().await?,
         };
         parts.map(|parts| parts.into_iter().map(|part| self.record(part)).collect()).transpose()
+    }
+
+    /// The receipt whose staleness bound covers all pages so far, given the `first`. Each shard has its own bound.
+    pub(super) fn stalest(self, first: Option<Receipt>) -> Option<Receipt> {
+        match self.reader {
+            Reader::Export(..) => first,
+            Reader::Scan(scan) => stalest(first, scan.stalest),
+        }
     }
 
     fn record(&mut self, part: collections::Part) -> Result<Record, Error> {
@@ -125,7 +140,9 @@ impl Scan {
             let Some(page) = self.pages.next().await else {
                 return Ok(None);
             };
-            self.entries = page?.entries.into();
+            let page = page?;
+            self.stalest = stalest(self.stalest.take(), page.receipt);
+            self.entries = page.entries.into();
         }
         let is_string = |entry: &&KeyValue| entry.r#type == ValueType::String as i32;
         let strings = self.entries.iter().take_while(is_string).count();
@@ -168,5 +185,20 @@ impl Scan {
             elements: page.elements,
             more,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_is_as_stale_as_its_stalest_shard() {
+        let receipt =
+            |staleness_bound_ms| Some(Receipt { staleness_bound_ms, ..Receipt::default() });
+        assert_eq!(
+            [receipt(900), None, receipt(5)].into_iter().fold(receipt(0), stalest),
+            receipt(900)
+        );
     }
 }

@@ -2,10 +2,10 @@
 
 use super::start::Started;
 use super::{BackupService, READER_TIMEOUT};
+use crate::region::is_stale;
 use crate::router::Pages;
-use bytes::Bytes;
 use rdb_proto::backup::CreateRequest;
-use rdb_proto::collections::ExportResponse;
+use rdb_proto::collections::{ExportRequest, ExportResponse};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::{Reason, StoreId};
@@ -20,12 +20,14 @@ impl BackupService {
     pub(in crate::api) async fn export_shards(
         &self,
         name: &str,
-        prefix: &Bytes,
+        export: &ExportRequest,
         deadline: Instant,
     ) -> Result<Pages<ExportResponse>, Error> {
+        // The sources do not check a session, so only current data is sure to satisfy one.
+        let stale = export.read.as_ref().is_some_and(|it| is_stale(it) && it.session.is_empty());
         let request =
-            CreateRequest { namespaces: vec![name.to_owned()], ..CreateRequest::default() };
-        let started = self.start_backup(&request, Some(prefix), deadline).await?;
+            CreateRequest { namespaces: vec![name.to_owned()], stale, ..CreateRequest::default() };
+        let started = self.start_backup(&request, Some(&export.prefix), deadline).await?;
         let (sender, pages) = mpsc::channel(1);
         tasks::spawn(async move {
             let sent = tokio::select! {

@@ -176,7 +176,8 @@ impl Session {
         for (row, regions) in &namespaces {
             let keys = layout::global_range(NamespaceId(row.id), &keys_of(row));
             // A stale backup saves what a survivor has, even if it has missed a switch.
-            let settled_attempt = if self.is_stale { 0 } else { row.settled_attempt };
+            let saves_any = self.is_stale && self.export_prefix.is_none();
+            let settled_attempt = if saves_any { 0 } else { row.settled_attempt };
             let (row, mut parts) = (&NamespaceRow { settled_attempt, ..row.clone() }, Vec::new());
             for region in regions {
                 parts.push(region.scan(row, region.part_of(&keys), &options, &mut waits).await?);

@@ -33,7 +33,7 @@ pub(super) struct Started {
     pub(super) views: Views,
     /// In the order of their ids, each with the store that supplies it. A sharded one has a row for each shard, in key order.
     pub(super) namespaces: Vec<(NamespaceRow, StoreId, Pinned)>,
-    /// The namespaces that are being restored.
+    /// The namespaces that are being restored. `namespaces` still has their open shards, whose pages must be read past.
     pub(super) skipped: Vec<String>,
     /// The namespaces that a stale backup's store does not hold.
     pub(super) absent: Vec<String>,
@@ -71,7 +71,7 @@ impl From<(StoreId, Error)> for Failure {
 }
 
 impl BackupService {
-    /// With `export_prefix`, the pages are those of an export.
+    /// With `export_prefix`, the pages are those of an export. A stale one needs no quorum, but reads other stores too.
     pub(super) async fn start_backup(
         &self,
         request: &backup::CreateRequest,
@@ -80,14 +80,12 @@ impl BackupService {
     ) -> Result<Started, Error> {
         let (mut failures, now) = (Failures::new(), Instant::now());
         let open_by = now + OPEN_TIMEOUT.min(deadline.duration_since(now) / 4);
+        let is_local = request.stale && export_prefix.is_none();
         loop {
             let began = Instant::now();
-            let attempt = match request.stale {
+            let attempt = match is_local {
                 true => self.attempt_stale(request, deadline).await,
-                false => {
-                    self.attempt((&request.namespaces, export_prefix), &failures, open_by, deadline)
-                        .await
-                }
+                false => self.attempt((request, export_prefix), &failures, open_by, deadline).await,
             };
             let took = began.elapsed();
             let (error, wait) = match attempt {
@@ -97,8 +95,7 @@ impl BackupService {
                 Err(Failure::At(store, error)) => {
                     let count = failures.entry(store).or_default();
                     *count += 1;
-                    let has_choice =
-                        !request.stale && self.namespaces.tables().placement().is_some();
+                    let has_choice = !is_local && self.namespaces.tables().placement().is_some();
                     if *count >= MAX_FAILURES || !has_choice {
                         return Err(error);
                     }
@@ -115,12 +112,16 @@ impl BackupService {
 
     async fn attempt(
         &self,
-        (names, export_prefix): (&[String], Option<&Bytes>),
+        (request, export_prefix): (&backup::CreateRequest, Option<&Bytes>),
         failures: &Failures,
         open_by: Instant,
         deadline: Instant,
     ) -> Result<Started, Failure> {
-        let mut tables = self.namespaces.refresh(deadline).await?;
+        let (names, is_stale) = (&request.namespaces, request.stale);
+        let mut tables = match is_stale {
+            true => self.namespaces.tables(),
+            false => self.namespaces.refresh(deadline).await?,
+        };
         let statuses: Statuses = self.stores.statuses(&tables).await;
         if tables.placement().is_some() {
             // An unreachable store delays the statuses.
@@ -133,15 +134,19 @@ impl BackupService {
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
         // A region that was just created has no replica yet.
         let mut plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;
-        plan.sources.values_mut().for_each(|open| open.export_prefix = export_prefix.cloned());
-        if !plan.unopened.is_empty() && Instant::now() < open_by {
+        for open in plan.sources.values_mut() {
+            (open.export_prefix, open.stale) = (export_prefix.cloned(), is_stale);
+            open.reports.retain(|_| !is_stale);
+        }
+        if !is_stale && !plan.unopened.is_empty() && Instant::now() < open_by {
             let text = "a replica of an eventual namespace is not open yet; try again";
             return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
         }
         let missed = &plan.missed | &plan.unopened;
         let views = self.open(plan.sources, names, deadline).await?;
         // Only a test cluster can have several regions and a store of an earlier release.
-        let can_hold = tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "pause writes").is_ok();
+        let can_hold =
+            !is_stale && tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "pause writes").is_ok();
         let has_several = plan.strong_regions.len() > 1;
         let pin = || views.step(|_| Step::Pin(true), deadline);
         let pins = if has_several && can_hold {
@@ -167,7 +172,7 @@ impl BackupService {
                 return Err(Failure::Raced(Error::new(Reason::NotReady, text), Duration::ZERO));
             }
         }
-        let started = Started::new(tables, views, rows, pins)?;
+        let started = Started::new(tables, views, rows, pins);
         Ok(Started { missed, spans_times: has_several && !can_hold, ..started })
     }
 
@@ -201,13 +206,9 @@ impl BackupService {
         let views = self.open([(me, open)].into(), &request.namespaces, deadline).await?;
         let pins = views.step(|_| Step::Pin(true), deadline).await?;
         let missed = tables.stores.keys().copied().filter(|store| *store != me).collect();
-        Ok(Started {
-            absent,
-            gaps,
-            missed,
-            spans_times,
-            ..Started::new(tables, views, rows, pins)?
-        })
+        let started = Started::new(tables, views, rows, pins);
+        gaps.retain(|gap| !started.skipped.contains(&gap.namespace));
+        Ok(Started { absent, gaps, missed, spans_times, ..started })
     }
 
     async fn open(
@@ -232,7 +233,7 @@ impl Started {
         views: Views,
         rows: Vec<NamespaceRow>,
         pins: BTreeMap<StoreId, BackupReply>,
-    ) -> Result<Started, Failure> {
+    ) -> Started {
         let mut pinned = BTreeMap::new();
         for (store, reply) in pins {
             pinned.extend(reply.pinned.into_iter().map(|it| (it.namespace_id, (store, it))));
@@ -245,15 +246,8 @@ impl Started {
             }
         }
         skipped.dedup();
-        if let Some((row, ..)) = namespaces.iter().find(|(row, ..)| skipped.contains(&row.name)) {
-            let text = format!(
-                "a restore of namespace {} is beginning or ending; try again, or run it again if it was interrupted",
-                row.name
-            );
-            return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
-        }
         let (absent, gaps, missed) = Default::default();
-        Ok(Started { tables, views, namespaces, skipped, absent, gaps, missed, spans_times: false })
+        Started { tables, views, namespaces, skipped, absent, gaps, missed, spans_times: false }
     }
 }
 
