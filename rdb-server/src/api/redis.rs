@@ -32,7 +32,7 @@ use rdb_redis::glob::Glob;
 use rdb_redis_server::Reservation;
 use rdb_redis_server::store::{
     Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Settings,
-    Snapshot, Store, Watch,
+    Snapshot, Store, Watch, WrittenRanges,
 };
 use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
@@ -41,6 +41,7 @@ use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::KeyRange;
 use rdb_types::collection::Kind;
 use rdb_types::{Record, StoreId};
 use std::collections::BTreeSet;
@@ -356,11 +357,15 @@ impl Operations for RedisStore {
         })
     }
 
+    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
+        self.range_of(namespace, key)
+    }
+
     fn count_copies<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespaces: &'a BTreeSet<String>,
+        written: &'a WrittenRanges,
     ) -> Pending<'a, BoxStream<'a, (Copies, usize)>> {
-        Box::pin(self.count_copies(context, namespaces).map_ok(StreamExt::boxed))
+        Box::pin(self.count_copies(context, written).map_ok(StreamExt::boxed))
     }
 }

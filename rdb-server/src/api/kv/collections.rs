@@ -108,7 +108,8 @@ impl KeyService {
             self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
             if self.catalog.is_sharded(name) {
-                return Box::pin(self.backup.export_shards(name_of(name), prefix, deadline)).await;
+                return Box::pin(self.backup.export_shards(name_of(name), &request, deadline))
+                    .await;
             }
             let pages = match try_here(
                 &self.router,

@@ -110,7 +110,7 @@ impl KeyService {
         context: &RequestContext,
         namespace: &str,
     ) -> Result<u64, Error> {
-        let replicas = self.inspect_shards(context, namespace, Subject::Count).await?;
+        let replicas = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
         Ok(replicas.iter().map(|(replica, _)| replica.keys).sum())
     }
 
@@ -135,12 +135,13 @@ impl KeyService {
         Some(answer.ok()?.only::<Replica>().await.ok()?.keys)
     }
 
-    /// Inspects a replica of each shard of a namespace, if it exists.
+    /// Inspects a replica of each wanted shard of a namespace, if it exists.
     pub(in crate::api) async fn inspect_shards(
         self: &Arc<Self>,
         context: &RequestContext,
         namespace: &str,
         subject: Subject,
+        is_wanted: impl Fn(&NamespaceRow) -> bool + Copy,
     ) -> Result<Vec<(Replica, NamespaceRow)>, Error> {
         let row = || self.namespaces.tables().namespace(namespace).cloned();
         let Some(root) = row().filter(|row| row.shard.is_some()) else {
@@ -154,10 +155,14 @@ impl KeyService {
         }
         self.check_rate(namespace)?;
         let inspect = |shard| async move {
+            if !is_wanted(&shard) {
+                return Ok(None);
+            }
             let answer = self.router.forward(&shard, request_for(subject), deadline).await?;
-            answer.only().await.map_err(Error::without_outcome)
+            answer.only().await.map(Some).map_err(Error::without_outcome)
         };
-        self.router.at_each_shard(&root, deadline, inspect).await
+        let replicas = self.router.at_each_shard(&root, deadline, inspect).await?;
+        Ok(replicas.into_iter().filter_map(|(replica, shard)| Some((replica?, shard))).collect())
     }
 
     /// Inspects the replica that serves this store's clients.
