@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 const KEPT: usize = 64;
 
 /// Skipped sequence ranges: (origin, first sequence) -> last sequence.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Skipped(BTreeMap<(StoreId, u64), u64>);
 
 impl Skipped {

@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// A round-trip time is the median of this many recent probes.
 const PROBES: usize = 5;
+/// Contact with a store is steady again this long after its last failed probe.
+const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 /// The time of the last contact with each store.
 pub struct Contacts {
@@ -22,6 +24,8 @@ pub struct Contacts {
     /// Milliseconds since `started`, plus one; 0: never.
     last_contact_ms: Vec<AtomicU64>,
     round_trips: Mutex<BTreeMap<StoreId, VecDeque<Duration>>>,
+    /// The last failed probe of each store that had been in contact before.
+    interrupted_at: Mutex<BTreeMap<StoreId, Instant>>,
 }
 
 impl Contacts {
@@ -31,6 +35,7 @@ impl Contacts {
             started: Instant::now(),
             last_contact_ms: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
             round_trips: Mutex::default(),
+            interrupted_at: Mutex::default(),
         }
     }
 
@@ -38,12 +43,20 @@ impl Contacts {
     pub fn probed(&self, store: StoreId, round_trip: Option<Duration>) {
         let mut round_trips = self.round_trips.lock();
         let Some(round_trip) = round_trip else {
-            round_trips.remove(&store);
+            let mut interrupted_at = self.interrupted_at.lock();
+            if round_trips.remove(&store).is_some() || interrupted_at.contains_key(&store) {
+                interrupted_at.insert(store, Instant::now());
+            }
             return;
         };
         let recent = round_trips.entry(store).or_default();
         recent.push_front(round_trip);
         recent.truncate(PROBES);
+    }
+
+    /// Whether no probe of `store` has failed lately. Failures before its first answer, as when a cluster starts, do not count.
+    pub fn is_steady(&self, store: StoreId) -> bool {
+        self.interrupted_at.lock().get(&store).is_none_or(|at| at.elapsed() >= STEADY_AFTER)
     }
 
     /// The median round-trip time to each store whose last probe succeeded.
@@ -144,5 +157,22 @@ mod tests {
         tokio::time::advance(Duration::from_secs(60)).await;
         call.await.unwrap();
         assert_eq!(contacts.age(store), Some(Duration::from_secs(59)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn contact_is_steady_some_time_after_the_last_failed_probe() {
+        let (contacts, store) = (Contacts::new(), StoreId::new(2).unwrap());
+        for (answers, is_steady) in [
+            (false, true),
+            (true, true),
+            (false, false),
+            (false, false),
+            (true, false),
+            (true, true),
+        ] {
+            tokio::time::advance(STEADY_AFTER / 2).await;
+            contacts.probed(store, answers.then_some(Duration::ZERO));
+            assert_eq!(contacts.is_steady(store), is_steady);
+        }
     }
 }

@@ -36,7 +36,7 @@ use rdb_region::eventual::reports::is_lost;
 use rdb_region::members::stores_to_wire;
 use rdb_region::state::NamespaceState;
 use rdb_region::switching::Members;
-use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp, VersionVector};
+use rdb_types::{Digest, Epoch, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of writes that a replica may lack when a seal begins: a few milliseconds' worth.
@@ -65,6 +65,8 @@ pub struct ReplicaReport {
     pub entry_bytes: u64,
     /// An estimate of the hidden rows that it must remove before it can promise.
     pub unswept_rows: u64,
+    /// The sequence numbers that have no write.
+    pub skipped: Skipped,
 }
 
 /// The leader's local inputs to a switch.
@@ -97,6 +99,14 @@ impl Facts<'_> {
         let Facts { state, desired, .. } = self;
         let wants_seal = desired.target == Mode::Strong || state.fence_due.is_some();
         wants_seal && state.mode == Mode::Eventual && state.sealing.is_none()
+    }
+
+    /// Whether a seal has yet to begin, and neither a switch nor the departure of a `retired` replica needs it.
+    fn drains_only_for_split(&self, retired: &BTreeSet<StoreId>) -> bool {
+        self.needs_drain()
+            && self.desired.target == Mode::Eventual
+            && self.state.pending_split.as_ref().is_some_and(|split| split.is_due)
+            && self.members.all.is_disjoint(retired)
     }
 
     /// Whether the operator has accepted a seal without `store`.
@@ -339,8 +349,11 @@ impl SwitchMachine {
         };
         let sizes = answers.values().flatten().map(|held| held.entry_bytes);
         let entry_bytes = sizes.max().unwrap_or_default();
-        let mut all_writes = VersionVector::new();
-        logs().for_each(|(vector, _)| all_writes.join(vector));
+        let (mut all_writes, mut skipped) = (VersionVector::new(), Skipped::default());
+        for held in answers.values().flatten() {
+            all_writes.join(&held.vector);
+            skipped.join(&held.skipped);
+        }
         let (mut missing, mut left_out) = (0, BTreeSet::new());
         self.waiting_for.clear();
         for (store, answer) in &answers {
@@ -351,14 +364,14 @@ impl SwitchMachine {
                     Some("it is removing the elements of a deleted collection".to_owned())
                 }
                 Ok(held) if is_lost(&held.vector, logs()) => {
-                    missing += held.vector.missing(&all_writes);
+                    missing += skipped.writes(&held.vector, &all_writes);
                     Some(
                         "it lacks writes that are no longer in any log, and needs an anti-entropy sync first"
                             .to_owned(),
                     )
                 }
                 Ok(held) => {
-                    let writes = held.vector.missing(&all_writes);
+                    let writes = skipped.writes(&held.vector, &all_writes);
                     missing += writes;
                     let max_missing = DRAINED_WRITES.min(DRAINED_BYTES / entry_bytes.max(1));
                     (writes > max_missing).then(|| format!("{writes} writes are missing there"))

@@ -13,7 +13,7 @@
 use super::Shared;
 use super::writer::{Job, SealWork};
 use bytes::Bytes;
-use rdb_proto::convert::{vector, vector_to_wire};
+use rdb_proto::convert::{skipped_to_wire, vector, vector_to_wire};
 use rdb_proto::raft::{
     AskSealing, FetchOrigins, FetchOriginsReply, SealingReply, peer_request, peer_response,
 };
@@ -100,6 +100,7 @@ fn reply_of(epoch: Epoch, state: &EventualState) -> SealingReply {
         last_timestamp: state.last_timestamp.0,
         truncated: vector_to_wire(&state.truncated),
         unswept_rows: state.unswept_rows,
+        skipped: skipped_to_wire(&state.skipped),
         entry_bytes: state.log_bytes / state.log_entries().max(1),
     }
 }

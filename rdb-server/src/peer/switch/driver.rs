@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rdb_proto::convert::vector;
+use rdb_proto::convert::{skipped, vector};
 use rdb_proto::raft::{
     self, AskSealing, SealingReply, SwitchProgress, SwitchStep, command, command_outcome,
     peer_request, peer_response,
@@ -284,6 +284,13 @@ impl Driver {
                     return;
                 }
                 let facts = committed.facts(namespace, &active.desired);
+                // A replica that is disconnected during a seal rejects writes until it reconnects, and a split can wait.
+                let must_wait = !peer.contacts.is_steady(from)
+                    && peer.cell().with(|summary| facts.drains_only_for_split(&summary.retired));
+                let answer = match answer {
+                    Ok(_) if must_wait => Err("it was unreachable a moment ago".to_owned()),
+                    answer => answer,
+                };
                 let effects = active.machine.on_response(facts, from, round, answer);
                 // A shard that waits for a store must not hold up those that do not.
                 if active.turn.is_some() && facts.needs_drain() && active.machine.is_held_up() {
@@ -373,6 +380,7 @@ fn decode_reply(reply: &SealingReply) -> Result<ReplicaReport, String> {
         truncated: vector(&reply.truncated).ok_or_else(invalid)?,
         entry_bytes: reply.entry_bytes,
         unswept_rows: reply.unswept_rows,
+        skipped: skipped(&reply.skipped).ok_or_else(invalid)?,
     })
 }
 

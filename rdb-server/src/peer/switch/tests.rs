@@ -447,3 +447,32 @@ fn outdated_attempt_is_ignored() {
     region.advance();
     assert_eq!(region.transcript(), ["< look"]);
 }
+
+#[test]
+fn sequence_numbers_that_a_crash_skipped_are_not_missing_writes() {
+    let mut region = Region::new(Mode::Eventual, Mode::Strong);
+    region.advance();
+    let mut restarted = held(&[(1, 65_540)], 0).unwrap();
+    restarted.skipped.add(store(1), 11, 65_537);
+    region.answer(1, Ok(restarted));
+    region.answer(2, held(&[(1, 65_540)], 0));
+    region.answer(3, held(&[(1, 10)], 0));
+    assert_eq!(region.machine.remaining_writes, 3);
+    assert!(region.state.sealing.is_some());
+}
+
+#[test]
+fn only_the_seal_of_a_split_can_wait_for_steady_contact() {
+    let can_wait = |target, is_due, retired: &[u64]| {
+        let Region { mut state, desired, members, .. } = Region::new(Mode::Eventual, target);
+        state.fence_due = Some(BTreeSet::new());
+        state.pending_split = Some(rdb_proto::raft::PendingSplit { is_due, ..Default::default() });
+        Facts { namespace: NamespaceId(7), state: &state, desired: &desired, members: &members }
+            .drains_only_for_split(&retired.iter().copied().map(store).collect())
+    };
+    assert!(can_wait(Mode::Eventual, true, &[]));
+    assert!(can_wait(Mode::Eventual, true, &[4]), "that store has left");
+    assert!(!can_wait(Mode::Eventual, true, &[3]));
+    assert!(!can_wait(Mode::Eventual, false, &[]));
+    assert!(!can_wait(Mode::Strong, true, &[]));
+}
