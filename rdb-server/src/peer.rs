@@ -262,7 +262,7 @@ impl Peer {
             stop: stop.clone(),
         });
         if region != RegionId::META {
-            tasks::spawn(driver::run(DriverCore {
+            tasks::spawn_vital(driver::run(DriverCore {
                 me: context.me,
                 peer: Arc::downgrade(&peer),
                 transport: context.transport.clone(),
@@ -278,15 +278,15 @@ impl Peer {
                 policies: context.policies.clone(),
                 stop: stop.clone(),
             };
-            tasks::spawn(reporter.run());
+            tasks::spawn_vital(reporter.run());
         }
-        tasks::spawn(monitor_replica(
+        tasks::spawn_vital(monitor_replica(
             Arc::downgrade(&peer),
             context.clock.clone(),
             context.fatal.clone(),
             stop.clone(),
         ));
-        tasks::spawn(propose_ticks(Arc::downgrade(&peer), context.clock.clone(), stop));
+        tasks::spawn_vital(propose_ticks(Arc::downgrade(&peer), context.clock.clone(), stop));
         Ok(peer)
     }
 

@@ -256,6 +256,7 @@ impl StoreCore {
         let live_config: LiveConfig = Arc::new(ArcSwap::from_pointee(config.clone()));
         let reloader = Reloader::new(live_config.clone());
         let (failed, _) = watch::channel(None);
+        tasks.report_panics_to(failed.clone());
         let (policies, metrics) = (Arc::<PolicyTable>::default(), Metrics::new());
         let desired_state = Arc::<DesiredState>::default();
         let context = PeerContext {
@@ -392,7 +393,7 @@ impl StoreCore {
         self.monitor_disk();
         self.upgrade_format();
         let core = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             let result = tokio::select! {
                 biased;
                 outdated = core.cluster.ended() => Err(outdated),
@@ -436,7 +437,7 @@ impl StoreCore {
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
         self.compare_clocks();
         let (hub, cluster) = (self.manager.hub().clone(), self.cluster.clone());
-        self.tasks.spawn(hub.run(
+        self.tasks.spawn_vital(hub.run(
             move || cluster.others(),
             self.transport.clone(),
             self.incarnation,
@@ -457,9 +458,9 @@ impl StoreCore {
         }
         self.follow_meta_clock();
         let scrub = self.manager.clone().scrub_in_background();
-        self.tasks.spawn(scrub);
-        self.tasks.spawn(self.manager.clone().enforce_budgets());
-        self.tasks.spawn(self.manager.clone().send_heartbeats());
+        self.tasks.spawn_vital(scrub);
+        self.tasks.spawn_vital(self.manager.clone().enforce_budgets());
+        self.tasks.spawn_vital(self.manager.clone().send_heartbeats());
         let registered = async {
             self.register(&bootstrap).await?;
             futures::join!(

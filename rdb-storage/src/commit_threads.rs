@@ -132,12 +132,16 @@ pub(crate) fn start(
     let on_fatal = Arc::new(on_fatal);
     let committers = (0..2).map(|_| {
         let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
-        spawn("committer", move || guarded(&shared, engine.as_ref(), &on_fatal))
+        spawn("committer", move || {
+            guarded(&shared, &on_fatal, || run(&shared, engine.as_ref(), &on_fatal))
+        })
     });
     let mut threads: Vec<_> = committers.collect();
     let mut start_periodic = |name, interval, step: Step| {
-        let (shared, engine) = (shared.clone(), engine.clone());
-        threads.push(spawn(name, move || repeat(&shared, engine.as_ref(), interval, step)));
+        let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
+        threads.push(spawn(name, move || {
+            guarded(&shared, &on_fatal, || repeat(&shared, engine.as_ref(), interval, step))
+        }));
     };
     start_periodic("maintenance", MAINTENANCE_INTERVAL, |engine, stop| engine.maintain(stop));
     start_periodic("watermark", WATERMARK_INTERVAL, |engine, _| engine.raise_watermark());
@@ -171,9 +175,9 @@ fn repeat(shared: &Shared, engine: &dyn Engine, interval: Duration, step: Step) 
     }
 }
 
-fn guarded(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
+fn guarded(shared: &Shared, on_fatal: &OnFatal, work: impl FnOnce()) {
     // A panic here would otherwise leave every submitter waiting for ever.
-    if catch_unwind(AssertUnwindSafe(|| run(shared, engine, on_fatal))).is_err() {
+    if catch_unwind(AssertUnwindSafe(work)).is_err() {
         let error = StorageError::Internal {
             doing: "committing a group",
             detail: "a thread of the committer panicked".into(),

@@ -40,7 +40,7 @@ impl AsyncRuntime for Runtime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        tasks::spawn(future)
+        tasks::spawn_vital(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -95,6 +95,10 @@ impl<'a> Applier<'a> {
 
     /// Records an entry as applied, with its membership if it changes one.
     pub fn applied(&mut self, log_id: LogId, membership: Option<Membership>) {
+        assert!(
+            self.state.applied.is_none_or(|last| last.index < log_id.index),
+            "entries are applied once, and in order"
+        );
         self.entries += 1;
         self.nth = 0;
         self.result_bytes = 0;
@@ -188,7 +192,8 @@ impl<'a> Applier<'a> {
 
     /// Applies one command. `Err` means a disk failure or a bug, never a bad request.
     pub fn command(&mut self, command: &raft::Command) -> Result<CommandOutcome, StorageError> {
-        let before = self.state.last_timestamp;
+        let (before, revision) = (self.state.last_timestamp, self.state.revision);
+        let tables = self.state.meta.clone();
         let answer = match &command.kind {
             Some(command::Kind::Writes(writes)) => Answer::Writes(self.writes(writes)?),
             Some(command::Kind::Tick(tick)) => self.tick(Timestamp(tick.timestamp))?,
@@ -250,6 +255,14 @@ impl<'a> Applier<'a> {
             }
             None => return Err(unknown_to_this_build("command")),
         };
+        assert!(self.state.last_timestamp >= before, "a region's time never goes back");
+        assert!(self.state.revision >= revision, "a region's revision never decreases");
+        // A recovery rebuilds the tables from the surviving replicas.
+        if let Some((old, new)) = tables.as_ref().zip(self.tables())
+            && !matches!(command.kind, Some(command::Kind::RecoverCluster(_)))
+        {
+            debug_assert_eq!(meta::invariants::check(old, new), Ok(()), "{command:?}");
+        }
         self.state.take_checkpoints(before);
         Ok(CommandOutcome { outcome: Some(answer) })
     }
@@ -363,7 +376,7 @@ impl<'a> Applier<'a> {
         let now = timestamp.at_least_after(self.state.last_timestamp);
         self.state.last_timestamp = now;
         let region = self.state.home();
-        debug_assert!(self.fresh.is_empty(), "a tick starts its batch");
+        assert!(self.fresh.is_empty(), "a tick starts its batch");
         self.sweep_budget = sweep::SLICE;
         let mut due = Vec::new();
         let first_owned = |from| self.state.namespaces.range(from..).next().map(|(id, _)| *id);

@@ -11,6 +11,7 @@
 //! - Initialisation is idempotent.
 
 pub mod auth;
+pub(crate) mod invariants;
 pub mod map;
 pub mod members;
 pub mod modes;

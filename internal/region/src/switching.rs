@@ -143,6 +143,11 @@ pub fn take(
     if change != Change::AttemptRecorded {
         state.epoch = Epoch(state.epoch.0 + 1);
     }
+    assert!(
+        state.sealing.is_none() || state.mode == Mode::Eventual,
+        "only an eventual namespace is sealed"
+    );
+    assert!(state.last_seal() <= state.epoch, "a fence ends an earlier period");
     Ok(change)
 }
 

@@ -13,7 +13,8 @@
 //! Futures are boxed first. Some are kilobytes in size and would otherwise be copied at each call
 //! into the runtime, whose code would also be monomorphized for each of them.
 
-use crate::error::Error;
+use crate::error::{Ending, Error};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -22,10 +23,11 @@ use rdb_types::Reason;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout_at};
 
@@ -53,6 +55,7 @@ struct Shared {
     blocking: Blocking,
     random: Mutex<Random>,
     running: Mutex<Running>,
+    fatal: Mutex<Option<watch::Sender<Option<Ending>>>>,
 }
 
 #[derive(Default)]
@@ -82,6 +85,7 @@ impl Tasks {
             blocking,
             random: Mutex::new(Random::seed_from_u64(seed)),
             running: Mutex::default(),
+            fatal: Mutex::default(),
         }))
     }
 
@@ -96,6 +100,19 @@ impl Tasks {
         F: Future<Output: Send + 'static> + Send + 'static,
     {
         self.spawn_boxed(Box::pin(future))
+    }
+
+    /// Like [`spawn_vital`], for a task of this store.
+    pub fn spawn_vital<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        self.spawn(report_panic(Box::pin(future)))
+    }
+
+    /// Sets the channel that stops the store when a vital task panics.
+    pub fn report_panics_to(&self, fatal: watch::Sender<Option<Ending>>) {
+        *self.0.fatal.lock() = Some(fatal);
     }
 
     fn spawn_boxed<T: Send + 'static>(&self, future: BoxFuture<'static, T>) -> JoinHandle<T> {
@@ -167,6 +184,26 @@ where
         Some(tasks) => tasks.spawn_boxed(future),
         None => tokio::spawn(future),
     }
+}
+
+/// Like [`spawn`], for a task that the store cannot work without: its panic stops the store. A request's task is never vital.
+pub fn spawn_vital<F>(future: F) -> JoinHandle<F::Output>
+where
+    F: Future<Output: Send + 'static> + Send + 'static,
+{
+    spawn(report_panic(Box::pin(future)))
+}
+
+async fn report_panic<T>(future: BoxFuture<'static, T>) -> T {
+    AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| {
+        if let Some(fatal) = current().and_then(|tasks| tasks.0.fatal.lock().clone()) {
+            let why = "an internal error has stopped this store: restart it, and please report the panic in its log";
+            fatal.send_modify(|ending| {
+                ending.get_or_insert_with(|| why.to_owned().into());
+            });
+        }
+        resume_unwind(panic)
+    })
 }
 
 /// Binds `future` to the caller's store wherever it runs. For tasks that a [`JoinSet`](tokio::task::JoinSet) owns and
@@ -286,7 +323,6 @@ mod tests {
 
     #[tokio::test]
     async fn costly_work_is_bounded_even_if_its_callers_give_up() {
-        use futures::FutureExt;
         let threads = 2 * std::thread::available_parallelism().unwrap().get();
         let barrier = Arc::new(std::sync::Barrier::new(threads + 1));
         let later = Instant::now() + Duration::from_secs(60);
@@ -319,5 +355,17 @@ mod tests {
         let mut set = tokio::task::JoinSet::new();
         tasks.enter(async { set.spawn(inherit(async { current().is_some() })) }).await;
         assert!(set.join_next().await.unwrap().unwrap());
+    }
+
+    #[tokio::test]
+    async fn only_the_panic_of_a_vital_task_stops_the_store() {
+        let (tasks, (fatal, ending)) = (Tasks::new(1, Blocking::Inline), watch::channel(None));
+        tasks.report_panics_to(fatal);
+        let fail = async || panic!("a broken invariant");
+        assert!(tasks.spawn(fail()).await.is_err());
+        tasks.spawn_vital(async {}).await.unwrap();
+        assert!(ending.borrow().is_none());
+        assert!(tasks.within(|| spawn_vital(fail())).await.is_err_and(|error| error.is_panic()));
+        assert!(ending.borrow().is_some());
     }
 }

@@ -268,8 +268,8 @@ impl Eventual {
             started: Instant::now(),
             stop,
         });
-        tasks::spawn(writer::run(shared.clone(), inbox));
-        tasks::spawn(maintenance::run(shared.clone()));
+        tasks::spawn_vital(writer::run(shared.clone(), inbox));
+        tasks::spawn_vital(maintenance::run(shared.clone()));
         Ok(Eventual(shared))
     }
 

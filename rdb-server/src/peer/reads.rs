@@ -137,7 +137,7 @@ impl Reads {
             cell: core.cell.clone(),
             sleep: core.raft.sleep().clone(),
         };
-        rdb_runtime::tasks::spawn(core.run(receiver, round_state));
+        rdb_runtime::tasks::spawn_vital(core.run(receiver, round_state));
         reads
     }
 

@@ -212,7 +212,7 @@ impl StrongQueue {
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(limiter.max_permits() + 1);
         let holds = Arc::<Holds>::default();
-        tasks::spawn(Arc::new(core).run(receiver, holds.clone()));
+        tasks::spawn_vital(Arc::new(core).run(receiver, holds.clone()));
         StrongQueue { sender, limiter, holds }
     }
 

@@ -67,7 +67,7 @@ impl StoreCore {
     /// Spawns a task that keeps this store's clock ahead of the meta region's time.
     pub(super) fn follow_meta_clock(&self) {
         let (manager, namespaces) = (self.manager.clone(), self.namespaces.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             loop {
                 let applied_index = namespaces.applied_index();
                 if let Some(meta) = manager.peer(RegionId::META) {
@@ -93,7 +93,7 @@ impl StoreCore {
         let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
         let disk_levels = self.manager.context().disk_levels.clone();
         let contacts = self.manager.context().contacts.clone();
-        self.tasks.spawn(compare(clock, disk_levels, contacts, cluster, transport));
+        self.tasks.spawn_vital(compare(clock, disk_levels, contacts, cluster, transport));
     }
 }
 

@@ -53,7 +53,7 @@ impl StoreCore {
             reclaim: Reclaim::default(),
             checkpoints_in: path.filter(|it| DataDir::last_checkpoint(it).is_some()),
         };
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             loop {
                 disk_monitor.check().await;
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -61,7 +61,7 @@ impl StoreCore {
         });
         // A separate task, because it reads the whole directory and the reserve cannot wait for that.
         let manager = self.manager.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             loop {
                 let manager = manager.clone();
                 if blocking(move || manager.sample_disk()).await.is_err() {
@@ -256,7 +256,7 @@ impl Reclaim {
             return;
         }
         self.submitted = Some(submitted);
-        let task = rdb_runtime::tasks::spawn(reclaim(manager.clone(), self.stop.0.clone()));
+        let task = rdb_runtime::tasks::spawn_vital(reclaim(manager.clone(), self.stop.0.clone()));
         self.in_flight = Some((task, Instant::now()));
     }
 }

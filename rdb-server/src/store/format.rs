@@ -23,7 +23,7 @@ impl StoreCore {
             return;
         }
         let core = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             let mut has_warned = false;
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -51,7 +51,7 @@ impl StoreCore {
                 let (core, cancel) = (self.clone(), CancellationToken::new());
                 let plan = tables.plans.get(&region).cloned();
                 running.insert(region, cancel.clone());
-                steps.push(self.tasks.spawn(async move {
+                steps.push(self.tasks.spawn_vital(async move {
                     let result = core.take_step(step, row, plan, cancel.clone()).await;
                     if let Some(error) = result.err().filter(|_| step == Step::Delete || !cancel.is_cancelled()) {
                         tracing::warn!(region = region.0, ?step, %error, "a replica is not ready yet; retrying");

@@ -38,7 +38,7 @@ impl StoreCore {
         }
         security.tls.get_or_init(|| tls);
         self.reloader.set_security(security.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_vital(async move {
             loop {
                 sleep(INTERVAL).await;
                 let security = security.clone();

@@ -55,6 +55,10 @@ impl State {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
+    fn fits(&self, record: &Record) -> bool {
+        self.end.offset + record.bytes.len() + TRAILER_BYTES <= self.capacity
+    }
+
     fn write_bare(&self, kind: Kind) -> Result<(), StorageError> {
         let header = Header::bare(kind, self.next, self.synced);
         self.file.write_at(self.end.offset, &header.encode(self.end))
@@ -153,8 +157,7 @@ impl Log {
     }
 
     pub(super) fn fits(&self, record: &Record) -> bool {
-        let state = self.state.lock();
-        state.end.offset + record.bytes.len() + TRAILER_BYTES <= state.capacity
+        self.state.lock().fits(record)
     }
 
     /// Makes every later append and sync fail. Returns the error that they report, which is never `NoSpace`.
@@ -170,6 +173,8 @@ impl Log {
     pub(super) fn append(&self, record: &mut Record) -> Result<u64, StorageError> {
         let mut state = self.state.lock();
         state.check()?;
+        assert!(state.fits(record), "a record leaves space for the trailer, in a new segment");
+        assert!(state.synced < state.next, "only appended records are synced");
         let header = Header { number: state.next, synced: state.synced, ..record.header };
         record.bytes[..HEADER_BYTES].copy_from_slice(&header.encode(state.end));
         if let Err(error) = state.file.write_at(state.end.offset, &record.bytes) {
@@ -186,6 +191,10 @@ impl Log {
     /// Withdraws the record that was just appended.
     pub(super) fn cancel(&self) -> Result<(), StorageError> {
         let mut state = self.state.lock();
+        assert!(
+            state.end.offset + TRAILER_BYTES <= state.capacity,
+            "a cancellation follows its record"
+        );
         let written = state.write_bare(Kind::Cancel);
         if written.is_ok() {
             state.end.offset += HEADER_BYTES;
@@ -275,6 +284,8 @@ impl Log {
         let file = self.files.open(segment.first)?;
         let _syncing = self.syncing.lock();
         let mut state = self.state.lock();
+        assert_eq!(segment.first, state.next, "segments leave no gap");
+        assert_eq!(state.synced + 1, state.next, "a segment is durable before its successor");
         let (old_file, old_end) = (std::mem::replace(&mut state.file, file), state.end);
         // An empty segment has the same name as its successor, which has replaced it.
         let is_replaced = old_end.segment == segment.first;

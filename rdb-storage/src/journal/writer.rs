@@ -40,6 +40,7 @@ impl Writer {
     }
 
     fn position(&self, applied: u64) -> Position {
+        assert!(self.spilled <= applied, "only applied records are spilled");
         Position { applied, spilled: self.spilled, salt: self.options.salt }
     }
 
@@ -116,6 +117,7 @@ impl Writer {
     }
 
     fn spill(&mut self, through: u64) -> Result<(), StorageError> {
+        assert!(through <= self.log.last(), "only appended records are spilled");
         self.spills += 1;
         self.tables.spill(self.position(self.log.last()), through)?;
         self.spilled = through;

@@ -174,7 +174,7 @@ impl Applier<'_> {
 
     /// Removes a batch of records, starting at the key `from`. Returns the last key removed.
     fn clear(&mut self, namespace: NamespaceId, mut from: Bytes) -> Result<Bytes, StorageError> {
-        debug_assert!(self.fresh.is_empty(), "BeginRestore starts its batch");
+        assert!(self.fresh.is_empty(), "BeginRestore starts its batch");
         let state = self.state.namespaces.get(&namespace);
         let Some(state) = state.filter(|state| holds_records(state)) else {
             return Ok(from);

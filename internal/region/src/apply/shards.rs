@@ -106,6 +106,16 @@ impl Applier<'_> {
     fn halves(&self, namespace: NamespaceId, moved: stage::Totals) -> Option<Halves> {
         let mut parent = self.state.namespaces.get(&namespace)?.clone();
         let (split, shard) = (parent.pending_split.take()?, parent.shard.take()?);
+        assert!(self.fresh.is_empty(), "a split starts its batch, so its copy is complete");
+        assert!(
+            shard.start < split.key && sharding::range(&shard).contains(&split.key),
+            "a split key is inside its shard"
+        );
+        assert!(parent.sealing.is_none(), "no shard splits during a seal");
+        assert!(
+            parent.mode == Mode::Strong || parent.complete_since.is_some(),
+            "an eventual shard splits only in a seal of all replicas"
+        );
         let child = NamespaceState {
             digest: moved.digest,
             keys: moved.keys,

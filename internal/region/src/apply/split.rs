@@ -15,6 +15,9 @@ use rdb_types::{NamespaceId, Reason};
 impl Applier<'_> {
     /// Describes a split at the current entry. The child starts with the parent's members.
     pub(super) fn record_of_split(&self, namespace: NamespaceId, child_id: u64) -> raft::Split {
+        let configs = self.state.membership.membership().get_joint_config();
+        assert!(configs.len() <= 1, "no region splits during a change of voters");
+        assert!(!self.state.splits.contains_key(&namespace), "a child is created once");
         let members = self.state.members();
         raft::Split {
             namespace_id: namespace.0,

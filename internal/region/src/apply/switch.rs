@@ -134,6 +134,11 @@ impl Applier<'_> {
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(());
         };
+        assert!(self.fresh.is_empty(), "a seal starts its batch");
+        let fence = state.fences.last().map(|fence| &fence.vector);
+        assert_eq!(fence, Some(&local_state.vector), "a replica seals exactly the fence");
+        assert_eq!(state.digest, local_state.digest, "a replica that differs resyncs instead");
+        assert!(local_state.partial.is_empty(), "a replica seals no writes beyond its vector");
         (state.keys, state.bytes) = (local_state.keys, local_state.bytes);
         let has_rows = state.collections.is_some() || local_state.has_merged;
         state.collections = has_rows.then_some(local_state.collections);

@@ -295,6 +295,7 @@ impl MetaState {
             replica.set_role(if is_voter { Role::Voter } else { others });
             replica.is_pinned = is_voter && (replica.is_pinned || replica.store_id == set.pin);
         }
+        assert!(!voters(&plan).is_empty(), "a move leaves its region a voter");
         self.put_plan(rows, plan);
         Ok(())
     }
@@ -315,6 +316,7 @@ impl MetaState {
         };
         if let Some(replica) = plan.members.iter_mut().find(is_meant) {
             change(replica);
+            assert!(replica.role() >= Role::Leaving, "a replica that is leaving never stays");
             plan.min_index = plan.min_index.max(removal.index);
             self.put_plan(rows, plan);
         }

@@ -25,7 +25,7 @@ impl Shared {
             if !self.pushes.fences.has_exclusive_in(&namespaces) {
                 return self.send_push(job);
             }
-            tasks::spawn(self.clone().release_pushes(namespaces));
+            tasks::spawn_vital(self.clone().release_pushes(namespaces));
         }
         waiting.push(job);
     }

@@ -120,7 +120,7 @@ impl MaintenanceWorker {
             let shared = &self.shared;
             self.links
                 .entry(*store)
-                .or_insert_with(|| tasks::spawn(link::run(shared.clone(), *store)));
+                .or_insert_with(|| tasks::spawn_vital(link::run(shared.clone(), *store)));
         }
     }
 
@@ -382,7 +382,7 @@ impl MaintenanceWorker {
             (None, None) => return,
         };
         self.first = NamespaceId(namespace.0.wrapping_add(1));
-        let task = tasks::spawn(async move {
+        let task = tasks::spawn_vital(async move {
             match anti_entropy::sync_from(&shared, namespace, from, reason).await {
                 Ok(synced) => tracing::info!(
                     region,
