@@ -17,6 +17,7 @@ pub(crate) mod local;
 mod membership;
 mod mismatches;
 mod neighbours;
+mod quarantine;
 pub mod recovery;
 mod removals;
 mod replicas;

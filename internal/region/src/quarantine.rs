@@ -14,9 +14,11 @@ pub mod writes;
 use crate::eventual::{EventualState, conflicts};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
+use crate::sharding::check_key;
 use prost::Message;
 use rdb_proto::raft::{ConflictRow, RegionDescriptor};
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
+use rdb_types::element::user_key;
 use rdb_types::{GlobalKey, NamespaceId, RegionId, Timestamp, VersionVector};
 use writes::Writes;
 
@@ -172,6 +174,30 @@ impl SnapshotCheck {
         }
         Ok((!batch.is_empty()).then_some(batch))
     }
+}
+
+/// The oldest writes in a shard's replicated list whose keys are at or beyond its `end`, up to about `max_bytes`.
+///
+/// # Errors
+/// Reading failed, or the data is corrupt.
+pub fn beyond(
+    view: &dyn View,
+    (region, shard): (RegionId, NamespaceId),
+    end: &[u8],
+    max_bytes: usize,
+) -> Result<Vec<ConflictRow>, StorageError> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    for item in view.scan(Family::Conflicts, &layout::all_quarantined(region, shard), false) {
+        let row = conflicts::decode(region, item?.1)?;
+        if check_key(end, &user_key(&row.key)).is_err() {
+            bytes += row.encoded_len();
+            rows.push(row);
+        }
+        if bytes >= max_bytes {
+            break;
+        }
+    }
+    Ok(rows)
 }
 
 #[cfg(test)]

@@ -41,11 +41,11 @@ enum Step {
 impl StoreCore {
     /// Never returns.
     pub(super) async fn split_shards(&self) {
-        tokio::join!(self.copy_keys(), self.lead_splits());
+        tokio::join!(self.copy_keys(), self.lead_splits(), self.move_quarantined_writes());
     }
 
     /// The shards that this store holds.
-    fn shards<'t>(&self, tables: &'t MetaState) -> Vec<(Arc<Peer>, &'t NamespaceRow)> {
+    pub(super) fn shards<'t>(&self, tables: &'t MetaState) -> Vec<(Arc<Peer>, &'t NamespaceRow)> {
         let rows = tables.rows().filter(|row| row.shard.is_some() && !shards::is_pending(row));
         let own = rows.filter(|row| {
             tables.plans.get(&RegionId(row.region_id)).is_some_and(|it| it.namespace_id == row.id)
