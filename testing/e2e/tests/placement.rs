@@ -6,6 +6,8 @@ mod growth;
 mod left_out;
 mod moves;
 mod recovery;
+mod shard_outages;
+mod shard_restores;
 mod shard_switches;
 mod shards;
 mod sleep;
