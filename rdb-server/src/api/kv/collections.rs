@@ -111,7 +111,8 @@ impl KeyService {
             let spec = self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
             if self.catalog.is_sharded(name) {
-                return Box::pin(self.backup.export_shards(name_of(name), prefix, deadline)).await;
+                return Box::pin(self.backup.export_shards(name_of(name), &request, deadline))
+                    .await;
             }
             let whole = ShardRef::whole(name);
             let row = self.router.namespace_to_read(&whole, &spec.options, deadline).await?;
