@@ -62,12 +62,6 @@ impl Namespaces {
         (!self.regions.has_dropped(row)).then(|| row.clone())
     }
 
-    /// Returns `None` unless the text is a shard's address.
-    fn shard_at(&self, address: &str) -> Option<Result<NamespaceRow, Error>> {
-        let (name, _) = address.split_once(meta::shards::SEPARATOR)?;
-        Some(self.tables().namespace(address).cloned().ok_or_else(|| meta::not_found(name)))
-    }
-
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
         let metadata = self.regions.get(RegionId::META).and_then(|meta| meta.metadata());
@@ -192,9 +186,6 @@ impl Namespaces {
 
     /// Finds the namespace of a read, or fails with `NAMESPACE_NOT_FOUND`.
     pub async fn find(&self, name: &str, deadline: Instant) -> Result<NamespaceRow, Error> {
-        if let Some(shard) = self.shard_at(name) {
-            return shard;
-        }
         let name = Self::parse(name)?;
         if let Some(row) = self.local_row(&name) {
             return Ok(row);
@@ -211,9 +202,6 @@ impl Namespaces {
     /// # Errors
     /// The namespace does not exist, or this store cannot know yet.
     pub(crate) fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
-        if let Some(shard) = self.shard_at(name) {
-            return shard;
-        }
         let name = Self::parse(name)?;
         if let Some(row) = self.local_row(&name) {
             return Ok(row);
@@ -237,9 +225,6 @@ impl Namespaces {
         stores_value: impl Fn(WriteRules) -> bool,
         deadline: Instant,
     ) -> Result<Lookup, Error> {
-        if let Some(shard) = self.shard_at(name) {
-            return shard.map(Lookup::Found);
-        }
         let parsed = Self::parse(name)?;
         if let Some(row) = self.local_row(&parsed) {
             return Ok(Lookup::Found(row));

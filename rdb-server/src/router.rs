@@ -9,7 +9,6 @@
 //! [`crate::region`], which checks modes, epochs and sessions.
 
 mod absent;
-mod by_address;
 mod call;
 mod forward;
 mod one_time;

@@ -125,10 +125,10 @@ impl MetaState {
         Ok(())
     }
 
-    /// Looks up a live namespace by name, or a shard by its [address](shards::address).
+    /// Looks up a live namespace by name.
     pub fn namespace(&self, name: &str) -> Option<&raft::NamespaceRow> {
         let row = self.by_name.get(name).and_then(|id| self.namespaces.get(id));
-        row.filter(|row| !row.deleted).or_else(|| self.shard_at(name))
+        row.filter(|row| !row.deleted)
     }
 
     fn put_namespace(&mut self, rows: &mut Rows, row: raft::NamespaceRow) {

@@ -40,7 +40,7 @@ pub async fn at_key<T, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
-pub async fn try_shard_here<T>(
+pub async fn try_here<T>(
     map: &dyn Locate,
     shard: &ShardRef,
     here: impl Future<Output = Result<T, Error>>,
@@ -49,15 +49,6 @@ pub async fn try_shard_here<T>(
         return None;
     }
     Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
-}
-
-/// Like [`try_shard_here`], for a shard in its [wire form](ShardRef::to_wire).
-pub async fn try_here<T>(
-    map: &dyn Locate,
-    address: &str,
-    here: impl Future<Output = Result<T, Error>>,
-) -> Option<Result<T, Error>> {
-    try_shard_here(map, &ShardRef::from_wire(address), here).await
 }
 
 /// Whether the error says that another store or region may serve the request.

@@ -176,13 +176,9 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The empty name means `default`, and a shard's address its namespace.
+/// The empty name means `default`.
 pub fn name_of(namespace: &str) -> &str {
-    if namespace.is_empty() {
-        NamespaceName::DEFAULT
-    } else {
-        rdb_region::meta::shards::name_in(namespace)
-    }
+    if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace }
 }
 
 impl Operation {

@@ -36,6 +36,7 @@ use rdb_raft::transport::{Lane, TransportError};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::{is_moved, try_here};
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::element::Element;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
@@ -91,15 +92,13 @@ impl ConflictService {
     ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
         let work = |deadline| async move {
             let row = self.catalog.find_namespace(&request.namespace, deadline).await?;
-            let (name, here) = (
-                &request.namespace,
-                self.list_conflicts_here(&request.namespace, request, deadline),
-            );
+            let at = &ShardRef::whole(&request.namespace);
+            let here = self.list_conflicts_here(at, request, deadline);
             let (rows, missing) = match row.shard {
                 Some(_) => {
                     shards::list(self.router.clone(), row, request.clone(), deadline).await?
                 }
-                None => match try_here(&self.router, name, here).await {
+                None => match try_here(&self.router, at, here).await {
                     Some(listed) => listed?,
                     None => list_remotely(&self.router, &row, request, deadline)
                         .await
@@ -116,7 +115,7 @@ impl ConflictService {
     /// A listing shows the current state of elements, so it needs a replica.
     async fn list_conflicts_here(
         &self,
-        at: &str,
+        at: &ShardRef,
         request: &raft::ListConflictsRequest,
         deadline: Instant,
     ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
@@ -136,7 +135,7 @@ impl ConflictService {
     /// Lists conflicts for another store. The first message has only the missing stores.
     pub(super) async fn serve_conflicts(
         &self,
-        at: &str,
+        at: &ShardRef,
         request: &raft::ListConflictsRequest,
         deadline: Instant,
     ) -> Result<BoxStream<'static, Result<Conflicts, Error>>, Error> {
@@ -164,15 +163,15 @@ impl ConflictService {
             if self.catalog.is_sharded(&request.namespace) {
                 return self.restore_in_shards(request, cursor, deadline).await;
             }
-            let (name, cursor) = (&request.namespace, cursor.map(str::to_owned));
+            let (at, cursor) = (&ShardRef::whole(&request.namespace), cursor.map(str::to_owned));
             let restore = Restore { request: Some(request.clone()), cursor };
-            let here = self.restore_conflicts_here(name, &restore, deadline);
-            let restored = match try_here(&self.router, name, here).await {
+            let here = self.restore_conflicts_here(at, &restore, deadline);
+            let restored = match try_here(&self.router, at, here).await {
                 Some(restored) => restored?,
                 None => {
                     let restore = Request::RestoreConflicts(restore);
                     self.router
-                        .forward_to(name, restore, deadline)
+                        .find_and_forward(at, restore, deadline)
                         .await
                         .map_err(give_up)?
                         .only()
@@ -190,7 +189,7 @@ impl ConflictService {
 
     pub(super) async fn restore_conflicts_here(
         &self,
-        at: &str,
+        at: &ShardRef,
         restore: &Restore,
         deadline: Instant,
     ) -> Result<Restored, Error> {
@@ -238,10 +237,13 @@ impl ConflictService {
     /// Like [`ConflictService::conflict_logs`], but fails with `Kind::Moved` if another store must serve the request.
     async fn conflict_logs_here(
         &self,
-        name: &str,
+        at: &ShardRef,
         deadline: Instant,
     ) -> Result<ConflictLogs, Error> {
-        let logs = self.conflict_logs(name, deadline).await?;
+        let logs = match at.is_whole() {
+            true => self.conflict_logs(at.name(), deadline).await?,
+            false => self.conflict_logs_of(self.router.find(at, deadline).await?),
+        };
         match self.regions.serving(&logs.namespace) {
             Err(error) if is_moved(&error) => Err(error),
             _ => Ok(logs),
@@ -267,7 +269,7 @@ async fn list_remotely(
     deadline: Instant,
 ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
     let forwarded = Request::ListConflicts(request.clone());
-    let mut answer = router.forward_to_shard(row, forwarded, deadline).await?;
+    let mut answer = router.forward(row, forwarded, deadline).await?;
     let first: Conflicts = answer.next().await?.unwrap_or_default();
     let missing = first.missing_stores.into_iter().filter_map(|id| StoreId::new(id.into()));
     let pages = stream::try_unfold(answer, async |mut answer| {

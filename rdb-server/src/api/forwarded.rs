@@ -238,17 +238,14 @@ impl ForwardedService {
                 Cursor::only(self.keys.serve_folder(shard, folder, deadline).await?)
             }
             Request::ListConflicts(list) => {
-                let pages =
-                    self.conflicts.serve_conflicts(&shard.to_wire(), &list, deadline).await?;
+                let pages = self.conflicts.serve_conflicts(shard, &list, deadline).await?;
                 region.check_range(row)?;
                 self.cursors.scan(pages, READER_TIMEOUT.0)?
             }
             Request::RestoreConflicts(restore) => {
                 region.check_range(row)?;
                 Cursor::only(
-                    self.conflicts
-                        .restore_conflicts_here(&shard.to_wire(), &restore, deadline)
-                        .await?,
+                    self.conflicts.restore_conflicts_here(shard, &restore, deadline).await?,
                 )
             }
         })

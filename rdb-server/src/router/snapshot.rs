@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 impl Router {
     /// Takes a snapshot of a namespace, or of the keys that a shard has. With `needs_strong`, an eventual namespace is an error.
-    pub(crate) async fn snapshot_shard(
+    pub(crate) async fn snapshot(
         &self,
         shard: &ShardRef,
         needs_strong: bool,
@@ -28,7 +28,7 @@ impl Router {
         self.snapshot_with(shard, consistency, deadline).await
     }
 
-    /// Like [`Router::snapshot_shard`], at any consistency level.
+    /// Like [`Router::snapshot`], at any consistency level.
     pub(crate) async fn snapshot_with(
         &self,
         shard: &ShardRef,

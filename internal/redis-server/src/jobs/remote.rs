@@ -20,7 +20,7 @@ use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_request::access::Principal;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
-use rdb_request::locate::{at_key, try_shard_here};
+use rdb_request::locate::{at_key, try_here};
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -74,7 +74,7 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = try_shard_here(self.store.map(), &client.shard, here()).await {
+        if let Some(result) = try_here(self.store.map(), &client.shard, here()).await {
             return result;
         }
         let started = Instant::now();

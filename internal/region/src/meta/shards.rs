@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Separates a namespace's name from a shard's id in an [`address`]. No name contains it.
+/// Separates a namespace's name from a shard's id in messages between stores. No name contains it.
 pub const SEPARATOR: char = '#';
 /// The most shards of one namespace.
 pub const MAX_SHARDS: usize = 4096;
@@ -67,19 +67,6 @@ pub fn is_pending(row: &NamespaceRow) -> bool {
     row.shard.as_ref().is_some_and(|shard| shard.is_pending)
 }
 
-/// The name by which a store refers to exactly this row, such as `orders#17`. Without shards, it is the namespace's name.
-pub fn address(row: &NamespaceRow) -> String {
-    match row.shard {
-        Some(_) => format!("{}{SEPARATOR}{}", row.name, row.id),
-        None => row.name.clone(),
-    }
-}
-
-/// The namespace's name in an [`address`].
-pub fn name_in(address: &str) -> &str {
-    address.split_once(SEPARATOR).map_or(address, |(name, _)| name)
-}
-
 /// The region that a planned one is, or was, split from.
 pub fn parent_region(plan: &RegionPlan) -> Option<RegionId> {
     [plan.parent_id, plan.home_id].into_iter().find(|id| *id != 0).map(RegionId)
@@ -94,12 +81,6 @@ impl MetaState {
     /// The rows of all namespaces and shards.
     pub fn rows(&self) -> impl Iterator<Item = &NamespaceRow> {
         self.namespaces.values().chain(self.shards.rows.values())
-    }
-
-    /// The live shard with an [`address`].
-    pub(super) fn shard_at(&self, address: &str) -> Option<&NamespaceRow> {
-        let (name, id) = address.split_once(SEPARATOR)?;
-        self.row(NamespaceId(id.parse().ok()?)).filter(|row| row.name == name && !row.deleted)
     }
 
     /// A namespace's shards in key order, including pending ones. A namespace that is not sharded is its own only shard.

@@ -14,12 +14,15 @@ use super::merge::MergedRow;
 use super::remove::{NotRemoved, unreachable};
 use super::selection::Selection;
 use super::step::{PausedRestores, Step};
+use crate::region::Receipts;
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_region::eventual::conflicts;
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::element::{Element, user_key};
 use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
@@ -253,8 +256,11 @@ impl Restore<'_> {
             use write_op::Kind::{CasDelete, CasPut};
             matches!(op.kind(), CasPut | CasDelete) && !written.applied.swapped
         };
-        let name = &self.logs.namespace.name;
-        let written = self.router.write(name, ops, self.deadline).await;
+        let whole = ShardRef::whole(&self.logs.namespace.name);
+        let written = self
+            .router
+            .write_with(&whole, ops, Receipts::Build, Policy::until(self.deadline))
+            .await;
         let mut result = Ok(());
         for ((row, op, before), written) in batch.into_iter().zip(written) {
             match written {

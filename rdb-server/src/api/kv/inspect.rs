@@ -19,7 +19,7 @@ use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::cross_group;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
-use rdb_request::locate::{at_key, try_shard_here};
+use rdb_request::locate::{at_key, try_here};
 use rdb_request::operation::Operation;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
@@ -61,7 +61,7 @@ impl KeyService {
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let here = self.mark_here(context, shard, keys);
-        if let Some(marks) = try_shard_here(&self.router, shard, here).await {
+        if let Some(marks) = try_here(&self.router, shard, here).await {
             return marks;
         }
         let check = |caller: &Principal| {
@@ -176,7 +176,7 @@ impl KeyService {
         subject: Subject,
     ) -> Result<Replica, Error> {
         let here = self.inspect(context, shard, subject);
-        if let Some(replica) = try_shard_here(&self.router, shard, here).await {
+        if let Some(replica) = try_here(&self.router, shard, here).await {
             return replica;
         }
         let check = |caller: &Principal| match subject {

@@ -72,7 +72,7 @@ impl KeyService {
             if !context.is_forwarded {
                 self.check_rate(shard.name())?;
             }
-            let take = || self.router.snapshot_shard(shard, needs_strong, deadline);
+            let take = || self.router.snapshot(shard, needs_strong, deadline);
             let records = match Policy::persistent(deadline).here_only().retry(take).await {
                 Err(error) if error.reason == Reason::NamespaceNotFound => None,
                 taken => Some(taken?),

@@ -6,6 +6,7 @@ use super::element_ops::{StrongWrite, eventual_op};
 use super::{Restore, is_id_taken};
 use crate::api::conflicts::element::is_visible;
 use crate::api::conflicts::merge::MergedRow;
+use crate::region::Receipts;
 use crate::region::Snapshot;
 use bytes::Bytes;
 use prost::Message;
@@ -13,6 +14,8 @@ use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{ConflictRow, WriteOp};
 use rdb_region::eventual::conflicts::restore_id;
 use rdb_region::txn::Records;
+use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
 use rdb_types::element::Element;
@@ -32,10 +35,10 @@ impl Restore<'_> {
             if rows.is_empty() {
                 break;
             }
-            let name = &logs.namespace.name;
-            let snapshot = router
-                .snapshot(&rdb_region::meta::shards::address(&logs.namespace), false, self.deadline)
-                .await?;
+            let (whole, policy) =
+                (ShardRef::whole(&logs.namespace.name), Policy::until(self.deadline));
+            let snapshot =
+                router.snapshot(&ShardRef::of(&logs.namespace), false, self.deadline).await?;
             let writes = self.plan(&snapshot, std::mem::take(&mut rows))?;
             drop(snapshot);
             if writes.is_empty() {
@@ -44,8 +47,9 @@ impl Restore<'_> {
             let (ops, groups): (Vec<_>, Vec<_>) =
                 writes.into_iter().map(|(op, group)| ((op, 0), group)).unzip();
             let mut failure = None;
-            for (group, written) in
-                groups.into_iter().zip(router.write(name, ops, self.deadline).await)
+            for (group, written) in groups
+                .into_iter()
+                .zip(router.write_with(&whole, ops, Receipts::Build, policy).await)
             {
                 match written.map(|it| TxnResponse::decode(it.applied.txn).unwrap_or_default()) {
                     Ok(TxnResponse { succeeded: true, version, .. }) => {
