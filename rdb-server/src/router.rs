@@ -97,6 +97,14 @@ impl Router {
         self.regions.context().clock.unix_ms()
     }
 
+    /// The time for the request ids that this store makes. A region rejects those that are too old by its own time, so this
+    /// is never far behind the hybrid clock. It does not follow that clock's brief leads, which would put later ids in doubt.
+    pub(crate) fn request_id_ms(&self) -> u64 {
+        const MAX_LAG_MS: u64 = 10_000;
+        let clock = &self.regions.context().clock;
+        clock.unix_ms().max(clock.hybrid_ms().saturating_sub(MAX_LAG_MS))
+    }
+
     /// The deadline of a step that a long request starts now.
     pub(crate) fn default_deadline(&self) -> Instant {
         let timeout = self.regions.context().config.load().consistency.request_timeout;

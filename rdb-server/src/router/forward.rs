@@ -179,7 +179,7 @@ impl Router {
             true => u64::MAX,
             false => state.doubt_ms,
         };
-        let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
+        let id_ms = shape.newest_id_ms.min(self.request_id_ms() + MAX_ID_LEAD_MS);
         if is_sticky && store != self.me {
             let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
@@ -273,7 +273,7 @@ impl Router {
         let state = &mut *affinity.state.lock();
         // Writes to this store's own replica are not recorded.
         if from == self.me && position.as_ref().is_none_or(|token| !token.is_empty()) {
-            state.sent_ms = state.sent_ms.max(self.unix_ms());
+            state.sent_ms = state.sent_ms.max(self.request_id_ms());
         }
         state.move_to(to, position.is_some() && has_caught_up);
         Ok(())

@@ -221,3 +221,15 @@ fn eventual_writes_after_a_switch_are_newer_than_all_strong_writes() {
     let report = run_plan_with_options(alone, "first writes after a switch", 18, faults);
     assert!(report.switches.opened > 5, "{:?}", report.switches);
 }
+
+/// A store dated the request ids of Redis commands by its own clock, so the region rejected them as expired.
+#[test]
+fn redis_commands_work_when_the_clocks_are_set_back() {
+    let faults = [1, 2, 3].map(|id| (3_000, Fault::ClockJump(store(id), -3_600_000)));
+    run_plan_with_options(
+        RunOptions::only(1, 3, &[Waiters, Crashes]),
+        "clocks set back",
+        10,
+        faults.into(),
+    );
+}

@@ -180,7 +180,7 @@ impl KeyService {
         unique[..2].copy_from_slice(&self.store_id.get().to_be_bytes());
         unique[2..]
             .copy_from_slice(&self.next_request.fetch_add(1, Ordering::Relaxed).to_be_bytes());
-        let id = uuid::Builder::from_unix_timestamp_millis(self.router.unix_ms(), &unique);
+        let id = uuid::Builder::from_unix_timestamp_millis(self.router.request_id_ms(), &unique);
         Bytes::copy_from_slice(id.as_uuid().as_bytes())
     }
 
