@@ -32,7 +32,7 @@ impl Process {
     pub(crate) async fn shut_down(self) {
         let tasks = self.tasks.clone();
         let stop = async move {
-            self.core.manager().hand_over(Duration::from_secs(2)).await;
+            rdb_server::server::drain(&self.core, &self.api).await;
             self.front_ends.close();
             tokio::time::sleep(Duration::from_millis(5)).await;
             self.stop(Ended::Gracefully);

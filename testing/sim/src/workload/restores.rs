@@ -80,7 +80,9 @@ impl Restores {
         let target =
             cli.inspect_restore(vec![RESTORED.to_owned()]).await.map_err(|it| it.message)?.targets
                 [0];
-        if target.restoring || target.source != self.source {
+        if target.finishing {
+            self.send(client, &cli, target.restore_id, Step::Finish(Finish {})).await?;
+        } else if target.restoring || target.source != self.source {
             let (id, begin) =
                 (client.rng.random::<u64>().max(1), Begin { source: self.source, revision: 0 });
             while self.send(client, &cli, id, Step::Begin(begin)).await? > 0 {}

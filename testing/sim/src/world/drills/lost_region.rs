@@ -60,6 +60,8 @@ impl World {
         }
         self.list_without_replicas(&cli, store).await?;
         self.switch_without_quorum(&cli, store).await?;
+        // The region may also be lost just after a switch has been accepted.
+        self.command(|| operator.switch_to(NAME, Mode::Eventual, None)).await?;
         let limit = Duration::from_millis(done_or_undone::WITHIN_MS);
         self.require(WAY_OUT, eventually(limit, || operator.delete(NAME))).await
     }
@@ -103,7 +105,7 @@ impl World {
         let row = listed.iter().flatten().find(|it| it.name == NAME);
         self.expect(
             truthful_errors::NAME,
-            row.is_none_or(|it| it.keys == KEYS.len() as u64),
+            row.is_none_or(|it| it.keys == KEYS.len() as u64 || it.missing_regions > 0),
             format!("the list has {row:?}"),
         )?;
         self.during(sleep(Duration::from_secs(5))).await
