@@ -103,6 +103,7 @@ fn connector(authority: &Authority) -> io::Result<TlsConnector> {
     let certificate =
         CertificateDer::from_pem_file(authority.files().ca).map_err(io::Error::other)?;
     roots.add(certificate).map_err(io::Error::other)?;
+    #[allow(deprecated, reason = "ring is the only provider in this build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
