@@ -89,8 +89,7 @@ impl Cluster {
         }
         let client = self.client();
         let args = self.nodes[0].args().to_vec();
-        let shared =
-            ["--max-", "--request-", "--namespace-mode", "--default-mode", "--resp-script"];
+        let shared = ["--max-", "--request-", "--namespace-mode", "--default-mode", "--script-"];
         let shared = args.windows(2).filter(|it| shared.iter().any(|flag| it[0].starts_with(flag)));
         self.inner.join(0, &Vec::from_iter(shared.flatten().map(String::as_str)))?;
         self.wait_ready(1).await;
