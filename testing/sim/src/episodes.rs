@@ -103,7 +103,7 @@ impl Episodes {
             (Episode::Outage, 0..20) => self.fault_of_sleeping_leader().await,
             (Episode::Outage, 20..32) => self.lose_zone().await,
             (Episode::Outage, 32..52) => self.dead_store().await,
-            (Episode::Outage, 52..72) => self.mute_eventual_replica().await,
+            (Episode::Outage, 52..80) => self.mute_eventual_replica().await,
             (Episode::Outage, _) => self.random_fault().await,
         }
     }

@@ -38,10 +38,12 @@ impl Bug {
                 &[]
             }
             RetryAtOtherReplica => &[Partitions],
+            _ if own.contains(&Shards) => &[Weather],
             DrainSkipped | AbandonedCountsAsDrained | RemovalNotAnnounced => &[Weather],
             _ => &[Partitions, Weather, Crashes],
         };
         let usual = RunOptions::only(seed, stores, &[own, faults].concat());
-        RunOptions { bug: Some(self), fault_s: 20, ..usual }
+        let fault_s = if own.contains(&Shards) || self == OlderEpochServed { 8 } else { 20 };
+        RunOptions { bug: Some(self), fault_s, ..usual }
     }
 }

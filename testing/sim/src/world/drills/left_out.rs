@@ -50,10 +50,11 @@ impl World {
 
         self.outages.heal();
         self.outages.begin(Outage::Isolate, &[victim, store], FOR_GOOD_MS);
-        // The store notices that the other replicas are silent.
-        self.during(sleep(Duration::from_secs(3))).await?;
-        let read = self.call(store, || get(NAME, key)).await?;
-        self.expect(NO_OLDER_EPOCH, read.is_err(), format!("store {store} answered {read:?}"))?;
+        // The store turns to that replica once it has noticed that the others are silent.
+        for _ in 0..3 {
+            let read = self.call(store, || get(NAME, key)).await?;
+            self.expect(NO_OLDER_EPOCH, read.is_err(), format!("store {store} answered {read:?}"))?;
+        }
         self.outages.heal();
         if self.has(Feature::Shards) && planned_move.is_some() {
             self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
