@@ -6,7 +6,7 @@ use Feature::*;
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -92,17 +92,6 @@ pub type Features = BTreeSet<Feature>;
 const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
 
-/// The pairs that no run combines.
-const EXCLUDED: [(Feature, Feature); 4] = [
-    // The check of config votes assumes fixed members.
-    (Votes, Members),
-    // Replicas hold back the writes of a store with a skewed clock, and a seal then waits for as long as the skew.
-    (Clocks, Members),
-    (Clocks, Placement),
-    // A run has one ending.
-    (Recovery, LostRegion),
-];
-
 impl Feature {
     /// Every feature.
     pub fn all() -> impl Iterator<Item = Feature> {
@@ -116,15 +105,15 @@ impl Feature {
             LatePlacement | LostRegion => (30, 4, &[Placement]),
             Zones | Shards | Moves => (60, 4, &[Placement]),
             Grpc => (20, 1, &[]),
-            AutoIds => (15, 4, &[]),
+            AutoIds => (18, 4, &[]),
             Copies => (60, 3, &[Grpc]),
             Recovery => (15, 4, &[]),
-            Votes => (50, 1, &[Switched]),
+            Votes => (60, 1, &[Switched]),
             Switches | Crashes => (70, 1, &[]),
             AcceptMissing => (40, 3, &[Switches]),
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
-            Clocks => (40, 3, &[]),
+            Clocks => (30, 3, &[]),
             Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),
@@ -133,12 +122,6 @@ impl Feature {
 
     fn with_needs(self) -> impl Iterator<Item = Feature> {
         self.rule().2.iter().copied().chain([self])
-    }
-
-    /// Whether a run can have both.
-    pub fn can_meet(self, other: Feature) -> bool {
-        let both = Features::from_iter(self.with_needs().chain(other.with_needs()));
-        !EXCLUDED.iter().any(|(one, two)| both.contains(one) && both.contains(two))
     }
 }
 
@@ -169,12 +152,9 @@ impl Selection {
     /// Checks that some run fits.
     ///
     /// # Errors
-    /// A feature of `with` conflicts with another one, with `omit` or with `stores`.
+    /// A feature of `with` conflicts with `omit` or with `stores`.
     pub fn check(&self) -> Result<(), String> {
         for feature in &self.with {
-            if let Some(other) = self.with.iter().find(|it| !feature.can_meet(**it)) {
-                return Err(format!("no run combines {feature} with {other}"));
-            }
             if let Some(needed) = feature.with_needs().find(|it| self.omit.contains(it)) {
                 return Err(format!("--with {feature} contradicts --omit {needed}"));
             }
@@ -196,14 +176,11 @@ impl Selection {
         let mut drawn =
             Vec::from_iter(Feature::all().filter(|it| rng.random_range(0..100) < it.rule().0));
         drawn.extend(WORKLOADS.choose(&mut rng));
-        drawn.shuffle(&mut rng);
+
         drawn.sort_by_key(|it| it.rule().2.len());
         for feature in drawn.into_iter().filter(|it| !self.only && !self.omit.contains(it)) {
             let (_, stores, needs) = feature.rule();
-            if stores <= most
-                && needs.iter().all(|it| features.contains(it))
-                && features.iter().all(|it| it.can_meet(feature))
-            {
+            if stores <= most && needs.iter().all(|it| features.contains(it)) {
                 features.insert(feature);
             }
         }
@@ -235,19 +212,14 @@ impl Counts {
     }
 }
 
-/// For each pair of features that can meet, the number of runs that exercised both.
+/// For each pair of features, the number of runs that exercised both.
 #[derive(Clone, Debug)]
 pub struct Pairs(pub BTreeMap<(Feature, Feature), u64>);
 
 impl Default for Pairs {
     fn default() -> Pairs {
         let pairs = Feature::all().flat_map(|one| Feature::all().map(move |other| (one, other)));
-        Pairs(
-            pairs
-                .filter(|(one, other)| one < other && one.can_meet(*other))
-                .map(|pair| (pair, 0))
-                .collect(),
-        )
+        Pairs(pairs.filter(|(one, other)| one < other).map(|pair| (pair, 0)).collect())
     }
 }
 
@@ -270,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_draw_every_possible_pair_and_no_other() {
+    fn seeds_draw_every_pair_and_every_size() {
         let (mut pairs, mut sizes) = (Pairs::default(), BTreeSet::new());
         assert!(pairs.missing().contains(&(Shards, Waiters)));
         for seed in 0..1_000 {
@@ -290,6 +262,6 @@ mod tests {
         let shards = Selection { with: vec![Shards], ..Selection::default() };
         assert!(Selection { stores: Some(3), ..shards.clone() }.check().is_err());
         assert!(Selection { omit: vec![Placement], ..shards.clone() }.check().is_err());
-        assert!(Selection { with: vec![Shards, Clocks], ..shards }.check().is_err());
+        assert!(shards.check().is_ok());
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
     /// Start no seed after one has failed.
     #[arg(long)]
     stop: bool,
-    /// Pass if this percentage of the possible pairs of features met. At 100, every rare event must happen too.
+    /// Pass if this percentage of the pairs of features met. At 100, every rare event must happen too.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(..=100))]
     coverage: u8,
     /// Print how often each pair of features met.
@@ -74,7 +74,7 @@ impl Arguments {
         }
         let (possible, gaps) = (totals.pairs.0.len(), totals.gaps());
         let met = possible - totals.pairs.missing().len();
-        println!("{}\n{met} of {possible} possible pairs of features met", list(&totals.counts));
+        println!("{}\n{met} of {possible} pairs of features met", list(&totals.counts));
         println!(
             "{} seeds from {first}, {} failed; {} s simulated in {} s",
             totals.seeds,
@@ -94,11 +94,11 @@ impl Arguments {
     }
 }
 
-/// Prints a triangle, whose columns are the features of the rows above. A dash marks a pair that cannot meet.
+/// Prints a triangle, whose columns are the features of the rows above.
 fn print_pairs(pairs: &Pairs) {
     for row in Feature::all() {
         for column in Feature::all().take_while(|it| *it < row) {
-            print!("{:>4}", pairs.0.get(&(column, row)).map_or("-".to_owned(), u64::to_string));
+            print!("{:>4}", pairs.0[&(column, row)]);
         }
         println!("   {row}");
     }

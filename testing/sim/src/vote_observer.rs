@@ -88,7 +88,12 @@ impl VoteObserver {
     pub fn record_declaration(&self, store: StoreId, mode: Mode) {
         let now_ms = self.trace.now_ms();
         let mut observations = self.observations.lock();
-        observations.files.entry(store).or_default().push((now_ms, mode));
+        observations.files.entry(store).and_modify(|it| it.push((now_ms, mode)));
+    }
+
+    /// Records that a store may leave, after which its file has no say. Nor is that of a store that joined checked.
+    pub fn may_leave(&self, store: StoreId) {
+        self.observations.lock().files.remove(&store);
     }
 
     /// Records a request for a mode, or with `None` a cancellation.

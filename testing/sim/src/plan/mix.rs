@@ -21,6 +21,16 @@ pub(crate) fn plan(seed: u64, features: &Features, stores: u64, ms: Range<u64>) 
         // Moves and splits wait for a healthy cluster, so most runs have only the faults that episodes aim at them.
         planned.retain(|it| !matches!(it.fault.needs(), [Feature::Crashes | Feature::Partitions]));
     }
+    if features.contains(&Feature::Placement) || features.contains(&Feature::Members) {
+        // Moves and removals need seals, which wait for as long as a clock is skewed. These faults stay within the limit.
+        for Planned { fault, .. } in &mut planned {
+            match fault {
+                Fault::ClockJump(_, by_ms) => *by_ms = by_ms.signum() * 150,
+                Fault::ClockDrift(_, ppm) => *ppm /= 10,
+                _ => {}
+            }
+        }
+    }
     // Some runs are calm, so that long episodes finish.
     let pause_ms = rng.random_range(1_000..2_500);
     for (episode, pauses) in Episode::SCHEDULE {

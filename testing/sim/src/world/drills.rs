@@ -76,10 +76,14 @@ impl World {
         if is_redundant && self.has(Copies) {
             self.start_copies().await?;
         }
-        // Each of these leaves the cluster unfit for another drill.
+
         if can_forward && self.has(LostRegion) {
             self.lose_region().await?;
-        } else if is_redundant && self.has(Recovery) && self.skewed.is_empty() {
+            self.heal().await;
+            self.settle_map().await?;
+        }
+        // Each of these leaves the cluster unfit for another drill.
+        if is_redundant && self.has(Recovery) && self.skewed.is_empty() {
             self.recover().await?;
         } else if self.has(Journal) && self.has(Corruption) {
             self.damage_journal().await;

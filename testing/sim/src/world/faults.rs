@@ -218,6 +218,7 @@ impl World {
         self.crash_trigger.cancel_all();
         let mut with_failed_sync = Vec::new();
         for (id, store) in &self.stores {
+            store.clock.drift(0);
             self.eventual_ledger.set_full(*id, false);
             store.disk.configure(|settings| *settings = DiskSettings::HEALTHY);
             if store.disk.engine.is_failing() {

@@ -58,6 +58,12 @@ impl Fleet {
 
 impl World {
     pub(super) async fn change_members(&mut self, receiver: StoreId, change: Change) {
+        if let Change::Replace { store, .. }
+        | Change::Remove { store, .. }
+        | Change::OtherRole(store) = change
+        {
+            self.vote_observer.may_leave(store);
+        }
         match change {
             Change::Join { non_voting } => self.join(non_voting, None).await,
             Change::Replace { store, isolated } => {

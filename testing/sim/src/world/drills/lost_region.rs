@@ -1,4 +1,4 @@
-//! Two replicas of a region stop for good. Everything else must go on, and commands must report what they did.
+//! Two replicas of a region stop for the whole drill. Everything else must go on, and commands must report what they did.
 
 use super::{FOR_GOOD_MS, KEYS, World, put};
 use crate::client::CALL_TIMEOUT;
