@@ -174,6 +174,11 @@ impl Network {
         self.0.state.lock().clogged.insert((store, lane), by);
     }
 
+    /// Removes the extra latency from all lanes.
+    pub fn unclog(&self) {
+        self.0.state.lock().clogged.clear();
+    }
+
     /// Sets the network conditions.
     pub fn set_weather(&self, weather: Weather) {
         self.0.state.lock().weather = weather;

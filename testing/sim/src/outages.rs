@@ -163,11 +163,12 @@ impl Outages {
     pub(crate) fn heal(&self) {
         self.trace.record(format_args!("healing"));
         let all = Vec::from_iter(self.disks.keys().copied());
-        for fault in [Outage::FullDisk, Outage::StallDisk, Outage::Clog, Outage::Storm] {
+        for fault in [Outage::FullDisk, Outage::StallDisk, Outage::Storm] {
             self.set(fault, &all, false);
         }
         *self.cuts.lock() = vec![Links::new()];
         self.network.set_cuts(Links::new());
+        self.network.unclog();
         self.due.lock().values_mut().for_each(|at| *at = Instant::now());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Bug, Bugs};
 use crate::network::Network;
-use crate::network::{Answer, Envelope, Tap};
+use crate::network::{Answer, Envelope};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
