@@ -49,7 +49,7 @@ async fn graceful_restarts_give_the_clients_of_other_stores_no_error() {
             }
             is_done.set(true);
         };
-        tokio::join!(join_all((0..4).map(|client| write(client))), restart);
+        tokio::join!(join_all((0..4).map(write)), restart);
     }
     for store in 0..cluster.len() {
         assert_eq!(cluster.log(store).lines().find(|line| line.contains("ERROR")), None);
