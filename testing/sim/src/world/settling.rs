@@ -107,6 +107,8 @@ impl World {
 
 fn check_settled(operator: &Operator) -> Result<(), String> {
     let tables = operator.tables();
+    // A paused allocator does not spread the voters again after an outage.
+    let is_paused = tables.placement().is_some_and(|it| it.is_paused);
     let zones = |stores: &BTreeSet<StoreId>| {
         BTreeSet::from_iter(stores.iter().map(|it| tables.zone(*it))).len()
     };
@@ -116,7 +118,7 @@ fn check_settled(operator: &Operator) -> Result<(), String> {
         let is_final = !plan.is_splitting
             && members(plan).all(|(_, it)| it.role() == Role::Voter)
             && wanted.len() == tables.wanted_voters(plan)
-            && zones(&wanted) == zones(&tables.voters()).min(wanted.len())
+            && (is_paused || zones(&wanted) == zones(&tables.voters()).min(wanted.len()))
             && replicas.iter().map(|(store, _)| store).eq(&all)
             && operator.leader(*region).is_some()
             && replicas.iter().all(|(_, peer)| {
