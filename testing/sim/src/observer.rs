@@ -169,6 +169,12 @@ impl Observer {
             self.findings.report(committed::NAME, format!("store {store}: {error}"));
         }
         observations.compared.insert((store, region), through);
+        let terms = terms_from(disk, region, through);
+        if !terms.is_sorted() {
+            let why =
+                format!("store {store} has {terms:?} from entry {through} of region {region}");
+            self.findings.report("the terms in a log never decrease", why);
+        }
     }
 
     /// Checks a store's digests against its records. The cluster must be idle.
@@ -200,6 +206,16 @@ fn strong<'a>(
         .map(|(namespace, state)| (*namespace, state.digest))
 }
 
+fn log_range(region: RegionId, start: u64, end: u64) -> KeyRange {
+    let key = |index: u64| Bytes::from([region.0.to_be_bytes(), index.to_be_bytes()].concat());
+    KeyRange::new(key(start), key(end))
+}
+
+fn terms_from(disk: &dyn View, region: RegionId, index: u64) -> Vec<u64> {
+    let rows = disk.scan(Family::RaftLog, &log_range(region, index, u64::MAX), false).flatten();
+    rows.filter_map(|(_, value)| Some(raft::Entry::decode(value).ok()?.log_id?.term)).collect()
+}
+
 /// Compares a store's entries after `from` and through `through` with the known committed ones. The outer error is a
 /// failed read.
 fn compare(
@@ -210,12 +226,10 @@ fn compare(
     from: u64,
     through: u64,
 ) -> Result<Result<(), String>, StorageError> {
-    let key =
-        |index: u64| -> Bytes { [region.0.to_be_bytes(), index.to_be_bytes()].concat().into() };
     if through <= from {
         return Ok(Ok(()));
     }
-    let range = KeyRange::new(key(from + 1), key(through + 1));
+    let range = log_range(region, from + 1, through + 1);
     for item in disk.scan(Family::RaftLog, &range, false) {
         let (_, value) = item?;
         let entry = raft::Entry::decode(value.clone())
