@@ -22,14 +22,14 @@ impl Bug {
             _ if self.is_about_members() => &[Sessions, Members],
             OlderEpochServed => &[Placement, AcceptMissing],
             ParentServesChildReads => &[Registers, Moves],
-            BackupHoldUnconfirmed => &[Backups, Placement],
+            BackupHoldUnconfirmed => &[Backups, Zones],
             RetryAtOtherReplica | FollowerNeverWakes => &[Keys, Placement],
             _ if self <= FollowerNeverWakes => &[Keys, Moves],
             _ if self.is_about_placement() => &[Keys, Shards],
             _ => &[Registers, Grpc],
         };
         let stores = match self {
-            BackupHoldUnconfirmed => 6,
+            BackupHoldUnconfirmed => 7,
             _ if self.is_about_placement() => 5,
             _ => 3,
         };
@@ -43,7 +43,11 @@ impl Bug {
             _ => &[Partitions, Weather, Crashes],
         };
         let usual = RunOptions::only(seed, stores, &[own, faults].concat());
-        let fault_s = if own.contains(&Shards) || self == OlderEpochServed { 8 } else { 20 };
+        let fault_s = match self {
+            BackupHoldUnconfirmed => 15,
+            _ if own.contains(&Shards) || self == OlderEpochServed => 8,
+            _ => 20,
+        };
         RunOptions { bug: Some(self), fault_s, ..usual }
     }
 }

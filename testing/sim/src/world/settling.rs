@@ -4,10 +4,13 @@ use super::World;
 use crate::features::Feature;
 use crate::invariants::{convergence, done_or_undone, liveness, members};
 use crate::operator::Operator;
+use crate::store::SimStore;
 use crate::switch_observer::SwitchObserver;
 use crate::workload::switched::SWITCHED;
 use rdb_region::Summary;
+use rdb_region::layout::eventual::all_unreported;
 use rdb_region::placement::{Role, members, voters};
+use rdb_storage::{Family, View};
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use tokio::task::JoinSet;
@@ -35,12 +38,7 @@ impl World {
         self.settle_map().await?;
         self.converge().await?;
         let has_reported = |world: &World| {
-            let peers = world
-                .client_net
-                .running()
-                .into_iter()
-                .flat_map(|(_, it)| it.core.manager().data_peers());
-            peers.into_iter().all(|it| !it.report().unreported_writes).then_some(()).ok_or(())
+            (!world.stores.values().any(has_unreported_quarantine)).then_some(()).ok_or(())
         };
         // The verdict compares the lists of quarantined writes.
         self.poll((100, liveness::WITHIN_MS), has_reported).await.map(drop)
@@ -103,6 +101,19 @@ impl World {
         }
         Some(())
     }
+}
+
+fn has_unreported_quarantine(store: &SimStore) -> bool {
+    let Some(process) = store.process() else {
+        return false;
+    };
+    let tables = process.core.namespaces().tables();
+    process.core.manager().data_peers().iter().any(|peer| {
+        tables.namespaces.keys().any(|namespace| {
+            let unreported = all_unreported(peer.home(), *namespace);
+            store.disk.engine.scan(Family::Conflicts, &unreported, false).next().is_some()
+        })
+    })
 }
 
 fn check_settled(operator: &Operator) -> Result<(), String> {
