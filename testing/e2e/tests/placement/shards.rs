@@ -210,7 +210,17 @@ async fn every_protocol_works_across_regions_and_through_splits() {
             .await
             .unwrap();
         refused(plain.put("b", "v").await).is(Code::ResourceExhausted, "QUOTA_EXCEEDED");
-        select(addr, name).await.expect(&[("FLUSHDB", "+OK"), ("DBSIZE", ":0")]).await;
+        let full =
+            SetQuota { namespace: name.to_owned(), max_bytes: Some(1), ..Default::default() };
+        local.set_quota(full).await.unwrap();
+        let mut redis = select(addr, name).await;
+        eventually(SETTLE, "the replicas know the quota", async || {
+            let reply = redis.run("HSET h more v").await;
+            redis.run("HDEL h more").await;
+            ensure(reply.starts_with("-QUOTAEXCEEDED"), reply)
+        })
+        .await;
+        redis.expect(&[("HSET h f w", ":0"), ("FLUSHDB", "+OK"), ("DBSIZE", ":0")]).await;
         admin.delete_namespace(name).await.unwrap();
     }
     eventually(SETTLE, "the regions are gone", async || {
