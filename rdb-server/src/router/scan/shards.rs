@@ -2,6 +2,7 @@
 //!
 //! Invariant: a page's session token covers all shards that the scan has read, so that a watch can continue from it.
 
+use crate::region::is_stale;
 use crate::router::{Pages, Router, ScanSpec};
 use futures::stream;
 use rdb_proto::kv::ScanResponse;
@@ -49,6 +50,26 @@ impl Router {
         })))
     }
 
+    /// Opens a shard in the middle of a scan. Shards differ in their epochs, and the client, which may have seen only
+    /// higher ones, can no longer correct its request.
+    async fn scan_later_shard(
+        &self,
+        root: &NamespaceRow,
+        mut spec: ScanSpec,
+    ) -> Result<(Pages, Option<ScanSpec>), Error> {
+        if is_stale(&spec.options) {
+            spec.options.seen_epoch = 0;
+        }
+        let deadline = self.default_deadline();
+        let opened = self.scan_first_shard(root, spec.clone(), deadline).await;
+        let confirmed = opened.as_ref().err().filter(|it| it.metadata.contains_key("confirmed"));
+        let Some(epoch) = confirmed.and_then(|it| it.metadata.get("epoch")?.parse().ok()) else {
+            return opened;
+        };
+        spec.options.seen_epoch = epoch;
+        self.scan_first_shard(root, spec, deadline).await
+    }
+
     /// Opens the shard with which a scan begins. Also returns the rest of the scan.
     async fn scan_first_shard(
         &self,
@@ -84,9 +105,7 @@ impl ShardedScan {
             }
             let Some(rest) = self.rest.take() else { return Ok(None) };
             self.earlier.extend(self.current.take());
-            let opened =
-                self.router.scan_first_shard(&self.root, rest, self.router.default_deadline());
-            (self.pages, self.rest) = opened.await?;
+            (self.pages, self.rest) = self.router.scan_later_shard(&self.root, rest).await?;
         };
         self.rest.take_if(|rest| (1..=page.entries.len()).contains(&rest.limit));
         if let Some(rest) = &mut self.rest {

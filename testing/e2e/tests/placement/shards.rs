@@ -379,3 +379,32 @@ async fn a_watch_merges_its_regions_and_explains_a_compacted_one() {
     assert!(error.message.contains("start the watch first"), "{error}");
     assert!(!error.metadata.contains_key("oldest_session"), "{error:?}");
 }
+
+/// A client that had seen only the first shard's epoch once got `STALE_REPLICA` in the middle of its scan.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_continues_into_a_shard_with_a_lower_epoch() {
+    let (cluster, _) = start(2, &[], true).await;
+    let client = client_of(&cluster, &[0]);
+    create(&client, "cart", Mode::Eventual, 1).await;
+    for key in ["t", "m", "g"] {
+        put(&client, "cart", key, "v").await;
+        split(&client, "cart", key).await;
+    }
+    put(&client, "cart", "a", "v").await;
+    switch(&client, "cart", Mode::Strong).await;
+    let epoch_of = async |key: &'static str| {
+        client.get("cart", key, ReadOptions::default()).await.unwrap().receipt.unwrap().epoch
+    };
+    let seen_epoch = epoch_of("a").await;
+    assert!(seen_epoch > epoch_of("t").await);
+    for store in 0..2 {
+        let plain = Plain::on(&cluster, store).await.namespace("cart");
+        for consistency in [0, kv::Consistency::Stale.into()] {
+            let read = Some(kv::ReadOptions { consistency, seen_epoch, ..Default::default() });
+            assert_eq!(
+                keys(&plain, kv::ScanRequest { read, ..Default::default() }).await,
+                "a g m t"
+            );
+        }
+    }
+}
