@@ -5,7 +5,7 @@
 use super::Router;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use rdb_diagnostics::timeline::keeping_label;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::shards::{self, is_pending};
@@ -25,6 +25,9 @@ use tokio::time::Instant;
 const MAP_WAIT: Duration = Duration::from_millis(20);
 /// The longest wait for the metadata that a session has seen.
 const SESSION_WAIT: Duration = Duration::from_secs(2);
+
+/// The number of shards that an operation on a whole namespace calls at a time.
+const CONCURRENT_SHARDS: usize = 32;
 
 /// Turns `Kind::OutOfRange` into an error after which a client tries again.
 pub(crate) fn give_up(error: Error) -> Error {
@@ -152,20 +155,34 @@ impl Router {
         }
     }
 
-    /// Calls `run` for every shard in key order. It must fail with `Kind::OutOfRange` if the shard ends before its row says.
+    /// Calls `run` for every shard, and returns the results in key order. It must fail with `Kind::OutOfRange` if the shard
+    /// ends before its row says. The first shard runs alone, so that it decides between competing operations.
     pub(crate) async fn at_each_shard<T, F: Future<Output = Result<T, Error>>>(
         &self,
         root: &NamespaceRow,
         deadline: Instant,
         run: impl Fn(NamespaceRow) -> F,
     ) -> Result<Vec<(T, NamespaceRow)>, Error> {
-        let (mut results, mut next) = (Vec::new(), Some(Bytes::new()));
-        while let Some(start) = next {
-            let (result, shard) =
-                self.at_shard((root, Bound::Included(start)), deadline, &run).await?;
-            next = shards::range(&shard).end;
-            results.push((result, shard));
+        let run = &run;
+        let within = move |keys: KeyRange| async move {
+            let (mut results, mut next) = (Vec::new(), Some(keys.start.clone()));
+            while let Some(start) = next {
+                let (result, shard) =
+                    self.at_shard((root, Bound::Included(start)), deadline, run).await?;
+                next = shards::range(&shard).end.filter(|end| keys.contains(end));
+                results.push((result, shard));
+            }
+            Ok::<_, Error>(results)
+        };
+        let (mut calls, mut start) = (Vec::new(), Bytes::new());
+        for shard in self.shards_in(root, &KeyRange::all()).iter().skip(1) {
+            let before = std::mem::replace(&mut start, shards::start(shard));
+            calls.push(Box::pin(within(KeyRange::new(before, start.clone()))));
         }
+        calls.push(Box::pin(within(KeyRange { start, end: None })));
+        let mut results = calls.remove(0).await?;
+        let others = stream::iter(calls).buffered(CONCURRENT_SHARDS).try_concat();
+        results.extend(keeping_label(others).await?);
         Ok(results)
     }
 

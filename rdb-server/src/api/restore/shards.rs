@@ -88,7 +88,7 @@ impl RestoreService {
         Ok(self.step_shards(root, request, &left_out, deadline).await?.0)
     }
 
-    /// Sends a request to each shard in key order, but only inspects those in `left_out`. Also returns their ranges.
+    /// Sends a request to each shard, but only inspects those in `left_out`. Also returns their ranges.
     async fn step_shards(
         &self,
         root: &NamespaceRow,
