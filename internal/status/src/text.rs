@@ -82,3 +82,11 @@ pub fn needs_a_replica(namespace: &str, replicas: u32) -> String {
          use `flaredb ns update {namespace} --replicas all` if every store must serve it in a partition"
     )
 }
+
+/// The advice for the rollback of a switch that makes no progress.
+pub fn stuck_rollback(namespace: &str) -> String {
+    format!(
+        "it cannot finish until its regions have a quorum; start the missing stores. If they are lost for good, see \
+         `rdb-server --recover`, or give up the data with `flaredb ns delete {namespace}`"
+    )
+}

@@ -129,7 +129,7 @@ pub fn keys(answer: &ClusterStatusResponse, namespace: u32) -> u64 {
 }
 
 /// The number of a namespace's regions that no store reports.
-pub(crate) fn missing_regions(answer: &ClusterStatusResponse, row: &NamespaceRow) -> usize {
+pub fn missing_regions(answer: &ClusterStatusResponse, row: &NamespaceRow) -> usize {
     regions_of(answer, row).into_iter().filter(|id| reports(answer, *id).next().is_none()).count()
 }
 

@@ -89,7 +89,7 @@ impl Export {
         });
         let count = written.await?;
         if let Some(receipt) = source.stalest(receipt).filter(|_| self.stale) {
-            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
+            let staleness = receipt::staleness(&receipt);
             exit::note(&format!("flaredb: {staleness}"));
         }
         if self.file != Location::Standard {

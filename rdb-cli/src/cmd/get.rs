@@ -100,7 +100,7 @@ impl Get {
             && self.consistency.is_stale()
             && (is_text || !found)
         {
-            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
+            let staleness = receipt::staleness(receipt);
             exit::note(&format!("flaredb: {staleness}"));
         }
         if !found {

@@ -125,9 +125,11 @@ impl Remove {
         client.remove_member(RemoveMemberRequest { dry_run: false, ..request }).await?;
         let is_removed = |member: &MemberInfo| member.state() == MemberState::Removed;
         let Some(member) = wait(shared, &client, id, is_removed).await? else {
-            exit::note(
-                "flaredb: if a store that it waits for is not coming back, add --accept-missing",
-            );
+            if !self.accept_missing {
+                exit::note(
+                    "flaredb: if a store that it waits for is not coming back, add --accept-missing",
+                );
+            }
             return Ok(ExitCode::from(exit::UNAVAILABLE));
         };
         if is_running {

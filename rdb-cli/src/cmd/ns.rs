@@ -359,7 +359,11 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             if namespace.restoring { "restoring" } else { state(namespace.state) }.to_owned(),
             known(namespace.keys),
             known(namespace.bytes),
-            format!("{}{}", namespace.regions, if namespace.sharded { " (sharded)" } else { "" }),
+            format!(
+                "{}{}",
+                namespace.regions + namespace.missing_regions,
+                if namespace.sharded { " (sharded)" } else { "" }
+            ),
             ttl,
             policies.durability.clone(),
             if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },

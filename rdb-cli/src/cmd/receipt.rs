@@ -2,6 +2,7 @@
 
 use rdb_client::Receipt;
 use rdb_proto::convert;
+use rdb_proto::kv::Mode;
 use serde_json::{Value, json};
 
 /// The receipt as JSON, or `null` if the store sent none.
@@ -17,10 +18,14 @@ pub(super) fn json(receipt: Option<&Receipt>) -> Value {
 /// The staleness bound of a store that has not caught up with a leader since it started.
 const UNKNOWN_MS: u64 = u64::MAX;
 
-/// Describes the staleness of a local read at `store_id`, which is at most `bound_ms` behind.
-pub(super) fn staleness(store_id: u32, bound_ms: u64) -> String {
-    match bound_ms {
-        0 => format!("up to date: store {store_id} is the leader"),
+/// Describes the staleness of a local read.
+pub(super) fn staleness(receipt: &Receipt) -> String {
+    let (store_id, is_eventual) = (receipt.store_id, receipt.mode() == Mode::Eventual);
+    match receipt.staleness_bound_ms {
+        UNKNOWN_MS if is_eventual => {
+            format!("staleness unknown: store {store_id} has not yet caught up with every replica")
+        }
+        0 if !is_eventual => format!("up to date: store {store_id} is the leader"),
         UNKNOWN_MS => format!(
             "staleness unknown: store {store_id} has not caught up with a leader since it started"
         ),
@@ -34,8 +39,11 @@ mod tests {
 
     #[test]
     fn catching_up_is_not_reported_as_leaderless() {
-        let text = staleness(3, UNKNOWN_MS);
+        let mut receipt = Receipt { staleness_bound_ms: UNKNOWN_MS, ..Receipt::default() };
+        let text = staleness(&receipt);
         assert!(text.contains("has not caught up with a leader"), "{text}");
         assert!(!text.contains("heard of no leader"), "{text}");
+        receipt.set_mode(Mode::Eventual);
+        assert!(staleness(&receipt).ends_with("every replica"));
     }
 }

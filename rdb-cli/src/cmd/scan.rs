@@ -102,7 +102,7 @@ impl Scan {
         }
         // In JSON, each entry carries its own staleness bound.
         if let Some(receipt) = oldest.filter(|_| is_text || empty) {
-            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
+            let staleness = receipt::staleness(&receipt);
             exit::note(&format!("flaredb: {staleness}"));
         }
         Ok(ExitCode::SUCCESS)

@@ -19,7 +19,7 @@ use rdb_proto::raft::StoreStatus;
 use rdb_status::json::document;
 use rdb_status::text::{age, bytes, mode, replicas, uptime, utc};
 use rdb_status::verdict::Verdict;
-use rdb_status::view::{Region, keys, name, reports};
+use rdb_status::view::{Region, keys, missing_regions, name, reports};
 use rdb_status::{lag, regions};
 use std::cmp::Reverse;
 use std::process::ExitCode;
@@ -106,7 +106,8 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             row.name.clone(),
             mode(row.mode).to_owned(),
             target.to_owned(),
-            keys(answer, row.id).to_string(),
+            keys(answer, row.id).to_string()
+                + if missing_regions(answer, row) > 0 { "+" } else { "" },
         ];
         cells.extend(answer.placement.map(|_| replicas(row.replicas)));
         cells

@@ -154,8 +154,7 @@ pub(super) fn switch_findings(switch: &Switch<'_>) -> Findings {
     let found = if *for_ms < STUCK_MS {
         (Kind::Switches, reported)
     } else if switch.undone {
-        let text = "it cannot finish until its regions have a quorum; start the missing stores";
-        (Kind::Stuck, format!("{reported}: {text}"))
+        (Kind::Stuck, format!("{reported}: {}", crate::text::stuck_rollback(name)))
     } else {
         let missing = match &*switch.waiting_for {
             [one] => one.to_string(),

@@ -42,7 +42,7 @@ fn ids(regions: &[&RegionInfo]) -> String {
 }
 
 fn namespaces(regions: &[&RegionInfo]) -> String {
-    listed("namespace", regions.iter().flat_map(|region| &region.namespaces))
+    listed("namespace", BTreeSet::from_iter(regions.iter().flat_map(|region| &region.namespaces)))
 }
 
 /// The voters of these regions that are unavailable.

@@ -133,8 +133,11 @@ impl Restore {
                     Err(error) => vec![Err(error)],
                 });
             let restored = job.load(&client, cluster.max_replicas, steps).await;
-            let expired = restored.inspect_err(|_| {
-                exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
+            let expired = restored.inspect_err(|error| {
+                // That rejection has its own advice, and would only be repeated.
+                if !matches!(error, Error::Client(it) if it.reason == Some(Reason::AlreadyExists)) {
+                    exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
+                }
             })?;
             out.add(job.item(expired))?;
         }

@@ -113,12 +113,16 @@ impl SetMode {
         }
         let mut screen = Screen::new(shared);
         let mut last_reply = Instant::now();
+        let mut advice = self.cancel.then(|| rdb_status::text::stuck_rollback(&self.name));
         let ended = loop {
             // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
                 next = changes.next() => next,
                 () = tokio::time::sleep(DEBOUNCE) => {
                     screen.refresh()?;
+                    if let Some(advice) = advice.take_if(|_| last_reply.elapsed() > shared.timeout) {
+                        exit::note(&format!("flaredb: the rollback makes no progress: {advice}"));
+                    }
                     continue;
                 }
             };

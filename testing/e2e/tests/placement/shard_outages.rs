@@ -71,6 +71,8 @@ async fn a_shard_that_is_down_is_reported_and_does_not_affect_the_others() {
 
     let listed = flaredb(&cluster, &["ns", "list", "-o", "table"]).await.unwrap();
     assert!(listed.contains("2+") && listed.contains("1 of its 2 regions"), "{listed}");
+    let status = flaredb(&cluster, &["status"]).await.unwrap_err();
+    assert!(status.contains("2+") && !status.contains("cart, cart"), "{status}");
     for path in ["/v1/namespaces", "/v1/status"] {
         let body = http::get(cluster.http_addr(0), path).await.unwrap().body;
         assert!(body.contains(r#""missing_regions":1"#), "{body}");
