@@ -229,7 +229,7 @@ impl PeerManager {
             member: Some(self.facts.member.clone()),
             regions: peers.iter().map(|peer| peer.report()).collect(),
             opening_regions: self.opening.lock().iter().map(|region| region.0).collect(),
-            zone: self.context.config.load().store.zone.clone().unwrap_or_default(),
+            zone: self.zone(),
             declared: self.declared(),
             version: crate::version::VERSION.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
@@ -273,12 +273,18 @@ impl PeerManager {
         declared_namespaces(&self.context.config.load(), has_atomics)
     }
 
-    /// The zone to record in the store table. It is empty until every member can store it.
+    /// The zone to record in the store table. It stays empty until every member can store it.
     pub(crate) fn declared_zone(&self) -> String {
         let tables = self.tables();
         let is_supported = tables.cluster.is_some()
             && tables.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "use zones").is_ok();
-        self.context.config.load().store.zone.clone().filter(|_| is_supported).unwrap_or_default()
+        if is_supported { self.zone() } else { tables.zone(self.context.me).to_owned() }
+    }
+
+    /// The configured zone, or else the previous one: a forgotten flag must not move replicas.
+    fn zone(&self) -> String {
+        let configured = self.context.config.load().store.zone.clone();
+        configured.unwrap_or_else(|| self.tables().zone(self.context.me).to_owned())
     }
 
     /// This store's entry for the store table.

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`view`], [`lag`] | one view of each region, namespace and switch; replication lag |
 //! | [`regions`] | the replicas and moves of each region |
-//! | [`verdict`] | problems and advice |
+//! | [`verdict`], [`zones`] | problems and advice |
 //! | [`json`] | the JSON document |
 //! | [`text`] | sizes, durations, times and modes as text |
 
@@ -16,3 +16,4 @@ pub mod regions;
 pub mod text;
 pub mod verdict;
 pub mod view;
+pub mod zones;

@@ -319,13 +319,12 @@ fn eventual_warning(row: &NamespaceRow, replicas: u32) -> Option<String> {
 fn zone_warning(tables: &MetaState) -> Option<String> {
     let voting = tables.voters();
     let zones: BTreeSet<&str> = voting.iter().map(|store| tables.zone(*store)).collect();
-    let unzoned: BTreeSet<StoreId> =
-        voting.iter().copied().filter(|store| tables.zone(*store).is_empty()).collect();
-    if unzoned.len() == voting.len() {
+    let mistakes =
+        rdb_status::zones::mistakes(voting.iter().map(|it| (it.get().into(), tables.zone(*it))));
+    if zones.iter().all(|zone| zone.is_empty()) {
         Some("no store has a zone, so a region's replicas may share a rack or a data centre: start the stores with --zone".to_owned())
-    } else if !unzoned.is_empty() {
-        let stores = text::stores(&stores_to_wire(&unzoned));
-        Some(format!("stores without a zone count as one zone: restart {stores} with --zone"))
+    } else if !mistakes.is_empty() {
+        Some(mistakes.join("; "))
     } else if zones.len() < 3 {
         Some(
             "the stores are in fewer than three zones, so the loss of one zone can stop a region"

@@ -343,8 +343,9 @@ impl StoreCore {
     pub(super) async fn register(&self, bootstrap: &BootstrapConfig) -> Result<(), Error> {
         let init =
             command::Kind::InitCluster(raft::InitCluster { bootstrap: Some(bootstrap.clone()) });
-        // Both commands are idempotent.
-        for kind in [init, command::Kind::RegisterStore(self.registration())] {
+        // Both commands are idempotent. The second may repeat this store's zone, which is known once the first has opened the region.
+        for kind in [Some(init), None] {
+            let kind = kind.unwrap_or_else(|| command::Kind::RegisterStore(self.registration()));
             loop {
                 match self.meta_command(kind.clone()).await {
                     Ok(()) => break,

@@ -5,7 +5,7 @@ use crate::view::{name, plan};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::placement::{RegionInfo, RegionState};
 use rdb_proto::raft::planned_replica::Role;
-use rdb_proto::raft::{RegionReport, StoreStatus};
+use rdb_proto::raft::{MemberState, RegionReport, StoreStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A larger cluster gains nothing from further stores without placement.
@@ -56,6 +56,9 @@ fn missing_voters(regions: &[&RegionInfo]) -> BTreeSet<u32> {
 
 impl Verdict {
     pub(super) fn check_placement(&mut self, answer: &ClusterStatusResponse, all: &[RegionInfo]) {
+        let voting =
+            answer.stores.iter().filter(|it| !it.non_voting && it.state() == MemberState::Up);
+        self.notes.extend(crate::zones::mistakes(voting.map(|it| (name(it).0, it.zone.as_str()))));
         self.check_zone_majorities(answer, all);
         let Some(settings) = answer.placement else {
             if answer.stores.len() > MAX_STORES_WITHOUT_PLACEMENT {
