@@ -2,6 +2,7 @@
 //!
 //! The cluster carries out a change by itself. These commands request it and then poll, so interrupting one is harmless.
 
+pub(crate) mod can_stop;
 mod unreplicated;
 
 use super::progress::{POLL_INTERVAL, Progress};
@@ -33,6 +34,11 @@ pub(crate) enum Member {
         #[arg(long)]
         all: bool,
     },
+    /// Check that every region keeps its quorum if a store stops
+    ///
+    /// Otherwise lists the regions that need the store, and exits with code 1. It reserves nothing, so
+    /// stop no other store meanwhile.
+    CanStop(can_stop::CanStop),
     /// Drain a store and remove it from the cluster
     ///
     /// Returns when the store can be switched off. Exits with code 4 if the removal makes no progress
@@ -84,6 +90,7 @@ impl Member {
                 }
                 out.end().map(|()| ExitCode::SUCCESS)
             }
+            Member::CanStop(check) => check.run(shared).await,
             Member::Remove(remove) => remove.run(shared).await,
             Member::Promote(store) => set_role(shared, store.id, false).await,
             Member::Demote(store) => set_role(shared, store.id, true).await,

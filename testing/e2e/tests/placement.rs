@@ -8,6 +8,7 @@ mod growth;
 mod left_out;
 mod moves;
 mod recovery;
+mod restarts;
 mod shard_outages;
 mod shard_restores;
 mod shard_switches;

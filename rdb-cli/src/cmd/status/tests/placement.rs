@@ -197,3 +197,20 @@ fn fifty_stores_and_a_thousand_regions_stay_readable() {
     let model = Model::of(None, &answer, &verdict);
     assert!(!model.stores[0].up && model.regions.len() == 1000);
 }
+
+#[test]
+fn a_store_cannot_stop_while_any_of_its_regions_needs_its_vote() {
+    let blocked = |answer: &ClusterStatusResponse, stopping: &[u32]| {
+        let found = crate::cmd::member::can_stop::obstacles(answer, stopping).into_iter();
+        Vec::from_iter(found.map(|(region, why)| format!("{}: {why}", region.id))).join("\n")
+    };
+    let mut answer = placed(9, 5, 0);
+    assert_eq!(blocked(&answer, &[1, 4, 7]), "", "a whole zone");
+    assert_eq!(blocked(&answer, &[7, 8]), "5: 1 of 3 voters would remain");
+    status(&mut answer, 9).regions[2].behind = "it applies its log".to_owned();
+    assert_eq!(blocked(&answer, &[7]), "5: 1 of 3 voters would remain; store 9 is catching up");
+    stop(&mut answer, [8, 9]);
+    assert_eq!(blocked(&answer, &[1]), "", "it has no vote in the region that is down");
+    answer.plans[2].members[2].store_id = 9;
+    assert!(blocked(&answer, &[1]).starts_with("3: after its move, 1 of 3"));
+}
