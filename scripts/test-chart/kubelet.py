@@ -29,6 +29,8 @@ NAMESPACE = "data"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
 UTILITIES = ["sh", "date", "mv", "rm", "sort"]
 RESTART_DELAY_S = 1
+# The ids of a pod that names none, as OpenShift assigns them.
+ASSIGNED = {"runAsUser": 1_000_650_000, "runAsGroup": 0, "fsGroup": 1_000_650_000}
 
 
 @dataclass
@@ -51,6 +53,10 @@ class Pod:
     def container(self) -> Json:
         container: Json = self.spec["containers"][0]
         return container
+
+    @property
+    def ids(self) -> Json:
+        return {**ASSIGNED, **self.spec["securityContext"]}
 
     def log(self) -> str:
         return (self.directory / "log").read_text()
@@ -221,9 +227,9 @@ class Kubelet:
             target = self.root / mount["mountPath"].lstrip("/")
             target.mkdir(parents=True, exist_ok=True)
             script.append(shlex.join(["mount", "--bind", str(self.prepare(pod, mount["name"])), str(target)]))
-        user = "--userspec={runAsUser}:{runAsGroup}".format(**pod.spec["securityContext"])
+        user = "--userspec={runAsUser}:{runAsGroup} --groups={fsGroup}".format(**pod.ids).split()
         variables = [f"{name}={value}" for name, value in env.items()]
-        chroot = ["env", "-i", *variables, shutil.which("chroot") or "chroot", user, str(self.root)]
+        chroot = ["env", "-i", *variables, shutil.which("chroot") or "chroot", *user, str(self.root)]
         script.append(f'exec {shlex.join(chroot)} "$@"')
         pod.enter = ["ip", "netns", "exec", pod.ip, "unshare", "--mount", "sh", "-c", "\n".join(script), "sh"]
         command = [expand(it, env) for it in pod.container["command"] + pod.container.get("args", [])]
@@ -256,7 +262,7 @@ class Kubelet:
         path = self.volume(claim["claimName"]) if claim else pod.directory / name
         path.mkdir(exist_ok=True)
         if claim or "emptyDir" in volume:
-            os.chown(path, 0, pod.spec["securityContext"]["fsGroup"])
+            os.chown(path, 0, pod.ids["fsGroup"])
             path.chmod(0o2775)
         for file, text in self.files(volume):
             (path / file).write_text(text)

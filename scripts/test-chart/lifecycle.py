@@ -22,6 +22,7 @@ NAME = "flaredb"
 # A strong and an eventual one.
 NAMESPACES = ["default", "cart"]
 SMALL = {
+    "anyUser": True,
     "minReadySeconds": 0,
     "shutdownDelaySeconds": 0,
     "config": '[storage]\nmemory = "32MiB"\nreserve = "0"\n[namespaces.cart]\nmode = "eventual"\n',
@@ -103,6 +104,22 @@ class Release:
         self.check(before)
         assert {it["spec"]["containers"][0]["image"] for it in self.pods()} == {"flaredb:next"}
         assert self.kubelet.fewest_up == 2
+
+    def refuse_to_restart_while_another_store_is_down(self) -> None:
+        before = sorted(self.members())
+        self.stop(0)
+        self.helm("upgrade", drain={"timeout": "2m"})
+        assert "pre-upgrade" in failure(lambda: self.helm("upgrade", image={"tag": "third"}))
+        assert f"Cannot restart {NAME}-2" in self.kubelet.pod(f"{NAME}-drain").log()
+        assert self.kubelet.fewest_up == 2
+        self.helm("upgrade", skipQuorumCheck=True)
+        self.kubelet.held.clear()
+        self.check(before)
+        # A rollout begins with the last pod, and may repair it.
+        self.stop(2)
+        self.helm("upgrade", skipQuorumCheck=False, image={"tag": "next"})
+        self.kubelet.held.clear()
+        self.check(before)
 
     def lose_a_volume_and_replace_the_member(self) -> None:
         before = set(self.members())
@@ -273,6 +290,7 @@ def main() -> None:
             release.spread_and_limit_evictions,
             release.lose_a_volume,
             release.upgrade_one_store_at_a_time,
+            release.refuse_to_restart_while_another_store_is_down,
             release.lose_a_volume_and_replace_the_member,
             release.scale_up_without_restarts,
             release.refuse_to_scale_down_past_a_stopped_store,

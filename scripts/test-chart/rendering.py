@@ -51,6 +51,10 @@ class Rendering(unittest.TestCase):
             with self.subTest(values), self.assertRaisesRegex(CommandError, message):
                 render(values)
 
+    def test_any_user_removes_the_ids_from_every_pod(self) -> None:
+        self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 3)
+        self.assertNotIn(": 10001", render(f"{EVERYTHING},anyUser=true"))
+
     def test_the_longest_release_name_fits_a_cron_job(self) -> None:
         name = re.findall(r"(?m)^  name: (.*)", render(EVERYTHING, "backup", release="x" * 53))[0]
         self.assertLessEqual(len(name), 52)

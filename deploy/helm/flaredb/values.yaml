@@ -47,6 +47,8 @@ resources:
 shutdownDelaySeconds: 5
 # How long a restarted store must be ready before a rolling upgrade stops the next one.
 minReadySeconds: 10
+# Whether an upgrade may restart the stores although a region would lose its quorum. Set it for one upgrade only.
+skipQuorumCheck: false
 
 service:
   type: ClusterIP
@@ -143,6 +145,8 @@ priorityClassName: ""
 # These apply to the stores and the jobs.
 nodeSelector: {}
 tolerations: []
+# Leave out runAsUser, runAsGroup and fsGroup, for a platform that assigns them, such as OpenShift.
+anyUser: false
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

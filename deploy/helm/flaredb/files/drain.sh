@@ -1,5 +1,6 @@
 # shellcheck shell=sh
-# Drains the stores that an upgrade or a rollback is about to delete. A failure stops Helm before it changes anything.
+# Drains the stores that an upgrade or a rollback is about to delete, and checks that the others can restart.
+# A failure stops Helm before it changes anything.
 #
 # It acts on the cluster's current members, so it can be repeated. It never passes --accept-missing.
 #
@@ -7,6 +8,9 @@
 #   SERVICE               the address of the ready stores, whose lists of members are current
 #   CURRENT_REPLICAS      the size before this change
 #   TARGET_REPLICAS       the size after it
+#   CURRENT_CHECKSUM      of the pod template before this change
+#   TARGET_CHECKSUM       the same after it
+#   SKIP_QUORUM_CHECK     true or false
 #   DRAIN_TIMEOUT         how long a drain may make no progress
 set -eu
 
@@ -20,18 +24,41 @@ if ! members=$(flaredb --endpoints "$SERVICE" member list --output table); then
   exit 0
 fi
 
-# Prints "ORDINAL ID" for each member of this StatefulSet that must leave.
-leaving() {
-  echo "$members" | while read -r id address _; do
+# Prints "ORDINAL ID STATE" for each member of this StatefulSet. The highest ordinal goes first, as in a rollout.
+stores() {
+  echo "$members" | while read -r id address _ state _; do
     case $address in "$STATEFULSET"-*".$DOMAIN":*)
       pod=${address%%.*}
-      if [ "${pod##*-}" -ge "$TARGET_REPLICAS" ]; then echo "${pod##*-} $id"; fi
+      echo "${pod##*-} $id $state"
       ;;
     esac
-  done
+  done | sort -k1,1nr -k2,2n
 }
 
-# The highest ordinal goes first, as in the StatefulSet.
-leaving | sort -k1,1nr -k2,2n | while read -r _ id; do
+stores | while read -r ordinal id _; do
+  [ "$ordinal" -ge "$TARGET_REPLICAS" ] || continue
   flaredb --timeout "$DRAIN_TIMEOUT" member remove "$id" --yes --output table </dev/null
+done
+
+if [ "$SKIP_QUORUM_CHECK" = true ] || [ "${CURRENT_CHECKSUM:-}" = "$TARGET_CHECKSUM" ]; then exit 0; fi
+if ! flaredb member can-stop --help >/dev/null 2>&1; then
+  echo "This image cannot check the quorum. Continuing." >&2
+  exit 0
+fi
+
+# A rollout goes below a pod only once that is ready. This change may be the one that repairs the pod, so the check ends at
+# the lowest one that is down. A pod with a new volume is not down: only its former member is.
+lowest=$(stores | {
+  down=0
+  while read -r ordinal _ state; do
+    if [ "$state" = unreachable ]; then down=$ordinal; elif [ "$ordinal" = "$down" ]; then down=0; fi
+  done
+  echo "$down"
+})
+stores | while read -r ordinal id _; do
+  if [ "$ordinal" -ge "$TARGET_REPLICAS" ] || [ "$ordinal" -lt "$lowest" ]; then continue; fi
+  if ! flaredb --endpoints "$SERVICE" member can-stop "$id" --wait --accept-few-replicas --output table </dev/null; then
+    echo "Cannot restart $STATEFULSET-$ordinal. Repair the other stores first, or set skipQuorumCheck=true." >&2
+    exit 1
+  fi
 done

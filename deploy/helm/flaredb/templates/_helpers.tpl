@@ -53,12 +53,21 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 flaredb/{{ .Release.Namespace }}/{{ include "flaredb.name" . }}
 {{- end -}}
 
+{{/* Changes whenever the stores must restart. */}}
+{{- define "flaredb.podChecksum" -}}
+{{ (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec.template | toJson | sha256sum }}
+{{- end -}}
+
 {{/* The fields that the pods of stores and jobs share. */}}
 {{- define "flaredb.pod" -}}
 automountServiceAccountToken: false
 {{- /* A service named flaredb would set FLAREDB_* variables. */}}
 enableServiceLinks: false
-securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- $context := .Values.podSecurityContext }}
+{{- if .Values.anyUser }}
+{{- $context = omit ($context | default dict) "runAsUser" "runAsGroup" "fsGroup" }}
+{{- end }}
+securityContext: {{- toYaml $context | nindent 2 }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}

@@ -9,4 +9,5 @@ data:
   addresses: {{ include "flaredb.addresses" . | quote }}
   zones: {{ join " " .Values.zone.byOrdinal | quote }}
   tls: {{ ne (include "flaredb.tlsSecret" .) "" | quote }}
+  podChecksum: {{ include "flaredb.podChecksum" . | quote }}
   flaredb.toml: {{ toJson .Values.config }}

@@ -49,6 +49,13 @@ spec:
                 configMapKeyRef: {name: {{ $name }}, key: replicas, optional: true}
             - name: TARGET_REPLICAS
               value: {{ int .Values.replicas | quote }}
+            - name: CURRENT_CHECKSUM
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: podChecksum, optional: true}
+            - name: TARGET_CHECKSUM
+              value: {{ include "flaredb.podChecksum" . | quote }}
+            - name: SKIP_QUORUM_CHECK
+              value: {{ .Values.skipQuorumCheck | default false | quote }}
             - name: DRAIN_TIMEOUT
               value: {{ quote .Values.drain.timeout }}
             - name: FLAREDB_ENDPOINTS
