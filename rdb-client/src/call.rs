@@ -361,6 +361,8 @@ impl Client {
                 .epoch_of(namespace, region)
                 .filter(|_| state.is_shard_confirmed)
                 .unwrap_or(u64::MAX),
+            // Likewise, the rejection reveals a mode that the probe did not.
+            None if cache.mode(namespace).is_none() => u64::MAX,
             None => cache.common_epoch(namespace),
         }
     }

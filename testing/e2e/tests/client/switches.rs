@@ -4,10 +4,10 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rdb_client::proto::kv::batch_request::Op;
-use rdb_client::proto::kv::{Mode, Receipt};
+use rdb_client::proto::kv::{GetRequest, GetResponse, Mode, Receipt};
 use rdb_client::{Client, ClientError, ClientOptions, Outcome, PutOptions};
 use rdb_client::{ReadOptions, RetryPolicy};
-use rdb_testkit::mock::{Act, Net, Seen, Stage, failure};
+use rdb_testkit::mock::{Act, Net, Seen, Stage, failure, status};
 use rdb_types::{Epoch, NamespaceId, Reason, RegionId, SessionToken, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -193,6 +193,21 @@ async fn uncertain_strong_write_is_not_reapplied_after_a_switch_to_eventual() {
         }
         // Later writes succeed as usual.
         put(&client).await.unwrap();
+    }
+}
+
+/// The other stores may not know a namespace yet that the write itself has created.
+#[tokio::test(start_paused = true)]
+async fn a_first_write_is_applied_once_even_if_no_probe_finds_the_mode() {
+    for (stage, outcome) in [(STRONG, None), (EVENTUAL, Some(Outcome::Unknown))] {
+        let (net, client) = Net::with(&STORES, options(None));
+        all_at(&net, stage);
+        net.on("Get", |_: GetRequest| {
+            Err::<GetResponse, _>(status(failure(Code::NotFound, "NAMESPACE_NOT_FOUND", &[], 0)))
+        });
+        net.script("a", [Act::ApplyAndDisconnect]);
+        assert_eq!(put(&client).await.err().map(|error| error.outcome), outcome);
+        assert_eq!(net.state().applied.len(), 1);
     }
 }
 
