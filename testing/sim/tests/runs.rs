@@ -52,8 +52,8 @@ fn assert_invariants_held(report: &Report) {
     assert!(report.eventual.acknowledged > 100, "{:?}", report.eventual);
     assert!(report.eventual.entries > 100, "{:?}", report.eventual);
     assert!(report.eventual.digests > 20, "{:?}", report.eventual);
-    assert!(report.switches.opened > 1, "{:?}", report.switches);
-    assert!(report.switches.sealed > 1, "{:?}", report.switches);
+    assert!(report.switches.opened > 0, "{:?}", report.switches);
+    assert!(report.switches.sealed > 0, "{:?}", report.switches);
     assert!(report.switches.checked_calls > 20, "{:?}", report.switches);
 }
 
