@@ -53,7 +53,10 @@ impl Replicas {
         for peer in core.manager().peers() {
             let region = peer.id();
             for namespace in peer.cell().with(|it| Vec::from_iter(it.namespaces.keys().copied())) {
-                if let Some(other) = owners.insert(namespace, region) {
+                // `bootstrap_split` divides a namespace among the first regions, and rules out placement.
+                if let Some(other) = owners.insert(namespace, region)
+                    && tables.placement().is_some()
+                {
                     let why = format!(
                         "store {store} holds namespace {namespace} in regions {other} and {region}"
                     );

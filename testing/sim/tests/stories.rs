@@ -39,8 +39,12 @@ fn run_plan_with_options(
 #[test]
 fn a_cluster_that_was_split_at_bootstrap_serves_and_switches() {
     let features = [Registers, Sessions, Switched, Collections, Switches, Crashes, Partitions];
-    let report =
-        run(&RunOptions { bootstrap_split: true, ..RunOptions::only(5, 3, &features) }).unwrap();
+    let report = run(&RunOptions {
+        bootstrap_split: true,
+        fault_s: 40,
+        ..RunOptions::only(5, 3, &features)
+    })
+    .unwrap();
     assert!(report.violations.is_empty(), "{:#?}", report.violations);
     assert_eq!(report.switched_regions, 2);
     assert!(report.switches.sealed >= 4 && report.exercised.contains(&Collections), "{report:?}");

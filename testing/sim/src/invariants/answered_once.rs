@@ -1,9 +1,17 @@
 //! All retries of a request id get the same response, at any store.
 
+use rdb_types::{StoreId, Timestamp};
 use std::collections::BTreeMap;
 
 /// The invariant's name in reports.
 pub const NAME: &str = "request ids answered once";
+
+/// Whether `store` forwarded an eventual write, and may have sent its repeat to another replica. Only a UUIDv7 id then keeps
+/// the repeat from being a new write. The arguments are the versions in the responses.
+pub fn may_have_changed_replica(store: StoreId, first: u64, again: Option<u64>) -> bool {
+    let origin = Timestamp(first).store();
+    origin.is_some_and(|it| it != store) && again.is_none_or(|it| Timestamp(it).store() != origin)
+}
 
 /// The version returned for each write request id.
 #[derive(Default)]

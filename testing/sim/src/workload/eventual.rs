@@ -286,18 +286,20 @@ impl Eventual {
     ) {
         client.sleep_ms(1..800).await;
         let again = self.call(client, store, "write again", operation()).await;
+        let again = again.ok().map(|it| version_and_receipt(it).0);
         let mut shared = self.ledger.shared.lock();
         // A crash may have lost a relaxed write together with its request id, so the repeat is a new write. The same
         // holds for a quarantined write.
         if shared.may_leave_out
+            || answered_once::may_have_changed_replica(store, version, again)
             || (write.relaxed
                 && shared.writes.crashed_since(Timestamp(version).store().unwrap_or(store), at_ms))
         {
             shared.writes.began(at.clone(), write);
             return;
         }
-        let Ok(again) = again else { return };
-        for version in [version, version_and_receipt(again).0] {
+        let Some(again) = again else { return };
+        for version in [version, again] {
             let verdict = shared.answers.record(id, format!("version {version}"));
             self.ledger.findings.check(answered_once::NAME, verdict);
         }

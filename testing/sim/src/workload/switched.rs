@@ -426,7 +426,8 @@ impl Switched {
             }
         }
         if client.should_repeat(id) {
-            self.repeat(client, (&at.1, op), (store, answer.version), id, operation).await;
+            let first = (store, answer.version, mode == Mode::Eventual || maybe_applied);
+            self.repeat(client, (&at.1, op), first, id, operation).await;
         }
         (!answer.lost).then_some(answer.version)
     }
@@ -439,24 +440,22 @@ impl Switched {
         &mut self,
         client: &mut Client,
         (key, op): (&Bytes, Op),
-        (store, version): (StoreId, u64),
+        (store, version, may_be_eventual): (StoreId, u64, bool),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
     ) {
         client.sleep_ms(1..1_500).await;
         let invoked_ns = self.now_ns();
         let answer = client.call(Target::Store(store), "write again", operation()).await;
-        let returned_ns = Some(self.now_ns());
-        {
-            let mut shared = self.ledger.shared.lock();
-            if shared.left_out {
-                shared.record_repeat((key, op), (client.number, invoked_ns, returned_ns));
-                return;
-            }
-        }
-        let Ok(again) = answer else { return };
-        let again = again.into().version;
+        let (again, returned_ns) = (answer.ok().map(|it| it.into().version), Some(self.now_ns()));
         let mut shared = self.ledger.shared.lock();
+        if shared.left_out
+            || (may_be_eventual && answered_once::may_have_changed_replica(store, version, again))
+        {
+            shared.record_repeat((key, op), (client.number, invoked_ns, returned_ns));
+            return;
+        }
+        let Some(again) = again else { return };
         for version in [version, again] {
             let verdict = shared.answers.record(id, format!("version {version}"));
             self.ledger.findings.check(answered_once::NAME, verdict);
