@@ -101,12 +101,14 @@ impl<'a> Registration<'a> {
     ) -> Result<Self, Error> {
         let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
         let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
+        let now_us = redis.store.unix_ms().unsigned_abs().saturating_mul(1000);
         let state = &mut *redis.jobs.blocked.state.lock();
         if state.bytes + bytes > MAX_BYTES {
             let text = "this store's blocked clients wait for too many keys; try again, or use another store";
             return Err(Error::new(Reason::Overloaded, text).outcome(Outcome::NotApplied));
         }
-        (state.last_id, state.bytes) = (state.last_id + 1, state.bytes + bytes);
+        // Ids differ across restarts, because a pop from before one may finish later and remove its waiter from the queue.
+        (state.last_id, state.bytes) = (now_us.max(state.last_id + 1), state.bytes + bytes);
         waiter.id = state.last_id;
         let session = state.sessions.entry(shard.clone()).or_insert_with(|| {
             redis.tasks.spawn(redis.clone().keep_registered(shard.clone(), has_moved));
