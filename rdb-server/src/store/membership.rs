@@ -171,6 +171,11 @@ impl StoreCore {
         let Some(step) = next.step else {
             return Ok(());
         };
+        // A replica must apply every split that makes it a member of a child, and its health is relative to `index`.
+        let has_split = peer.cell().with(|it| it.splits.values().any(|split| split.index > index));
+        if has_split && matches!(step, Step::RemoveLearner(_)) {
+            return Ok(());
+        }
         tracing::info!(region = id.0, ?step, "changing the members");
         let change = match step {
             Step::AddLearner(store) => {

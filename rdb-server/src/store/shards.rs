@@ -188,7 +188,10 @@ impl StoreCore {
                 let prepare = raft::PrepareSplit { namespace_id, split: Some(split) };
                 propose(&peer, command::Kind::PrepareSplit(prepare), deadline()).await
             }
-            Step::Commit(_) if !self.are_replicas_ready(&peer, NamespaceId(row.id)).await => {
+            Step::Commit(_)
+                if !self.are_replicas_ready(&peer, NamespaceId(row.id)).await
+                    || self.is_releasing(&peer) =>
+            {
                 sleep(BUSY_INTERVAL).await;
                 Ok(())
             }
@@ -221,6 +224,17 @@ impl StoreCore {
             (self.engine.snapshot_without_logs(), NamespaceId(row.id), shards::range(row));
         let found = tasks::blocking(move || middle::find(view.as_ref(), id, &keys, size)).await;
         Ok(found.map_err(|error| Error::new(Reason::NotReady, error.to_string()))??)
+    }
+
+    /// Whether the region is about to remove a store that leaves the cluster. That store could miss the split, and then be a
+    /// member of a child that its replica never creates.
+    fn is_releasing(&self, peer: &Peer) -> bool {
+        let tables = self.namespaces.tables();
+        peer.cell().with(|it| &it.retired & &it.members().all).into_iter().any(|store| {
+            let is_leaving =
+                tables.member(store).is_ok_and(|it| it.state() == raft::MemberState::Leaving);
+            is_leaving && !self.manager.is_silent(store)
+        })
     }
 
     /// A strong shard does not wait for a silent learner, which can fetch the child later. A replica that is not ready
