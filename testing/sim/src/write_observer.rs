@@ -17,8 +17,7 @@ use rdb_runtime::store_keys;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::RegionId;
-use rdb_types::{Dot, GlobalKey, NamespaceId, Record, StoreId};
+use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -39,6 +38,8 @@ struct Observations {
 pub(crate) struct Written {
     /// The retry of a quarantined write is a new write.
     accepts_missing: bool,
+    /// A forwarded retry is a new write at another replica, unless it has a UUIDv7 id, as those of [`keys`] do.
+    forwards: bool,
     planted: Arc<Planted>,
     findings: Findings,
     counts: Counts,
@@ -72,7 +73,15 @@ impl Written {
         counts: Counts,
     ) -> Written {
         let accepts_missing = options.has(Feature::AcceptMissing) || options.plan.is_some();
-        Written { accepts_missing, planted, findings, counts, observations: Arc::default() }
+        let forwards = options.has(Feature::Placement);
+        Written {
+            accepts_missing,
+            forwards,
+            planted,
+            findings,
+            counts,
+            observations: Arc::default(),
+        }
     }
 
     fn check(&self, store: StoreId, op: Op<'_>) -> Option<()> {
@@ -118,7 +127,14 @@ impl Written {
         let (namespace, key) = (write.0, write.1.clone());
         // A split gives keys to another namespace id.
         let write = if keys::is_own(&key) { (NamespaceId::META, write.1, write.2) } else { write };
-        if let Some(first) = differs(&mut self.observations.lock().writes, write, at, durable) {
+        let may_be_new = |first| {
+            self.forwards
+                && !keys::is_own(&key)
+                && Timestamp(first).store() != Timestamp(at).store()
+        };
+        if let Some(first) = differs(&mut self.observations.lock().writes, write, at, durable)
+            && !may_be_new(first)
+        {
             let key = key.escape_ascii();
             let why = format!(
                 "store {store} has a put of key {key} of namespace {namespace} with version {at}, which also has version {first}"

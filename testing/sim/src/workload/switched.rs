@@ -156,6 +156,9 @@ impl SwitchedLedger {
     }
 }
 
+/// A store has not given up on an attempt sooner than this.
+const STORE_RETRIES_AFTER_MS: u64 = 300;
+
 /// The state of one client.
 pub(crate) struct Switched {
     ledger: SwitchedLedger,
@@ -372,6 +375,9 @@ impl Switched {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         };
+        let begun = BTreeSet::from_iter(
+            self.ledger.shared.lock().receipts.iter().map(|it| (RegionId(it.0), it.1)),
+        );
         let written = client.write(Target::Store(store), what, id, &operation, on_error).await;
         let (answer, maybe_applied) = (written.response.map(T::into), written.maybe_applied);
         let call = |outcome| Call {
@@ -396,6 +402,9 @@ impl Switched {
         let call = call(outcome);
         let (scope, mode) = self.receipt(key, &answer.receipt, !answer.lost);
         let at_ms = client.now_ms();
+        // The store may have retried by itself, after an attempt that was applied in an earlier epoch.
+        let is_slow = at_ms >= invoked_ns / 1_000_000 + STORE_RETRIES_AFTER_MS;
+        let maybe_applied = maybe_applied || (is_slow && !begun.contains(&scope));
         {
             let mut shared = self.ledger.shared.lock();
             let timestamp = Timestamp(answer.version);
