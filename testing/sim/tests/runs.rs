@@ -191,3 +191,21 @@ fn a_search_resumes_from_its_state_file() {
     assert!(resume_from(&file).is_err());
     std::fs::remove_file(&file).unwrap();
 }
+
+/// A pop from before a store's restart finished late, and removed the new waiter that had the same id.
+#[test]
+fn a_waiter_wakes_after_its_store_has_restarted() {
+    let (is_ok, text) = simulator(
+        "run --seed 2271 --stores 3 --only --with registers,bank,sessions,switched,keys,merging,waiters,partitions,weather,crashes",
+    );
+    assert!(is_ok, "{text}");
+}
+
+/// A shard split just before it removed a leaving store, which never applied the split. The child waited for that store.
+#[test]
+fn a_store_leaves_while_a_shard_splits() {
+    let (is_ok, text) = simulator(
+        "run --seed 2090 --stores 9 --only --with placement,shards,journal,registers,collections,restores,switches,members,moves,deletions,partitions,disk-faults,corruption",
+    );
+    assert!(is_ok, "{text}");
+}
