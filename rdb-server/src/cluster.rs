@@ -481,6 +481,15 @@ impl Cluster {
         moved.into_iter().for_each(|it| addresses.record_reported(it));
     }
 
+    /// Whether a data directory with this history lacks a start of its store that this one has seen.
+    pub(crate) fn is_older_copy(&self, store: u32, history: &IncarnationHistory) -> bool {
+        self.state
+            .lock()
+            .seen
+            .get(&store)
+            .is_some_and(|seen| !incarnations::continues(history, *seen))
+    }
+
     /// Why a store's requests are rejected, if it was removed.
     pub fn removal(&self, store: StoreId) -> Option<Error> {
         let state = self.state.lock();

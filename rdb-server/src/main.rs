@@ -4,21 +4,27 @@
 mod allocator;
 
 use clap::Parser;
+use futures::FutureExt;
 use rdb_server::config::{self, Cli, Config, Host, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
 use rdb_server::server::offline::StoppedStore;
-use rdb_server::server::{NewConfig, StartError, Store, StoreOptions, open_files, preflight};
+use rdb_server::server::rebuild::{self, Cause};
+use rdb_server::server::{
+    NewConfig, Progress, StartError, Store, StoreOptions, open_files, preflight,
+};
 use rdb_server::service_manager;
 use rdb_storage::DataDirError;
 use std::cell::Cell;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 /// The exit code when a restart will not help until something is fixed. Equals `ExitCode::FAILURE`.
 const EXIT_PERMANENT: u8 = 1;
@@ -189,6 +195,8 @@ async fn recover(config: &Config, cli: &Cli) -> Result<ExitCode, StartError> {
 fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<String>) -> ExitCode {
     let mut errors = Vec::new();
     if cli.check_config {
+        let mut config = config.clone();
+        rebuild::follow_id(&mut config);
         let findings = preflight::check(&config);
         warnings.extend(findings.warnings);
         errors = findings.errors;
@@ -238,25 +246,78 @@ fn exit_code(is_restartable: bool) -> ExitCode {
     }
 }
 
-async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode {
-    let mut options = StoreOptions::new(loaded.config);
+/// Replaces this process with one that rebuilds the store. Returns only if that is turned off or fails.
+fn restart_for(cause: &Cause, config: &Config) {
+    let mut args = std::env::args_os();
+    if let Ok(program) = std::env::current_exe()
+        && cause.save(config)
+    {
+        tracing::error!(error = cause.error, "restarting to rebuild this store");
+        logging::end(None);
+        let error = Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec();
+        eprintln!("cannot restart: {error}; start the store again");
+        rdb_storage::exit_immediately(EXIT_RESTARTABLE);
+    }
+}
+
+fn store_options(config: &Config, cli: &Cli, level: &Arc<LogLevel>) -> StoreOptions {
+    let (config, cli, level) = (config.clone(), cli.clone(), level.clone());
+    let mut options = StoreOptions::new(config.clone());
     // A failed sync is never retried: writes since the last successful one may be lost, and only a restart can find
     // out. Corruption survives a restart.
-    options.on_fatal = Box::new(|error| {
-        let code = if error.is_corruption() { EXIT_PERMANENT } else { EXIT_RESTARTABLE };
-        fail(&format!("the disk can no longer be trusted: {error}"));
-        rdb_storage::exit_immediately(code);
+    options.on_fatal = Box::new(move |error| {
+        let why = format!("the disk can no longer be trusted: {error}");
+        Cause::of_failure(&why).inspect(|cause| restart_for(cause, &config));
+        fail(&why);
+        rdb_storage::exit_immediately(if error.is_corruption() {
+            EXIT_PERMANENT
+        } else {
+            EXIT_RESTARTABLE
+        });
     });
     options.log_level = Some(level.clone());
     options.read_config = Some(Box::new(move || reload_config(&cli, &level)));
+    options
+}
+
+/// Starts the store, after a rebuild if it is corrupt. Also returns whether a rebuild has proved impossible.
+async fn start(
+    mut config: Config,
+    options: impl Fn(&Config) -> StoreOptions,
+    progress: watch::Sender<Progress>,
+) -> Result<(Store, bool), StartError> {
+    let (mut cause, mut has_tried, mut is_rebuilt) = (rebuild::resume(&config)?, false, false);
+    loop {
+        rebuild::follow_id(&mut config);
+        if let Some(cause) = cause.take() {
+            match rebuild::prepare(&config, &cause, &progress).await {
+                Ok(()) => (has_tried, is_rebuilt) = (false, true),
+                Err(error) if cause.is_fatal => return Err(error),
+                Err(error) => {
+                    tracing::error!("{error}. The store keeps running meanwhile");
+                    has_tried = true;
+                }
+            }
+            continue;
+        }
+        match Store::start(StoreOptions { progress: progress.clone(), ..options(&config) }).await {
+            Ok(store) => return Ok((store, has_tried)),
+            Err(error) => {
+                cause = Some(Cause::of_start(&error).filter(|_| !is_rebuilt).ok_or(error)?)
+            }
+        }
+    }
+}
+
+async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode {
     let signals =
         [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
     let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
         return fail("cannot listen for signals");
     };
-    let mut progress = options.progress.subscribe();
+    let (sender, mut progress) = watch::channel(Progress::default());
     let report_waiting = async {
-        // Only a store that waits for its id sends progress. Its ports are served meanwhile.
+        // Only a store that waits for its id or for a rebuild sends progress. Its ports are served meanwhile.
         if progress.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -265,23 +326,30 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     };
     let started = tokio::select! {
         biased;
-        started = Store::start(options) => started,
+        started = start(loaded.config.clone(), |it| store_options(it, &cli, &level), sender) => started,
         _ = terminate.recv() => return ExitCode::SUCCESS,
         _ = interrupt.recv() => return ExitCode::SUCCESS,
         () = report_waiting => return ExitCode::FAILURE,
     };
-    let store = match started {
-        Ok(store) => store,
+    let (store, has_tried) = match started {
+        Ok(started) => started,
         Err(error) => return fail_with(&error.to_string(), is_transient(&error)),
     };
     service_manager::ready();
+    let mut cause = None;
     let fatal_error = {
+        let mut rebuild_due = store.rebuild_due(has_tried);
         let mut status_updates = pin!(service_manager::report_status(|| store.missing()));
         loop {
             tokio::select! {
                 ending = store.failed() => {
                     tracing::info!(why = ending.why, "leaving");
+                    cause = Cause::of_failure(&ending.why);
                     break Some(ending);
+                }
+                due = &mut rebuild_due => {
+                    cause = Some(due);
+                    break None;
                 }
                 _ = terminate.recv() => {
                     tracing::info!(signal = "SIGTERM", "leaving");
@@ -302,18 +370,28 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
         }
     };
     let fatal_error = fatal_error.filter(|_| !store.has_left());
-    service_manager::stopping();
+    cause.take_if(|_| loaded.config.storage.rebuild == config::Rebuild::Off);
+    if cause.is_none() {
+        service_manager::stopping();
+    }
     if fatal_error.is_none() {
         let linger = rdb_server::server::REMOVAL_LINGER * u32::from(store.has_left());
         tokio::select! {
             _ = async { tokio::join!(store.leave(), tokio::time::sleep(linger)) } => {}
             // A second signal skips the wait.
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            _ = terminate.recv() => cause = None,
+            _ = interrupt.recv() => cause = None,
         }
     }
     store.shutdown().await;
     tracing::info!("stopped");
+    // The next process would not know of a signal that has arrived meanwhile.
+    let is_signalled =
+        [terminate, interrupt].iter_mut().any(|it| it.recv().now_or_never().is_some());
+    if let Some(cause) = cause.filter(|_| !is_signalled) {
+        restart_for(&cause, &loaded.config);
+        return fail_with(&cause.error, !cause.is_fatal);
+    }
     match fatal_error {
         None => ExitCode::SUCCESS,
         Some(ending) => fail_with(&ending.why, ending.again),
@@ -328,6 +406,7 @@ fn reload_config(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> 
         errors.map(ToString::to_string).collect::<Vec<_>>()
     })?;
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
+    rebuild::follow_id(&mut loaded.config);
     let mut warnings = loaded.warnings;
     if let Err(error) = level.set(&loaded.config.log.level) {
         warnings.push(format!("the log level was not changed: {error}"));

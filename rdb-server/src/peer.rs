@@ -21,6 +21,7 @@ pub mod reads;
 mod records;
 pub mod report;
 pub(crate) mod resync;
+mod salvage;
 mod sleep;
 mod snapshot_server;
 pub mod strong;
@@ -121,6 +122,8 @@ pub struct PeerContext {
     pub counters: Arc<dyn Counters>,
     /// Notified when a split may have created a replica on this store.
     pub(crate) births: Arc<tokio::sync::Notify>,
+    /// The corruption that earlier processes found, in the regions that have not been opened yet.
+    pub(crate) known_corruption: Mutex<BTreeMap<u64, String>>,
     /// The cluster's event log.
     pub(crate) events: Arc<EventLog>,
 }
@@ -167,6 +170,9 @@ impl Peer {
     ) -> Result<Arc<Peer>, Error> {
         let region = RegionId(opening.descriptor.id);
         let (stop, corruption) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
+        if let Some(text) = context.known_corruption.lock().remove(&region.0) {
+            corruption.restore(text);
+        }
         let mut opened = Consensus::open(context, &opening, &corruption, &stop).await?;
         if opened.is_ahead_of_log().await {
             // A snapshot was installed during open, so openraft's last log id is ahead of the log.
@@ -550,6 +556,10 @@ impl Peer {
                     let accepted = peer.transfer_leader(StoreId::new(to_store.into())).await?;
                     Ok(peer_response::Body::TransferLeader(raft::TransferLeaderReply { accepted }))
                 }
+                peer_request::Body::Salvage(writes) => peer
+                    .receive_salvaged(from, writes, deadline)
+                    .await
+                    .map(peer_response::Body::Salvaged),
                 peer_request::Body::ReadIndex(_) => {
                     let index = peer.reads.barrier(true, deadline).await?;
                     Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))

@@ -19,6 +19,8 @@ mod front_ends;
 pub mod offline;
 pub mod open_files;
 pub mod preflight;
+#[doc(hidden)]
+pub mod rebuild;
 mod recover;
 mod survivors;
 mod task_scope;
@@ -196,6 +198,11 @@ impl Store {
         let mut tasks = JoinSet::new();
         let events = stop.clone().run_until_cancelled_owned(front_ends.core().keep_events());
         tasks.spawn(events.map(drop));
+        tasks.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(front_ends.core().clone().keep_inventory())
+                .map(drop),
+        );
         front_ends.serve(&mut tasks, listener, &stop);
         let served = http::serve(
             http_listener,
@@ -323,6 +330,8 @@ impl Store {
         if let Err(error) = self.front_ends.core().manager().context().events.save().await {
             tracing::warn!(%error, "cannot write the event log");
         }
+        let core = self.front_ends.core().clone();
+        let _ = tokio::task::spawn_blocking(move || core.save_inventory(Default::default())).await;
         // A region on a full disk waits for its writes, which only the committer's shutdown below releases.
         let regions = self.front_ends.core().manager().shutdown();
         if tokio::time::timeout(REGION_STOP_TIMEOUT, regions).await.is_err() {

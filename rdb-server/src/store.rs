@@ -12,6 +12,7 @@ pub mod disk_monitor;
 mod events;
 mod format;
 mod incarnations;
+pub(crate) mod inventory;
 pub mod joining;
 pub(crate) mod local;
 mod membership;
@@ -21,6 +22,8 @@ mod quarantine;
 pub mod recovery;
 mod removals;
 mod replicas;
+#[doc(hidden)]
+pub mod salvage;
 mod security;
 mod shards;
 mod splits;
@@ -291,6 +294,11 @@ impl StoreCore {
             tail_budget: Default::default(),
             queue_budgets: QueueBudgets::new(rdb_runtime::host::memory_limit_bytes()),
             births: Arc::default(),
+            known_corruption: data_dir
+                .as_ref()
+                .map(|it| inventory::known_corruption(it.path()).regions)
+                .unwrap_or_default()
+                .into(),
             policies: policies.clone(),
             desired_state: desired_state.clone(),
             counters: metrics.clone(),

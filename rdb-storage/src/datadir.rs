@@ -8,6 +8,7 @@
 //! DIR/db/      the database and its journal
 //! DIR/CANDIDATE  only until the cluster has assigned a store id (see `candidate`)
 //! DIR/before-recovery-N/, DIR/undone-N/  other states of the directory (see `undo`)
+//! DIR/corrupt-ID/, DIR/REBUILT  the files and the ids from before a rebuild (see `corrupt`)
 //! ```
 //!
 //! Other stores rely on the votes and log entries acknowledged under a store id. A directory that
@@ -20,7 +21,9 @@
 //! - The store id and UUID never change. The cluster id is set once, and changes only in a recovery.
 
 mod candidate;
+mod corrupt;
 mod read_only;
+mod side_file;
 mod store_file;
 mod undo;
 
@@ -41,6 +44,8 @@ use thiserror::Error;
 use uuid::Uuid;
 
 pub use self::candidate::CandidateDir;
+pub use self::read_only::ReadOnlyDatabase;
+pub use self::side_file::SideFile;
 pub use self::store_file::StoreIdentity;
 use self::store_file::{COLLECTIONS_VERSION, FORMAT_VERSION, ParseError};
 
@@ -426,8 +431,11 @@ fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirErr
 }
 
 /// Accepts a directory without `STORE` if it is missing, empty, a fresh file system, or left over from a crash during
-/// the first start.
+/// the first start or from a rebuild.
 fn check_empty(path: &Path) -> Result<(), DataDirError> {
+    if SideFile::REBUILT.path(path).exists() && !path.join(DB_DIRECTORY).exists() {
+        return Ok(());
+    }
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -435,7 +443,8 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
     };
     for entry in entries {
         let name = entry.map_err(io_error("list", path))?.file_name();
-        let is_ours = [LOCK_FILE, NEW_STORE_FILE, candidate::FILE].iter().any(|it| name == *it);
+        let is_ours =
+            [LOCK_FILE, NEW_STORE_FILE, SideFile::CANDIDATE.name].iter().any(|it| name == *it);
         if !is_ours && !belongs_to_volume(&name) {
             return Err(DataDirError::Foreign {
                 path: path.to_owned(),
@@ -553,19 +562,18 @@ fn write_pid(lock: &mut File, path: &Path) -> Result<(), DataDirError> {
 }
 
 fn write_store_file(path: &Path, identity: &StoreIdentity) -> Result<(), DataDirError> {
-    replace_file(path, STORE_FILE, identity.to_text().as_bytes())
+    replace_file(&path.join(NEW_STORE_FILE), &path.join(STORE_FILE), identity.to_text().as_bytes())
 }
 
-fn replace_file(path: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
-    let (new, file) = (path.join(NEW_STORE_FILE), path.join(name));
-    File::create(&new)
+fn replace_file(new: &Path, file: &Path, contents: &[u8]) -> Result<(), DataDirError> {
+    File::create(new)
         .and_then(|mut out| {
             out.write_all(contents)?;
             out.sync_all()
         })
-        .map_err(io_error("write", &new))?;
-    fs::rename(&new, &file).map_err(io_error("rename into place", &file))?;
-    sync_directory(path)
+        .map_err(io_error("write", new))?;
+    fs::rename(new, file).map_err(io_error("rename into place", file))?;
+    file.parent().map_or(Ok(()), sync_directory)
 }
 
 /// A rename or a new file survives a power loss only once its directory is synced.

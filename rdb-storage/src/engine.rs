@@ -112,6 +112,12 @@ pub trait Engine: View + 'static {
         Ok(())
     }
 
+    /// The last synced record of the [journal](crate::journal), which later reads reflect. `None` without a journal, or
+    /// while a write is stalled.
+    fn journal_mark(&self) -> Option<crate::JournalMark> {
+        None
+    }
+
     /// Takes a snapshot of the current state. The snapshot keeps the engine open.
     fn snapshot(&self) -> Arc<dyn View>;
 

@@ -9,6 +9,7 @@
 //! | `format` | records |
 //! | `files` | segment files |
 //! | `log`, `recovery` | writing and reading segments |
+//! | `salvage` | reading what is left of corrupt segments |
 //! | `watermark` | the synced position, stored outside the segments |
 //! | `rows`, `tables` | the log rows in memory, and reads that merge them with the base |
 //! | `packed_ids` | request ids that share a row of the base |
@@ -34,6 +35,7 @@ mod log;
 mod packed_ids;
 mod recovery;
 mod rows;
+mod salvage;
 pub mod simulated;
 mod tables;
 #[cfg(test)]
@@ -42,6 +44,9 @@ mod tests;
 mod tests_on_rocks;
 mod watermark;
 mod writer;
+
+pub(crate) use salvage::salvage_directory;
+pub use salvage::{JournalMark, Salvaged};
 
 use std::{
     path::Path,
@@ -384,6 +389,12 @@ impl Engine for JournalEngine {
 
     fn raise_watermark(&self) -> Result<(), StorageError> {
         self.log.get().map_or(Ok(()), |log| log.raise_watermark())
+    }
+
+    fn journal_mark(&self) -> Option<JournalMark> {
+        // A record can be synced before it is applied.
+        let _writer = self.writer.try_lock_for(WRITER_TIMEOUT)?;
+        Some(JournalMark { salt: self.options.salt, record: self.log.get()?.synced() })
     }
 
     fn start_journal(&self) -> Result<(), StorageError> {

@@ -494,7 +494,7 @@ fn stall_time(report: &str) -> Option<Duration> {
 }
 
 /// The total size of a database's files. Files that are deleted during the listing are skipped.
-fn disk_bytes(path: &Path) -> u64 {
+pub(crate) fn disk_bytes(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else {
         return 0;
     };

@@ -159,6 +159,23 @@ impl EventLog {
         self.history.lock().get(&id).cloned()
     }
 
+    /// The message of a store's last failure, unless it has started since.
+    pub fn last_failure(&self, store: StoreId) -> Option<String> {
+        let (failures, starts) = (
+            [kind::STORE_FAILED, kind::STORE_REBUILDING],
+            [kind::STORE_STARTED, kind::STORE_RESTARTED],
+        );
+        let history = self.history.lock();
+        let events = history
+            .after(0)
+            .map(|(_, event)| event)
+            .filter(|it| it.store_id == u32::from(store.get()));
+        let events =
+            events.filter(|event| failures.iter().chain(&starts).any(|kind| kind.is_of(event)));
+        let last = events.max_by_key(|event| event.time_ms)?;
+        failures.iter().any(|kind| kind.is_of(last)).then(|| last.message.clone())
+    }
+
     /// All events, in no particular order.
     pub fn events(&self) -> Vec<Event> {
         self.history.lock().after(0).map(|(_, event)| event.clone()).collect()

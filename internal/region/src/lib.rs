@@ -42,6 +42,7 @@ pub mod eventual;
 pub mod expiring;
 pub mod history;
 mod install;
+pub mod inventory;
 pub mod layout;
 pub mod machine;
 pub mod member_steps;

@@ -85,7 +85,9 @@ impl AdminService {
             let row = tables.stores.get(&store).cloned().unwrap_or_default();
             let (status, error) = match status {
                 Ok(status) => (Some(status), String::new()),
-                Err(error) => (None, error),
+                Err(error) => {
+                    (None, self.regions.context().events.last_failure(store).unwrap_or(error))
+                }
             };
             admin::StoreSummary {
                 member: row.member,

@@ -5,6 +5,7 @@
 
 mod join;
 mod placed;
+mod salvage;
 mod view;
 
 use super::ApiResult;

@@ -166,6 +166,10 @@ pub struct Cli {
     /// Bytes per second that the background scrub reads; 0 disables it [default: 16MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub scrub_rate: Option<String>,
+    /// Replace corrupt data with that of the other stores, under a new store id: auto (if no write is
+    /// lost), force or off [default: auto]
+    #[arg(long, value_name = "WHEN", help_heading = "Storage")]
+    pub rebuild: Option<String>,
 
     /// Replace the voters of a store that is silent for this long [default: 10m]
     #[arg(long, value_name = "DURATION", help_heading = "Placement")]

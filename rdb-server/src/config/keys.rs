@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::cli::{Cli, Flag};
 use super::domain::{Mode, STORE_IDS, parse_atomics, parse_durability, parse_mode};
 use super::error::Problem;
-use super::schema::{AUTO_STORE_ID, Config, EngineKind, LogFormat, NamespaceConfig};
+use super::schema::{AUTO_STORE_ID, Config, EngineKind, LogFormat, NamespaceConfig, Rebuild};
 use super::value::Value;
 use rdb_runtime::units::{ByteSize, show_duration};
 
@@ -198,6 +198,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(storage.reserve, Restart, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
     key!(storage.scrub_interval, Live, |v: &Value| v.duration(Duration::ZERO..=CENTURY), duration),
     key!(storage.scrub_rate, Live, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
+    key!(storage.rebuild, Restart, |v: &Value| v.word(Rebuild::parse, "auto, force or off"), text),
     key!(placement.dead_after, Live, |v: &Value| v.duration(SECOND..=CENTURY), duration),
     key!(placement.region_size, Live, |v: &Value| v.size(KIB..=TIB), text),
     key!(

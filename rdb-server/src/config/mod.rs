@@ -51,7 +51,8 @@ pub use reload::KeyChange;
 pub use schema::{
     AUTO_STORE_ID, AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind,
     HttpConfig, LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, PlacementConfig,
-    RaftConfig, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig, TlsConfig,
+    RaftConfig, Rebuild, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig,
+    TlsConfig,
 };
 pub(crate) use value::parse_log_level;
 

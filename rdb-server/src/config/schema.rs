@@ -185,6 +185,19 @@ pub struct StorageConfig {
     pub scrub_interval: Duration,
     /// Bytes per second that the background scrub reads; 0 disables it.
     pub scrub_rate: ByteSize,
+    /// Whether `rdb-server` replaces corrupt data with that of the other stores. An embedded store never does.
+    pub rebuild: Rebuild,
+}
+
+/// When a corrupt store rebuilds itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rebuild {
+    /// If that loses no acknowledged write.
+    Auto,
+    /// Even if it loses eventual writes that only this store held.
+    Force,
+    /// Never.
+    Off,
 }
 
 /// `[limits]`
@@ -433,6 +446,7 @@ impl Default for StorageConfig {
             reserve: ByteSize::from_mib(256),
             scrub_interval: Duration::from_secs(24 * 3600),
             scrub_rate: ByteSize::from_mib(16),
+            rebuild: Rebuild::Auto,
         }
     }
 }
@@ -478,6 +492,22 @@ impl EngineKind {
             "memory" => Some(Self::Memory),
             _ => None,
         }
+    }
+}
+
+impl Rebuild {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        [Self::Auto, Self::Force, Self::Off].into_iter().find(|it| it.to_string() == text)
+    }
+}
+
+impl fmt::Display for Rebuild {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Auto => "auto",
+            Self::Force => "force",
+            Self::Off => "off",
+        })
     }
 }
 

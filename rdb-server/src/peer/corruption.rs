@@ -1,7 +1,7 @@
 //! Records corruption found in a region's local data.
 //!
-//! Corruption is counted, logged once for each kind of read, and remembered until the process exits, because it
-//! does not repair itself. [`super`] decides what a corrupt replica stops doing.
+//! Corruption is counted, logged once for each kind of read, and remembered until the store is rebuilt
+//! ([`crate::store::inventory`]). [`super`] decides what a corrupt replica stops doing.
 
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
@@ -85,6 +85,16 @@ impl Corruption {
             );
         }
         let _ = self.first.set(text); // only the first is kept
+    }
+
+    /// Records what an earlier process has found.
+    pub(super) fn restore(&self, text: String) {
+        tracing::error!(
+            region = self.region.0,
+            error = text,
+            "stored data was found corrupt before this start; if the files have been repaired, remove db/CORRUPT and restart"
+        );
+        let _ = self.first.set(text);
     }
 
     /// The description of the first corruption found.

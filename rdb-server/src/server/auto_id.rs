@@ -79,9 +79,10 @@ pub(super) async fn resolve(
         );
     }
     let dial: Arc<dyn Dial> = tls.map_or(Arc::new(Tcp), |tls| Arc::new(TcpWithTls(tls)));
+    let (joining, address) = super::rebuild::as_successor(config.clone(), addresses.0);
     let discovery = Discovery {
-        config,
-        address: addresses.0,
+        config: &joining,
+        address,
         http_address: addresses.1,
         send: join_client(dial),
         save: &save,

@@ -188,7 +188,7 @@ impl Discovery<'_> {
             replace: self.config.cluster.replace.map_or(0, u32::from),
             replace_lost: self.config.cluster.replace_lost,
             wire_major: WIRE_MAJOR,
-            probe: false,
+            ..JoinRequest::default()
         };
         match super::joining::ask_members(&self.send, members, &request).await {
             Ok(Ok((bootstrap, roster))) => {

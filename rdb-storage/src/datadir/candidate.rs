@@ -1,18 +1,12 @@
 //! A data directory that is waiting for its store id.
 //!
-//! Its `CANDIDATE` file holds the caller's bytes, followed by their xxh3 hash (8 bytes, big endian). The file is replaced
-//! atomically, and removed once the database has what it says.
+//! Its `CANDIDATE` file is removed once the database has what it says.
 
-use super::{
-    DataDir, DataDirError, create_directory, io_error, replace_file, take_lock, write_pid,
-};
+use super::{DataDir, DataDirError, SideFile, create_directory, io_error, take_lock, write_pid};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_64;
-
-pub(super) const FILE: &str = "CANDIDATE";
 
 /// A locked directory without a store id.
 #[derive(Debug)]
@@ -38,17 +32,7 @@ impl CandidateDir {
     /// # Errors
     /// The file is unreadable or corrupt.
     pub fn load(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
-        let file = path.join(FILE);
-        let contents = match fs::read(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(io_error("read", &file))?,
-        };
-        match contents.split_last_chunk() {
-            Some((bytes, hash)) if xxh3_64(bytes).to_be_bytes() == *hash => {
-                Ok(Some(bytes.to_vec()))
-            }
-            _ => Err(io_error("use", &file)(std::io::Error::other("it is corrupt; remove it"))),
-        }
+        SideFile::CANDIDATE.load(path)
     }
 
     /// Durably replaces the saved bytes.
@@ -56,7 +40,7 @@ impl CandidateDir {
     /// # Errors
     /// The write failed. Either the old or the new bytes are saved.
     pub fn save(&self, bytes: &[u8]) -> Result<(), DataDirError> {
-        replace_file(&self.path, FILE, &[bytes, &xxh3_64(bytes).to_be_bytes()].concat())
+        SideFile::CANDIDATE.save(&self.path, bytes)
     }
 
     /// Gives the directory its store id and UUID, and unlocks it. The saved bytes stay.
@@ -74,7 +58,7 @@ impl CandidateDir {
     /// # Errors
     /// The file cannot be removed.
     pub fn clear(path: &Path) -> Result<(), DataDirError> {
-        let file = path.join(FILE);
+        let file = SideFile::CANDIDATE.path(path);
         match fs::remove_file(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(io_error("remove", &file)),
@@ -106,7 +90,7 @@ mod tests {
         assert_eq!(DataDir::open(&path, 7).unwrap().identity().store_uuid, uuid);
         assert_eq!(CandidateDir::load(&path).unwrap().unwrap(), b"state");
 
-        fs::write(path.join(FILE), b"other bytes and hash").unwrap();
+        fs::write(path.join("CANDIDATE"), b"other bytes and hash").unwrap();
         assert!(CandidateDir::load(&path).unwrap_err().to_string().contains("corrupt"));
         CandidateDir::clear(&path).unwrap();
         assert_eq!(CandidateDir::load(&path).unwrap(), None);

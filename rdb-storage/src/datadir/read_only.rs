@@ -1,11 +1,74 @@
 //! Reads from the database of a stopped store without changing any file.
 
-use std::path::Path;
-
-use rocksdb::{DB, Options, ReadOptions};
-
 use super::{DB_DIRECTORY, DataDir};
-use crate::{Family, MAX_OPEN_FILES, StorageError, journal, rocks};
+use crate::{
+    Family, JournalMark, KeyRange, MAX_OPEN_FILES, Salvaged, Scan, StorageError, View, journal,
+    rocks,
+};
+use bytes::Bytes;
+use rocksdb::{ColumnFamily, DB, IteratorMode, Options, ReadOptions};
+use std::path::{Path, PathBuf};
+
+/// Some families of RocksDB's files, without the writes that only the journal holds.
+pub struct ReadOnlyDatabase {
+    db: DB,
+    path: PathBuf,
+}
+
+fn failed(path: &Path, error: &rocksdb::Error) -> StorageError {
+    StorageError::from_rocks("reading the database", path, error)
+}
+
+impl ReadOnlyDatabase {
+    /// Opens the database of the data directory at `path`, without taking its lock.
+    ///
+    /// # Errors
+    /// The database is missing or unreadable.
+    pub fn open(path: &Path, families: &[Family]) -> Result<ReadOnlyDatabase, StorageError> {
+        let (path, mut options) = (path.join(DB_DIRECTORY), Options::default());
+        options.set_max_open_files(i32::from(MAX_OPEN_FILES));
+        // As in a normal open. Otherwise RocksDB tries to remove the WAL files from the manifest, and crashes because it is
+        // read-only.
+        options.set_track_and_verify_wals_in_manifest(true);
+        let db =
+            DB::open_cf_for_read_only(&options, &path, families.iter().map(|it| it.name()), false);
+        Ok(ReadOnlyDatabase { db: db.map_err(|error| failed(&path, &error))?, path })
+    }
+
+    /// The last record of the journal that the files reflect, except for its log rows. `None` if that is unreadable.
+    pub fn journal_mark(&self) -> Option<JournalMark> {
+        let position =
+            rocks::read_position(&self.db, &self.path, &ReadOptions::default()).ok()??;
+        Some(JournalMark { salt: position.salt, record: position.applied })
+    }
+
+    fn handle(&self, family: Family) -> &ColumnFamily {
+        self.db
+            .cf_handle(family.name())
+            .unwrap_or_else(|| unreachable!("a caller reads only the families that it opened"))
+    }
+}
+
+impl View for ReadOnlyDatabase {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let value =
+            self.db.get_cf(self.handle(family), key).map_err(|error| failed(&self.path, &error))?;
+        Ok(value.map(Bytes::from))
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(range.start.to_vec());
+        if let Some(end) = &range.end {
+            options.set_iterate_upper_bound(end.to_vec());
+        }
+        let start = if reverse { IteratorMode::End } else { IteratorMode::Start };
+        Box::new(self.db.iterator_cf_opt(self.handle(family), options, start).map(|row| {
+            row.map(|(key, value)| (key.into(), value.into()))
+                .map_err(|error| failed(&self.path, &error))
+        }))
+    }
+}
 
 impl DataDir {
     /// Reads one row from the data directory at `path`, without taking its lock.
@@ -17,22 +80,16 @@ impl DataDir {
         family: Family,
         key: &[u8],
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let path = path.join(DB_DIRECTORY);
-        let failed = |error| StorageError::from_rocks("reading the database", &path, &error);
-        let mut options = Options::default();
-        options.set_max_open_files(i32::from(MAX_OPEN_FILES));
-        // As in a normal open. Otherwise RocksDB tries to remove the WAL files from the manifest, and crashes because it is
-        // read-only.
-        options.set_track_and_verify_wals_in_manifest(true);
-        let db =
-            DB::open_cf_for_read_only(&options, &path, [family.name()], false).map_err(failed)?;
-        let value = match db.cf_handle(family.name()) {
-            Some(family) => db.get_cf(&family, key).map_err(failed)?,
-            None => None,
-        };
-        match rocks::read_position(&db, &path, &ReadOptions::default())? {
-            Some(position) => journal::replay_row(&path, position, (family, key), value),
+        let base = ReadOnlyDatabase::open(path, &[family])?;
+        let value = base.get(family, key)?.map(Vec::from);
+        match rocks::read_position(&base.db, &base.path, &ReadOptions::default())? {
+            Some(position) => journal::replay_row(&base.path, position, (family, key), value),
             None => Ok(value),
         }
+    }
+
+    /// Visits the valid records of the journal in the data directory at `path`, and its gaps after `mark`.
+    pub fn salvage_journal(path: &Path, mark: JournalMark, visit: &mut dyn FnMut(Salvaged)) {
+        journal::salvage_directory(&path.join(DB_DIRECTORY), mark, visit);
     }
 }

@@ -23,7 +23,7 @@ const UNDONE: &str = "undone-";
 const UNDOING: &str = "undone.tmp";
 
 /// The entries that a recovery changes.
-const ENTRIES: [&str; 3] = ["snapshots", DB_DIRECTORY, STORE_FILE];
+pub(super) const ENTRIES: [&str; 3] = ["snapshots", DB_DIRECTORY, STORE_FILE];
 
 impl DataDir {
     /// Prepares a checkpoint. The database must be closed.
@@ -108,7 +108,7 @@ fn next(path: &Path, prefix: &str) -> PathBuf {
     path.join(format!("{prefix}{}", u64::from(last_number(path, prefix).unwrap_or(0)) + 1))
 }
 
-fn move_if_present(from: &Path, to: &Path) -> Result<(), DataDirError> {
+pub(super) fn move_if_present(from: &Path, to: &Path) -> Result<(), DataDirError> {
     if !from.exists() {
         return Ok(());
     }

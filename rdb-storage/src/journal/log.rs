@@ -224,6 +224,10 @@ impl Log {
         if needs_watermark { self.raise_watermark() } else { Ok(()) }
     }
 
+    pub(super) fn synced(&self) -> u64 {
+        self.state.lock().synced
+    }
+
     /// Raises the watermark to the last synced record.
     pub(super) fn raise_watermark(&self) -> Result<(), StorageError> {
         let mut watermark = self.watermark.lock();

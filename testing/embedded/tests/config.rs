@@ -92,6 +92,7 @@ const ALL_KEYS: &[&str] = &[
     "storage.reserve",
     "storage.scrub_interval",
     "storage.scrub_rate",
+    "storage.rebuild",
     "placement.dead_after",
     "placement.region_size",
     "placement.move_rate",
@@ -218,6 +219,7 @@ memory = "2GiB"
 reserve = "1GiB"
 scrub_interval = "7d"
 scrub_rate = "1MiB"
+rebuild = "off"
 
 [limits]
 max_key = 1024

@@ -36,6 +36,7 @@ kinds! {
     STORE_CLOCK_SKEWED: "store.clock_skewed", Warning;
     STORE_CLOCK_CORRECTED: "store.clock_corrected", Info;
     STORE_CORRUPT: "store.corrupt", Error;
+    STORE_REBUILDING: "store.rebuilding", Warning;
     MEMBER_JOINING: "member.joining", Info;
     MEMBER_JOINED: "member.joined", Info;
     MEMBER_LEAVING: "member.leaving", Info;

@@ -17,7 +17,7 @@ pub enum Fault {
     DiskFull,
     /// This store's clock differs from the majority's.
     ClockSkewed,
-    /// It lasts until the store restarts.
+    /// It lasts until the store is rebuilt.
     Corrupt(RegionId),
 }
 

@@ -42,6 +42,25 @@ pub fn states(region: RegionId) -> Bytes {
     key.freeze()
 }
 
+/// The local state rows of all regions.
+pub(crate) fn all_states() -> KeyRange {
+    KeyRange::prefix(&rdb_runtime::store_keys::row(STATES))
+}
+
+/// Parses the key of a [`state`].
+pub(crate) fn state_of(key: &[u8]) -> Option<(RegionId, NamespaceId)> {
+    owner_of(key.strip_prefix(&all_states().start[..])?)
+}
+
+/// The region and the namespace with which a key begins.
+pub(crate) fn owner_of(key: &[u8]) -> Option<(RegionId, NamespaceId)> {
+    let (region, rest) = key.split_first_chunk()?;
+    Some((
+        RegionId(u64::from_be_bytes(*region)),
+        NamespaceId(u32::from_be_bytes(*rest.first_chunk()?)),
+    ))
+}
+
 /// The key of a namespace's local state row.
 pub fn state(region: RegionId, namespace: NamespaceId) -> Bytes {
     let mut key = BytesMut::from(&states(region)[..]);

@@ -78,7 +78,7 @@ impl Verdict {
             1 => "It has no other replica: start a new store and run `flaredb backup restore`"
                 .to_owned(),
             _ => format!(
-                "It no longer acts as leader, and the other stores keep serving. To repair the cluster, run \
+                "It no longer acts as leader, and the other stores keep serving. It rebuilds itself once they can do without it, or logs why not. To replace it by hand, run \
                  `flaredb member remove {id}`, then `rdb-server {}` on an empty directory of a healthy disk",
                 join_flags(answer, id)
             ),

@@ -25,7 +25,9 @@ impl MemberService {
     ) -> BoxFuture<'a, JoinReply> {
         Box::pin(async move {
             let member = request.store.as_ref().and_then(|store| store.member.clone());
-            let member = member.unwrap_or_default();
+            let corrupt =
+                request.salvage.as_ref().and_then(|it| it.inventory.as_ref()?.member.clone());
+            let member = corrupt.or(member).unwrap_or_default();
             let detail = format!(
                 "store={} address={} replace={}{}",
                 member.store_id,
@@ -43,6 +45,11 @@ impl MemberService {
                     ));
                 }
                 let cluster = &self.store.context().cluster;
+                if let Some(salvage) = request.salvage {
+                    cluster.check_serving()?;
+                    let salvage = Some(Box::pin(self.salvage(&member, salvage, deadline)).await?);
+                    return Ok(JoinReply { salvage, ..JoinReply::default() });
+                }
                 let roster = if request.probe {
                     cluster.check_serving()?;
                     cluster.roster_after(0)

@@ -56,7 +56,7 @@ pub(super) fn why_waiting(report: &RegionReport, id: u32, is_leaving: bool) -> S
     }
 }
 
-fn wait<T>(why: String) -> Result<T, Error> {
+pub(super) fn wait<T>(why: String) -> Result<T, Error> {
     Err(Error::new(Reason::NotReady, why).outcome(Outcome::NotApplied))
 }
 
@@ -149,7 +149,7 @@ impl View {
     }
 
     /// The unresponsive stores that a removal would wait for without `accept_missing`.
-    fn blockers(&self, store: StoreId) -> BTreeSet<StoreId> {
+    pub(super) fn blockers(&self, store: StoreId) -> BTreeSet<StoreId> {
         let fenced = self.fenced_with(store);
         let never_served = |row: &StoreRow| row.never_served || row.state() == MemberState::Joining;
         let Some(target) = self.tables.stores.get(&store).filter(|row| !never_served(row)) else {

@@ -70,7 +70,8 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(PlacementServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(ScrubServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(SlowLogServer::new(all.clone()).max_decoding_message_size(limit));
-    routes.add_service(JoinServer::new(all));
+    // A corrupt store hands over its writes here, each with its merge state.
+    routes.add_service(JoinServer::new(all).max_decoding_message_size(2 * limit.max(2 << 20)));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)

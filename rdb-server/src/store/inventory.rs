@@ -1,0 +1,97 @@
+//! Keeps two files outside the database up to date: the store's [inventory](rdb_region::inventory), and the corruption that it
+//! has found. Only [`crate::server`] runs this.
+
+use super::StoreCore;
+use parking_lot::Mutex;
+use prost::Message;
+use rdb_proto::raft::{Inventory, KnownCorruption};
+use rdb_region::inventory;
+use rdb_runtime::tasks::blocking;
+use rdb_storage::{DataDirError, JournalMark, SideFile};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a save is at least this many times as long as the save.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Orders the writes of these files. The committer's thread writes one after a fatal error.
+static WRITING: Mutex<()> = Mutex::new(());
+
+/// The contents of a file, unless it is missing or unreadable.
+pub(crate) fn load<M: Message + Default>(file: SideFile, data_dir: &Path) -> Option<M> {
+    M::decode(file.load(data_dir).ok()??.as_slice()).ok()
+}
+
+pub(crate) fn known_corruption(data_dir: &Path) -> KnownCorruption {
+    load(SideFile::CORRUPT, data_dir).unwrap_or_default()
+}
+
+pub(crate) fn update_corruption(
+    data_dir: &Path,
+    change: impl FnOnce(&mut KnownCorruption),
+) -> Result<(), DataDirError> {
+    let _writing = WRITING.lock();
+    let mut known = known_corruption(data_dir);
+    change(&mut known);
+    SideFile::CORRUPT.save(data_dir, &known.encode_to_vec())
+}
+
+/// What the files were last written from.
+#[derive(Default)]
+pub(crate) struct Saved {
+    mark: Option<JournalMark>,
+    corruption: BTreeMap<u64, String>,
+}
+
+impl StoreCore {
+    /// Never returns.
+    pub(crate) async fn keep_inventory(self: Arc<Self>) {
+        let mut saved = Saved::default();
+        loop {
+            let (core, began) = (self.clone(), Instant::now());
+            saved = blocking(move || core.save_inventory(saved)).await.unwrap_or_default();
+            sleep((began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, 10 * INTERVAL)).await;
+        }
+    }
+
+    /// The first corruption that was found in each region.
+    pub(crate) fn corruption(&self) -> BTreeMap<u64, String> {
+        let peers = self.manager.peers().into_iter();
+        peers
+            .filter_map(|peer| Some((peer.id().0, peer.corruption().first()?.to_owned())))
+            .collect()
+    }
+
+    /// Writes the files that have changed. Blocks. After a failure the earlier file remains valid, and the next call retries.
+    pub(crate) fn save_inventory(&self, mut saved: Saved) -> Saved {
+        let Some(path) = self.data_dir.as_ref().map(|it| it.path()) else { return saved };
+        let corruption = self.corruption();
+        if !corruption.is_empty()
+            && corruption != saved.corruption
+            && update_corruption(path, |it| it.regions.extend(corruption.clone())).is_ok()
+        {
+            saved.corruption = corruption;
+        }
+        if let Some(mark) = self.engine.journal_mark().filter(|mark| saved.mark != Some(*mark))
+            && let Some(inventory) = self.take_inventory(mark)
+            && let _writing = WRITING.lock()
+            && SideFile::INVENTORY.save(path, &inventory.encode_to_vec()).is_ok()
+        {
+            saved.mark = Some(mark);
+        }
+        saved
+    }
+
+    fn take_inventory(&self, mark: JournalMark) -> Option<Inventory> {
+        inventory::take(
+            self.engine.snapshot_without_logs().as_ref(),
+            self.manager.facts().member.clone(),
+            mark,
+        )
+        .ok()
+    }
+}
