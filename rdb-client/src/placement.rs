@@ -81,7 +81,28 @@ impl Client {
         key: impl Into<Bytes>,
     ) -> Result<SplitNamespaceResponse, ClientError> {
         let call = Call::declaration("splitting a namespace", namespace);
-        let request = SplitNamespaceRequest { namespace: namespace.to_owned(), key: key.into() };
+        let request = SplitNamespaceRequest {
+            namespace: namespace.to_owned(),
+            key: key.into(),
+            cancel: false,
+        };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.split_namespace(request).await
+        })
+        .await
+    }
+
+    /// Starts to cancel a namespace's splits, except those that have committed. Repeat it until `is_finished`.
+    pub async fn cancel_splits(
+        &self,
+        namespace: &str,
+    ) -> Result<SplitNamespaceResponse, ClientError> {
+        let call = Call::declaration("cancelling splits", namespace);
+        let request = SplitNamespaceRequest {
+            namespace: namespace.to_owned(),
+            key: Bytes::new(),
+            cancel: true,
+        };
         self.call_service(call, connect, request, |mut client, request| async move {
             client.split_namespace(request).await
         })

@@ -230,6 +230,7 @@ impl PeerManager {
             regions: peers.iter().map(|peer| peer.report()).collect(),
             opening_regions: self.opening.lock().iter().map(|region| region.0).collect(),
             zone: self.zone(),
+            snapshot_lacks_space: self.sources.lacks_space(),
             declared: self.declared(),
             version: crate::version::VERSION.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,

@@ -2,9 +2,14 @@
 
 use crate::peer_manager::PeerManager;
 use futures::future::join_all;
-use rdb_proto::raft::{RegionReport, StoreStatus, StoreStatusRequest, peer_request, peer_response};
+use prost::Message;
+use rdb_proto::raft::{
+    self, RegionReport, StoreStatus, StoreStatusRequest, command, command_outcome, peer_request,
+    peer_response,
+};
 use rdb_raft::transport::{Lane, PeerHandler, SharedTransport, TransportError};
 use rdb_region::meta::MetaState;
+use rdb_region::placement::allocator::Observed;
 use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +52,11 @@ pub(crate) fn reports_of<'s>(status: &'s StoreStatus, regions: &[RegionId]) -> &
 /// The pause between polls that returned this many reports. It is at least `least`, and keeps the rate of requests bounded.
 pub(crate) fn poll_interval(least: Duration, reports: usize) -> Duration {
     least.max(Duration::from_millis(10 * reports.min(100) as u64))
+}
+
+/// The allocator's view of these statuses.
+pub(crate) fn observed(statuses: &BTreeMap<StoreId, Result<StoreStatus, String>>) -> Observed {
+    Observed::of(statuses.iter().map(|(id, it)| (*id, it.as_ref().or(Err(Duration::ZERO)))))
 }
 
 /// Asks stores for their status.
@@ -164,6 +174,43 @@ impl Stores {
         }
         let answer = self.transport.call(store, lane, region, request, call_timeout);
         answer.await.map_err(|error| error.to_string())
+    }
+
+    /// Checks that the responding replicas of a shard have the disk space to split it.
+    pub(crate) async fn check_split(
+        &self,
+        tables: &MetaState,
+        region: RegionId,
+    ) -> Result<(), String> {
+        let splitting =
+            tables.plans.values().filter(|it| it.is_splitting).map(|it| RegionId(it.parent_id));
+        let (query, mut holders) =
+            (Query::brief().of(splitting.chain([region])), tables.holders(region));
+        holders.retain(|store| !self.manager.is_silent(*store));
+        observed(&self.query(holders, &query).await).check_split(tables, region)
+    }
+
+    /// Offers an idempotent command to each replica of a region. Returns whether its leader has committed it.
+    pub(crate) async fn offer(
+        &self,
+        tables: &MetaState,
+        region: RegionId,
+        kind: command::Kind,
+        timeout: Duration,
+    ) -> bool {
+        let command = raft::Command { kind: Some(kind) }.encode_to_vec().into();
+        let (request, mut holders) =
+            (peer_request::Body::Propose(raft::Propose { command }), tables.holders(region));
+        holders.retain(|store| !self.manager.is_silent(*store));
+        for store in holders {
+            let answer = self.ask(store, Lane::Bulk, region, request.clone(), timeout).await;
+            if let Ok(peer_response::Body::Propose(reply)) = answer {
+                let outcome =
+                    raft::CommandOutcome::decode(reply.outcome).unwrap_or_default().outcome;
+                return matches!(outcome, Some(command_outcome::Outcome::Done(_)));
+            }
+        }
+        false
     }
 
     /// Queues a request to a store as a whole, which may be this one.

@@ -166,6 +166,7 @@ impl<'a> Applier<'a> {
                     | command::Kind::SplitOff(_)
                     | command::Kind::PrepareSplit(_)
                     | command::Kind::CommitSplit(_)
+                    | command::Kind::CancelSplit(_)
                     | command::Kind::SwitchStep(_)
                     | command::Kind::QuarantineWrites(_)
                     | command::Kind::RemoveQuarantined(_)
@@ -249,6 +250,7 @@ impl<'a> Applier<'a> {
             Some(command::Kind::SplitOff(split)) => self.split_off(split)?,
             Some(command::Kind::PrepareSplit(prepare)) => self.prepare_split(prepare),
             Some(command::Kind::CommitSplit(commit)) => self.commit_split(commit)?,
+            Some(command::Kind::CancelSplit(cancel)) => self.cancel_split(cancel),
             Some(command::Kind::RetireStore(retire)) => self.retire(retire),
             Some(command::Kind::RecoverCluster(recover)) => {
                 self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?

@@ -315,6 +315,7 @@ impl Decoded {
                             | command::Kind::SplitOff(_)
                             | command::Kind::PrepareSplit(_)
                             | command::Kind::CommitSplit(_)
+                            | command::Kind::CancelSplit(_)
                     )
                 )
             }
@@ -475,7 +476,10 @@ impl StateMachine for RegionMachine {
             self.committer.write_inline(batch).await.map_err(io::Error::other)?;
             cell.staging().record(changed);
             self.cell.publish(&self.state, &touched, changes);
-            if owner.is_some() {
+            if let Some((staging, _)) = &mut owner {
+                if cell.pending_split().is_none() {
+                    staging.reset();
+                }
                 self.births.notify_one();
             }
             drop(owner);

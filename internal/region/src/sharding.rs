@@ -7,6 +7,7 @@
 //!
 //! - A shard's start never changes, and its end only decreases.
 //! - A shard accepts no write, and answers no read, of a key at or beyond its end.
+//! - A split commits or is cancelled, never both. The parent's log decides.
 //! - An eventual shard splits only in a seal that includes every replica.
 
 pub mod middle;
@@ -127,7 +128,7 @@ pub fn discarding(region: RegionId, shard: NamespaceId, key: Bytes) -> raft::Pen
     }
 }
 
-/// Records a pending split, unless it was recorded or carried out before.
+/// Records a pending split, unless it was recorded, cancelled or carried out before.
 pub(crate) fn prepare(state: &mut RegionState, command: &raft::PrepareSplit) -> Result<(), Error> {
     let split = command.split.clone().unwrap_or_default();
     if state.splits.contains_key(&NamespaceId(split.child_namespace_id)) {
@@ -142,8 +143,26 @@ pub(crate) fn prepare(state: &mut RegionState, command: &raft::PrepareSplit) -> 
         let error = Error::new(Reason::NotReady, "the region has no shard with that key");
         return Err(error.outcome(Outcome::NotApplied));
     };
-    parent.pending_split.get_or_insert(split);
+    if split.child_region_id > parent.cancelled_child {
+        parent.pending_split.get_or_insert(split);
+    }
     Ok(())
+}
+
+/// Cancels a split, unless it has committed. Returns it if it was prepared.
+pub(crate) fn cancel(
+    state: &mut RegionState,
+    command: &raft::CancelSplit,
+) -> Option<raft::PendingSplit> {
+    let (parent, child) =
+        (state.namespaces.get_mut(&NamespaceId(command.namespace_id))?, command.child_region_id);
+    let is_due =
+        parent.pending_split.as_ref().is_some_and(|it| it.child_region_id == child && it.is_due);
+    if is_due || state.splits.values().any(|split| split.child_id == child) {
+        return None;
+    }
+    parent.cancelled_child = parent.cancelled_child.max(child);
+    parent.pending_split.take_if(|split| split.child_region_id == child)
 }
 
 /// Makes a seal due that splits an eventual shard.

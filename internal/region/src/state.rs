@@ -72,6 +72,8 @@ pub struct NamespaceState {
     pub shard: Option<raft::Shard>,
     /// The split that the replicas of the shard are preparing.
     pub pending_split: Option<raft::PendingSplit>,
+    /// The region id of the last split that was cancelled.
+    pub cancelled_child: u64,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -133,6 +135,7 @@ impl NamespaceState {
             complete_since: None,
             shard: None,
             pending_split: None,
+            cancelled_child: 0,
         }
     }
 
@@ -227,6 +230,7 @@ impl NamespaceState {
             split: None,
             shard: self.shard.clone(),
             pending_split: self.pending_split.clone(),
+            cancelled_child: self.cancelled_child,
         }
     }
 
@@ -265,6 +269,7 @@ impl NamespaceState {
             complete_since: row.complete_since.map(Epoch),
             shard: row.shard.clone(),
             pending_split: row.pending_split.clone(),
+            cancelled_child: row.cancelled_child,
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,

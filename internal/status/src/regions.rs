@@ -148,9 +148,11 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
         let summary = answer.stores.iter().find(|it| name(it).0 == *store);
         let status = summary.and_then(|it| it.status.as_ref());
         let is_copying = status.is_some_and(|it| it.opening_regions.contains(&id));
-        info.is_copying |= is_copying && view.quorum;
+        let lacks_space = status.is_some_and(|it| it.snapshot_lacks_space);
+        info.is_copying |= is_copying && view.quorum && !lacks_space;
         let why = match newest.and_then(|report| report.member_waits.get(store)) {
             _ if status.is_none() => "it does not respond",
+            _ if is_copying && lacks_space => "it waits for disk space",
             _ if is_copying => "it is fetching a snapshot",
             Some(why) => why.as_str(),
             None if !members.contains(store) && removing.contains(store) => {

@@ -76,6 +76,9 @@ pub(crate) struct Remove {
     /// holds are lost; those of another missing store are quarantined when it returns
     #[arg(long)]
     accept_missing: bool,
+    /// Keep the store after all. Possible while its replicas are being moved to other stores
+    #[arg(long, conflicts_with_all = ["dry_run", "accept_missing"])]
+    cancel: bool,
 }
 
 impl Member {
@@ -103,8 +106,16 @@ impl Remove {
     async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let id = self.store.id;
         let client = client_without(shared, id).await?;
+        if self.cancel {
+            let kept = client
+                .remove_member(RemoveMemberRequest { cancel_store_id: id, ..Default::default() })
+                .await?;
+            exit::note(&format!("flaredb: store {id} stays in the cluster"));
+            return show(shared, item(&kept.member.unwrap_or_default()));
+        }
         let request = RemoveMemberRequest {
             store_id: id,
+            cancel_store_id: 0,
             dry_run: true,
             accept_missing: self.accept_missing,
         };
@@ -130,15 +141,39 @@ impl Remove {
             return Ok(ExitCode::from(exit::ERROR));
         }
         client.remove_member(RemoveMemberRequest { dry_run: false, ..request }).await?;
-        let is_removed = |member: &MemberInfo| member.state() == MemberState::Removed;
-        let Some(member) = wait(shared, &client, id, is_removed).await? else {
-            if !self.accept_missing {
+        let was_leaving = std::cell::Cell::new(false);
+        let has_ended = |member: &MemberInfo| {
+            let is_cancelled = was_leaving.replace(member.state() == MemberState::Leaving)
+                && member.state() == MemberState::Up;
+            is_cancelled || member.state() == MemberState::Removed
+        };
+        let Some(member) = wait(shared, &client, id, has_ended).await? else {
+            let members = client.list_members().await.unwrap_or_default();
+            if !self.accept_missing
+                && members.iter().any(|it| !it.reachable && it.state() != MemberState::Removed)
+            {
                 exit::note(
                     "flaredb: if a store that it waits for is not coming back, add --accept-missing",
                 );
             }
+            if client
+                .remove_member(RemoveMemberRequest {
+                    cancel_store_id: id,
+                    dry_run: true,
+                    ..Default::default()
+                })
+                .await
+                .is_ok()
+            {
+                exit::note(&format!(
+                    "flaredb: to keep the store, run `flaredb member remove {id} --cancel`"
+                ));
+            }
             return Ok(ExitCode::from(exit::UNAVAILABLE));
         };
+        if member.state() == MemberState::Up {
+            return Err(Error::Io(format!("the removal of store {id} was cancelled")));
+        }
         if is_running {
             // A script may go on to reuse the store's ports.
             tokio::time::sleep(rdb_server::server::REMOVAL_LINGER).await;

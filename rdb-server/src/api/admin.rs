@@ -90,8 +90,8 @@ impl AdminService {
                 }
             };
             admin::StoreSummary {
+                state: rdb_region::meta::members::shown_state(&row).into(),
                 member: row.member,
-                state: row.state,
                 non_voting: row.non_voting,
                 zone: row.zone,
                 reachable: status.is_some(),

@@ -99,6 +99,9 @@ impl MemberService {
         context: &'a RequestContext,
         request: admin::RemoveMemberRequest,
     ) -> BoxFuture<'a, ApiResult<admin::RemoveMemberResponse>> {
+        if request.cancel_store_id != 0 {
+            return Box::pin(self.cancel_removal(context, request));
+        }
         Box::pin(async move {
             let work = |deadline| async move {
                 let store = store_id(request.store_id)?;
@@ -112,6 +115,12 @@ impl MemberService {
                     return Ok(response);
                 }
                 let leave = view.removal(store, request.accept_missing)?;
+                if !leave.accept_missing.contains(&request.store_id)
+                    && view.tables.voters().contains(&store)
+                    && let Some(why) = view.lack_of_space(store)
+                {
+                    return Err(refused(format!("cannot drain store {store}: {why}")));
+                }
                 response.missing.clone_from(&leave.accept_missing);
                 let commit_deadline = (!request.dry_run).then_some(deadline);
                 let after = self.change_member(
@@ -132,6 +141,29 @@ impl MemberService {
                 .audited_if(!request.dry_run);
             self.gate.run(context, call, work).await
         })
+    }
+
+    async fn cancel_removal(
+        &self,
+        context: &RequestContext,
+        request: admin::RemoveMemberRequest,
+    ) -> ApiResult<admin::RemoveMemberResponse> {
+        let id = request.cancel_store_id;
+        let work = |deadline| async move {
+            let (store, tables) = (store_id(id)?, self.current_tables(deadline).await?);
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a removal")?;
+            let after = self.change_member(
+                &tables,
+                id,
+                Change::EndDrain(false),
+                (!request.dry_run).then_some(deadline),
+            );
+            let view = self.members(Arc::new(after.await?)).await;
+            let member = Some(view.info(store, view.tables.member(store)?));
+            Ok(admin::RemoveMemberResponse { member, ..Default::default() })
+        };
+        let call = Call::from(Operation::RemoveMember).detail(format!("store={id} cancel"));
+        self.gate.run(context, call.audited_if(!request.dry_run), work).await
     }
 
     /// Starts to promote or demote a store.

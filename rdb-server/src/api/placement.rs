@@ -23,7 +23,7 @@ use rdb_proto::{WIRE_MINOR_PLACEMENT, convert};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::members::{is_abandoned, refused, store_id};
 use rdb_region::meta::{self, MetaState};
-use rdb_region::placement::allocator::{Observed, manual_move};
+use rdb_region::placement::allocator::manual_move;
 use rdb_region::placement::{ALL, Role, member, voters};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
@@ -246,9 +246,7 @@ impl PlacementService {
             settings(&tables)?;
             let query = Query::brief().of([region]);
             let statuses = self.stores.query(tables.stores.keys().copied(), &query).await;
-            let statuses =
-                statuses.iter().map(|(id, it)| (*id, it.as_ref().or(Err(Duration::ZERO))));
-            let observed = Observed::of(statuses);
+            let observed = crate::stores::observed(&statuses);
             let (plan, state) = (tables.plans.get(&region), observed.regions.get(&region));
             let is_leaving = match tables.role(region, from) {
                 Some(Role::Leaving | Role::Removed) => true,

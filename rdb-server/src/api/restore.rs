@@ -71,7 +71,7 @@ impl RestoreService {
         names: &[String],
     ) -> ApiResult<backup::InspectResponse> {
         let work = |deadline| async move {
-            let mut targets = Vec::new();
+            let (mut targets, mut lost) = (Vec::new(), std::collections::BTreeMap::new());
             if !names.is_empty() {
                 let tables = self.namespaces.refresh_versions(deadline).await?;
                 tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
@@ -82,6 +82,17 @@ impl RestoreService {
                 }
                 let inspections = stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS);
                 targets = inspections.try_collect().await?;
+                for name in names {
+                    if let Some(root) = tables.namespace(name)
+                        && tables.shards_of(root).any(meta::shards::is_lost)
+                    {
+                        lost.extend(
+                            Box::pin(self.inspect_lost(root, deadline))
+                                .await?
+                                .map(|it| (name.clone(), it)),
+                        );
+                    }
+                }
             }
             // A store's upgrade may have been recorded a moment ago.
             let mut tables = self.namespaces.tables();
@@ -92,6 +103,7 @@ impl RestoreService {
             let config = self.config.load();
             Ok(backup::InspectResponse {
                 targets,
+                lost,
                 max_key_bytes: config.limits.max_key.as_bytes(),
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),

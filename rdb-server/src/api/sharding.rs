@@ -14,15 +14,15 @@ use bytes::Bytes;
 use rdb_proto::placement::{
     ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
 };
-use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::change_placement::{Change, SplitShard};
+use rdb_proto::raft::{CancelSplit, NamespaceRow, command};
 use rdb_region::meta::{MetaState, shards};
 use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, group};
+use rdb_types::{Reason, RegionId, group};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,6 +80,10 @@ impl ShardService {
             }
             settings(&tables)?;
             let statuses = self.stores.timed_statuses(&tables, Some(row.id)).await;
+            let no_space =
+                self.stores.check_split(&tables, self.regions.region_of(row)).await.err();
+            let no_space =
+                no_space.map(|why| format!("its splits will wait for disk space: {why}"));
             let commit_deadline = (!request.dry_run).then_some(deadline);
             self.placement
                 .change_map(&tables, Change::MakeSharded(name.clone()), commit_deadline)
@@ -87,7 +91,7 @@ impl ShardService {
             Ok(ShardNamespaceResponse {
                 was_sharded: false,
                 usage: Some(impact::of_sharding(&caller, &statuses)),
-                warnings: WARNINGS.map(str::to_owned).to_vec(),
+                warnings: no_space.into_iter().chain(WARNINGS.map(str::to_owned)).collect(),
             })
         };
         self.gate.run(context, operation.on(name).audited_if(!request.dry_run), work).await
@@ -99,6 +103,13 @@ impl ShardService {
         context: &RequestContext,
         request: &SplitNamespaceRequest,
     ) -> ApiResult<SplitNamespaceResponse> {
+        if request.cancel {
+            let call = Operation::SplitNamespace.on(&request.namespace).detail("cancel".to_owned());
+            return self
+                .gate
+                .run(context, call, |deadline| self.cancel_splits(request, deadline))
+                .await;
+        }
         let (name, start) = (&request.namespace, &request.key.slice_ref(group::of(&request.key)));
         let work = |deadline: Instant| async move {
             explicit_name(name)?;
@@ -124,6 +135,18 @@ impl ShardService {
                     });
                 }
                 if shard.is_none() {
+                    if let Err(why) = self
+                        .stores
+                        .check_split(&tables, self.parent_region(&tables, root, start))
+                        .await
+                    {
+                        tokio::time::sleep_until(until).await;
+                        return Ok(SplitNamespaceResponse {
+                            start: start.clone(),
+                            obstacles: vec![why],
+                            ..Default::default()
+                        });
+                    }
                     let split = Change::SplitShard(SplitShard {
                         namespace_id: root.id,
                         key: start.clone(),
@@ -143,6 +166,47 @@ impl ShardService {
         self.gate.run(context, Operation::SplitNamespace.on(name).audited_if(is_new), work).await
     }
 
+    /// Asks the parents to cancel their splits. Their leaders then correct the map.
+    async fn cancel_splits(
+        &self,
+        request: &SplitNamespaceRequest,
+        deadline: Instant,
+    ) -> Result<SplitNamespaceResponse, Error> {
+        let tables = self.placement.confirmed_tables(deadline).await?;
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a split")?;
+        let root = find_row(&tables, explicit_name(&request.namespace)?.as_str())
+            .map_err(|it| it.outcome(Outcome::NotApplied))?;
+        if !request.key.is_empty() {
+            return Err(
+                Error::invalid("key", "a cancellation takes no key").outcome(Outcome::NotApplied)
+            );
+        }
+        let (tables, mut offers) = (&tables, Vec::new());
+        for parent in tables.shards_of(root) {
+            let Some(child) = tables.pending_child(parent) else { continue };
+            let cancel = CancelSplit { namespace_id: parent.id, child_region_id: child.region_id };
+            let region = RegionId(parent.region_id);
+            offers.push(async move {
+                match self.stores.offer(tables, region, command::Kind::CancelSplit(cancel), SPLIT_WAIT).await {
+                    true => format!("the split of region {region} is being cancelled, or has committed and must finish"),
+                    false => format!("region {region} has no leader"),
+                }
+            });
+        }
+        let obstacles = futures::future::join_all(offers).await;
+        Ok(SplitNamespaceResponse {
+            is_finished: obstacles.is_empty(),
+            obstacles,
+            ..Default::default()
+        })
+    }
+
+    fn parent_region(&self, tables: &MetaState, root: &NamespaceRow, key: &Bytes) -> RegionId {
+        let parent = tables
+            .last_shard(root.id, Bound::Included(key.clone()), |row| !shards::is_pending(row));
+        self.regions.region_of(parent.unwrap_or(root))
+    }
+
     fn check_split_key(&self, key: &[u8]) -> Result<(), Error> {
         let limit = self.regions.context().config.load().limits.max_key.as_bytes();
         match key.len() as u64 {
@@ -157,9 +221,7 @@ impl ShardService {
 
     /// Every replica of the region with the key must copy the new region's keys.
     fn split_obstacles(&self, tables: &MetaState, root: &NamespaceRow, key: &Bytes) -> Vec<String> {
-        let parent = tables
-            .last_shard(root.id, Bound::Included(key.clone()), |row| !shards::is_pending(row));
-        let region = self.regions.region_of(parent.unwrap_or(root));
+        let region = self.parent_region(tables, root, key);
         let obstacle = |store| match self.regions.context().disk_levels.of(store) {
             _ if self.regions.is_silent(store) => Some(format!("store {store} does not respond")),
             Level::Normal => None,

@@ -64,6 +64,7 @@ impl Consensus {
                 transport: context.transport.clone(),
                 spool: context.spool.clone(),
                 disk_levels: context.disk_levels.clone(),
+                reserve: context.reserve.clone(),
                 stop: stop.clone(),
             })),
         )

@@ -27,7 +27,7 @@ const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after no replica could serve the region, or a chunk did not arrive.
 const BACKOFF: Duration = Duration::from_millis(200);
 /// The backoff after a snapshot did not fit on the disk. Each attempt takes up to the region's size away from all other
-/// writers to this disk.
+/// writers to this disk. It ends early once the free space has grown by an eighth.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
 /// The store's knowledge of other replicas.
@@ -45,11 +45,18 @@ pub(crate) struct Sources {
     topology: Weak<dyn Topology>,
     /// Held while a new replica downloads its snapshot.
     turn: Mutex<()>,
+    /// When a replica last waited for disk space.
+    lacked_space_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Sources {
     pub(crate) fn new(topology: Weak<dyn Topology>) -> Sources {
-        Sources { topology, turn: Mutex::new(()) }
+        Sources { topology, turn: Mutex::new(()), lacked_space_at: Default::default() }
+    }
+
+    /// Whether a replica is waiting for disk space.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.lacked_space_at.lock().is_some_and(|at| at.elapsed() < 5 * BACKOFF)
     }
 
     fn of(&self, region: RegionId) -> Vec<StoreId> {
@@ -77,6 +84,8 @@ pub(super) struct Resync {
     pub spool: Arc<dyn SnapshotSpool>,
     /// Provides the local disk space level.
     pub disk_levels: Arc<DiskLevels>,
+    /// Measures the free space.
+    pub reserve: Arc<dyn rdb_storage::Reserve>,
     /// Cancels the fetch when the replica stops.
     pub stop: CancellationToken,
 }
@@ -98,11 +107,17 @@ impl Resync {
     /// # Errors
     /// This replica was stopped, or writing to its disk failed.
     async fn fetch_from_any(&self, wanted: Wanted, slot: RegionId) -> io::Result<SnapshotMeta> {
-        let mut was_logged = false;
+        let free_bytes =
+            || self.reserve.space().map_or(0, |it| it.free_bytes + self.reserve.held_bytes());
+        // The time and the free space after a snapshot that did not fit.
+        let (mut was_logged, mut too_large) = (false, None::<(Instant, u64)>);
         loop {
-            let mut backoff = BACKOFF;
+            too_large.take_if(|(at, free)| {
+                at.elapsed() >= NO_SPACE_BACKOFF || free_bytes() > *free + *free / 8
+            });
             for source_store in self.sources.of(self.region) {
-                if self.disk_levels.local() != Level::Normal {
+                if too_large.is_some() || self.disk_levels.local() != Level::Normal {
+                    *self.sources.lacked_space_at.lock() = Some(Instant::now());
                     if !std::mem::replace(&mut was_logged, true) {
                         tracing::warn!(
                             region = self.region.0,
@@ -132,7 +147,7 @@ impl Resync {
                             again_s = NO_SPACE_BACKOFF.as_secs(),
                             "the resync snapshot does not fit on the disk; the region is not served here until space is freed"
                         );
-                        backoff = NO_SPACE_BACKOFF;
+                        too_large = Some((Instant::now(), free_bytes()));
                         break;
                     }
                     Err(error) => return Err(error),
@@ -141,7 +156,7 @@ impl Resync {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
-                () = tokio::time::sleep(backoff) => {}
+                () = tokio::time::sleep(BACKOFF) => {}
             }
         }
     }

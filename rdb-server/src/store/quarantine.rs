@@ -8,12 +8,7 @@
 use super::StoreCore;
 use super::membership::STEP_TIMEOUT;
 use crate::peer::Peer;
-use prost::Message;
-use rdb_proto::raft::{
-    self, ConflictPosition, ConflictRow, NamespaceRow, command, command_outcome, peer_request,
-    peer_response,
-};
-use rdb_raft::transport::Lane;
+use rdb_proto::raft::{self, ConflictPosition, ConflictRow, NamespaceRow, command};
 use rdb_region::meta::{MetaState, shards};
 use rdb_region::quarantine;
 use rdb_runtime::error::Error;
@@ -113,20 +108,13 @@ impl StoreCore {
     ) -> bool {
         let bound_bytes = shard.policies.as_ref().map_or(0, |it| it.conflict_log_bytes);
         let writes = raft::QuarantineWrites { namespace_id: shard.id, rows, bound_bytes };
-        let command = raft::Command { kind: Some(command::Kind::QuarantineWrites(writes)) };
-        let request =
-            peer_request::Body::Propose(raft::Propose { command: command.encode_to_vec().into() });
-        let (stores, region) = (self.stores(), RegionId(shard.region_id));
-        let mut holders = tables.holders(region);
-        holders.retain(|store| !self.manager.is_silent(*store));
-        for store in holders {
-            let answer = stores.ask(store, Lane::Bulk, region, request.clone(), STEP_TIMEOUT).await;
-            if let Ok(peer_response::Body::Propose(reply)) = answer {
-                let outcome =
-                    raft::CommandOutcome::decode(reply.outcome).unwrap_or_default().outcome;
-                return matches!(outcome, Some(command_outcome::Outcome::Done(_)));
-            }
-        }
-        false
+        self.stores()
+            .offer(
+                tables,
+                RegionId(shard.region_id),
+                command::Kind::QuarantineWrites(writes),
+                STEP_TIMEOUT,
+            )
+            .await
     }
 }

@@ -18,6 +18,13 @@ impl StoreCore {
             let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
             let mut interval = IDLE_INTERVAL;
             for (store, row) in &tables.stores {
+                if row.is_draining
+                    && self.leads_meta()
+                    && !tables.has_placed_replicas(*store)
+                    && let Err(error) = self.change_member(*store, Change::EndDrain(true)).await
+                {
+                    tracing::debug!(%error, "could not record the end of a drain yet");
+                }
                 if row.state() == MemberState::Leaving && self.leads_meta() {
                     interval = BUSY_INTERVAL;
                     if let Err(error) = self.finish_removal(*store, is_abandoned(*store, row)).await

@@ -4,7 +4,8 @@
 //! too large ──> pending in the map ──> PrepareSplit ──> all replicas ready ──> CommitSplit ──> finished in the map
 //! ```
 //!
-//! Each step follows from the map and the region's state, so any leader can continue.
+//! Each step follows from the map and the region's state, so any leader can continue. A split is planned only if the disks have
+//! space for its copy, and is cancelled if one fills before it commits.
 
 use super::StoreCore;
 use super::membership::{BUSY_INTERVAL, IDLE_INTERVAL, STEP_TIMEOUT};
@@ -36,6 +37,10 @@ enum Step {
     Prepare(PendingSplit),
     Commit(PendingSplit),
     Finish(raft::Split),
+    /// Cancel the split of the child with this region id.
+    Cancel(u64),
+    /// Remove the cancelled child with this namespace id from the map.
+    Drop(u32),
 }
 
 impl StoreCore {
@@ -128,6 +133,19 @@ impl StoreCore {
         if let Some(split) = done {
             return Some(Step::Finish(split));
         }
+        if let Some((child, state)) = child.zip(state.as_ref())
+            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a split").is_ok()
+        {
+            if state.cancelled_child == child.region_id {
+                return Some(Step::Drop(child.id));
+            }
+            let levels = &self.manager.context().disk_levels;
+            let is_short = levels.local() != Level::Normal
+                || tables.holders(peer.id()).iter().any(|it| levels.of(*it) != Level::Normal);
+            if is_short && state.pending_split.as_ref().is_none_or(|it| !it.is_due) {
+                return Some(Step::Cancel(child.region_id));
+            }
+        }
         let state = state.filter(|it| it.shard.is_some() && !row.deleted && !is_switching(row))?;
         match (&state.pending_split, shards::range(row).end) {
             (Some(split), _) => {
@@ -150,7 +168,7 @@ impl StoreCore {
         };
         let (key, child_namespace_id, child_region_id) =
             (shards::start(child), child.id, child.region_id);
-        Some(Step::Prepare(PendingSplit {
+        (child_region_id > state.cancelled_child).then_some(Step::Prepare(PendingSplit {
             key,
             child_namespace_id,
             child_region_id,
@@ -167,7 +185,22 @@ impl StoreCore {
     ) -> (RegionId, Option<u64>) {
         let (region, namespace, namespace_id) = (peer.id(), &row.name, row.id);
         let deadline = || Instant::now() + STEP_TIMEOUT;
+        if matches!(step, Step::Plan(..)) && !self.wait_for_space(&peer, &row).await {
+            return (region, None);
+        }
         let result = match step {
+            Step::Cancel(child_region_id) => {
+                tracing::warn!(
+                    region = region.0,
+                    namespace,
+                    "cancelling a split, because a replica is short of disk space"
+                );
+                let cancel = raft::CancelSplit { namespace_id, child_region_id };
+                propose(&peer, command::Kind::CancelSplit(cancel), deadline()).await
+            }
+            Step::Drop(child) => {
+                self.namespaces.change_placement(Change::DropSplit(child), deadline()).await
+            }
             Step::Plan(bytes, has_rows) => match self.middle_of(&row, (bytes, has_rows)).await {
                 Ok(Some(key)) => {
                     let split = SplitShard { namespace_id: shards::root_id(&row), key };
@@ -213,6 +246,23 @@ impl StoreCore {
             sleep(IDLE_INTERVAL).await;
         }
         (region, None)
+    }
+
+    /// Returns whether the disks have space for a split at once. Otherwise returns when the next step may have changed.
+    async fn wait_for_space(&self, peer: &Peer, row: &NamespaceRow) -> bool {
+        let (stores, tables) = (self.stores(), self.namespaces.tables());
+        let Err(why) = stores.check_split(&tables, peer.id()).await else { return true };
+        tracing::warn!(namespace = row.name, "a split waits for disk space: {why}");
+        loop {
+            sleep(STEP_TIMEOUT).await;
+            let now = self.namespaces.tables();
+            let has_changed =
+                now.row(NamespaceId(row.id)) != Some(row) || now.pending_child(row).is_some();
+            let leads = self.manager.peer(peer.id()).is_some_and(|it| it.quorum().is_leader());
+            if has_changed || !leads || stores.check_split(&now, peer.id()).await.is_ok() {
+                return false;
+            }
+        }
     }
 
     async fn middle_of(

@@ -50,7 +50,7 @@ async fn member(client: &Client, store: usize, wanted: impl Fn(&MemberInfo) -> b
 /// Removes a store and waits until that is done.
 async fn remove(client: &Client, store: usize, accept_missing: bool) -> Result<(), ClientError> {
     let request =
-        RemoveMemberRequest { store_id: store as u32 + 1, accept_missing, dry_run: false };
+        RemoveMemberRequest { store_id: store as u32 + 1, accept_missing, ..Default::default() };
     client.remove_member(request).await?;
     member(client, store, |it| it.state() == MemberState::Removed).await;
     Ok(())

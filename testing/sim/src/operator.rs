@@ -217,8 +217,11 @@ impl Operator {
     }
 
     pub(crate) async fn remove(&self, store: StoreId, accept_missing: bool) -> Done {
-        let request =
-            RemoveMemberRequest { store_id: store.get().into(), accept_missing, dry_run: false };
+        let request = RemoveMemberRequest {
+            store_id: store.get().into(),
+            accept_missing,
+            ..Default::default()
+        };
         self.send(self.newest(), request, |it| async move {
             it.api
                 .members

@@ -6,7 +6,7 @@ use rdb_proto::raft::{MemberState, NamespaceRow, StoreRow, TokenRow};
 use rdb_proto::{WIRE_MAJOR, convert};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::auth::AuthState;
-use rdb_region::meta::members::is_abandoned;
+use rdb_region::meta::members::{is_abandoned, shown_state};
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::mode_name;
 use rdb_runtime::units::show_duration;
@@ -66,8 +66,11 @@ fn member_changes(id: StoreId, old: Option<&StoreRow>, row: &StoreRow) -> Change
         return vec![(kind::MEMBER_JOINING, message)];
     };
     let mut changes = Changes::new();
-    if (old.state(), &old.accept_missing) != (row.state(), &row.accept_missing) {
-        changes.extend(match row.state() {
+    if (shown_state(old), &old.accept_missing) != (shown_state(row), &row.accept_missing) {
+        changes.extend(match shown_state(row) {
+            MemberState::Up if old.is_draining => {
+                Some((kind::MEMBER_CHANGED, format!("the removal of store {id} was cancelled")))
+            }
             MemberState::Joining => None,
             MemberState::Up => Some((kind::MEMBER_JOINED, format!("store {id} has joined"))),
             MemberState::Leaving => Some((

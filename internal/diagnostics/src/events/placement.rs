@@ -44,7 +44,10 @@ pub(super) fn changes(before: &MetaState, after: &MetaState) -> Vec<Event> {
         }
     }
     for (id, plan) in before.plans.iter().filter(|(id, _)| !after.plans.contains_key(id)) {
-        let message = format!("region {id} was deleted with its namespace");
+        let message = match plan.is_splitting {
+            true => format!("the split of region {id} was cancelled"),
+            false => format!("region {id} was deleted with its namespace"),
+        };
         events.push(about(plan, (kind::REGION_DELETED, message)));
     }
     events

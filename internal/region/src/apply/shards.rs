@@ -55,6 +55,14 @@ impl Applier<'_> {
         self.split_if_staged(namespace).map(|()| done())
     }
 
+    pub(super) fn cancel_split(&mut self, command: &raft::CancelSplit) -> Answer {
+        if let Some(split) = sharding::cancel(self.state, command) {
+            layout::ranges::delete(&mut self.batch, owned::staged_by(&split));
+        }
+        self.touched.insert(NamespaceId(command.namespace_id));
+        done()
+    }
+
     /// Call it after a seal, and before the namespace reopens. A seal that left a store out postpones the split.
     pub(super) fn split_in_seal(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
         let state = self.state.namespaces.get_mut(&namespace);
@@ -111,6 +119,7 @@ impl Applier<'_> {
             shard.start < split.key && sharding::range(&shard).contains(&split.key),
             "a split key is inside its shard"
         );
+        assert!(split.child_region_id > parent.cancelled_child, "a cancelled split never commits");
         assert!(parent.sealing.is_none(), "no shard splits during a seal");
         assert!(
             parent.mode == Mode::Strong || parent.complete_since.is_some(),

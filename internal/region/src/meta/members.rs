@@ -7,11 +7,14 @@
 //!
 //! Each region's leader moves its Raft group toward this table (`rdb_server::store::membership`).
 //!
+//! A store with placed replicas first *drains*: it stays `UP` while they move away. Until then its removal can be cancelled.
+//!
 //! # Invariants
 //!
 //! - A state never goes back, and a store id is never reused.
 //! - At least one voter is `UP`.
 
+use super::map;
 use super::{MetaState, Rows, not_initialised};
 use crate::members::stores_from_wire;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
@@ -25,6 +28,15 @@ const ALL_IDS_USED: &str = "all ids are used, so restore a backup into a new clu
 /// Whether a store is being removed without its cooperation.
 pub fn is_abandoned(id: StoreId, row: &StoreRow) -> bool {
     row.accept_missing.contains(&u32::from(id.get()))
+}
+
+fn has_begun_leaving(row: &StoreRow) -> bool {
+    matches!(row.state(), MemberState::Leaving | MemberState::Removed)
+}
+
+/// The state that operators and clients see, to whom a draining store is leaving.
+pub fn shown_state(row: &StoreRow) -> MemberState {
+    if row.is_draining { MemberState::Leaving } else { row.state() }
 }
 
 /// An error for a membership change that must not be retried as it is.
@@ -53,9 +65,17 @@ impl MetaState {
     /// The stores that vote and are neither joining nor leaving.
     pub fn voters(&self) -> BTreeSet<StoreId> {
         let rows = self.stores.iter();
-        rows.filter(|(_, row)| row.state() == MemberState::Up && !row.non_voting)
-            .map(|(id, _)| *id)
-            .collect()
+        rows.filter(|(_, row)| {
+            row.state() == MemberState::Up && !row.non_voting && !row.is_draining
+        })
+        .map(|(id, _)| *id)
+        .collect()
+    }
+
+    /// Whether a store has a replica that must be copied elsewhere before it can leave.
+    pub fn has_placed_replicas(&self, store: StoreId) -> bool {
+        let mut placed = self.plans.values().filter(|plan| plan.replicas != map::ALL);
+        placed.any(|plan| map::member(plan, store).is_some_and(|it| it.role() < map::Role::Removed))
     }
 
     /// The store table as it travels in handshakes. `revision` is the meta region's.
@@ -87,7 +107,23 @@ impl MetaState {
                     self.check_replicas_without(id)?;
                 }
                 self.drop_regions(&mut rows, &leave.drop_regions)?;
-                row
+                match self.member(id)? {
+                    before if leave.drains_first && before.state() == MemberState::Up => {
+                        StoreRow { is_draining: true, ..before.clone() }
+                    }
+                    _ => row,
+                }
+            }
+            Some(Change::EndDrain(true)) if self.member(id)?.is_draining => {
+                self.leaving(id, &Leave::default())?
+            }
+            Some(Change::EndDrain(false)) if has_begun_leaving(self.member(id)?) => {
+                return Err(refused(format!(
+                    "store {id} has stopped serving, so its removal cannot be cancelled. Once that has finished, add the machine as a new store"
+                )));
+            }
+            Some(Change::EndDrain(_)) => {
+                StoreRow { is_draining: false, ..self.member(id)?.clone() }
             }
             Some(Change::SetRole(role)) if role.non_voting => {
                 self.check_replicas_without(id)?;
@@ -236,12 +272,13 @@ impl MetaState {
         row.accept_missing.dedup();
         row.silent_since_ms = row.silent_since_ms.max(leave.silent_since_ms);
         row.set_state(MemberState::Leaving);
+        row.is_draining = false;
         Ok(row)
     }
 
     fn with_role(&self, id: StoreId, non_voting: bool) -> Result<StoreRow, Error> {
         let row = self.member(id)?.clone();
-        if matches!(row.state(), MemberState::Leaving | MemberState::Removed) {
+        if has_begun_leaving(&row) {
             return Err(refused(format!(
                 "store {id} is leaving or has left the cluster, so its role cannot change"
             )));

@@ -64,6 +64,13 @@ impl MetaState {
             }
             Some(Change::MakeSharded(name)) => self.make_sharded(&mut rows, name)?,
             Some(Change::SplitShard(split)) => self.split_shard(&mut rows, split)?,
+            Some(Change::DropSplit(id)) => {
+                if let Some(child) =
+                    self.row(NamespaceId(*id)).filter(|it| shards::is_pending(it)).cloned()
+                {
+                    self.remove_shard(&mut rows, &child);
+                }
+            }
             None => return Err(Error::invalid("change", "it is empty")),
         }
         Ok(rows)

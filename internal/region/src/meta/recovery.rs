@@ -64,6 +64,7 @@ impl MetaState {
         for (store, mut row) in all {
             let id = u32::from(store.get());
             row.accept_missing.clear();
+            row.is_draining = false;
             if survives(id) {
                 row.set_state(MemberState::Up);
                 (row.never_served, row.silent_since_ms, row.kept) = (false, 0, None);

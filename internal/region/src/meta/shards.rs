@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - The shards that are not pending cover all keys, and do not overlap.
-//! - A shard has at most one pending child, whose keys it still covers here. A split is never cancelled.
+//! - A shard has at most one pending child, whose keys it still covers here.
 
 use super::members::refused;
 use super::{MetaState, Rows, not_found};
@@ -65,6 +65,11 @@ pub fn range(row: &NamespaceRow) -> KeyRange {
 /// Whether a row is that of a shard whose split the map has not recorded as finished.
 pub fn is_pending(row: &NamespaceRow) -> bool {
     row.shard.as_ref().is_some_and(|shard| shard.is_pending)
+}
+
+/// Whether a recovery has emptied a shard's range.
+pub fn is_lost(row: &NamespaceRow) -> bool {
+    row.shard.as_ref().is_some_and(|shard| shard.is_lost)
 }
 
 /// The region that a planned one is, or was, split from.
@@ -168,7 +173,7 @@ impl MetaState {
         let parent = parent.filter(|row| !row.deleted).cloned();
         let parent = parent.ok_or_else(|| not_found(&format!("of id {root}")))?;
         let name = &parent.name;
-        let Some(Shard { end, .. }) = parent.shard.clone() else {
+        let Some(Shard { end, is_lost, .. }) = parent.shard.clone() else {
             return Err(refused(format!(
                 "namespace {name} is not sharded: see `flaredb ns update {name} --sharded --dry-run`"
             )));
@@ -207,6 +212,7 @@ impl MetaState {
             start: key,
             end,
             is_pending: true,
+            is_lost,
             ancestors,
             ..Shard::default()
         };
@@ -236,7 +242,10 @@ impl MetaState {
         let narrowed = Shard { end: shard.start.clone(), ..old.clone() };
         self.put_namespace(
             rows,
-            NamespaceRow { shard: Some(Shard { end: old.end, ..shard }), ..child },
+            NamespaceRow {
+                shard: Some(Shard { end: old.end, is_lost: old.is_lost, ..shard }),
+                ..child
+            },
         );
         self.put_namespace(rows, NamespaceRow { shard: Some(narrowed), ..parent });
     }

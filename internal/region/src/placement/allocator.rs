@@ -11,6 +11,7 @@
 
 mod manual;
 mod observed;
+mod space;
 
 pub use manual::manual_move;
 pub use observed::{Observed, RegionState, StoreState};

@@ -73,8 +73,8 @@ impl Restore {
         let mut jobs = self.select(&contents, shared.given_namespace())?;
         let cluster =
             client.inspect_restore(jobs.iter().map(|job| job.run.name.clone()).collect()).await?;
-        for (job, target) in jobs.iter_mut().zip(&cluster.targets) {
-            job.run.target = *target;
+        for (at, job) in jobs.iter_mut().enumerate() {
+            job.run = Run::inspected(&job.run.name, &cluster, at);
         }
         if is_repeat(&jobs) {
             if !self.tokens {
@@ -132,14 +132,17 @@ impl Restore {
                     Ok(block) => steps_of(block, batch_bytes).into_iter().map(Ok).collect(),
                     Err(error) => vec![Err(error)],
                 });
-            let restored = job.load(&client, cluster.max_replicas, steps).await;
-            let expired = restored.inspect_err(|error| {
+            let restored = match job.run.only_lost {
+                true => job.load_lost(&client, steps).await,
+                false => job.load(&client, cluster.max_replicas, steps).await,
+            };
+            let item = restored.inspect_err(|error| {
                 // That rejection has its own advice, and would only be repeated.
                 if !matches!(error, Error::Client(it) if it.reason == Some(Reason::AlreadyExists)) {
                     exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
                 }
             })?;
-            out.add(job.item(expired))?;
+            out.add(item)?;
         }
         out.end()?;
         self.missing.check(&contents, shared.given_namespace(), "was restored")
@@ -180,9 +183,9 @@ async fn abort(shared: &Shared) -> Result<(), Error> {
         None => client.list_namespaces().await?,
     };
     let names: Vec<String> = namespaces.into_iter().map(|it| it.name).collect();
-    let targets = client.inspect_restore(names.clone()).await?.targets;
-    let runs = names.iter().zip(targets).filter(|(_, it)| it.restoring);
-    let runs: Vec<Run> = runs.map(|(name, target)| Run::new(name, target)).collect();
+    let cluster = client.inspect_restore(names.clone()).await?;
+    let runs = names.iter().enumerate().map(|(at, name)| Run::inspected(name, &cluster, at));
+    let runs = Vec::from_iter(runs.filter(|run| run.target.restoring));
     if runs.is_empty() {
         exit::note("flaredb: there is no unfinished restore");
     }
@@ -323,6 +326,10 @@ fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32>
     namespace.replicas.or(default).filter(|_| max_replicas > 0).map(|it| it.min(max_replicas))
 }
 
+fn is_records(step: &Result<Step, Error>) -> bool {
+    !matches!(step, Ok(Step::Conflicts(_)))
+}
+
 /// The restore of one namespace.
 struct Job<'c> {
     summary: &'c Summary,
@@ -343,13 +350,33 @@ impl Job<'_> {
         self.holds_data() && self.was_restored()
     }
 
-    /// Returns the number of records that had expired.
+    /// Loads the key ranges that a recovery has emptied. The namespace keeps its settings, except for its mode.
+    async fn load_lost(
+        &self,
+        client: &Client,
+        steps: impl Iterator<Item = Result<Step, Error>>,
+    ) -> Result<Item, Error> {
+        let (namespace, run, mut steps) = (&self.summary.namespace, &self.run, steps.peekable());
+        exit::note(&format!(
+            "flaredb: restoring only the key ranges of {} that were lost in its recovery",
+            run.name
+        ));
+        run.begin(client, backup::Begin { source: self.source, revision: namespace.revision })
+            .await?;
+        let (expired, records) =
+            run.load(client, std::iter::from_fn(|| steps.next_if(is_records))).await?;
+        let (_, conflicts) = run.load(client, steps).await?;
+        run.switch_to(client, namespace.mode).await?;
+        run.finish(client).await?;
+        Ok(self.item(expired, (records, conflicts)))
+    }
+
     async fn load(
         &self,
         client: &Client,
         max_replicas: u32,
         steps: impl Iterator<Item = Result<Step, Error>>,
-    ) -> Result<u64, Error> {
+    ) -> Result<Item, Error> {
         let (namespace, run) = (&self.summary.namespace, &self.run);
         let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
         let atomics = convert::atomics(namespace.policies.as_ref());
@@ -407,9 +434,9 @@ impl Job<'_> {
         // The other settings change after the records, so that an abort until then leaves them alone. They
         // change before the conflicts, whose log they bound.
         let mut steps = steps.peekable();
-        let is_records = |step: &Result<Step, Error>| !matches!(step, Ok(Step::Conflicts(_)));
+
         let records = std::iter::from_fn(|| steps.next_if(is_records));
-        let mut expired = run.load(client, records).await?;
+        let (expired, _) = run.load(client, records).await?;
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
         if let Some(quota) = namespace.quota {
@@ -421,17 +448,22 @@ impl Job<'_> {
             };
             client.set_quota(request).await?;
         }
-        expired += run.load(client, steps).await?;
+        run.load(client, steps).await?;
         run.switch_to(client, namespace.mode).await?;
         run.finish(client).await?;
-        Ok(expired)
+        Ok(self.item(expired, (0, 0)))
     }
 
-    fn item(&self, expired: u64) -> Item {
-        let (mode, conflicts) =
-            (mode(self.summary.namespace.mode), self.summary.conflicts.to_string());
-        let (records, expired) =
-            (self.summary.records.saturating_sub(expired).to_string(), expired.to_string());
+    /// `left_out` counts the records and the conflicts of other shards.
+    fn item(&self, expired: u64, left_out: (u64, u64)) -> Item {
+        let (mode, conflicts) = (
+            mode(self.summary.namespace.mode),
+            self.summary.conflicts.saturating_sub(left_out.1).to_string(),
+        );
+        let (records, expired) = (
+            self.summary.records.saturating_sub(expired + left_out.0).to_string(),
+            expired.to_string(),
+        );
         Item {
             json: json!({ "name": self.run.name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
             raw: self.run.name.clone().into_bytes(),

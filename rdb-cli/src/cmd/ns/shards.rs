@@ -18,13 +18,18 @@ pub(crate) struct Split {
     /// The namespace
     name: String,
     /// The first key of the new region; with a }, its prefix through the first one
-    key: String,
+    #[arg(required_unless_present = "cancel")]
+    key: Option<String>,
     /// Decode KEY from base64
     #[arg(long)]
     base64_key: bool,
     /// Return as soon as the split is recorded
     #[arg(long)]
     no_wait: bool,
+    /// Cancel the splits that have not committed, and delete their copies. A region that is too
+    /// large splits again, unless moves are paused
+    #[arg(long, conflicts_with_all = ["key", "base64_key", "no_wait"])]
+    cancel: bool,
 }
 
 /// Makes a namespace sharded. First warns of the recent operations that would fail, and asks unless `yes`.
@@ -77,9 +82,29 @@ pub(super) async fn plan(shared: &Shared, client: &Client, name: &str) -> Result
     Ok(if count == 0 { ExitCode::SUCCESS } else { ExitCode::from(exit::ERROR) })
 }
 
+async fn cancel(shared: &Shared, client: &Client, name: &str) -> Result<ExitCode, Error> {
+    let began = Instant::now();
+    loop {
+        let left = client.cancel_splits(name).await?;
+        if left.is_finished {
+            exit::note(&format!("flaredb: {name} has no unfinished split now"));
+            return Ok(ExitCode::SUCCESS);
+        }
+        if began.elapsed() >= shared.timeout {
+            exit::note(&format!(
+                "flaredb: not all splits are cancelled: {}",
+                left.obstacles.join("; ")
+            ));
+            return Ok(ExitCode::from(exit::UNAVAILABLE));
+        }
+        tokio::time::sleep(crate::cmd::progress::POLL_INTERVAL).await;
+    }
+}
+
 impl Split {
     pub(super) async fn run(self, shared: &Shared, client: &Client) -> Result<ExitCode, Error> {
-        let (name, key) = (&self.name, text::argument("KEY", &self.key, self.base64_key)?);
+        let Some(key) = &self.key else { return cancel(shared, client, &self.name).await };
+        let (name, key) = (&self.name, text::argument("KEY", key, self.base64_key)?);
         let (mut unblocked_at, mut printed) = (Instant::now(), String::new());
         let split = loop {
             let split = client.split_namespace(name, key.clone()).await?;

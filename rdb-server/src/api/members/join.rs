@@ -101,6 +101,13 @@ impl MemberService {
             return Ok(());
         }
         check_version(&view.tables, request.store.as_ref().map_or(0, |it| it.wire_minor))?;
+        let is_older =
+            request.store.as_ref().is_none_or(|it| it.wire_minor < rdb_proto::WIRE_MINOR_CANCELS);
+        if is_older && view.tables.stores.values().any(|row| row.is_draining) {
+            return Err(refused(
+                "a store of this release cannot join during a removal: upgrade it".to_owned(),
+            ));
+        }
         view.check_address(&member.address)?;
         let replaced = match request.replace {
             0 => None,

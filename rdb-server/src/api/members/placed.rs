@@ -3,7 +3,7 @@
 use super::view::{View, stores_with_verb, why_waiting};
 use rdb_proto::raft::{MemberState, RegionPlan, StoreRow};
 use rdb_region::members::stores_from_wire;
-use rdb_region::meta::members::{is_abandoned, refused};
+use rdb_region::meta::members::{is_abandoned, refused, shown_state};
 use rdb_region::placement::{self, ALL, Role};
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, RegionId, StoreId};
@@ -107,30 +107,47 @@ impl View {
         }
     }
 
+    /// Why the other stores cannot take a store's replicas, if they lack the disk space.
+    pub(super) fn lack_of_space(&self, store: StoreId) -> Option<String> {
+        let why = crate::stores::observed(&self.statuses).check_drain(&self.tables, store).err()?;
+        Some(format!("{why}. Free disk space, or add a store"))
+    }
+
     /// The warnings for a change that takes a store's votes away.
     pub(super) fn placement_warnings(&self, store: StoreId) -> Vec<String> {
         let Some(settings) = self.tables.placement() else {
             return Vec::new();
         };
         let mut warnings = Vec::from_iter(settings.is_paused.then(|| PAUSED.to_owned()));
-        // Only a lost store can be removed despite this.
+        // Only a lost store can be removed despite these.
+        warnings.extend(self.lack_of_space(store));
         warnings.extend(self.tables.check_replicas_without(store).err().map(|error| error.message));
         warnings
     }
 
     /// What each region waits for before a store has the state and role that the table gives it.
     pub(super) fn pending_moves(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
-        let (id, state) = (u32::from(store.get()), row.state());
+        let (id, state) = (u32::from(store.get()), shown_state(row));
         if state == MemberState::Up && !row.non_voting {
             return Vec::new();
         }
-        let mut pending = Vec::new();
+        let full = self
+            .statuses
+            .iter()
+            .filter(|(_, it)| it.as_ref().is_ok_and(|it| it.snapshot_lacks_space));
+        let mut pending = Vec::from_iter(
+            full.map(|(id, _)| (false, format!("store {id} waits for disk space")))
+                .filter(|_| state != MemberState::Up),
+        );
+        let no_space =
+            self.lack_of_space(store).filter(|_| state != MemberState::Joining).is_some();
         let is_paused = self.tables.placement().is_some_and(|settings| settings.is_paused);
         for plan in self.tables.plans.values().filter(|plan| !plan.is_splitting) {
             let (report, entry) = (self.newest_report(plan.id), placement::member(plan, store));
             let is_replica = report.is_some_and(|it| it.replicas.contains(&id));
             let is_planned_voter = entry.is_some_and(|it| it.role() == Role::Voter);
             let is_waiting = match state {
+                _ if row.is_draining && plan.replicas == ALL => false,
                 MemberState::Joining => plan.replicas == ALL && !is_replica,
                 MemberState::Up => {
                     is_planned_voter || report.is_some_and(|it| it.voters.contains(&id))
@@ -144,6 +161,7 @@ impl View {
                 None => "no replica responds".to_owned(),
                 Some(report) if is_planned_voter && report.quorum => match is_paused {
                     true => PAUSED.to_owned(),
+                    false if no_space => "no store has the disk space for its replica".to_owned(),
                     false => "no store can take its replica yet".to_owned(),
                 },
                 Some(report) => why_waiting(report, id, state == MemberState::Leaving),

@@ -16,7 +16,7 @@ use rdb_proto::raft::{
 };
 use rdb_raft::transport::Lane;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::members::{refused, store_id};
+use rdb_region::meta::members::{refused, shown_state, store_id};
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ fn regions_of(tables: &MetaState, store: StoreId) -> BTreeSet<RegionId> {
 
 /// Refuses a rebuild that no store's return would make possible.
 fn check_copies(tables: &MetaState, store: StoreId) -> Result<(), Error> {
-    if matches!(tables.member(store)?.state(), MemberState::Leaving | MemberState::Removed) {
+    if matches!(shown_state(tables.member(store)?), MemberState::Leaving | MemberState::Removed) {
         return Err(refused(format!("store {store} has left the cluster, or is leaving it")));
     }
     for region in regions_of(tables, store) {

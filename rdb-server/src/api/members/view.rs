@@ -9,7 +9,7 @@ use rdb_proto::raft::{MemberState, RegionReport, StoreRow};
 use rdb_proto::{admin, convert};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::members::{is_abandoned, refused};
+use rdb_region::meta::members::{is_abandoned, refused, shown_state};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, Reason, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub(super) fn recorded_info(store: StoreId, row: &StoreRow) -> admin::MemberInfo
         address: row.member.as_ref().map(|it| it.address.clone()).unwrap_or_default(),
         http_address: row.http_address.clone(),
         version: row.version.clone(),
-        state: row.state,
+        state: shown_state(row).into(),
         non_voting: row.non_voting,
         zone: row.zone.clone(),
         ..admin::MemberInfo::default()
@@ -176,7 +176,7 @@ impl View {
                     "Eventual writes that only a missing store holds are quarantined when it returns"
                 }
             };
-            let is_leaving = self.tables.member(store)?.state() == MemberState::Leaving;
+            let is_leaving = shown_state(self.tables.member(store)?) == MemberState::Leaving;
             let cannot =
                 if is_leaving { "its removal is in progress, but cannot" } else { "cannot" };
             return Err(refused(format!(
@@ -192,7 +192,12 @@ impl View {
         let drop_regions = self.check_regions_without(store, is_lost)?;
         let abandoned = self.tables.stores.iter().filter(|(id, row)| is_abandoned(**id, row));
         missing.extend(abandoned.map(|(id, _)| *id));
+        let can_cancel =
+            self.tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel").is_ok();
         Ok(Leave {
+            drains_first: can_cancel
+                && missing.is_empty()
+                && self.tables.has_placed_replicas(store),
             accept_missing: stores_to_wire(&missing),
             silent_since_ms: self.silent_since_ms(store),
             drop_regions,
@@ -257,7 +262,7 @@ impl View {
             Some(_) => self.pending_moves(store, row),
             None => self.pending_in_first_regions(store, row),
         };
-        match row.state() {
+        match shown_state(row) {
             MemberState::Joining if pending.is_empty() => {
                 pending.push("it is catching up".to_owned())
             }

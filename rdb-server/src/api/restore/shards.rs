@@ -3,13 +3,15 @@
 use super::{RestoreService, progress};
 use bytes::Bytes;
 use rdb_proto::backup::restore_request::Step;
-use rdb_proto::backup::{Conflicts, Records, RestoreRequest, RestoreResponse};
+use rdb_proto::backup::{Conflicts, Records, RestoreRequest, RestoreResponse, Target};
 use rdb_proto::raft::{NamespaceRow, RestoreReply};
 use rdb_region::meta::shards;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
+use rdb_types::collection::Kind;
 use rdb_types::element::user_key;
+use std::ops::Bound;
 use tokio::time::Instant;
 
 /// The shards that one step loads at a time.
@@ -24,10 +26,23 @@ impl RestoreService {
     ) -> Result<RestoreReply, Error> {
         let mut request = request;
         let step = request.as_mut().and_then(|request| request.step.take());
+        let (tables, only_lost) =
+            (self.namespaces.tables(), request.as_ref().is_some_and(|it| it.only_lost));
+        let is_wanted = |key: &Bytes| {
+            !only_lost
+                || tables
+                    .last_shard(root.id, Bound::Included(key.clone()), |_| true)
+                    .is_some_and(shards::is_lost)
+        };
+        let mut left_out = 0;
         let with =
             |step: Option<Step>| request.clone().map(|request| RestoreRequest { step, ..request });
         let replies = match step {
-            Some(Step::Records(Records { records })) => {
+            Some(Step::Records(Records { mut records })) => {
+                left_out = records
+                    .extract_if(.., |it| !is_wanted(&it.key))
+                    .filter(|it| it.kind != Kind::Row as u32)
+                    .count();
                 let items = records.into_iter().map(|it| (it.key.clone(), it)).collect();
                 self.load_shards(
                     root,
@@ -37,7 +52,8 @@ impl RestoreService {
                 )
                 .await?
             }
-            Some(Step::Conflicts(Conflicts { conflicts })) => {
+            Some(Step::Conflicts(Conflicts { mut conflicts })) => {
+                left_out = conflicts.extract_if(.., |it| !is_wanted(&user_key(&it.key))).count();
                 let items = conflicts.into_iter().map(|it| (user_key(&it.key), it)).collect();
                 self.load_shards(
                     root,
@@ -64,11 +80,30 @@ impl RestoreService {
         };
         let responses = || replies.iter().filter_map(|reply| reply.response);
         let response = RestoreResponse {
+            left_out: left_out as u64,
             leftover_keys: responses().map(|it| it.leftover_keys).sum(),
             expired: responses().map(|it| it.expired).sum(),
         };
         let parts = Vec::from_iter(replies.iter().filter_map(|reply| reply.target));
         Ok(RestoreReply { response: Some(response), target: Some(progress::combine(&parts)) })
+    }
+
+    /// The state of the shards that a recovery has emptied, if only they can be restored.
+    pub(super) async fn inspect_lost(
+        &self,
+        root: &NamespaceRow,
+        deadline: Instant,
+    ) -> Result<Option<Target>, Error> {
+        let (replies, rows) = self.step_shards(root, None, &[], deadline).await?;
+        let parts = |is_lost| {
+            let selected =
+                replies.iter().zip(&rows).filter(|(_, row)| shards::is_lost(row) == is_lost);
+            progress::combine(&Vec::from_iter(selected.filter_map(|(reply, _)| reply.target)))
+        };
+        let (lost, others) = (parts(true), parts(false));
+        let is_one_restore =
+            lost.restoring && lost.restore_id != 0 && lost.restore_id == others.restore_id;
+        Ok((others.keys > 0 && !others.restoring && !is_one_restore).then_some(lost))
     }
 
     /// Inspects all shards, and then sends a first or last step to those that must take it.
@@ -78,27 +113,32 @@ impl RestoreService {
         request: Option<RestoreRequest>,
         deadline: Instant,
     ) -> Result<Vec<RestoreReply>, Error> {
-        let (replies, ranges) = self.step_shards(root, None, &[], deadline).await?;
-        let Some(RestoreRequest { restore_id, step: Some(step), .. }) = &request else {
+        let (replies, rows) = self.step_shards(root, None, &[], deadline).await?;
+        let Some(RestoreRequest { restore_id, step: Some(step), only_lost, .. }) = &request else {
             return Ok(replies);
         };
-        let parts = Vec::from_iter(replies.iter().map(|it| it.target.unwrap_or_default()));
+        let wanted =
+            replies.iter().zip(&rows).filter(|(_, row)| !only_lost || shards::is_lost(row));
+        let (parts, ranges): (Vec<_>, Vec<_>) =
+            wanted.map(|(it, row)| (it.target.unwrap_or_default(), shards::range(row))).unzip();
         let left_out = progress::left_out(*restore_id, step, &parts)?.into_iter().zip(ranges);
         let left_out = Vec::from_iter(left_out.filter_map(|(is, keys)| is.then_some(keys)));
         Ok(self.step_shards(root, request, &left_out, deadline).await?.0)
     }
 
-    /// Sends a request to each shard, but only inspects those in `left_out`. Also returns their ranges.
+    /// Sends a request to each shard, but only inspects those in `left_out`. Also returns their rows.
     async fn step_shards(
         &self,
         root: &NamespaceRow,
         request: Option<RestoreRequest>,
         left_out: &[KeyRange],
         deadline: Instant,
-    ) -> Result<(Vec<RestoreReply>, Vec<KeyRange>), Error> {
+    ) -> Result<(Vec<RestoreReply>, Vec<NamespaceRow>), Error> {
         let run = |shard: NamespaceRow| {
             let is_left_out = left_out.iter().any(|keys| keys.contains(&shards::start(&shard)));
-            let request = request.clone().filter(|_| !is_left_out);
+            let request = request
+                .clone()
+                .filter(|it| !is_left_out && (!it.only_lost || shards::is_lost(&shard)));
             async move { self.restore_shard(&shard, request, deadline).await }
         };
         let replies = self.router.at_each_shard(root, deadline, run).await;
@@ -106,7 +146,7 @@ impl RestoreService {
             Some(_) => partly_applied(error),
             None => error,
         })?;
-        Ok(replies.into_iter().map(|(reply, shard)| (reply, shards::range(&shard))).unzip())
+        Ok(replies.into_iter().unzip())
     }
 
     async fn load_shards<I: Clone>(

@@ -257,6 +257,7 @@ mod tests {
         let nested = batch(vec![batch(vec![batch(vec![]); 2]), Default::default()]);
         let restore = backup::RestoreRequest {
             restore_id: u64::MAX,
+            only_lost: false,
             step: Some(backup::restore_request::Step::Records(backup::Records {
                 records: vec![Default::default(); 3],
             })),

@@ -59,6 +59,7 @@ pub(super) async fn remove(
 ) -> Result<Response, Problem> {
     let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let message = admin::RemoveMemberRequest {
+            cancel_store_id: 0,
             store_id: store_id(&call)?,
             dry_run: call.query.flag("dry_run")?,
             accept_missing: call.query.flag("accept_missing")?,

@@ -220,6 +220,7 @@ async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
         target.restore_step(RestoreRequest {
             namespace: "cart".into(),
             restore_id: 7,
+            only_lost: false,
             step: Some(step),
         })
     };
@@ -259,6 +260,7 @@ async fn an_unfinished_restore_can_be_aborted() {
         client.restore_step(RestoreRequest {
             namespace: namespace.into(),
             restore_id: 7,
+            only_lost: false,
             step: Some(step),
         })
     };

@@ -169,7 +169,12 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
     assert!(scrub.error.is_empty() && scrub.corruption.is_empty() && scrub.read_bytes > 12 << 20);
 
     let step = async |step| {
-        let request = backup::RestoreRequest { namespace: "default".into(), restore_id: 7, step };
+        let request = backup::RestoreRequest {
+            namespace: "default".into(),
+            restore_id: 7,
+            only_lost: false,
+            step,
+        };
         store.restore_step(request).await.unwrap()
     };
     let load = async |number: u32| {

@@ -116,7 +116,7 @@ async fn a_lost_store_is_removed_once_the_namespaces_that_need_it_are_deleted() 
     cluster.kill(lost);
     let others = Vec::from_iter((0..4).filter(|store| *store != lost));
     let client = client_of(&cluster, &others);
-    let request = RemoveMemberRequest { store_id, accept_missing: true, dry_run: false };
+    let request = RemoveMemberRequest { store_id, accept_missing: true, ..Default::default() };
     eventually(SETTLE, "the removal is refused", async || {
         let result = client.remove_member(request).await.map_err(|error| error.to_string());
         let advice = "delete the region's namespaces";

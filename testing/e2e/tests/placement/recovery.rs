@@ -129,7 +129,7 @@ async fn a_sharded_namespace_is_rebuilt_from_overlapping_shards() {
         let request = RemoveMemberRequest {
             store_id: stale as u32 + 1,
             accept_missing: true,
-            dry_run: false,
+            ..Default::default()
         };
         client.remove_member(request).await.ok();
         let members = client.list_members().await.map_err(|it| it.to_string())?;

@@ -115,7 +115,7 @@ async fn a_rollback_that_waits_for_a_lost_region_blocks_neither_deletion_nor_rem
     assert_eq!(aborted.metadata["outcome"], "unknown", "{aborted}");
     client.set_placement_paused(false).await.unwrap();
     for &store_id in lost {
-        let request = RemoveMemberRequest { store_id, accept_missing: true, dry_run: false };
+        let request = RemoveMemberRequest { store_id, accept_missing: true, ..Default::default() };
         eventually(SETTLE, "the store is removed", async || {
             let member =
                 client.remove_member(request).await.map_err(|it| it.to_string())?.member.unwrap();

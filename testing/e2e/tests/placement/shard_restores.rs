@@ -28,6 +28,7 @@ async fn a_restore_that_has_opened_some_shards_is_finished_by_a_rerun_or_an_abor
             .restore_step(RestoreRequest {
                 namespace: name.into(),
                 restore_id: 7,
+                only_lost: false,
                 step: Some(step),
             })
             .await

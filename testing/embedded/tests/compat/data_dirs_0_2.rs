@@ -294,6 +294,7 @@ async fn populate(client: &Client) {
     let begin = RestoreRequest {
         namespace: "restoring".to_owned(),
         restore_id: 1,
+        only_lost: false,
         step: Some(Step::Begin(Begin { source: 2, revision: 3 })),
     };
     client.restore_step(begin).await.unwrap();

@@ -81,7 +81,8 @@ async fn a_mixed_cluster_restores_no_collection() {
     let header =
         Record { key: "k".into(), value: vec![0; 24].into(), kind: 1, ..Record::default() };
     let step = Some(Step::Records(Records { records: vec![header] }));
-    let request = RestoreRequest { namespace: "default".into(), restore_id: 1, step };
+    let request =
+        RestoreRequest { namespace: "default".into(), restore_id: 1, only_lost: false, step };
     assert_eq!(client.restore_step(request).await.unwrap_err().reason, Some(Reason::Unimplemented));
 }
 

@@ -110,8 +110,12 @@ impl Restores {
     ) -> Result<u64, String> {
         let is_killed = client.now_ms() < client.env.until_ms && client.rng.random_bool(0.35);
         let limit_ms = if is_killed { client.rng.random_range(1..25) } else { WITHIN_MS };
-        let request =
-            RestoreRequest { namespace: RESTORED.to_owned(), restore_id, step: Some(step) };
+        let request = RestoreRequest {
+            namespace: RESTORED.to_owned(),
+            restore_id,
+            only_lost: false,
+            step: Some(step),
+        };
         let Ok(result) = timeout(Duration::from_millis(limit_ms), cli.restore_step(request)).await
         else {
             self.counts.add("restores killed");

@@ -36,7 +36,10 @@ pub(crate) fn cover<'h>(
             }
             range.end = start.clone();
         }
-        ranges.push((held, Shard { root_id: root.id, start, ..Shard::default() }));
+        ranges.push((
+            held,
+            Shard { root_id: root.id, start, is_lost: held.is_none(), ..Shard::default() },
+        ));
     }
     Some(ranges)
 }

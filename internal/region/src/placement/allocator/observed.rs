@@ -57,7 +57,9 @@ impl Observed {
             let state = StoreState {
                 silent_for: status.err(),
                 disk_bytes: disk.map(|it| match it.room {
-                    0 => (it.total_bytes, it.free_bytes.saturating_sub(it.reserve_bytes)),
+                    0 if !status.is_ok_and(|it| it.snapshot_lacks_space) => {
+                        (it.total_bytes, it.free_bytes.saturating_sub(it.reserve_bytes))
+                    }
                     _ => (it.total_bytes, 0),
                 }),
                 is_impaired: disk.is_some_and(|it| it.room > 0) || clock.is_some_and(|it| it.off),

@@ -16,12 +16,21 @@ pub(super) struct Run {
     pub(super) name: String,
     /// The namespace's state before this attempt.
     pub(super) target: Target,
+    /// Whether it restores only the shards that a recovery has emptied. `target` then describes those.
+    pub(super) only_lost: bool,
     id: u64,
 }
 
 impl Run {
     pub(super) fn new(name: &str, target: Target) -> Run {
-        Run { name: name.to_owned(), target, id: rand::random::<u64>().max(1) }
+        Run { name: name.to_owned(), target, only_lost: false, id: rand::random::<u64>().max(1) }
+    }
+
+    /// Takes the state of the namespace, which was at this position in the request.
+    pub(super) fn inspected(name: &str, cluster: &backup::InspectResponse, at: usize) -> Run {
+        let lost = cluster.lost.get(name);
+        let target = lost.or(cluster.targets.get(at)).copied().unwrap_or_default();
+        Run { only_lost: lost.is_some(), ..Run::new(name, target) }
     }
 
     /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
@@ -48,16 +57,16 @@ impl Run {
         }
     }
 
-    /// Sends batches of records or conflicts. Returns the number of records that had expired.
+    /// Sends batches of records or conflicts. Returns how many had expired, and how many belong to other shards.
     pub(super) async fn load(
         &self,
         client: &Client,
         steps: impl Iterator<Item = Result<Step, Error>>,
-    ) -> Result<u64, Error> {
+    ) -> Result<(u64, u64), Error> {
         stream::iter(steps)
-            .map(async |step| Ok::<_, Error>(self.step(client, step?).await?.expired))
+            .map(async |step| Ok::<_, Error>(self.step(client, step?).await?))
             .buffer_unordered(BATCHES_IN_FLIGHT)
-            .try_fold(0, async |sum, expired| Ok(sum + expired))
+            .try_fold((0, 0), async |sum, it| Ok((sum.0 + it.expired, sum.1 + it.left_out)))
             .await
     }
 
@@ -69,13 +78,14 @@ impl Run {
 
     /// Repeats the last step of the earlier attempt, which has opened only a part of the namespace.
     pub(super) async fn finish_earlier(&self, client: &Client) -> Result<(), Error> {
-        Run { id: self.target.restore_id, ..Run::new(&self.name, self.target) }.finish(client).await
+        Run { id: self.target.restore_id, name: self.name.clone(), ..*self }.finish(client).await
     }
 
     async fn step(&self, client: &Client, step: Step) -> Result<RestoreResponse, ClientError> {
         let request = backup::RestoreRequest {
             namespace: self.name.clone(),
             restore_id: self.id,
+            only_lost: self.only_lost,
             step: Some(step),
         };
         client.restore_step(request).await
