@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
+.PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
 PREFIX ?= $(HOME)/.local
@@ -126,6 +126,10 @@ chaos: chaos-build ## inject faults into real stores and check the client histor
 chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth, the last five with shards
 	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
 	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --unplaced-rounds 10 --longest 5 --patience 5 --secure $(ARGS)
+
+damage: ## damage a file of a loaded store, and count how often it rebuilds itself (CASES=200)
+	$(call build,$(optimized) --workspace --bin rdb-server)
+	DAMAGE_CASES=$(or $(CASES),200) cargo test $(optimized) --workspace --test e2e -- --nocapture damage_to_any_file
 
 fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
 	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_

@@ -343,6 +343,38 @@ fn fuzz_journal_segments() {
     });
 }
 
+/// A salvage returns only records that were written, and reports a gap if one after the mark is missing.
+#[test]
+fn fuzz_journal_salvage() {
+    fuzz(|rng| {
+        let (disk, _) = synced_disk();
+        open(&disk).unwrap().raise_watermark().unwrap();
+        let read = |record| {
+            let (mut batches, mut has_gap) = (Vec::new(), false);
+            salvage::salvage(&disk, JournalMark { salt: OPTIONS.salt, record }, &mut |part| {
+                match part {
+                    Salvaged::Batch(number, batch) => batches.push((number, batch)),
+                    Salvaged::Gap => has_gap = true,
+                }
+            });
+            (batches, has_gap)
+        };
+        let (all, has_gap) = read(0);
+        assert!(!has_gap && all.len() > 3);
+        let (segments, mark) = (disk.list().unwrap(), rng.below(all.len() + 1));
+        let (segment, mut state) = (segments[rng.below(segments.len())], disk.state());
+        let inode = state.names[&segment];
+        match rng.below(8) {
+            0 => drop(state.names.remove(&segment)),
+            _ => mutate(Arc::make_mut(&mut state.inodes[inode].current), rng),
+        }
+        drop(state);
+        let (left, has_gap) = read(mark as u64);
+        assert!(left.iter().all(|it| all.contains(it)));
+        assert!(has_gap || left.ends_with(&all[mark..]));
+    });
+}
+
 #[test]
 fn maintenance_frees_segments_behind_a_stalled_write() {
     let (disk, _) = synced_disk();

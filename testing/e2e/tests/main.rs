@@ -19,6 +19,7 @@ mod network;
 mod operations;
 mod placement;
 mod quickstart;
+mod rebuild;
 mod redis;
 mod redis_clients;
 mod security;

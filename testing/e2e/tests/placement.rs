@@ -2,6 +2,7 @@
 
 mod backups;
 mod blocking;
+mod disk_space;
 mod failover;
 mod forwarding;
 mod growth;

@@ -80,7 +80,7 @@ async fn flip(data_dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_read_is_reported_and_ends_leadership() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &["--rebuild", "off"]).await;
     let store = Plain::on(&cluster, 0).await;
     put_all(&store).await;
     cluster.stop(0).await;

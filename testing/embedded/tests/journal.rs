@@ -68,7 +68,7 @@ async fn an_idle_store_records_its_synced_position() {
 
 #[tokio::test]
 async fn a_killed_store_that_has_lost_its_vote_does_not_start() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &["--rebuild", "off"]).await;
     let next = cluster.other_than(&[cluster.leader_of(DATA).await]);
     cluster.wait_for_journal(next).await.unwrap();
     cluster.move_leader(DATA, next).await;

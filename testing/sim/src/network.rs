@@ -447,6 +447,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::Forward(_) => "forward",
         Body::NextPiece(_) => "next-piece",
         Body::MoveLeader(_) => "move-leader",
+        Body::Salvage(_) => "salvage",
         Body::StoreHeartbeat(_) => "store-heartbeat",
     }
 }

@@ -222,6 +222,10 @@ impl Operator {
             accept_missing,
             ..Default::default()
         };
+        self.request_removal(request).await
+    }
+
+    pub(crate) async fn request_removal(&self, request: RemoveMemberRequest) -> Done {
         self.send(self.newest(), request, |it| async move {
             it.api
                 .members

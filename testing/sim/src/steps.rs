@@ -94,7 +94,7 @@ impl Step {
                 }
                 Change::SplitShard(_) => Step::SplitShard,
                 Change::FinishSplit(_) => Step::FinishSplit,
-                Change::Enable(_) | Change::Pause(_) => return None,
+                Change::Enable(_) | Change::Pause(_) | Change::DropSplit(_) => return None,
             },
             _ => return None,
         })

@@ -1,8 +1,8 @@
 //! Kills a store, flips one bit in one of its files, and restarts it.
 //!
 //! The store may exit with a clear error, reject reads with CORRUPTION, or keep serving if the bit
-//! was unused. If it serves, it must have every acknowledged key. Healing restores the bit, because
-//! there is no other repair.
+//! was unused. If it serves, it must have every acknowledged key. Healing restores the bit. Rebuilds
+//! are off, because they change the store's id; `make damage` tests them.
 
 use super::{Context, Fault, Injected, Step, clean_exit, millis};
 use crate::testbed::STORES;
@@ -147,6 +147,7 @@ impl Fault for FlippedBit {
             ctx.cluster.kill(self.store);
             let data_dir = ctx.cluster.node(self.store).data_dir().to_owned();
             let description = self.flip(&data_dir)?;
+            ctx.cluster.node_mut(self.store).set_flag("--rebuild", "off");
             ctx.cluster.launch(self.store)?;
             Ok(Injected { at, description })
         })
@@ -196,6 +197,8 @@ impl Fault for FlippedBit {
                 clean_exit(ctx.cluster, self.store, status)?;
             }
             ctx.cluster.kill(self.store);
+            // The file exists only if the store has found the bit.
+            let _ = fs::remove_file(ctx.cluster.node(self.store).data_dir().join("db/CORRUPT"));
             if let Some(flipped) = self.flipped.take() {
                 let back = flipped.restore();
                 back.map_err(|error| Error::because(flipped.path.display(), error))?;

@@ -58,7 +58,7 @@ async fn corruption(cluster: &Cluster, store: usize) -> Result<String, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hide() {
-    let cluster = start(3, &[]).await;
+    let cluster = start(3, &["--rebuild", "off"]).await;
     let value = fill(&cluster).await;
     wait_for_compaction(&cluster, 1).await;
     let store = client(&cluster).on_endpoint(1);
@@ -80,7 +80,7 @@ async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_advice_of_status_repairs_a_corrupt_store() {
-    let mut cluster = start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let mut cluster = start(3, &["--namespace-mode", "cart=eventual", "--rebuild", "off"]).await;
     let value = fill(&cluster).await;
     put_all(&client(&cluster).on_endpoint(1), "cart", [(b"item".to_vec(), b"1".to_vec())]).await;
     let before = records(&client(&cluster), "default").await;

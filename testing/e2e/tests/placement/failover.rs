@@ -59,7 +59,8 @@ async fn graceful_restarts_give_the_clients_of_other_stores_no_error() {
 /// A store kept to its replica of an eventual namespace, and passed on `CORRUPTION` although the others were intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_leaves_a_corrupt_replica() {
-    let (cluster, admin) = start(4, &SLOW_ELECTIONS, true).await;
+    let (cluster, admin) =
+        start(4, &[&SLOW_ELECTIONS[..], &["--rebuild", "off"]].concat(), true).await;
     admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
     let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
     let plain = Plain::on(&cluster, store).await.namespace("cart");

@@ -172,3 +172,38 @@ async fn a_sharded_namespace_is_rebuilt_from_overlapping_shards() {
     let all = all.iter().map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
     assert_eq!(Vec::from_iter(all), ["a=old", "n=new", "y=new"]);
 }
+
+/// The restore was once refused, because the surviving shard held data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
+    use super::shard_outages::{create_on_two_stores, flaredb};
+    let (mut cluster, client) = start(3, &[], true).await;
+    create_on_two_stores(&client, "cart").await;
+    split(&client, "cart", "d").await;
+    super::shards::switch(&client, "cart", Mode::Eventual).await;
+    for key in ["a", "e", "n", "z"] {
+        put(&client, "cart", key, "saved").await;
+    }
+    let file = cluster.dir().join("backup").display().to_string();
+    flaredb(&cluster, &["backup", "create", &file]).await.unwrap();
+    put(&client, "cart", "a", "newer").await;
+    // Its shard is empty now, but not lost.
+    client.delete("cart", "e", Default::default()).await.unwrap();
+    cluster.kill_all(&[0, 1, 2]);
+    assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
+    cluster.restart(0).await;
+    let client = through(&cluster, 1);
+    split(&client, "cart", "t").await;
+
+    let restore = ["backup", "restore", &file, "-n", "cart", "-o", "json", "--timeout", "30s"];
+    let restored = flaredb(&cluster, &restore).await.unwrap();
+    assert!(restored.replace(' ', "").contains(r#""records":"2""#), "{restored}");
+    assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("already restored"));
+    let all: Vec<_> = client.scan("cart", Default::default()).try_collect().await.unwrap();
+    let all = all.iter().map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
+    assert_eq!(Vec::from_iter(all), ["a=newer", "n=saved", "z=saved"]);
+    assert_eq!(
+        client.describe_namespace("cart").await.unwrap().mode(),
+        rdb_proto::kv::Mode::Eventual
+    );
+}

@@ -25,6 +25,7 @@ impl Episodes {
             self.pause(200..1_500).await;
         }
         match self.rng.random_range(0..100) {
+            15..25 => self.cancelled_key_split(name).await,
             25..45 => self.key_split_with_fault(name).await,
             45..55 => self.missed_key_split(name).await,
             55..75 if self.options.has(Feature::Switches) && SWITCHED.contains(&name) => {
@@ -60,6 +61,15 @@ impl Episodes {
         let (step, other) =
             (self.pick(Step::OF_KEY_SPLIT)?, self.pick(operator.tables().holders(region))?);
         self.with_fault_at((step, region), &[other], operator.change(change)).await
+    }
+
+    /// A cancellation races the commit of a split.
+    async fn cancelled_key_split(&mut self, name: &str) -> Option<()> {
+        let ((region, change), operator) = (self.pick_key_split(name)?, self.operator.clone());
+        operator.change(change).await.ok()?;
+        self.pause(0..100).await;
+        let store = self.pick(operator.tables().holders(region))?;
+        operator.cli(store).ok()?.cancel_splits(name).await.map(drop).ok()
     }
 
     /// A replica is cut off at the split, and the parent then compacts its log.

@@ -7,6 +7,7 @@ mod availability;
 mod copies;
 mod left_out;
 mod lost_region;
+mod rebuild;
 mod recovery;
 
 use super::World;
@@ -85,6 +86,12 @@ impl World {
         // Each of these leaves the cluster unfit for another drill.
         if is_redundant && self.has(Recovery) && self.skewed.is_empty() {
             self.recover().await?;
+        } else if is_redundant
+            && self.has(Members)
+            && self.has(Corruption)
+            && self.eventual_ledger.with_writes(Writes::clocks_are_right)
+        {
+            self.rebuild().await?;
         } else if self.has(Journal) && self.has(Corruption) {
             self.damage_journal().await;
         }

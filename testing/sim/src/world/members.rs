@@ -10,7 +10,7 @@ use crate::plan::Keep;
 use crate::plan::members::Change;
 use crate::store::SimStore;
 use crate::workload::requests::context;
-use rdb_proto::admin::SetMemberRoleRequest;
+use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
 use rdb_proto::raft::MemberState;
 use rdb_region::{Summary, layout};
 use rdb_runtime::store_keys;
@@ -87,9 +87,19 @@ impl World {
                 }
                 self.eventual_ledger.may_fence();
                 // A removal is refused while other faults put the quorum at risk.
-                let operator = self.operator.clone();
+                let (operator, seed) = (self.operator.clone(), self.options.seed);
                 self.episodes.spawn_local(async move {
                     eventually(Duration::from_secs(3), || operator.remove(store, accept_missing))
+                        .await
+                        .ok()?;
+                    (seed.is_multiple_of(2) && operator.tables().stores.get(&store)?.is_draining)
+                        .then_some(())?;
+                    tokio::time::sleep(Duration::from_millis(seed * 37 % 2_000)).await;
+                    operator
+                        .request_removal(RemoveMemberRequest {
+                            cancel_store_id: store.get().into(),
+                            ..Default::default()
+                        })
                         .await
                         .ok()
                 });
@@ -109,12 +119,12 @@ impl World {
         }
     }
 
-    fn may_leave_out(&self) {
+    pub(super) fn may_leave_out(&self) {
         self.switched_ledger.may_leave_out();
         self.eventual_ledger.may_leave_out();
     }
 
-    async fn join(&mut self, non_voting: bool, replace: Option<StoreId>) {
+    pub(super) async fn join(&mut self, non_voting: bool, replace: Option<StoreId>) {
         if self.stores.len() as u64 >= self.options.stores + MAX_GROWTH {
             return;
         }
@@ -183,7 +193,7 @@ impl World {
             let Some(process) = self.stores.get(id).and_then(SimStore::process) else {
                 return unfinished(format!("store {id} is a member and does not run"));
             };
-            if row.state() != MemberState::Up {
+            if row.state() != MemberState::Up || row.is_draining {
                 return unfinished(format!("store {id} is {:?}: {waits:?}", row.state()));
             }
             for peer in process.core.manager().peers() {

@@ -129,6 +129,7 @@ fn missing_grant(grants: &[String], namespace: &str) -> Option<String> {
 fn default_limits(max_format: u32) -> InspectResponse {
     let limits = LimitsConfig::default();
     InspectResponse {
+        lost: Default::default(),
         max_key_bytes: limits.max_key.as_bytes(),
         max_value_bytes: limits.max_value.as_bytes(),
         max_request_bytes: limits.max_request.as_bytes(),

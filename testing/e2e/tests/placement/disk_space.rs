@@ -1,0 +1,112 @@
+//! Tests that splits and removals check the disk space first, and can be cancelled.
+
+use super::backups::{create_on, put};
+use super::shard_outages::flaredb;
+use super::shards::{create, regions, split};
+use super::*;
+use rdb_e2e::small_disk::{Filler, on_a_small_disk};
+use rdb_proto::raft::MemberState;
+use rdb_testkit::wait::ensure;
+use rdb_types::Mode;
+
+/// The values compress, so they count for more than they take.
+async fn load(client: &Client, name: &str, mib: usize) {
+    for key in 0..2 * mib {
+        put(client, name, &format!("k{key:02}"), vec![7; 500 << 10]).await;
+    }
+}
+
+#[test]
+fn a_split_and_a_removal_wait_for_disk_space() {
+    on_a_small_disk(256, async |disk| {
+        let mut cluster = prepare(2, &["--memory", "32MiB", "--region-size", "20MiB"]);
+        cluster.node_mut(0).set_data_dir(disk.join("store"));
+        cluster.start_all().await.unwrap();
+        let client = enable(&cluster, true).await;
+        for (name, store) in [("here", 1), ("there", 2)] {
+            create_on(&client, name, Mode::Strong, store).await;
+            load(&client, name, 30).await;
+        }
+        let status = async || cluster.status(0).await.unwrap().disk.unwrap();
+        eventually(SETTLE, "the logs are truncated", async || {
+            let disk = status().await;
+            ensure(
+                disk.free_bytes > 236 << 20 && cluster.node(0).journal_segments().len() == 1,
+                format!("{disk:?}"),
+            )
+        })
+        .await;
+        let filler = Filler::take(&disk, 224 << 20);
+        eventually(SETTLE, "the store has measured its disk", async || {
+            ensure(status().await.free_bytes < 32 << 20, "not yet")
+        })
+        .await;
+
+        let removal = flaredb(&cluster, &["member", "remove", "2", "--dry-run"]).await.unwrap_err();
+        assert!(
+            removal.contains("no store has disk space") && !removal.contains("accept-missing"),
+            "{removal}"
+        );
+        let sharding =
+            flaredb(&cluster, &["ns", "update", "here", "--sharded", "--yes"]).await.unwrap();
+        assert!(sharding.contains("will wait for disk space"), "{sharding}");
+        let by_hand = flaredb(&cluster, &["ns", "split", "here", "k10", "--timeout", "2s"])
+            .await
+            .unwrap_err();
+        assert!(by_hand.contains("MiB on store 1"), "{by_hand}");
+
+        // Otherwise the region would move to the larger disk, and split there.
+        eventually(SETTLE, "only the small disk takes replicas", async || {
+            let demote = rdb_proto::admin::SetMemberRoleRequest { store_id: 2, non_voting: true };
+            client.set_member_role(demote).await.map_err(|it| it.to_string())
+        })
+        .await;
+        client.set_placement_paused(false).await.unwrap();
+        cluster.says(0, "a split waits for disk space").await;
+        assert_eq!(regions(&client, "here", 1).await.len(), 1);
+        filler.give_back();
+        regions(&client, "here", 2).await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_split_and_a_blocked_removal_can_be_cancelled() {
+    let (mut cluster, client) = start(3, &[], true).await;
+    let namespaces = [("shop", Mode::Strong), ("cart", Mode::Eventual)];
+    for (name, mode) in namespaces {
+        create(&client, name, mode, 0).await;
+        regions(&client, name, 1).await;
+        load(&client, name, 2).await;
+    }
+    cluster.stop(2).await;
+    for (name, _) in namespaces {
+        flaredb(&cluster, &["ns", "split", name, "k01", "--no-wait"]).await.unwrap();
+        flaredb(&cluster, &["ns", "split", name, "--cancel", "--timeout", "30s"]).await.unwrap();
+    }
+    cluster.restart(2).await;
+    for (name, _) in namespaces {
+        split(&client, name, "k03").await;
+        assert_eq!(
+            Vec::from_iter(regions(&client, name, 2).await.iter().map(|it| it.keys)),
+            [3, 1]
+        );
+        flaredb(&cluster, &["verify", name, "--deep", "--timeout", "30s"]).await.unwrap();
+    }
+
+    // Moves are paused, so the drain cannot finish.
+    create_on(&client, "placed", Mode::Eventual, 3).await;
+    let blocked = flaredb(&cluster, &["member", "remove", "3", "--yes", "--timeout", "2s"])
+        .await
+        .unwrap_err();
+    assert!(blocked.contains("--cancel") && !blocked.contains("accept-missing"), "{blocked}");
+    assert_eq!(client.list_members().await.unwrap()[2].state(), MemberState::Leaving);
+    flaredb(&cluster, &["member", "remove", "3", "--cancel"]).await.unwrap();
+    put(&client_of(&cluster, &[2]), "placed", "key", "kept").await;
+    regions(&client, "shop", 2).await;
+
+    client.set_placement_paused(false).await.unwrap();
+    flaredb(&cluster, &["member", "remove", "3", "--yes", "--timeout", "60s"]).await.unwrap();
+    let late = flaredb(&cluster, &["member", "remove", "3", "--cancel"]).await.unwrap_err();
+    assert!(late.contains("cannot be cancelled"), "{late}");
+    assert!(flaredb(&cluster, &["get", "-n", "placed", "key"]).await.unwrap().contains("kept"));
+}

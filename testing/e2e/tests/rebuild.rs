@@ -1,0 +1,153 @@
+//! A corrupt store rebuilds itself from the other replicas, or stops and says why not.
+
+mod seeded;
+
+use rdb_client::{Client, ClientOptions};
+use rdb_e2e::calls::{Plain, text};
+use rdb_e2e::cluster::{Cluster, DATA, START};
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
+use rdb_proto::raft::MemberState;
+use rdb_testkit::corrupt::flip_bit;
+use rdb_testkit::rng::Rng;
+use rdb_testkit::wait::ensure;
+use std::fs;
+use std::time::Duration;
+
+const ARGS: [&str; 4] = ["--namespace-mode", "cart=eventual", "--memory", "32MiB"];
+const REBUILD: Duration = Duration::from_secs(90);
+
+fn client_of(cluster: &Cluster, store: usize) -> Client {
+    Client::new(ClientOptions::new([cluster.addr(store).to_string()])).unwrap()
+}
+
+/// The ids of the members, once all are up.
+async fn members(cluster: &Cluster) -> Result<Vec<u32>, String> {
+    let mut members = client_of(cluster, 0).list_members().await.map_err(|it| it.to_string())?;
+    members.retain(|it| it.state() != MemberState::Removed);
+    let is_up = members
+        .iter()
+        .all(|it| it.reachable && it.state() == MemberState::Up && it.pending.is_empty());
+    ensure(is_up, format!("{members:?}")).map(|()| members.iter().map(|it| it.store_id).collect())
+}
+
+/// Waits until the third store has this id.
+async fn rebuilt_as(cluster: &mut Cluster, id: u32) {
+    eventually(REBUILD, "the store has rebuilt itself", async || {
+        cluster.node_mut(2).check_running().unwrap();
+        members(cluster).await.and_then(|ids| ensure(ids == [1, 2, id], format!("{ids:?}")))
+    })
+    .await;
+    cluster.wait_ready(2).await;
+}
+
+/// Leaves the third store stopped, with the only copy of the eventual writes `first` and `last`.
+async fn with_unreplicated_writes() -> Cluster {
+    let mut cluster = Cluster::start(3, &ARGS).await;
+    cluster.wait_for_journal(2).await.unwrap();
+    let plain = Plain::on(&cluster, 2).await;
+    plain.put("strong", "a strong value").await.unwrap();
+    plain.get("strong").await.unwrap();
+    cluster.kill_all(&[0, 1]);
+    let cart = plain.namespace("cart");
+    for key in ["first", "last"] {
+        cart.put(key, &format!("the {key} value")).await.unwrap();
+    }
+    cluster.stop(2).await;
+    cluster
+}
+
+fn flip_in_journal(cluster: &Cluster, needle: &[u8]) {
+    let path = cluster.node(2).journal_segments().pop().unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    let at = bytes.windows(needle.len()).position(|it| it == needle).unwrap();
+    bytes[at] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+async fn read(cluster: &Cluster, namespace: &str, key: &str) -> Option<String> {
+    text(&Plain::on(cluster, 2).await.namespace(namespace).get(key).await.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_with_a_corrupt_journal_hands_over_its_writes_and_rebuilds_itself() {
+    let mut cluster = with_unreplicated_writes().await;
+    flip_in_journal(&cluster, b"a strong value");
+    cluster.launch(2);
+    eventually(START, "it waits for the others", async || {
+        let body = http::get(cluster.http_addr(2), "/readyz").await?.body;
+        ensure(body.contains("waits to rebuild itself"), body)
+    })
+    .await;
+    cluster.restart_all(&[0, 1]).await;
+    // It is killed at about the time when it moves its files.
+    cluster.says(2, "salvaged_writes=2").await;
+    cluster.kill(2);
+    cluster.launch(2);
+    rebuilt_as(&mut cluster, 4).await;
+    assert!(cluster.node(2).data_dir().join("corrupt-3/db/CURRENT").exists());
+    let events = http::get(cluster.http_addr(0), "/v1/events").await.unwrap().body;
+    assert!(events.contains("store.rebuilding") && events.contains("no write is lost"), "{events}");
+
+    // Its flags still say store 3. Without CURRENT, RocksDB does not open at all.
+    cluster.wait_for_journal(2).await.unwrap();
+    cluster.stop(2).await;
+    fs::remove_file(cluster.node(2).data_dir().join("db/CURRENT")).unwrap();
+    cluster.launch(2);
+    rebuilt_as(&mut cluster, 5).await;
+    assert_eq!(read(&cluster, "default", "strong").await.unwrap(), "a strong value");
+    assert_eq!(read(&cluster, "cart", "first").await.unwrap(), "the first value");
+    assert_eq!(read(&cluster, "cart", "last").await.unwrap(), "the last value");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_that_would_lose_a_write_needs_force() {
+    let mut cluster = with_unreplicated_writes().await;
+    flip_in_journal(&cluster, b"the last value");
+    cluster.restart_all(&[0, 1]).await;
+    cluster.launch(2);
+    assert_eq!(cluster.node_mut(2).wait_exit(START).await.unwrap().code(), Some(1));
+    assert!(cluster.node(2).log_tail(1).contains("--rebuild force"));
+    assert!(!cluster.node(2).data_dir().join("corrupt-3").exists());
+    eventually(START, "the status gives the reason", async || {
+        let error = cluster.cluster_status(1).await?.stores.remove(2).error;
+        ensure(error.contains("--rebuild force") && error.contains("corrupt"), error)
+    })
+    .await;
+
+    cluster.node_mut(2).set_flag("--rebuild", "force");
+    cluster.launch(2);
+    rebuilt_as(&mut cluster, 4).await;
+    assert_eq!(read(&cluster, "cart", "first").await.unwrap(), "the first value");
+    assert_eq!(read(&cluster, "cart", "last").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn known_corruption_survives_a_restart_and_is_repaired_once_the_quorum_allows_it() {
+    let mut cluster = Cluster::start(3, &ARGS).await;
+    let (client, mut rng) = (client_of(&cluster, 2), Rng::new(1));
+    let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
+    for (key, value) in values.iter().enumerate() {
+        client.put("default", format!("k{key}"), value.clone(), Default::default()).await.unwrap();
+    }
+    cluster.stop(1).await;
+    flip_bit(cluster.node(2).data_dir(), &values[3][300..316]).await.unwrap();
+    eventually(START, "a read has met the corruption", async || {
+        drop(Plain::on(&cluster, 2).await.get("k3").await);
+        ensure(cluster.log(2).contains("is corrupt"), "none has")
+    })
+    .await;
+    cluster.says(2, "no quorum").await;
+
+    cluster.stop(2).await;
+    cluster.launch(2);
+    eventually(START, "it still knows", async || {
+        // A compaction may meet the corruption, which stops the store.
+        let is_waiting = cluster.node(2).log_since_start().contains("waits to rebuild itself");
+        ensure(is_waiting || cluster.report(2, DATA).await?.damage.contains(".sst"), "it does not")
+    })
+    .await;
+    cluster.launch(1);
+    rebuilt_as(&mut cluster, 4).await;
+    assert!(Plain::on(&cluster, 2).await.get("k3").await.unwrap().value == values[3]);
+}
