@@ -288,7 +288,11 @@ async fn sessions_conflicts_exports_and_backups_span_regions() {
     [0, 1].into_iter().for_each(|other| cluster.mesh().partition(2, other));
     for key in ["a", "z"] {
         put(&stores[2], "cart", key, "loser").await;
-        at(0).put("cart", key, "winner", PutOptions::default()).await.unwrap();
+        // Within one millisecond, the higher store id would win.
+        let loser = stores[2].get("cart", key, ReadOptions::default()).await.unwrap().version;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let winner = at(0).put("cart", key, "winner", PutOptions::default()).await.unwrap();
+        assert!(winner.version > loser);
     }
     let brief = ReadOptions { timeout: Some(Duration::from_millis(500)), ..ReadOptions::default() };
     for key in ["a", "z"] {
