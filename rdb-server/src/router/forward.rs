@@ -8,6 +8,7 @@
 
 mod affinity;
 mod answer;
+mod untimed;
 
 pub(super) use affinity::Affinities;
 pub(crate) use answer::Answer;
@@ -117,7 +118,11 @@ impl Router {
         let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
-        doubt_ms > 0 && ops.iter().any(|op| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
+        let sent_ms = |op| {
+            id_time_ms(op)
+                .or_else(|| self.affinities.untimed.lock().get(&untimed::key(row.id, op)?))
+        };
+        doubt_ms > 0 && ops.iter().any(|op| sent_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
@@ -175,15 +180,25 @@ impl Router {
         if is_sticky && state.store != store {
             return Ok(Delivery::Unsent);
         }
-        let doubt_ms = match unanswered.iter().any(|other| *other != store) {
+        let (now_ms, mut untimed) = (self.request_id_ms(), Vec::new());
+        if let Request::Writes(writes) = &request {
+            untimed.extend(writes.ops.iter().filter_map(|op| untimed::key(row.id, op)));
+        }
+        let is_doubted =
+            |key| self.affinities.untimed.lock().get(key).is_some_and(|ms| ms <= state.doubt_ms);
+        let is_retry =
+            unanswered.iter().any(|other| *other != store) || untimed.iter().any(is_doubted);
+        let doubt_ms = match is_retry {
             true => u64::MAX,
             false => state.doubt_ms,
         };
-        let id_ms = shape.newest_id_ms.min(self.request_id_ms() + MAX_ID_LEAD_MS);
+        let id_ms = shape.newest_id_ms.min(now_ms + MAX_ID_LEAD_MS);
         if is_sticky && store != self.me {
             let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
         }
+        let id_ms = if untimed.is_empty() { id_ms } else { id_ms.max(now_ms) };
+        untimed.retain(|key| self.affinities.untimed.lock().insert(key.clone(), now_ms));
         let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
         let follows_leader = is_strong && !shape.is_local;
         if follows_leader && state.store != store {
@@ -205,6 +220,9 @@ impl Router {
                         sent.id_ms = 0;
                     }
                     _ => {}
+                }
+                if sent.id_ms == 0 {
+                    untimed.iter().for_each(|key| self.affinities.untimed.lock().remove(key));
                 }
                 let is_kept = is_sticky && matches!(failure, TransportError::Refused(_));
                 let source = if is_kept { Source::KeptReplica } else { Source::Replica };

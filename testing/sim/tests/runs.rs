@@ -209,3 +209,12 @@ fn a_store_leaves_while_a_shard_splits() {
     );
     assert!(is_ok, "{text}");
 }
+
+/// A client retried a write with an id of its own making, and the store sent that to another replica as a new write.
+#[test]
+fn a_forwarded_retry_is_applied_once_whatever_its_id() {
+    let (is_ok, text) = simulator(
+        "run --seed 2043 --stores 5 --only --with placement,zones,shards,journal,grpc,registers,sessions,switched,backups,switches,moves,deletions,partitions,weather,crashes",
+    );
+    assert!(is_ok, "{text}");
+}

@@ -35,6 +35,7 @@ pub(in crate::router) struct Affinities {
     initial: State,
     /// The last store that announced its shutdown, and when.
     stopping: Mutex<Option<(StoreId, Instant)>>,
+    pub(super) untimed: Mutex<super::untimed::UntimedIds>,
 }
 
 pub(super) struct Affinity {
@@ -44,7 +45,7 @@ pub(super) struct Affinity {
     pub(super) state: Mutex<State>,
 }
 
-/// The times are those in UUIDv7 request ids.
+/// The times are those in UUIDv7 request ids, or those of [`super::untimed`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State {
     pub(super) store: StoreId,
@@ -168,6 +169,7 @@ impl Affinities {
             is_used,
             initial,
             stopping: Mutex::default(),
+            untimed: Mutex::default(),
         }
     }
 
