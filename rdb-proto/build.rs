@@ -14,6 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/events.proto",
         "src/collections.proto",
         "src/placement.proto",
+        "src/diagnostics.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

@@ -34,6 +34,7 @@ mod cluster_id;
 mod collections;
 mod conflicts;
 mod credentials;
+mod diagnostics;
 mod dial;
 mod discovery;
 mod discovery_schedule;

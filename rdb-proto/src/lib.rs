@@ -33,6 +33,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.slowlog.v1");
         }
     }
+    pub mod diagnostics {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.diagnostics.v1");
+        }
+    }
     pub mod events {
         pub mod v1 {
             tonic::include_proto!("flaredb.events.v1");
@@ -73,6 +78,8 @@ pub use flaredb::auth::v1 as auth;
 pub use flaredb::backup::v1 as backup;
 /// `flaredb.collections.v1`: reading and loading collections.
 pub use flaredb::collections::v1 as collections;
+/// `flaredb.diagnostics.v1`: a store's history, configuration and metrics.
+pub use flaredb::diagnostics::v1 as diagnostics;
 /// `flaredb.events.v1`: the cluster's event log.
 pub use flaredb::events::v1 as events;
 /// `flaredb.kv.v1`: the key-value API for applications.

@@ -16,6 +16,7 @@
 //! | [`backup`], [`restore`] | stream a backup, and load one |
 //! | [`scrub`] | check a namespace on the disks of its stores |
 //! | [`slow`] | list and reset slow requests |
+//! | [`diagnostics`] | the stores' history, configuration and Redis connections |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`events`] | list the cluster's events |
 //! | [`members`] | add, list, remove, promote and demote stores |
@@ -33,6 +34,7 @@ mod audit;
 mod backup;
 mod bounds;
 mod conflicts;
+mod diagnostics;
 mod dispatcher;
 mod error;
 mod events;
@@ -88,6 +90,7 @@ pub struct Api {
     pub(crate) tokens: Arc<tokens::TokenService>,
     pub(crate) events: Arc<events::EventService>,
     pub(crate) slow_log: Arc<slow::SlowLogService>,
+    pub(crate) diagnostics: Arc<diagnostics::DiagnosticsService>,
     pub(crate) scrub: Arc<scrub::ScrubService>,
     pub(crate) probes: Arc<health::ProbeService>,
     pub(crate) loads: Arc<load::LoadService>,
@@ -117,6 +120,7 @@ impl Api {
         let tokens = tokens::TokenService::new(handles, &gate);
         let events = events::EventService::new(handles, &gate);
         let slow_log = slow::SlowLogService::new(handles, &gate);
+        let diagnostics = diagnostics::DiagnosticsService::new(handles, &gate);
         let scrub = scrub::ScrubService::new(handles, &gate, &catalog);
         let probes = health::ProbeService::new(handles, &gate, Health::new(core));
         let redis_store = redis::RedisStore::new(handles, &gate, &keys, &slow_log);
@@ -138,6 +142,7 @@ impl Api {
             backup: backup.clone(),
             restore: restore.clone(),
             forwarded: forwarded.clone(),
+            diagnostics: diagnostics.clone(),
         });
         let weak = Arc::downgrade(&dispatcher);
         core.manager().dispatch_to(Box::new(move |from, request, timeout| {
@@ -164,6 +169,7 @@ impl Api {
             tokens,
             events,
             slow_log,
+            diagnostics,
             scrub,
             probes,
             loads,

@@ -57,12 +57,14 @@ pub mod json {
     pub use rdb_diagnostics::events::kind::{parse_severity, severity_name};
     pub use rdb_json::collections::{CollectionPage, Element};
     pub use rdb_json::conflicts::{Conflict, Dismissed, Restored};
-    pub use rdb_json::events::{ClusterEvent, parse_time};
+    pub use rdb_json::events::{ClusterEvent, ClusterEvents, parse_time};
+    pub use rdb_json::history::HistorySample;
     pub use rdb_json::kv::{Change, Entry, Receipt};
     pub use rdb_json::members::Member;
     pub use rdb_json::modes::{ModeChange, NamespaceMode, Plan, Usage};
     pub use rdb_json::namespaces::Namespace;
     pub use rdb_json::regions::RegionPlacement;
+    pub use rdb_json::slow_log::SlowRequest;
     pub use rdb_json::txn::{parse as parse_txn, render as render_txn};
 }
 

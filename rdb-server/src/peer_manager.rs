@@ -409,6 +409,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::HoldWrites(_)
         | peer_request::Body::Backup(_)
         | peer_request::Body::Restore(_)
+        | peer_request::Body::StoreReport(_)
         | peer_request::Body::Forward(_)
         | peer_request::Body::NextPiece(_) = request
         {

@@ -196,6 +196,7 @@ impl Store {
         let mut tasks = JoinSet::new();
         let events = stop.clone().run_until_cancelled_owned(front_ends.core().keep_events());
         tasks.spawn(events.map(drop));
+        tasks.spawn(front_ends.api().diagnostics.clone().keep_history(stop.clone()));
         front_ends.serve(&mut tasks, listener, &stop);
         let served = http::serve(
             http_listener,

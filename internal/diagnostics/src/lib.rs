@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`events`] | the cluster's event log |
+//! | [`history`] | the last hour of request rates, latency, CPU and memory |
 //! | [`timeline`] | where a request's time goes |
 //! | [`slow_log`], [`subject`] | the latest slow requests |
 //! | [`usage`] | recent operations, for the dry run of a switch |
@@ -10,6 +11,7 @@
 //! Invariant: nothing here can reach a replica or change stored data.
 
 pub mod events;
+pub mod history;
 pub mod slow_log;
 pub mod subject;
 pub mod timeline;

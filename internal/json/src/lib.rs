@@ -6,16 +6,19 @@
 //! `flaredb -o json` prints the same types.
 #![allow(missing_docs, reason = "doc comments here are the text of the OpenAPI document")]
 
+pub mod clients;
 pub mod cluster;
 pub mod collections;
 pub mod conflicts;
 pub mod events;
+pub mod history;
 pub mod kv;
 pub mod members;
 pub mod modes;
 pub mod namespaces;
 pub mod regions;
 pub mod replication;
+pub mod slow_log;
 pub mod tokens;
 pub mod txn;
 
@@ -44,6 +47,13 @@ impl From<i64> for Digits {
     fn from(number: i64) -> Digits {
         Digits(number.to_string())
     }
+}
+
+/// A store that did not answer.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StoreError {
+    store_id: u32,
+    error: String,
 }
 
 /// A consistency mode.

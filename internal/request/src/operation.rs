@@ -84,6 +84,8 @@ operations! {
     ListSlowRequests: Need::Monitor;
     ListOwnSlowRequests: Need::AnyToken;
     ResetSlowLog: Need::Root, audited;
+    StoreReport: Need::Monitor;
+    ListClients: Need::Monitor;
     KillClients: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;

@@ -1,6 +1,7 @@
 //! Passes the requests of other stores to the services. The peer manager answers those that need none.
 
 use super::backup::BackupService;
+use super::diagnostics::DiagnosticsService;
 use super::forwarded::ForwardedService;
 use super::restore::RestoreService;
 use crate::region::Regions;
@@ -22,6 +23,7 @@ pub(super) struct Dispatcher {
     pub(super) backup: Arc<BackupService>,
     pub(super) restore: Arc<RestoreService>,
     pub(super) forwarded: Arc<ForwardedService>,
+    pub(super) diagnostics: Arc<DiagnosticsService>,
 }
 
 impl Dispatcher {
@@ -42,6 +44,9 @@ impl Dispatcher {
             Request::Restore(step) => Box::pin(async move {
                 let reply = self.restore.serve_restore(step, deadline).map_ok(Response::Restore);
                 self.regions.context().tasks.enter(reply.boxed()).await
+            }),
+            Request::StoreReport(request) => Box::pin(async move {
+                Ok(Response::StoreReport(self.diagnostics.serve_report(request).await))
             }),
             request => Box::pin(async move {
                 let reply = self.forwarded.serve_forwarded(from, request, timeout);

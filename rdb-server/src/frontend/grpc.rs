@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Events`, `Join`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Diagnostics`, `Events`, `Join`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -8,6 +8,7 @@ mod auth;
 mod backup;
 mod cluster_id;
 mod collections;
+mod diagnostics;
 mod events;
 mod health;
 mod join;

@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`folders`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`], [`tokens`], [`event_log`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`folders`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`], [`tokens`], [`event_log`], [`diagnostics`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
@@ -21,6 +21,7 @@ mod cluster;
 mod collections;
 mod conflicts;
 mod console;
+mod diagnostics;
 mod encoding;
 mod etag;
 mod event_log;
@@ -86,6 +87,9 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/status", get(cluster::diagnose))
         .route("/v1/regions", get(cluster::regions))
         .route("/v1/events", get(event_log::list))
+        .route("/v1/history", get(diagnostics::history))
+        .route("/v1/slowlog", get(diagnostics::slow_requests))
+        .route("/v1/clients", get(diagnostics::clients))
         .route("/v1/auth", get(tokens::caller))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))
         .route("/v1/tokens/{name}", axum::routing::delete(tokens::revoke))

@@ -430,6 +430,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::Relay(_) => "relay",
         Body::ListClients(_) => "list-clients",
         Body::SlowLog(_) => "slow-log",
+        Body::StoreReport(_) => "store-report",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",

@@ -21,6 +21,7 @@ use rdb_proto::admin::admin_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::collections::collections_server;
+use rdb_proto::diagnostics::diagnostics_server;
 use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::placement::placement_server;
@@ -50,7 +51,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
+    diagnostics_server::SERVICE_NAME,
     placement_server::SERVICE_NAME,
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
@@ -64,7 +66,8 @@ const SERVICES: [&str; 10] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 21] = [
+const READS: [&str; 22] = [
+    "GetStoreReport",
     "ListRegions",
     "Read",
     "Export",

@@ -39,8 +39,11 @@ async fn slow_requests_kills_and_statistics_are_under_grants() {
 
         let entries = connection.run("SLOWLOG GET -1").await;
         assert_eq!(entries.matches("EVAL_RO").count(), scripts, "{entries}");
+        let json = secure.curl(0, "/v1/slowlog", &["--oauth2-bearer", secret]).await.body;
+        assert_eq!(json.matches("eval_ro").count(), scripts, "{json}");
         for key in ["app:own", "app:root", "public", "private"] {
             assert_eq!(entries.contains(key), keys.contains(&key), "{key} in {entries}");
+            assert_eq!(json.contains(key), keys.contains(&key), "{key} in {json}");
         }
         assert!(![ROOT_TOKEN, &app_secret, &monitor_secret].iter().any(|it| entries.contains(it)));
 

@@ -86,6 +86,8 @@ async fn a_placed_cluster_rolls_back_and_then_upgrades_under_load() {
         }
         if count == 2 {
             cli(&cluster, &["ns split big set", "ns split wide set", "backup create mixed"]).await;
+            let report = clients[0].store_report(3).await.unwrap();
+            assert!(report.error.contains("older release"), "{report:?}");
         }
         assert_eq!(read(ports[store].addr()).await, before, "step {count}");
     }
