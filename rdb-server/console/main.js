@@ -5,6 +5,7 @@
 import { call, failedWith, sleep } from "./lib/api.js";
 import { h, show } from "./lib/dom.js";
 import { restart, secret, setToken } from "./lib/session.js";
+import { clientsPage } from "./pages/clients.js";
 import { conflictsPage } from "./pages/conflicts.js";
 import { eventsPage } from "./pages/events.js";
 import { keysPage } from "./pages/keys.js";
@@ -13,6 +14,7 @@ import { namespacePage } from "./pages/namespace.js";
 import { overviewPage } from "./pages/overview.js";
 import { regionsPage } from "./pages/regions.js";
 import { signInPage } from "./pages/sign-in.js";
+import { slowRequestsPage } from "./pages/slow-requests.js";
 import { tokensPage } from "./pages/tokens.js";
 import { button, failure, notice } from "./parts/widgets.js";
 import { zonePicker } from "./parts/zone-picker.js";
@@ -25,6 +27,8 @@ function route() {
   const [section, namespace, tab] = location.pathname.split("/").slice(2);
   if (section === "events") return ["Events", eventsPage()];
   if (section === "") return ["Overview", overviewPage()];
+  if (section === "slow-requests") return ["Slow requests", slowRequestsPage()];
+  if (section === "clients") return ["Clients", clientsPage()];
   if (section === "members") return ["Members", membersPage()];
   if (section === "regions") return ["Regions", regionsPage()];
   if (section === "tokens") return ["Tokens", tokensPage()];

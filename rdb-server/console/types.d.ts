@@ -16,7 +16,12 @@ interface ClusterEvent {
 interface ClusterEvents {
   events: ClusterEvent[];
   omitted: number;
-  missing: { store_id: number; error: string }[];
+  missing: StoreError[];
+}
+
+interface StoreError {
+  store_id: number;
+  error: string;
 }
 
 interface Problem {
@@ -286,8 +291,46 @@ interface NamedRow {
   position?: number;
 }
 
+/** A store's activity during one interval. The console computes some itself, with numbers. */
 interface Sample {
+  duration_ms: string | number;
+  reads: string | number;
+  writes: string | number;
+  errors: string | number;
+  latency_us: Record<string, string | number>;
+  cpu_time_ms?: string | number;
+  resident_bytes?: string | number;
+}
+
+interface ClusterHistory {
+  now_ms: string;
+  stores: { store_id: number; samples: (Sample & { time_ms: string })[] }[];
+  missing: StoreError[];
+}
+
+/** One position on a chart's time axis. */
+interface Moment<T = Sample> {
+  /** By the browser's clock. */
   at: number;
-  /** By series name. A missing name leaves a gap. */
-  values: Map<string, number>;
+  /** By store id. */
+  samples: Map<number, T>;
+}
+
+interface SlowRequest {
+  store_id: number;
+  id: string;
+  started_at_ms: string;
+  duration_us: string;
+  phases_us: Record<string, string>;
+  protocol: string;
+  operation: string;
+  operations: number;
+  namespace: string;
+  result: string;
+  client_address: string;
+  client_name: string;
+  token: string;
+  key?: string;
+  key_base64?: string;
+  is_key_truncated?: boolean;
 }

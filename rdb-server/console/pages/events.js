@@ -4,7 +4,7 @@ import { call } from "../lib/api.js";
 import { h, update } from "../lib/dom.js";
 import { plural, time, withZonedTimes } from "../lib/format.js";
 import { mayMonitor } from "../lib/session.js";
-import { badge, button, card, empty, notice, poll, table } from "../parts/widgets.js";
+import { badge, button, card, empty, missingNotices, notice, poll, table } from "../parts/widgets.js";
 
 const PAGE_EVENTS = 200;
 const MAX_EVENTS = 10_000;
@@ -43,7 +43,7 @@ export function eventsPage() {
     const { events, omitted, missing } = await call(`/v1/events?${new URLSearchParams([...filters, ["limit", String(asked)]])}`);
     if (asked !== limit) return;
     update(list,
-      h("div", { class: "stack" }, missing.map(({ store_id, error }) => notice("warn", `Events of store ${store_id} may be missing: ${error}.`))),
+      h("div", { class: "stack" }, missingNotices("Events", missing)),
       events.length
         ? table("Event list", ["Time", "Severity", "Kind", "Event"], events.toReversed().map(eventRow))
         : empty(filters.length ? "No events match these filters." : "No events yet."),

@@ -4,31 +4,32 @@ import { call } from "../lib/api.js";
 import { h, update } from "../lib/dom.js";
 import { duration, size, time } from "../lib/format.js";
 import { mayMonitor } from "../lib/session.js";
+import { StoreHistory } from "../parts/history.js";
 import { META_REGION } from "../parts/placement.js";
-import { Resources } from "../parts/resources.js";
+import { resourceCells, resourceCharts } from "../parts/resources.js";
 import { badge, card, empty, meter, notice, poll, prose, table } from "../parts/widgets.js";
 
 export function membersPage() {
   const title = h("h1", {}, "Members");
   if (!mayMonitor()) return [title, notice("plain", prose("This page needs a token with the grant `monitor`. Sign out to use another token."))];
   const [list, charts, changes, backup] = [h("div", { class: "stack" }), h("div", { class: "columns" }), h("div", { class: "stack" }), h("div")];
-  const resources = new Resources();
+  const history = new StoreHistory((moments, stores) => update(charts, resourceCharts(moments, stores)));
   let pauseMs = 1000;
   const banner = poll(() => pauseMs, [list, charts, changes, backup], async () => {
     /** @type {[{ members: Member[] }, Status]} */
     const [{ members }, status] = await Promise.all([call("/v1/members"), call("/v1/status")]);
-    update(charts, resources.add(status.stores));
+    const samples = history.add(status.stores);
     const columns = ["Store", "Address", "State", "Role", "Version", ">Uptime", ">CPU", "Memory", ">Database", "Disk", ...(isPlaced(status) ? ["Zone", ">Replicas", ">Leaders"] : [])];
     pauseMs = Math.max(1000, 100 * status.stores.length);
     update(list,
-      table("Member list", columns, members.map((member) => memberRow(member, status, resources))),
+      table("Member list", columns, members.map((member) => memberRow(member, status, samples.get(member.store_id)))),
       status.regions.some((region) => !region.quorum && (!status.placement || region.region_id === META_REGION)) && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
     update(changes, changesView(members));
     update(backup, Number(status.last_backup_ms)
       ? h("p", {}, "The last full backup was taken on ", h("b", {}, time(status.last_backup_ms)), ".")
       : empty(prose("No full backup has been taken. Run `flaredb backup create FILE`.")));
   });
-  return [title, banner, card("Stores", list), card("CPU and memory", charts), h("div", { class: "columns" }, card("Membership changes", changes), card("Backup", backup))];
+  return [title, banner, card("Stores", list), card("CPU and memory", history.controls, charts), h("div", { class: "columns" }, card("Membership changes", changes), card("Backup", backup))];
 }
 
 /** @param {Status} status */
@@ -37,9 +38,9 @@ const isPlaced = ({ placement, stores }) => placement !== null || stores.some((s
 /**
  * @param {Member} member
  * @param {Status} status
- * @param {Resources} resources
+ * @param {Sample | undefined} sample
  */
-function memberRow(member, status, resources) {
+function memberRow(member, status, sample) {
   const { stores, regions } = status;
   const { store_id, address, state, reachable } = member;
   const store = stores.find((it) => it.store_id === store_id);
@@ -58,7 +59,7 @@ function memberRow(member, status, resources) {
       isRemoved ? "–" : `${member.non_voting ? "non-voting" : "voter"}${leads ? ", leader" : ""}`,
       member.version || "–",
       store?.uptime_ms ? duration(store.uptime_ms) : "–",
-      ...resources.cells(store),
+      ...resourceCells(store, sample),
       store?.database_bytes ? size(store.database_bytes) : "–",
       store && Number(store.disk_total_bytes) ? disk(store) : "–",
       ...(isPlaced(status) ? [store?.zone || "–", store?.regions ?? "–", store?.leaders ?? "–"] : []),

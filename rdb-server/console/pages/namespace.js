@@ -4,18 +4,24 @@ import { call, failedWith } from "../lib/api.js";
 import { h, show, update } from "../lib/dom.js";
 import { count, duration, plural, rate, size } from "../lib/format.js";
 import { may, mayMonitor } from "../lib/session.js";
-import { Chart } from "../parts/chart.js";
+import { byStore, Chart } from "../parts/chart.js";
 import { confirm } from "../parts/dialog.js";
 import { keyRanges } from "../parts/key-ranges.js";
 import { switchDialog } from "../parts/switch.js";
 import { badge, button, card, facts, failure, meter, modeBadge, namespaceHeader, notice, poll, prose, table } from "../parts/widgets.js";
+
+/** Stores keep no history per namespace, so the chart of the lag starts when the page opens. */
+const LAG_WINDOW_MS = 120_000;
+const lagChart = new Chart("Behind by", count, 10, byStore(Number));
+/** @type {Moment<number>[]} */
+let lags = [];
 
 /** @param {string} namespace */
 export function namespacePage(namespace) {
   const path = `/v1/namespaces/${namespace}`;
   const [heading, result] = [h("div", { class: "row grow" }), h("div", { class: "banner" })];
   const [lag, modes, policies, quota] = [h("div", { class: "stack" }), h("div", { class: "stack" }), h("div"), h("div")];
-  const [chart, ranges] = [new Chart("Behind by", count, 10), h("div", { class: "stack", hidden: true })];
+  const ranges = h("div", { class: "stack", hidden: true });
 
   const cancelSwitch = async () => {
     if (!(await confirm("Cancel the switch?", `${namespace} keeps its current mode, unless the switch has already sealed it.`, "Cancel the switch"))) return;
@@ -30,7 +36,7 @@ export function namespacePage(namespace) {
       may("admin", namespace) ? action : h("span", { class: "muted" }, `Switching needs the grant admin:${namespace}.`));
     update(modes, modesView(state));
   });
-  const lagBanner = poll(1000, [lag], async () => update(lag, lagView(await call(`${path}/replication`), chart)));
+  const lagBanner = poll(1000, [lag], async () => update(lag, lagView(await call(`${path}/replication`))));
   const policyBanner = poll(2000, [policies, quota], async () => {
     /** @type {Namespace} */
     const described = await call(path).catch((error) => {
@@ -53,11 +59,8 @@ export function namespacePage(namespace) {
   ];
 }
 
-/**
- * @param {Replication} replication
- * @param {Chart} chart
- */
-function lagView({ regions }, chart) {
+/** @param {Replication} replication */
+function lagView({ regions }) {
   const all = regions.flatMap((region) => region.replicas);
   const isStrong = regions.every((region) => region.mode === "strong");
   const replicas = [...new Set(all.map((replica) => replica.store_id))].map((id) => {
@@ -74,10 +77,11 @@ function lagView({ regions }, chart) {
       isUp ? count(sum("keys")) : "unknown",
       isUp ? count(sum("conflicts")) : "unknown",
     ];
-    return { key: name, writes: sum("lag_writes"), cells };
+    return { id, key: name, writes: sum("lag_writes"), cells };
   });
+  lags = [...lags.filter(({ at }) => at > Date.now() - LAG_WINDOW_MS), { at: Date.now(), samples: new Map(replicas.map(({ id, writes }) => [id, writes])) }];
   return [
-    chart.add(replicas.map(({ key }) => key), new Map(replicas.map(({ key, writes }) => [key, writes]))),
+    lagChart.draw(replicas.map(({ key }) => key), lags),
     table("Replicas", ["Replica", "State", ">Behind by", ">Oldest missing", ">Keys", ">Conflicts"], replicas),
     all.some((replica) => !replica.reachable) && notice("plain", "The lag of an unreachable replica comes from its last contact. Writes that only it has accepted are not counted."),
   ];

@@ -4,11 +4,12 @@ import { call } from "../lib/api.js";
 import { h, update } from "../lib/dom.js";
 import { count, duration, plural, size, stores } from "../lib/format.js";
 import { mayCreateNamespaces, mayMonitor } from "../lib/session.js";
+import { StoreHistory } from "../parts/history.js";
 import { listCard } from "../parts/list-card.js";
 import { newNamespaceDialog } from "../parts/new-namespace.js";
 import { META_REGION, regionSummary, zoneTable } from "../parts/placement.js";
 import { topology } from "../parts/topology.js";
-import { Traffic } from "../parts/traffic.js";
+import { trafficCharts } from "../parts/traffic.js";
 import { badge, button, card, modeBadge, notice, poll, prose } from "../parts/widgets.js";
 
 /** A store waits 1 s for an unreachable one, so a partition shows within 1.5 s. */
@@ -25,7 +26,7 @@ export function overviewPage() {
 function clusterOverview() {
   const [verdict, diagram, charts] = [h("div"), h("div", { class: "stack grow" }), h("div", { class: "stack" })];
   const namespaces = namespaceTable(["Namespace", "Mode", ">Keys", ">Size", ">Lag", ">Conflicts", "Mismatches"]);
-  const traffic = new Traffic();
+  const history = new StoreHistory((moments) => update(charts, trafficCharts(moments)));
   let pauseMs = PAUSE_MS;
   const banner = poll(() => pauseMs, [verdict, diagram, charts, namespaces.view], async () => {
     /** @type {Status} */
@@ -33,10 +34,10 @@ function clusterOverview() {
     update(verdict, verdictView(status));
     update(diagram, storesView(status));
     pauseMs = Math.max(PAUSE_MS, PAUSE_PER_STORE_MS * status.stores.length);
-    update(charts, traffic.add(status.stores));
+    history.add(status.stores);
     namespaces.set(status.namespaces.map((namespace) => namespaceRow(namespace, status)));
   });
-  return [banner, verdict, h("div", { class: "columns" }, card("Stores", diagram), card("Requests", charts)), namespaces.card];
+  return [banner, verdict, h("div", { class: "columns" }, card("Stores", diagram), card("Requests", history.controls, charts)), namespaces.card];
 }
 
 /**

@@ -19,21 +19,37 @@ export function rangeTitle({ start, start_base64, start_hidden, end, end_base64,
 }
 
 /**
- * One bar for each range.
- * @param {string} name
+ * A column for each range, with a labelled bar for its size and one for its load. Many columns scroll sideways.
  * @param {KeyRange[]} ranges
- * @param {(range: KeyRange) => number} measure
- * @param {(value: number) => string} format
  */
-function bars(name, ranges, measure, format) {
-  const highest = Math.max(...ranges.map(measure));
-  const rectangles = ranges.map((range, at) => {
-    const height = 1 + (highest && (39 * measure(range)) / highest);
-    const title = svg("title", {}, `${range.title}: ${format(measure(range))}, on stores ${range.voters.join(", ")}`);
-    return svg("rect", { x: at + 0.05, y: 40 - height, width: 0.9, height }, title);
-  });
-  const label = `${name} by key range, at most ${format(highest)}`;
-  return [h("p", { class: "muted hint" }, label), svg("svg", { class: "ranges", role: "img", "aria-label": label, viewBox: `0 0 ${ranges.length} 40`, preserveAspectRatio: "none" }, rectangles)];
+function bars(ranges) {
+  /**
+   * @param {string} name
+   * @param {number[]} values
+   * @param {(value: number) => string} format
+   */
+  const row = (name, values, format) => {
+    const highest = Math.max(...values);
+    return h("tr", {}, h("th", { scope: "row" }, name), values.map((value) => {
+      const height = 1 + (highest && (39 * value) / highest);
+      return h("td", {}, format(value), svg("svg", { height, "aria-hidden": "true" }, svg("rect", { width: "100%", height })));
+    }));
+  };
+  const labels = ranges.map(({ id, title }) => h("th", { scope: "col" }, h("div", { class: "key" }, title), h("div", { class: "muted" }, `region ${id}`)));
+  return h("div", { class: "scroll ranges", tabindex: 0, role: "group", "aria-label": "Size and load by key range" },
+    h("table", {},
+      h("tbody", {}, row("Size", ranges.map(({ bytes }) => Number(bytes)), size), row("Load", ranges.map(({ load }) => load), rate)),
+      h("tfoot", {}, h("tr", {}, h("td"), labels))));
+}
+
+/**
+ * Names the highest bars, which may be scrolled out of view.
+ * @param {KeyRange[]} ranges
+ */
+function peaks(ranges) {
+  const [largest] = ranges.toSorted((one, other) => Number(other.bytes) - Number(one.bytes));
+  const [busiest] = ranges.toSorted((one, other) => other.load - one.load);
+  return h("p", { class: "muted hint" }, `Largest: region ${largest.id}, ${size(largest.bytes)}.`, busiest.load > 0 && ` Busiest: region ${busiest.id}, ${rate(busiest.load)}.`);
 }
 
 /** @param {string} namespace */
@@ -53,7 +69,7 @@ export function keyRanges(namespace) {
     });
     ranges.sort((one, other) => (one.range?.position ?? 0) - (other.range?.position ?? 0));
     before = now;
-    update(chart, ranges.length > 1 && [bars("Size", ranges, ({ bytes }) => Number(bytes), size), bars("Load", ranges, ({ load }) => load, rate)]);
+    update(chart, ranges.length > 1 && [bars(ranges), peaks(ranges)]);
     list.set(ranges.map(({ id, title, state, voters, leader, keys, bytes, load }, at) => ({
       name: `${title.toLowerCase()} ${id} ${state}`,
       position: at,

@@ -1,62 +1,51 @@
-// Charts the request rate and latency of the reachable stores, from the differences between their counters.
+// Charts the request rate and latency of the reachable stores.
 
 import { duration, rate } from "../lib/format.js";
 import { Chart } from "./chart.js";
 
-export class Traffic {
-  #rates = new Chart("Operations", rate, 10);
-  #latency = new Chart("Latency", duration, 1);
-  /** @type {Store[]} */
-  #before = [];
+const COUNTERS = /** @type {const} */ (["reads", "writes", "errors"]);
+/** The upper bound of the first bucket. Each further one is twice the one before. */
+const FIRST_BOUND_US = 50;
 
-  /** @param {Store[]} stores */
-  add(stores) {
-    /** @type {Map<string, number>} */
-    const rates = new Map();
-    /** @type {Map<number, number>} requests by the upper bound of their bucket, in milliseconds */
-    const buckets = new Map();
-    for (const { store_id, requests, uptime_ms } of stores) {
-      const before = this.#before.find((store) => store.store_id === store_id);
-      // Uptime is not distorted by a late response, and reveals a restart.
-      const seconds = (Number(uptime_ms) - Number(before?.uptime_ms)) / 1000;
-      const earlier = before?.requests;
-      if (!requests || !earlier || !(seconds > 0)) continue;
-      for (const name of /** @type {const} */ (["reads", "writes", "errors"])) {
-        increase(rates, name, (Number(requests[name]) - Number(earlier[name])) / seconds);
-      }
-      requests.latency.forEach(({ up_to_us, count }, index) => {
-        increase(buckets, Number(up_to_us) / 1000, Number(count) - Number(earlier.latency[index]?.count ?? count));
-      });
-    }
-    this.#before = stores;
-    return [this.#rates.add(["reads", "writes", "errors"], rates), this.#latency.add(["p50", "p99"], percentiles(buckets))];
+const rateChart = new Chart("Operations", rate, 10, rates);
+const latencyChart = new Chart("Latency", duration, 1, percentiles);
+
+/** @param {Moment[]} moments */
+export const trafficCharts = (moments) => [rateChart.draw([...COUNTERS], moments), latencyChart.draw(["p50", "p99"], moments)];
+
+/** @param {Moment["samples"]} samples */
+function rates(samples) {
+  /** @type {Map<string, number>} */
+  const sums = new Map();
+  for (const sample of samples.values()) {
+    for (const name of COUNTERS) sums.set(name, (sums.get(name) ?? 0) + (1000 * Number(sample[name])) / Number(sample.duration_ms));
   }
+  return sums;
 }
 
 /**
- * @template K
- * @param {Map<K, number>} sums
- * @param {K} key
- * @param {number} by negative if a namespace was deleted with its counts, and then ignored
+ * In milliseconds. Interpolates within a bucket, as Prometheus does. There is no result without requests.
+ * @param {Moment["samples"]} samples
  */
-const increase = (sums, key, by) => sums.set(key, (sums.get(key) ?? 0) + Math.max(by, 0));
-
-/**
- * Interpolates within a bucket, as Prometheus does. There is no result without requests.
- * @param {Map<number, number>} buckets
- */
-function percentiles(buckets) {
-  const total = [...buckets.values()].reduce((sum, count) => sum + count, 0);
+function percentiles(samples) {
+  /** @type {Record<number, number>} integer keys are listed in ascending order */
+  const buckets = {};
+  for (const [bound, count] of [...samples.values()].flatMap((sample) => Object.entries(sample.latency_us))) {
+    buckets[Number(bound)] = (buckets[Number(bound)] ?? 0) + Number(count);
+  }
+  const total = Object.values(buckets).reduce((sum, count) => sum + count, 0);
   /** @type {Map<string, number>} */
   const found = new Map();
   for (const percent of [50, 99]) {
-    let [rank, lower] = [(total * percent) / 100, 0];
-    for (const [upper, count] of buckets) {
+    let rank = (total * percent) / 100;
+    for (const [bound, count] of Object.entries(buckets)) {
       if (count > 0 && rank <= count) {
-        found.set(`p${percent}`, lower + ((upper - lower) * rank) / count);
+        const upper = Number(bound);
+        const lower = upper > FIRST_BOUND_US ? upper / 2 : 0;
+        found.set(`p${percent}`, (lower + ((upper - lower) * rank) / count) / 1000);
         break;
       }
-      [rank, lower] = [rank - count, upper];
+      rank -= count;
     }
   }
   return found;

@@ -55,6 +55,14 @@ export function staleNotice(subject, boundMs, ...more) {
   return notice("warn", h("b", {}, `${subject} may be stale. `), `This store has not caught up with the other stores ${period}. `, more);
 }
 
+/**
+ * Names the stores that did not contribute to a response.
+ * @param {string} subject
+ * @param {StoreError[]} missing
+ */
+export const missingNotices = (subject, missing) =>
+  missing.map(({ store_id, error }) => notice("warn", `${subject} of store ${store_id} may be missing: ${error}.`));
+
 /** @param {Child[]} children */
 export const empty = (...children) => h("p", { class: "empty" }, children);
 

@@ -30,8 +30,9 @@ async fn keys_are_browsed_edited_and_followed_and_stay_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn collections_are_paged_stay_text_and_cannot_be_edited() {
-    let mut cluster = Cluster::prepare(3, &[]);
+async fn collections_slow_requests_and_clients_are_shown_and_stay_text() {
+    let mut cluster =
+        Cluster::prepare(3, &["--slowlog-threshold", "5ms", "--script-timeout", "10ms"]);
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
     let (client, redis) = (cluster.client(), Resp::connect(ports[0].addr()).await);

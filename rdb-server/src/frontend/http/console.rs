@@ -24,6 +24,8 @@ const PAGES: &[&str] = &[
     "/ui/namespaces/{ns}/keys",
     "/ui/namespaces/{ns}/conflicts",
     "/ui/events",
+    "/ui/slow-requests",
+    "/ui/clients",
 ];
 
 macro_rules! embed {
@@ -49,6 +51,7 @@ const FILES: &[(&str, &str)] = embed![
     "parts/dialog.js",
     "parts/feed.js",
     "parts/form.js",
+    "parts/history.js",
     "parts/key-editor.js",
     "parts/key-ranges.js",
     "parts/list-card.js",
@@ -62,6 +65,7 @@ const FILES: &[(&str, &str)] = embed![
     "parts/value.js",
     "parts/widgets.js",
     "parts/zone-picker.js",
+    "pages/clients.js",
     "pages/conflicts.js",
     "pages/events.js",
     "pages/keys.js",
@@ -70,6 +74,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/overview.js",
     "pages/regions.js",
     "pages/sign-in.js",
+    "pages/slow-requests.js",
     "pages/tokens.js",
 ];
 

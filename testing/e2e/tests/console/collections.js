@@ -1,4 +1,5 @@
 // Collections are listed with their type, shown a page at a time as text, and never edited as strings.
+// The Redis connection and its slow requests then appear in the console of another store.
 "use strict";
 
 const { assert, button, card, cluster, inspect, link, run, sees } = require("./harness.js");
@@ -42,4 +43,16 @@ run(async (open) => {
   await panel.getByLabel("Key", { exact: true }).fill("set");
   await button(panel, "Save").click();
   await sees(panel, /holds a set/);
+
+  await cluster(`redis CLIENT SETNAME ${MARKUP}`);
+  await cluster(`redis EVAL_RO while(1)do\tend 1 ${MARKUP}`);
+  const other = await open(2, "/ui/slow-requests");
+  await sees(card(other, "Requests"), /\s1\s+[\d.]+ m?s\s+resp eval_ro\s+\w+\s+default\s+<img[^]*execution \d[^]*<img/);
+  assert.equal(await other.locator("main img").count(), 0);
+  await inspect(other, "slow-requests");
+  await cluster("kill 3");
+  await link(other, "Clients").click();
+  await sees(other.locator("main"), /Connections of store 3 may be missing[^]*<img\S+\s+1\s+default\s+default\s+eval_ro/);
+  assert.equal(await other.locator("main img").count(), 0);
+  await inspect(other, "clients");
 });

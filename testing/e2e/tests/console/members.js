@@ -1,7 +1,7 @@
-// The members page during a join and after a backup, time zones, a new namespace, and a page whose store dies.
+// The members page during a join and after a backup, time zones, a new namespace, a page whose store dies, and the charts' history.
 "use strict";
 
-const { api, assert, button, card, cluster, inspect, link, run, sees } = require("./harness.js");
+const { api, assert, button, card, cluster, eventually, inspect, link, run, sees } = require("./harness.js");
 
 run(async (open) => {
   const page = await open(1, "/ui/members");
@@ -64,4 +64,23 @@ run(async (open) => {
   await inspect(page, "overview-store-down");
   await cluster("restart 1");
   await page.getByRole("alert").waitFor({ state: "detached" });
+
+  // A real response, extended to an hour in which each store had a burst of 100 reads a second.
+  const history = await eventually(async () => {
+    const found = JSON.parse((await api(1, "GET", "/v1/history")).text);
+    assert(found.stores.length === 3 && found.stores[1].samples.length > 1, "store 2 has finished an interval");
+    return found;
+  });
+  const [sample] = history.stores[1].samples;
+  const samples = Array.from({ length: 360 }, (_, index) => ({
+    ...sample,
+    time_ms: String(sample.time_ms - (359 - index) * 10_000),
+    duration_ms: "10000",
+    ...(index > 100 && index < 130 ? { reads: "1000", latency_us: { 51200: "1000" } } : { reads: "20", latency_us: { 800: "20" } }),
+  }));
+  await page.route("**/v1/history", (route) => route.fulfill({ json: { ...history, stores: history.stores.map((store) => ({ ...store, samples })) } }));
+  await page.reload();
+  await sees(card(page, "Requests"), /400\/s[^]*60 ms/);
+  await button(page, "15 min").click();
+  await sees(card(page, "Requests"), /\s10\/s[^]*\s1 ms/);
 });

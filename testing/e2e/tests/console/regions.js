@@ -50,6 +50,8 @@ run(async (open) => {
   const writing = setInterval(() => api(1, "PUT", "/v1/kv/big/z", "value").catch(() => {}), 100);
   await sees(card(page, "Key ranges"), /first key – <b>[^]*<b> – m[^]*m – last key\s+\d+\s+ok\s+1, 2, 3\s+Store \d\s+1\s+6 B\s+[1-9]/).finally(() => clearInterval(writing));
   assert.equal(await page.locator(".ranges rect").count(), 6);
+  await sees(page.locator(".ranges"), /Size\s+0 B\s+0 B\s+6 B\s+Load\s+0\/s[^]*first key – <b>\s+region \d+\s+<b> – m/);
+  await sees(card(page, "Key ranges"), /m – last key\s+region (\d+)\s+Largest: region \1, 6 B/);
   await inspect(page, "key-ranges");
 
   // The same ranges, as a token gets them that may read no key.
