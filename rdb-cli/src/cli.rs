@@ -137,6 +137,9 @@ enum Command {
     /// first, of all namespaces unless you name one. Exits with code 4 if a store does not answer.
     #[command(name = "slowlog")]
     SlowLog(cmd::slow_log::SlowLog),
+    /// Collect diagnostics for a bug report or a postmortem
+    #[command(subcommand)]
+    Debug(cmd::debug::Debug),
     /// List, restore or dismiss eventual writes that lost to concurrent writes
     Conflicts(cmd::conflicts::Conflicts),
     /// Check that all replicas of a namespace hold the same data
@@ -220,6 +223,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Events(events) => events.run(&shared).await,
         Command::Top(top) => top.run(&shared).await,
         Command::SlowLog(log) => log.run(&shared).await,
+        Command::Debug(debug) => debug.run(&shared).await,
         Command::Reload => cmd::reload::run(&shared).await,
         Command::LogLevel(level) => level.run(&shared).await,
         Command::AdvanceClock(advance) => advance.run(&shared).await,

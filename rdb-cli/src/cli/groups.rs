@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Key", &["get", "put", "del", "scan", "watch", "cas", "incr", "txn", "lock"]),
     ("Namespace", &["ns", "conflicts", "verify"]),
     ("Data transfer", &["import", "export", "backup"]),
-    ("Monitoring", &["top", "events", "slowlog", "ready", "log-level", "bench"]),
+    ("Monitoring", &["top", "events", "slowlog", "debug", "ready", "log-level", "bench"]),
     ("Cluster", &["member", "cluster", "region", "reload", "advance-clock"]),
     ("Security", &["cert", "auth", "token"]),
 ];

@@ -8,6 +8,7 @@ pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod conflicts;
+pub(crate) mod debug;
 pub(crate) mod del;
 pub(crate) mod events;
 pub(crate) mod export;

@@ -7,7 +7,7 @@ use crate::text;
 use clap::Args;
 use rdb_proto::slowlog::{SlowRequest, StoreSlowLog};
 use rdb_status::text::utc;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::cmp::Reverse;
 use std::process::ExitCode;
 
@@ -98,27 +98,6 @@ fn item(store_id: u32, request: &SlowRequest) -> Item {
         result.clone(),
         request.describe_phases(),
     ];
-    let phases = request.phases.iter();
-    let phases: Map<String, Value> =
-        phases.map(|it| (it.name.clone(), it.duration_us.to_string().into())).collect();
-    let mut json = json!({
-        "store_id": store_id,
-        "id": request.id.to_string(),
-        "started_at_ms": request.started_at_ms.to_string(),
-        "duration_us": request.duration_us.to_string(),
-        "phases_us": phases,
-        "protocol": protocol,
-        "operation": operation,
-        "operations": operations,
-        "namespace": namespace,
-        "result": result,
-        "client_address": request.client_address,
-        "client_name": request.client_name,
-        "token": request.token,
-    });
-    if let Some(object) = json.as_object_mut().filter(|_| !key.is_empty()) {
-        text::insert(object, "key", key);
-        object.insert("is_key_truncated".to_owned(), request.is_key_truncated.into());
-    }
+    let json = json!(rdb_server::json::SlowRequest::new(store_id, request.clone()));
     Item { raw: row.join("\t").into_bytes(), row, json }
 }

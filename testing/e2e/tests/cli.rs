@@ -4,6 +4,7 @@ mod backup;
 mod bench;
 mod collections;
 mod credentials;
+mod debug;
 mod events;
 mod export;
 mod fixtures;

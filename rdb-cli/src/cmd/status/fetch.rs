@@ -68,7 +68,7 @@ async fn views(shared: &Shared) -> Views {
 }
 
 /// Uses the first view, unless it has no quorum and another endpoint of its cluster sees more.
-fn diagnose(first: ClusterStatusResponse, views: Views) -> Diagnosis {
+pub(crate) fn diagnose(first: ClusterStatusResponse, views: Views) -> Diagnosis {
     let (cluster, clusters) = (first.cluster_id.clone(), cluster_ids(&views));
     let mut views = Vec::from_iter(views.into_values());
     views.retain(|view| view.cluster_id == cluster);
