@@ -203,6 +203,7 @@ impl Store {
                 .run_until_cancelled_owned(front_ends.core().clone().keep_inventory())
                 .map(drop),
         );
+        tasks.spawn(front_ends.api().diagnostics.clone().keep_history(stop.clone()));
         front_ends.serve(&mut tasks, listener, &stop);
         let served = http::serve(
             http_listener,

@@ -115,6 +115,17 @@ async fn a_rebuild_that_would_lose_a_write_needs_force() {
     })
     .await;
 
+    // A storage error can quote a key, so a debug bundle must not have it.
+    let mut bundle = tokio::process::Command::new(rdb_e2e::process::cli());
+    let bundle = bundle
+        .args(["debug", "bundle", "-", "--endpoints", &cluster.endpoints()[1]])
+        .output()
+        .await
+        .unwrap()
+        .stdout;
+    let bundle = std::io::read_to_string(flate2::read::GzDecoder::new(&bundle[..])).unwrap();
+    assert!(bundle.contains("cannot rebuild itself") && !bundle.contains(".journal"));
+
     cluster.node_mut(2).set_flag("--rebuild", "force");
     cluster.launch(2);
     rebuilt_as(&mut cluster, 4).await;
