@@ -41,7 +41,8 @@ pub(crate) struct SetMode {
     /// returns, up to the conflict_log limit
     #[arg(long, value_name = "ID")]
     accept_missing: Vec<u32>,
-    /// Cancel the switch in progress and return to the previous mode
+    /// Cancel the switch in progress and return to the previous mode. Exits with code 4 if that
+    /// makes no progress for --timeout
     #[arg(long, conflicts_with_all = ["dry_run", "accept_missing"])]
     cancel: bool,
     /// Return as soon as the target mode is recorded
@@ -113,15 +114,17 @@ impl SetMode {
         }
         let mut screen = Screen::new(shared);
         let mut last_reply = Instant::now();
-        let mut advice = self.cancel.then(|| rdb_status::text::stuck_rollback(&self.name));
         let ended = loop {
             // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
                 next = changes.next() => next,
                 () = tokio::time::sleep(DEBOUNCE) => {
                     screen.refresh()?;
-                    if let Some(advice) = advice.take_if(|_| last_reply.elapsed() > shared.timeout) {
-                        exit::note(&format!("flaredb: the rollback makes no progress: {advice}"));
+                    if self.cancel && last_reply.elapsed() > shared.timeout {
+                        let advice = rdb_status::text::stuck_rollback(&self.name);
+                        exit::note(&format!("flaredb: the rollback is blocked, and continues in the cluster: {advice}"));
+                        screen.last = None;
+                        break Ok(ExitCode::from(exit::UNAVAILABLE));
                     }
                     continue;
                 }

@@ -111,6 +111,11 @@ async fn a_rollback_that_waits_for_a_lost_region_blocks_neither_deletion_nor_rem
         }
     };
 
+    let endpoint = cluster.addr(survivor).to_string();
+    let cancel = ["--endpoints", &endpoint, "--timeout", "1s", "ns", "set-mode", NAME, "--cancel"];
+    let blocked = flaredb(&cluster, &cancel).await.unwrap_err();
+    assert!(blocked.contains("rollback is blocked"), "{blocked}");
+
     client.delete_namespace(NAME).await.unwrap();
     assert_eq!(aborted.metadata["outcome"], "unknown", "{aborted}");
     client.set_placement_paused(false).await.unwrap();
