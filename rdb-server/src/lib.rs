@@ -21,6 +21,7 @@
 //! | `reload` | reloads the configuration |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
 //! | `security` | certificates |
+//! | `side_files` | files beside the database, for rebuilds |
 //! | [`config`] | flags, environment variables and the configuration file |
 //! | [`version`] | the version and commit of this build |
 
@@ -37,6 +38,7 @@ mod region;
 mod router;
 mod scrub;
 mod security;
+mod side_files;
 mod stores;
 mod telemetry;
 

@@ -41,7 +41,11 @@ pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
         }
     };
     config.auth.root_token_file.as_deref().map(read_root_token).transpose()?;
-    let tls = Tls::for_store(files, config.store.id);
+    let tls = Tls::for_store(
+        files,
+        config.store.id,
+        &crate::side_files::former_ids(&config.store.data_dir),
+    );
     tls.map(Some).map_err(|error| format!("cannot use TLS: {error}"))
 }
 

@@ -296,7 +296,7 @@ impl StoreCore {
             births: Arc::default(),
             known_corruption: data_dir
                 .as_ref()
-                .map(|it| inventory::known_corruption(it.path()).regions)
+                .map(|it| crate::side_files::known_corruption(it.path()).regions)
                 .unwrap_or_default()
                 .into(),
             policies: policies.clone(),

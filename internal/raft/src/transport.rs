@@ -121,6 +121,11 @@ pub trait Handshake: Send + Sync + 'static {
     /// A store's `host:port`, or `None` if it is not a member.
     fn address_of(&self, store: StoreId) -> Option<String>;
 
+    /// The former store whose certificate a rebuilt member may present.
+    fn inherited_certificate(&self, _store: StoreId) -> Option<u32> {
+        None
+    }
+
     /// No stream to `store` could be opened at `address`, so another of its addresses may be worth trying.
     fn dial_failed(&self, _store: StoreId, _address: &str) {}
 }

@@ -39,7 +39,8 @@ pub struct Error(String);
 /// Certificates that can be reloaded while they are in use.
 pub struct Tls {
     files: Files,
-    store_id: Option<u16>,
+    /// A store's id, followed by its former ones. Empty for a client.
+    store_ids: Vec<u16>,
     current: ArcSwap<Material>,
     trusts_removed_ca: AtomicBool,
     /// The time at which a client last read its files, in Unix seconds.
@@ -54,19 +55,20 @@ pub struct Tls {
 impl Tls {
     /// Loads a client's files. Its streams reload them for each connection, and every second while they are in use.
     pub fn for_client(files: Files) -> Result<Arc<Tls>, Error> {
-        Tls::load(files, None)
+        Tls::load(files, Vec::new())
     }
 
     /// Loads a store's files, and checks that other stores and clients would accept its certificate.
-    pub fn for_store(files: Files, store_id: u16) -> Result<Arc<Tls>, Error> {
-        Tls::load(files, Some(store_id))
+    /// That may also name one of its `former` ids.
+    pub fn for_store(files: Files, store_id: u16, former: &[u16]) -> Result<Arc<Tls>, Error> {
+        Tls::load(files, [&[store_id], former].concat())
     }
 
-    fn load(files: Files, store_id: Option<u16>) -> Result<Arc<Tls>, Error> {
-        let material = Material::parse(&files, Pem::read(&files)?, store_id)?;
+    fn load(files: Files, store_ids: Vec<u16>) -> Result<Arc<Tls>, Error> {
+        let material = Material::parse(&files, Pem::read(&files)?, &store_ids)?;
         Ok(Arc::new(Tls {
             files,
-            store_id,
+            store_ids,
             current: ArcSwap::from_pointee(material),
             trusts_removed_ca: AtomicBool::new(false),
             refreshed_at: AtomicU64::new(0),
@@ -97,7 +99,7 @@ impl Tls {
 
     /// Reloads a client's files, and logs a new error. A store calls [`Tls::reload`] itself.
     fn refresh(&self) {
-        if self.store_id.is_some() {
+        if !self.store_ids.is_empty() {
             return;
         }
         let mut last_error = self.refresh_error.lock();
@@ -121,7 +123,7 @@ impl Tls {
         if pem == self.current.load().pem {
             return Ok(false);
         }
-        let material = Material::parse(&self.files, pem, self.store_id)?;
+        let material = Material::parse(&self.files, pem, &self.store_ids)?;
         if let Some(address) =
             address.filter(|address| self.covers(address) && !material.covers(address))
         {

@@ -76,7 +76,7 @@ pub(crate) struct Material {
 }
 
 impl Material {
-    pub(crate) fn parse(files: &Files, pem: Pem, store_id: Option<u16>) -> Result<Material, Error> {
+    pub(crate) fn parse(files: &Files, pem: Pem, store_ids: &[u16]) -> Result<Material, Error> {
         #[expect(
             deprecated,
             reason = "ring has no post-quantum key exchange, but aws-lc takes minutes to compile"
@@ -106,7 +106,7 @@ impl Material {
             chain: local.as_ref().map_or(Vec::new(), |local| local.cert.clone()),
             expiry: Expiry::default(),
         };
-        let Some(store_id) = store_id else {
+        let Some(&store_id) = store_ids.first() else {
             return Ok(material);
         };
         let (Some(local), Some((path, _))) = (local, &files.identity) else {
@@ -114,7 +114,9 @@ impl Material {
         };
         let leaf = &local.cert[0];
         let expected = Identity::Store(store_id);
-        if !Identity::of(leaf).is_some_and(|found| found.is_store(store_id.into())) {
+        if !Identity::of(leaf)
+            .is_some_and(|found| store_ids.iter().any(|id| found.is_store((*id).into())))
+        {
             let found = Identity::of(leaf)
                 .map_or("it has none".to_owned(), |found| format!("it has {found}"));
             let store = match store_id {

@@ -89,6 +89,17 @@ impl Cluster {
 }
 
 impl Handshake for Cluster {
+    fn inherited_certificate(&self, store: StoreId) -> Option<u32> {
+        self.state
+            .lock()
+            .own_handshake
+            .roster
+            .as_ref()?
+            .certificates
+            .get(&store.get().into())
+            .copied()
+    }
+
     fn hello(&self, to: StoreId) -> Hello {
         self.hello_to(to.get().into())
     }

@@ -15,12 +15,11 @@ use super::{Progress, StartError, Store, listen};
 use crate::cluster::roster::is_wildcard;
 use crate::config::{AUTO_STORE_ID, Config, Rebuild};
 use crate::frontend::{candidate, grpc::join_client, http};
-use crate::store::inventory::{known_corruption, load, update_corruption};
+use crate::side_files::{former_ids, known_corruption, load, save, update_corruption};
 use crate::store::joining::SendJoin;
 use crate::store::salvage::{HandedOver, Obstacle, Salvager};
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
-use prost::Message;
 use rdb_proto::raft::salvage::Stage;
 use rdb_proto::raft::{Inventory, Member, Rebuilt};
 use rdb_raft::transport::grpc::{Dial, Tcp, TcpWithTls};
@@ -94,8 +93,7 @@ impl Cause {
 
 /// Lets the configuration of a former store start its successor.
 pub fn follow_id(config: &mut Config) {
-    let rebuilt: Rebuilt = load(SideFile::REBUILT, &config.store.data_dir).unwrap_or_default();
-    if rebuilt.former_ids.contains(&config.store.id.into()) {
+    if former_ids(&config.store.data_dir).contains(&config.store.id) {
         // It may come from the former id's entry in `--peer`.
         let address = config.advertised_addr();
         if address != config.store.addr.to_string() {
@@ -141,7 +139,7 @@ pub fn resume(config: &Config) -> Result<Option<Cause>, StartError> {
 
 fn move_files(path: &Path, rebuilt: Rebuilt) -> Result<(), DataDirError> {
     DataDir::keep_corrupt_files(path, rebuilt.former_ids.last().copied().unwrap_or(0))?;
-    SideFile::REBUILT.save(path, &Rebuilt { is_moving: false, ..rebuilt }.encode_to_vec())
+    save(SideFile::REBUILT, path, &Rebuilt { is_moving: false, ..rebuilt })
 }
 
 /// Empties the data directory of a stopped store, so that its next start replaces it. Serves the HTTP probes meanwhile.
@@ -215,7 +213,7 @@ pub fn prepare<'a>(
             replaced: Some(store),
             is_moving: true,
         };
-        SideFile::REBUILT.save(path, &rebuilt.encode_to_vec())?;
+        save(SideFile::REBUILT, path, &rebuilt)?;
         Ok(move_files(path, rebuilt)?)
     })
 }
@@ -255,16 +253,16 @@ async fn hand_over(
 
 /// Checks that a successor could start here.
 fn check_machine(config: &Config) -> Result<(), String> {
-    let (path, mut successor) = (&config.store.data_dir, config.clone());
-    successor.store.id = AUTO_STORE_ID;
-    if crate::security::load(&successor).is_err() {
-        return Err("it needs a new id, which its certificate does not allow. Give it one from `flaredb cert store auto`".to_owned());
-    }
+    let path = &config.store.data_dir;
     if config.storage.rebuild == Rebuild::Force {
         return Ok(());
     }
-    let former = load::<Rebuilt>(SideFile::REBUILT, path).unwrap_or_default().former_ids;
-    if former.iter().filter(|id| DataDir::corrupt_path(path, **id).exists()).count() >= MAX_KEPT {
+    if former_ids(path)
+        .into_iter()
+        .filter(|id| DataDir::corrupt_path(path, (*id).into()).exists())
+        .count()
+        >= MAX_KEPT
+    {
         return Err(format!(
             "it has done so {MAX_KEPT} times, so the disk may be failing. Replace the disk, or delete the corrupt-* directories"
         ));

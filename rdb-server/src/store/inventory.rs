@@ -2,14 +2,12 @@
 //! has found. Only [`crate::server`] runs this.
 
 use super::StoreCore;
-use parking_lot::Mutex;
-use prost::Message;
-use rdb_proto::raft::{Inventory, KnownCorruption};
+use crate::side_files::{self, update_corruption};
+use rdb_proto::raft::Inventory;
 use rdb_region::inventory;
 use rdb_runtime::tasks::blocking;
-use rdb_storage::{DataDirError, JournalMark, SideFile};
+use rdb_storage::{JournalMark, SideFile};
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -17,28 +15,6 @@ use tokio::time::{Instant, sleep};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a save is at least this many times as long as the save.
 const PAUSE_FACTOR: u32 = 20;
-
-/// Orders the writes of these files. The committer's thread writes one after a fatal error.
-static WRITING: Mutex<()> = Mutex::new(());
-
-/// The contents of a file, unless it is missing or unreadable.
-pub(crate) fn load<M: Message + Default>(file: SideFile, data_dir: &Path) -> Option<M> {
-    M::decode(file.load(data_dir).ok()??.as_slice()).ok()
-}
-
-pub(crate) fn known_corruption(data_dir: &Path) -> KnownCorruption {
-    load(SideFile::CORRUPT, data_dir).unwrap_or_default()
-}
-
-pub(crate) fn update_corruption(
-    data_dir: &Path,
-    change: impl FnOnce(&mut KnownCorruption),
-) -> Result<(), DataDirError> {
-    let _writing = WRITING.lock();
-    let mut known = known_corruption(data_dir);
-    change(&mut known);
-    SideFile::CORRUPT.save(data_dir, &known.encode_to_vec())
-}
 
 /// What the files were last written from.
 #[derive(Default)]
@@ -78,8 +54,7 @@ impl StoreCore {
         }
         if let Some(mark) = self.engine.journal_mark().filter(|mark| saved.mark != Some(*mark))
             && let Some(inventory) = self.take_inventory(mark)
-            && let _writing = WRITING.lock()
-            && SideFile::INVENTORY.save(path, &inventory.encode_to_vec()).is_ok()
+            && side_files::save(SideFile::INVENTORY, path, &inventory).is_ok()
         {
             saved.mark = Some(mark);
         }

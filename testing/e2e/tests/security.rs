@@ -9,6 +9,7 @@ mod events;
 mod matrix;
 mod peers;
 mod quotas;
+mod rebuild;
 mod redis;
 mod redis_jobs;
 mod renewal;

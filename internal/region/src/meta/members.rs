@@ -72,6 +72,14 @@ impl MetaState {
         .collect()
     }
 
+    /// Whether the certificate for a store id belongs to a member that is not leaving, as its own or by inheritance.
+    pub fn holds_certificate(&self, member: u32, certificate_id: u32) -> bool {
+        let row = store_id(member).ok().and_then(|id| self.stores.get(&id));
+        row.is_some_and(|row| {
+            !has_begun_leaving(row) && [member, row.certificate_id].contains(&certificate_id)
+        })
+    }
+
     /// Whether a store has a replica that must be copied elsewhere before it can leave.
     pub fn has_placed_replicas(&self, store: StoreId) -> bool {
         let mut placed = self.plans.values().filter(|plan| plan.replicas != map::ALL);
@@ -86,7 +94,14 @@ impl MetaState {
             drained: row.never_served || !is_abandoned(*id, row),
             kept: row.kept.clone(),
         });
-        raft::Roster { revision, members: members.collect(), removed: removed.collect() }
+        let heirs = self.stores.iter().filter(|(_, row)| row.certificate_id != 0);
+        let certificates = heirs.map(|(id, row)| (id.get().into(), row.certificate_id)).collect();
+        raft::Roster {
+            revision,
+            members: members.collect(),
+            removed: removed.collect(),
+            certificates,
+        }
     }
 
     /// Applies a change of one member. Every change is idempotent. After an error the tables must be discarded.
@@ -209,6 +224,15 @@ impl MetaState {
         if self.id_of(&member.store_uuid).is_some() {
             return Ok(rows);
         }
+        if let Some(request) = add.request.as_ref().filter(|it| it.certificate_id != 0) {
+            self.require_wire_minor(rdb_proto::WIRE_MINOR_REBUILDS, "inherit a certificate")?;
+            if !self.holds_certificate(request.replace, request.certificate_id) {
+                return Err(refused(format!(
+                    "store {} has left, or has another certificate: use one from `flaredb cert store auto`",
+                    request.replace
+                )));
+            }
+        }
         let id = self.unused_id().ok_or_else(|| refused(ALL_IDS_USED.to_owned()))?;
         self.remove_replaced(add, &mut rows)?;
         for (lost, state) in self.stores_at(&member.address).collect::<Vec<_>>() {
@@ -318,6 +342,7 @@ fn joining_row(id: StoreId, add: &Add) -> StoreRow {
         state: MemberState::Joining.into(),
         non_voting: request.non_voting,
         replaces: request.replace,
+        certificate_id: request.certificate_id,
         ..StoreRow::default()
     }
 }

@@ -21,7 +21,7 @@ impl MemberService {
     pub fn join<'a>(
         &'a self,
         context: &'a RequestContext,
-        request: JoinRequest,
+        mut request: JoinRequest,
     ) -> BoxFuture<'a, JoinReply> {
         Box::pin(async move {
             let member = request.store.as_ref().and_then(|store| store.member.clone());
@@ -36,7 +36,26 @@ impl MemberService {
                 if request.replace_lost { " replace_lost=true" } else { "" }
             );
             let call = Call::from(Operation::Join).detail(detail).audited_if(!request.probe);
-            let call = Call { store_id: member.store_id, ..call };
+            let certificate_id = match context.credentials.identity() {
+                Some(rdb_tls::Identity::Store(id)) => u32::from(*id),
+                _ => 0,
+            };
+            // A rebuilt store keeps its certificate. Any store may probe, as it may in a handshake.
+            let tables = self.namespaces.tables();
+            let holder = match (&request.salvage, member.store_id) {
+                (Some(_), id) => id,
+                (None, 0) => {
+                    tables.id_of(&member.store_uuid).map_or(request.replace, |id| id.get().into())
+                }
+                (None, _) => 0,
+            };
+            let inherits = certificate_id != 0 && tables.holds_certificate(holder, certificate_id);
+            let is_probe = request.probe && request.salvage.is_none();
+            request.certificate_id = if inherits { certificate_id } else { 0 };
+            let call = Call {
+                store_id: if inherits || is_probe { certificate_id } else { member.store_id },
+                ..call
+            };
             let work = |deadline| async move {
                 if request.wire_major != WIRE_MAJOR {
                     return Err(refused(
@@ -47,6 +66,12 @@ impl MemberService {
                 let cluster = &self.store.context().cluster;
                 if let Some(salvage) = request.salvage {
                     cluster.check_serving()?;
+                    if inherits {
+                        tables.require_wire_minor(
+                            rdb_proto::WIRE_MINOR_REBUILDS,
+                            "rebuild a store whose certificate names its id",
+                        )?;
+                    }
                     let salvage = Some(Box::pin(self.salvage(&member, salvage, deadline)).await?);
                     return Ok(JoinReply { salvage, ..JoinReply::default() });
                 }
@@ -103,9 +128,11 @@ impl MemberService {
         check_version(&view.tables, request.store.as_ref().map_or(0, |it| it.wire_minor))?;
         let is_older =
             request.store.as_ref().is_none_or(|it| it.wire_minor < rdb_proto::WIRE_MINOR_CANCELS);
-        if is_older && view.tables.stores.values().any(|row| row.is_draining) {
+        if is_older
+            && view.tables.stores.values().any(|row| row.is_draining || row.certificate_id != 0)
+        {
             return Err(refused(
-                "a store of this release cannot join during a removal: upgrade it".to_owned(),
+                "a store of this release cannot join during a removal, or after a rebuild with TLS: upgrade it".to_owned(),
             ));
         }
         view.check_address(&member.address)?;

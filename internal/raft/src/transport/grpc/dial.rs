@@ -12,13 +12,16 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+/// A store, and the id in the certificate that it has inherited, if any.
+type Expected = (StoreId, Option<u32>);
+
 /// Makes connections to stores.
 pub trait Dial: Send + Sync + 'static {
     /// Returns a channel that connects on first use and reconnects when needed.
     fn channel(&self, endpoint: &Endpoint) -> Channel;
 
     /// Like [`Dial::channel`], but the remote end must be the given store.
-    fn channel_to(&self, _store: StoreId, endpoint: &Endpoint) -> Channel {
+    fn channel_to(&self, _store: Expected, endpoint: &Endpoint) -> Channel {
         self.channel(endpoint)
     }
 }
@@ -41,13 +44,13 @@ impl Dial for TcpWithTls {
         self.connect(None, endpoint)
     }
 
-    fn channel_to(&self, store: StoreId, endpoint: &Endpoint) -> Channel {
+    fn channel_to(&self, store: Expected, endpoint: &Endpoint) -> Channel {
         self.connect(Some(store), endpoint)
     }
 }
 
 impl TcpWithTls {
-    fn connect(&self, store: Option<StoreId>, endpoint: &Endpoint) -> Channel {
+    fn connect(&self, store: Option<Expected>, endpoint: &Endpoint) -> Channel {
         let (tls, tcp_timeout) =
             (self.0.clone(), endpoint.get_connect_timeout().unwrap_or(HANDSHAKE_TIMEOUT));
         let connector = tower::service_fn(move |uri: Uri| {
@@ -55,7 +58,7 @@ impl TcpWithTls {
             async move {
                 let address = uri.authority().map_or("", |authority| authority.as_str());
                 let connected = connect_to_store(address, store, &tls, tcp_timeout).await;
-                if let Some(store) = store {
+                if let Some((store, _)) = store {
                     tls.record_dial(store.get(), connected.as_ref().err());
                 }
                 connected.map(TokioIo::new)
@@ -68,7 +71,7 @@ impl TcpWithTls {
 
 async fn connect_to_store(
     address: &str,
-    store: Option<StoreId>,
+    store: Option<Expected>,
     tls: &Arc<Tls>,
     tcp_timeout: Duration,
 ) -> io::Result<Stream<TcpStream>> {
@@ -76,7 +79,9 @@ async fn connect_to_store(
     socket.set_nodelay(true)?;
     match Stream::connect(socket, address, tls).await? {
         (stream, Some(found @ Identity::Store(_)))
-            if store.is_none_or(|store| found.is_store(store.get().into())) =>
+            if store.is_none_or(|(store, inherited)| {
+                found.is_store(store.get().into()) || inherited.is_some_and(|id| found.is_store(id))
+            }) =>
         {
             Ok(stream)
         }

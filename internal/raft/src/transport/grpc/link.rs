@@ -157,7 +157,9 @@ impl Link {
             .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        Ok(self.dial.channel_to(self.to, &endpoint))
+        Ok(self
+            .dial
+            .channel_to((self.to, self.handshake.inherited_certificate(self.to)), &endpoint))
     }
 
     /// Releases the connection, which closes with its last stream.

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - With TLS, nothing is read from a caller without a store's certificate, and `Hello` must name that store.
+//! - With TLS, nothing is read from a caller without a store's certificate, and `Hello` must name that store,
+//!   or the member that has inherited its certificate.
 //! - Nothing is served until `Hello` is accepted. A stream without one closes after
 //!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
 //!   closes after that reply.
@@ -84,7 +85,10 @@ impl PeerService {
                 format!("{claimed} is not a store id; ids are 1 to {}", StoreId::MAX),
             ));
         };
-        if let Some(certificate_store_id) = certificate_store_id.filter(|id| *id != from.get()) {
+        let is_own = |id: u16| {
+            id == from.get() || self.handshake.inherited_certificate(from) == Some(id.into())
+        };
+        if let Some(certificate_store_id) = certificate_store_id.filter(|id| !is_own(*id)) {
             let text = format!(
                 "the caller claims to be store {from}, but has the certificate of store {certificate_store_id}"
             );
