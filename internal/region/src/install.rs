@@ -28,9 +28,10 @@ use crate::layout;
 use crate::layout::eventual as eventual_layout;
 use crate::layout::home;
 use crate::owned;
+use crate::quarantine::responses::ResponseScan;
 use crate::quarantine::{FenceScan, SnapshotCheck};
 use crate::replicas;
-use crate::state::{NamespaceState, RegionState};
+use crate::state::{FENCES_KEPT, NamespaceState, RegionState};
 use crate::switching;
 use bytes::Bytes;
 use prost::Message;
@@ -83,6 +84,8 @@ pub(crate) struct Plan {
 struct Replaced {
     /// The fence that ended this replica's eventual period, if it may hold writes that the snapshot lacks.
     fence: Option<VersionVector>,
+    /// Whether `fence` is certainly that of this replica's period, and so tells which stored responses stay valid.
+    is_fence_exact: bool,
     /// Whether this replica took part until the last seal, and so has the earlier responses.
     took_part_in_seal: bool,
     /// The source's state.
@@ -216,7 +219,14 @@ impl Installer {
                     let strong = known.mode == Mode::Strong && state.mode == Mode::Strong;
                     strong && known.last_seal() == state.last_seal()
                 });
-                let replace = Replaced { fence, took_part_in_seal, row: row.unwrap_or_default() };
+                let is_fence_exact = state.fences.len() < FENCES_KEPT
+                    || known.is_some_and(|known| state.fences[0].epoch <= known.last_seal());
+                let replace = Replaced {
+                    fence,
+                    is_fence_exact,
+                    took_part_in_seal,
+                    row: row.unwrap_or_default(),
+                };
                 replaced.insert(*namespace, replace);
             }
             let (mut dropped, mut missed_splits) = (BTreeSet::new(), Vec::new());
@@ -260,6 +270,15 @@ impl Installer {
                 mark.answered.push(namespace.0);
             }
             if let Some(fence) = replaced.fence {
+                // A first snapshot brings the source's responses instead.
+                if replaced.is_fence_exact && !plan.first {
+                    let of = (self.descriptor.as_ref(), namespace);
+                    let mut scan = ResponseScan::new(engine.as_ref(), of, &fence, &local_state)
+                        .map_err(io::Error::other)?;
+                    self.commit_batches(Durability::Written, move |view| scan.next_batch(view))
+                        .await?;
+                    mark.answered.push(namespace.0);
+                }
                 let mut fence_scan =
                     FenceScan::new(&self.descriptor, namespace, fence, &local_state);
                 // Quarantine durably before anything is deleted.

@@ -9,6 +9,7 @@
 //! - This module only reads. The caller writes the returned batches and syncs them before it deletes anything.
 //! - Every step is idempotent, so a crash between batches loses nothing.
 
+pub(crate) mod responses;
 pub mod writes;
 
 use crate::eventual::{EventualState, conflicts};

@@ -85,7 +85,7 @@ pub struct IdentifiedWrite<'a> {
     pub now: Timestamp,
 }
 
-fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow, StorageError> {
+pub(crate) fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow, StorageError> {
     raft::RequestIdRow::decode(stored).map_err(|error| {
         StorageError::corruption(format!("request_ids of region {region}"), error.to_string())
     })

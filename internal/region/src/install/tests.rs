@@ -223,6 +223,9 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
     let fence = |epoch| Fence { epoch: rdb_types::Epoch(epoch), vector: VersionVector::new() };
     let sealed =
         |fences: Vec<Fence>| NamespaceState { fences, ..NamespaceState::new(Mode::Strong) };
+    let me = StoreId::new(1).unwrap();
+    let timestamp = rdb_types::Timestamp::pack(1_900_000_000_000, 0, me).0;
+    let response = raft::RequestIdRow { timestamp, ..Default::default() };
     let write = |engine: &MemoryEngine, state: &NamespaceState, local: &EventualState| {
         let mut batch = WriteBatch::new();
         let key = layout::region_namespace(RegionId(2), namespace);
@@ -230,7 +233,7 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
         local.write_row(RegionId(2), namespace, &mut batch);
         let answer =
             layout::request_id(eventual_layout::with_top_bit(RegionId(2)), 0, namespace, b"id");
-        batch.put(Family::RequestIds, answer, &b"x"[..]);
+        batch.put(Family::RequestIds, answer, response.encode_to_vec());
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
     };
@@ -240,15 +243,21 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
     };
     let source = region(0, b'n', log_id(2, 90));
     write(&source, &sealed(vec![fence(2)]), &source_state);
-    for (local, answers, unanswered_ms) in [
-        (sealed(vec![fence(2)]), 1, 0),
+    for (local, own_writes, answers, unanswered_ms) in [
+        (sealed(vec![fence(2)]), 0, 1, 0),
         // The replica missed the whole eventual period.
-        (sealed(vec![]), 1, source_state.last_timestamp.unix_ms()),
-        // The replica was left out of the seal.
-        (NamespaceState::new(Mode::Eventual), 0, source_state.last_timestamp.unix_ms()),
+        (sealed(vec![]), 0, 1, source_state.last_timestamp.unix_ms()),
+        // The replica was left out of the seal, with or without a write beyond the fence.
+        (NamespaceState::new(Mode::Eventual), 1, 0, source_state.last_timestamp.unix_ms()),
+        (NamespaceState::new(Mode::Eventual), 0, 1, source_state.last_timestamp.unix_ms()),
     ] {
-        let engine = region(2, b'o', log_id(1, 7));
-        write(&engine, &local, &EventualState::default());
+        let engine = region(0, b'o', log_id(1, 7));
+        let vector = VersionVector::from_iter([(me, own_writes)]);
+        write(
+            &engine,
+            &local,
+            &EventualState { truncated: vector.clone(), vector, ..Default::default() },
+        );
         let mut machine = open(&engine, &MemorySpool::default()).await.unwrap();
         let installed = install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await;
         installed.unwrap();

@@ -339,9 +339,17 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     let cluster = declared_meshed("eventual", &[]).await;
     let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
+    let put_with_id = async |key: &str| {
+        let (key, value) = (bytes::Bytes::from(key.to_owned()), "of store 3".into());
+        let put = kv::PutRequest { request_id: key.clone(), key, value, ..Default::default() };
+        late.put_as(put).await.unwrap().version
+    };
+    let replicated = put_with_id("early").await;
+    holds_all(&cluster, &["early".to_owned()].into()).await;
     cluster.mesh().isolate(2);
+    let mut unreplicated = Vec::new();
     for number in 0..3 {
-        late.put(&format!("late/{number}"), "of store 3").await.unwrap();
+        unreplicated.push(put_with_id(&format!("late/{number}")).await);
     }
     let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
@@ -382,6 +390,9 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
         let read = one.get(&format!("late/{number}")).await.unwrap();
         assert_eq!(text(&read).as_deref(), Some("of store 3"));
     }
+    // The store still recognizes a retry, but never acknowledges a quarantined write again.
+    assert_eq!(put_with_id("early").await, replicated);
+    assert!(put_with_id("late/0").await > unreplicated[0]);
 }
 
 /// Regression: writes restored together became one log entry that no follower accepted, which blocked all writes to the
