@@ -500,6 +500,7 @@ impl Eventual {
                 Ok(peer_response::Body::FetchOrigins(reply))
             })),
             peer_request::Body::Reports(_) => {
+                shared.reports.lock().polled_by(from);
                 Ok(Box::pin(async move { Ok(peer_response::Body::Reports(shared.own_reports())) }))
             }
             peer_request::Body::CompareRange(compare) => Ok(Box::pin(async move {

@@ -11,6 +11,7 @@
 //!   replicas have seen a tombstone: an older write could still arrive.
 
 use super::EventualState;
+use super::outbox::Run;
 use crate::checkpoint::Checkpoint;
 use rdb_types::{Digest, Dot, Epoch, NamespaceId, Skipped, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,9 @@ const STALLED_AFTER: Duration = Duration::from_millis(400);
 
 /// An origin counts as silent if its last report is this much older than another replica's.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
+
+/// A replica that answers this many polls without sending one cannot connect to this store.
+const ONE_WAY_REPORTS: u32 = 8;
 
 /// A replica counts as responsive for this long after its last report.
 pub const RECENT: Duration = Duration::from_secs(5);
@@ -63,6 +67,8 @@ struct ReceivedReport {
     report: Report,
     /// Whether this report has triggered a sync or repair, whose effect only the next report shows.
     acted_on: bool,
+    /// The number of its reports since it last asked for this replica's.
+    since_its_poll: u32,
     applied_index: u64,
     at: Instant,
     /// An older vector, and when it was reported.
@@ -126,6 +132,7 @@ impl Reports {
                 // Keep an unreached target. Otherwise a busy replica could never be caught up with.
                 catch_up_target: old.catch_up_target.or(Some(catch_up_target)),
                 fresh_as_of: old.fresh_as_of,
+                since_its_poll: old.since_its_poll.saturating_add(1),
                 acknowledged: old.acknowledged.filter(|(_, at)| *at > requested_at),
                 acted_on: false,
                 report,
@@ -136,6 +143,7 @@ impl Reports {
                 earlier: (report.vector.clone(), requested_at),
                 catch_up_target: Some(catch_up_target),
                 fresh_as_of: None,
+                since_its_poll: 1,
                 acknowledged: None,
                 acted_on: false,
                 report,
@@ -393,6 +401,32 @@ impl Reports {
         })
     }
 
+    /// Records that a replica has asked for this one's reports, which shows that it can push too.
+    pub fn polled_by(&mut self, store: StoreId) {
+        for received in self.0.values_mut().filter_map(|it| it.by_store.get_mut(&store)) {
+            received.since_its_poll = 0;
+        }
+    }
+
+    /// The missing entries in the logs of a replica that responds, but cannot connect to this store to push them.
+    pub fn runs_to_fetch(
+        &self,
+        namespace: NamespaceId,
+        store: StoreId,
+        local: &VersionVector,
+    ) -> Vec<Run> {
+        let received = self.0.get(&namespace).and_then(|it| it.by_store.get(&store));
+        let Some(received) = received.filter(|it| it.since_its_poll >= ONE_WAY_REPORTS) else {
+            return Vec::new();
+        };
+        let Report { vector, truncated, .. } = &received.report;
+        vector
+            .iter()
+            .map(|(origin, last)| Run { namespace, origin, first: local.get(origin) + 1, last })
+            .filter(|run| run.first <= run.last && run.first > truncated.get(run.origin))
+            .collect()
+    }
+
     /// Chooses a sync source if writes missing here are no longer in any log. Also returns whether the source is itself
     /// syncing.
     pub fn sync_source(
@@ -572,6 +606,20 @@ mod tests {
         let older = Report { epoch: Epoch(0), ..report(&[(1, 5)]) };
         reports.record_report(NAMESPACE, store(3), older, 9, now);
         assert_eq!(reports.causally_stable(NAMESPACE, &local, 9, &others()), None);
+    }
+
+    #[test]
+    fn entries_are_fetched_only_from_a_replica_that_does_not_poll() {
+        let (mut reports, local) = (Reports::default(), vector(&[(1, 5), (2, 1)]));
+        let ahead = Report { truncated: vector(&[(3, 1)]), ..report(&[(1, 5), (2, 4), (3, 2)]) };
+        for _ in 0..ONE_WAY_REPORTS {
+            assert!(reports.runs_to_fetch(NAMESPACE, store(2), &local).is_empty());
+            reports.record_report(NAMESPACE, store(2), ahead.clone(), 0, Instant::now());
+        }
+        let missing = Run { namespace: NAMESPACE, origin: store(2), first: 2, last: 4 };
+        assert_eq!(reports.runs_to_fetch(NAMESPACE, store(2), &local), [missing]);
+        reports.polled_by(store(2));
+        assert!(reports.runs_to_fetch(NAMESPACE, store(2), &local).is_empty());
     }
 
     #[test]

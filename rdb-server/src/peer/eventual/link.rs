@@ -1,5 +1,5 @@
 //! Replication to one other replica: pushes entries as they are synced, polls its progress and backs off on
-//! failure.
+//! failure. If that replica cannot connect to this store, the link also fetches its entries.
 //!
 //! [`rdb_region::eventual::outbox`] selects the entries, [`rdb_region::eventual::window`] limits the bytes in
 //! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering.
@@ -7,6 +7,8 @@
 //!
 //! Invariant: only synced entries are read.
 
+use super::sealing::fetch_from;
+use super::writer::Job;
 use super::{ASLEEP_INTERVAL, POLL_SLOT_MS, Shared, report_from_wire};
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
@@ -37,11 +39,14 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a push. A push lost in a partition occupies the window for this long after the partition heals.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for a full response on a slow link.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The response to a push or a poll.
+/// The response to a push or a poll, or the end of a fetch.
 enum Completion {
+    Fetched,
     Pushed { runs: Vec<Run>, size: PushSize, reply: Result<peer_response::Body, TransportError> },
     Reports { sent_at: Instant, reply: Result<peer_response::Body, TransportError> },
 }
@@ -61,6 +66,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
     let mut synced = shared.synced.subscribe();
     let mut in_flight: FuturesUnordered<BoxFuture<'static, Completion>> = FuturesUnordered::new();
     let (mut is_polling, mut next_poll_at) = (false, Instant::now());
+    let mut is_fetching = false;
     let (mut pacer, mut slot_offset) = (shared.core.sleep.pacer(), Duration::ZERO);
     loop {
         let now = Instant::now();
@@ -96,8 +102,12 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
                 Completion::Reports { sent_at, reply } => {
                     is_polling = false;
                     next_poll_at = sent_at.max(Instant::now() - REPORT_INTERVAL) + REPORT_INTERVAL;
-                    link.on_reports(sent_at, reply);
+                    let runs = link.on_reports(sent_at, reply);
+                    if !runs.is_empty() && !std::mem::replace(&mut is_fetching, true) {
+                        in_flight.push(Box::pin(fetch(shared.clone(), to, runs)));
+                    }
                 }
+                Completion::Fetched => is_fetching = false,
             },
             // New entries matter only while a push is allowed.
             changed = synced.changed(), if link.may_push() => if changed.is_err() { return },
@@ -116,6 +126,30 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             }
         }
     }
+}
+
+/// Fetches runs and merges them like a push. Whatever fails is selected again after a later report.
+async fn fetch(shared: Arc<Shared>, from: StoreId, runs: Vec<(Epoch, Run)>) -> Completion {
+    shared.core.sleep.wake();
+    for (Epoch(epoch), run) in runs {
+        let (namespace_id, origin) = (run.namespace.0, u32::from(run.origin.get()));
+        let (mut first, last) = (run.first, run.last);
+        while first <= last && shared.core.disk_levels.local() != Level::Full {
+            let request = raft::FetchOrigins { namespace_id, epoch, origin, first, last };
+            let Ok(entries) = fetch_from(&shared, from, request, FETCH_TIMEOUT).await else {
+                break;
+            };
+            let runs = vec![OriginRun { namespace_id, epoch, origin, entries }];
+            let merged =
+                shared.do_job(|reply| Job::Push { from, runs, reply, _permit: None }).await;
+            let applied = shared.durable_state(run.namespace).vector.get(run.origin);
+            if merged.is_err() || applied < first {
+                break;
+            }
+            first = applied + 1;
+        }
+    }
+    Completion::Fetched
 }
 
 struct Link {
@@ -150,11 +184,17 @@ impl Link {
         Box::pin(async move { Completion::Reports { sent_at, reply: reply.await } })
     }
 
-    fn on_reports(&mut self, sent_at: Instant, reply: Result<peer_response::Body, TransportError>) {
+    /// Records the other replica's reports, and returns the runs to fetch from it.
+    fn on_reports(
+        &mut self,
+        sent_at: Instant,
+        reply: Result<peer_response::Body, TransportError>,
+    ) -> Vec<(Epoch, Run)> {
         let Ok(peer_response::Body::Reports(reply)) = reply else {
             // Any pushes in flight will get no response either.
-            return;
+            return Vec::new();
         };
+        let mut to_fetch = Vec::new();
         let shared = self.shared.clone();
         let mut reports = shared.reports.lock();
         for wire in &reply.reports {
@@ -184,12 +224,15 @@ impl Link {
                     "store {} holds write {remote_last} of this store in namespace {namespace}, and this disk ends at {last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace",
                     self.to
                 ).into()));
-                return;
+                return Vec::new();
             }
             self.outbox.acknowledged(namespace, &report.vector);
             reports.record_report(namespace, self.to, report, reply.applied_index, sent_at);
             reports.applied(namespace, &state.vector);
+            let runs = reports.runs_to_fetch(namespace, self.to, &state.vector);
+            to_fetch.extend(runs.into_iter().map(|run| (Epoch(wire.epoch), run)));
         }
+        to_fetch
     }
 
     fn on_push_reply(

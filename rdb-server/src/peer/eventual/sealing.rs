@@ -181,7 +181,7 @@ async fn fetch_up_to_fence(
                 first: local_last + 1,
                 last,
             };
-            let entries = fetch_from(shared, holder, fetch).await?;
+            let entries = fetch_from(shared, holder, fetch, TIMEOUT).await?;
             run_seal_job(
                 shared,
                 namespace,
@@ -194,10 +194,12 @@ async fn fetch_up_to_fence(
     Ok(())
 }
 
-async fn fetch_from(
+/// Fetches the first entries of a range, at least one.
+pub(super) async fn fetch_from(
     shared: &Shared,
     holder: StoreId,
     fetch: FetchOrigins,
+    timeout: Duration,
 ) -> Result<Vec<Bytes>, Error> {
     let failed = |why: String| {
         Error::new(
@@ -206,7 +208,7 @@ async fn fetch_from(
         )
     };
     let request = peer_request::Body::FetchOrigins(fetch);
-    let reply = shared.core.transport.call(holder, Lane::Origins, shared.region, request, TIMEOUT);
+    let reply = shared.core.transport.call(holder, Lane::Origins, shared.region, request, timeout);
     match reply.await {
         Ok(peer_response::Body::FetchOrigins(reply)) if !reply.entries.is_empty() => {
             Ok(reply.entries)
@@ -216,7 +218,7 @@ async fn fetch_from(
     }
 }
 
-/// Serves origin log entries to another participant of the same seal.
+/// Serves origin log entries to another replica in the same epoch.
 pub(super) fn serve_fetch(
     shared: &Shared,
     fetch: &FetchOrigins,

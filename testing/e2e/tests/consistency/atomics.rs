@@ -53,6 +53,10 @@ async fn increments_on_both_sides_of_a_partition_add_up() {
     for store in &stores {
         assert_eq!(store.get(NAME, "n", ReadOptions::default()).await.unwrap().value, "107");
     }
+    // The others fetch the writes of a store that cannot connect to them.
+    cluster.mesh().mute(0);
+    assert_eq!(add(&stores[0], 1).await, 108);
+    converge(&cluster, id).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
