@@ -22,7 +22,7 @@ use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::collection::Kind;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, Timestamp, VersionVector};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -83,6 +83,7 @@ impl Region {
             token: visibility.token,
             since: visibility.since,
             complete_through: visibility.complete_through,
+            has_session: !options.session.is_empty(),
             bound_computed_at: Instant::now(),
             peer: route.peer,
         })
@@ -139,6 +140,8 @@ pub(crate) struct Part {
     since: Option<Epoch>,
     /// See `Visibility::complete_through`.
     complete_through: Option<VersionVector>,
+    /// Whether the request carried a session token.
+    has_session: bool,
     /// The time at which the receipt's staleness bound was computed.
     bound_computed_at: Instant,
 }
@@ -151,7 +154,8 @@ impl Part {
         let Some(complete_through) = &self.complete_through else {
             return true;
         };
-        let origin = record.timestamp.store();
+        // This store's own writes are always in order.
+        let origin = record.timestamp.store().filter(|origin| *origin != self.peer.store_id());
         origin.is_none_or(|origin| record.origin_sequence <= complete_through.get(origin))
     }
 }
@@ -300,9 +304,18 @@ impl ScanCursor {
             if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > PAGE_BYTES {
                 return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
+            let is_covered = part.may_advance_token(&record);
+            if part.has_session && !is_covered {
+                // The session could otherwise read an older value of this key on another store.
+                let text = format!(
+                    "store {} is running an anti-entropy sync; ask another one or try again",
+                    part.peer.store_id()
+                );
+                return Err(Error::new(Reason::StaleReplica, text).with("region", part.peer.home()));
+            }
             // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
             // counts as a read.
-            page.token.saw(&record, part.since.filter(|_| part.may_advance_token(&record)));
+            page.token.saw(&record, part.since.filter(|_| is_covered));
             if !is_live {
                 page.hidden_version = page.hidden_version.max(record.timestamp.0);
                 continue;

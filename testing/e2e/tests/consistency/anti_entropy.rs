@@ -1,6 +1,6 @@
 //! Anti-entropy sync, for a replica that needs writes which no origin log holds any more.
 
-use rdb_e2e::calls::LONG_TIMEOUT;
+use rdb_e2e::calls::{LONG_TIMEOUT, refused};
 use rdb_e2e::cluster::{Cluster, DATA};
 use rdb_e2e::eventual::{NAME, agree, at, converge, create, report, value};
 use rdb_e2e::modes::{STRONG, request, update};
@@ -9,6 +9,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::{Policies, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;
 use std::time::Duration;
+use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_writes() {
@@ -184,8 +185,15 @@ async fn one_sync_is_enough_although_far_more_than_the_log_limit_is_written_mean
 async fn a_sync_continues_from_another_store_when_its_source_dies() {
     let (mut cluster, id) = syncing(3).await;
     cluster.kill(0);
+    // A scan's token cannot cover the records of an unfinished sync, so a session does not see them.
+    let partial = at(&cluster, 2).await;
+    let mut scan = kv::ScanRequest { limit: 1, ..Default::default() };
+    let (_, receipts) = partial.scan(scan.clone()).await.unwrap();
+    scan.read.get_or_insert_default().session = receipts[0].session.clone();
+    refused(partial.scan(scan.clone()).await).is(Code::Unavailable, "STALE_REPLICA");
     cluster.mesh().heal();
     cluster.says(2, "anti-entropy sync complete").await;
+    partial.scan(scan).await.unwrap();
     let [second, third] =
         [report(&cluster, 1, id).await.unwrap(), report(&cluster, 2, id).await.unwrap()];
     assert_eq!((third.keys, third.vector, third.digest), (MANY, second.vector, second.digest));
