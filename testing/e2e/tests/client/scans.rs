@@ -48,6 +48,17 @@ async fn interrupted_scan_resumes_after_the_last_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_resumed_scan_carries_what_its_session_has_seen() {
+    let (net, client) = Net::with(&["a"], options());
+    net.fill(&["a", "b", "c"]);
+    net.state().receipt.get_or_insert_default().session = "seen".into();
+    net.state().scan_breaks.push_back(1);
+    keys(&client.session(), ScanOptions::default()).await.unwrap();
+    let resumed = net.state().scans[1].clone();
+    assert_eq!(resumed.read.unwrap().session, "seen");
+}
+
+#[tokio::test(start_paused = true)]
 async fn scan_that_cannot_resume_ends_with_its_error() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c"]);
