@@ -117,7 +117,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
-/// | 8 | cancelling splits and removals |
+/// | 8 | cancelling splits and removals, and retries across a change of the default TTL |
 pub const WIRE_MINOR: u32 = 8;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -137,6 +137,8 @@ pub const WIRE_MINOR_COLLECTIONS: u32 = 7;
 pub const WIRE_MINOR_PLACEMENT: u32 = 7;
 /// The first minor version whose stores can cancel a split or a removal.
 pub const WIRE_MINOR_CANCELS: u32 = 8;
+/// The first minor version whose stores apply `WriteOp.has_default_ttl`.
+pub const WIRE_MINOR_DEFAULT_TTL: u32 = 8;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

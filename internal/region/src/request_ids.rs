@@ -55,10 +55,14 @@ pub enum Known {
 
 /// Hashes a write to 64 bits, to distinguish a retry from a reuse of the id for another write.
 pub fn fingerprint(op: &raft::WriteOp) -> u64 {
+    fingerprint_with(op, if op.has_default_ttl { 0 } else { op.ttl_ms })
+}
+
+fn fingerprint_with(op: &raft::WriteOp, ttl_ms: i64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&(op.kind as u64).to_le_bytes());
     hash.update(&op.expected_version.to_le_bytes());
-    hash.update(&op.ttl_ms.to_le_bytes());
+    hash.update(&ttl_ms.to_le_bytes());
     hash.update(&(op.key.len() as u64).to_le_bytes());
     hash.update(&op.key);
     hash.update(&op.value);
@@ -79,6 +83,8 @@ pub struct IdentifiedWrite<'a> {
     pub namespace: NamespaceId,
     /// The write's [`fingerprint`].
     pub fingerprint: u64,
+    /// The write itself, unless only its fingerprint is known.
+    pub op: Option<&'a raft::WriteOp>,
     /// The request id.
     pub id: &'a RequestId,
     /// The timestamp that the write gets if it is new.
@@ -92,6 +98,12 @@ pub(crate) fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow,
 }
 
 impl IdentifiedWrite<'_> {
+    /// Whether a stored fingerprint is this write's. One from before wire minor 8 includes the default TTL.
+    fn matches(&self, stored: u64) -> bool {
+        stored == self.fingerprint
+            || self.op.is_some_and(|op| stored == fingerprint_with(op, op.ttl_ms))
+    }
+
     fn key(&self, generation: u64) -> Bytes {
         layout::request_id(self.region, generation, self.namespace, self.id.as_bytes())
     }
@@ -162,7 +174,7 @@ impl IdTable {
                     None => continue,
                 },
             };
-            if row.fingerprint != write.fingerprint {
+            if !write.matches(row.fingerprint) {
                 return Ok(Err(Error::invalid(
                     "request_id",
                     "this request id was already used for another write; use a fresh id for every write, and reuse one only to retry the same request",

@@ -137,6 +137,7 @@ impl Peer {
             region: self.home(),
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
+            op: Some(op),
             id: &id,
             now: Timestamp::ZERO,
         };

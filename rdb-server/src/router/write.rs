@@ -8,6 +8,7 @@ use crate::region::{Paused, Receipts, Region, Results, Written};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
+use rdb_proto::WIRE_MINOR_DEFAULT_TTL;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_request::retry::{Effect, Policy, no_answer};
@@ -58,7 +59,13 @@ impl Router {
         receipts: Receipts,
         policy: Policy,
     ) -> Results<Written> {
-        let ops = ops.into_iter().map(|(op, seen_epoch)| WriteOp { seen_epoch, ..op }).collect();
+        let marks_ttl = row.policies.as_ref().is_some_and(|policies| policies.ttl_ms != 0)
+            && self.namespaces.tables().require_wire_minor(WIRE_MINOR_DEFAULT_TTL, "").is_ok();
+        let ops = Vec::from_iter(ops.into_iter().map(|(op, seen_epoch)| WriteOp {
+            seen_epoch,
+            has_default_ttl: marks_ttl && op.ttl_ms == 0,
+            ..op
+        }));
         let is_within_quota = row.shard.is_some() || (row.quota.is_some() && self.is_local(row));
         self.call(
             shard,

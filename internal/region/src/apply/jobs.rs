@@ -32,7 +32,14 @@ impl Applier<'_> {
                 continue;
             };
             let fingerprint = fingerprint(&job_write(namespace, &job.id));
-            let asked = IdentifiedWrite { region, namespace, fingerprint, id: &id, now: timestamp };
+            let asked = IdentifiedWrite {
+                region,
+                namespace,
+                fingerprint,
+                op: None,
+                id: &id,
+                now: timestamp,
+            };
             let result = Applied { txn: job.result.clone(), ..Applied::default() };
             self.state.ids.record_result(
                 &mut self.batch,

@@ -383,3 +383,25 @@ mod restore;
 mod split;
 mod switch;
 mod txn;
+
+#[test]
+fn only_an_explicit_ttl_distinguishes_requests() {
+    // The TTL of each attempt, and whether it is marked as the default.
+    for (first, retry, is_same) in [
+        ((5000, true), (9000, true), true),
+        ((5000, true), (0, false), true),
+        ((5000, false), (9000, false), false),
+        // The cluster was upgraded in between.
+        ((5000, false), (5000, true), true),
+    ] {
+        let mut region = Region::new();
+        let attempt = |(ttl_ms, has_default_ttl)| WriteOp {
+            ttl_ms,
+            has_default_ttl,
+            ..with_id(put(b"k", b"v"), b"id")
+        };
+        region.write(0, attempt(first)).unwrap();
+        let replayed = region.write(1, attempt(retry)).ok().map(|applied| applied.replayed);
+        assert_eq!(replayed, is_same.then_some(true), "{first:?}, {retry:?}");
+    }
+}

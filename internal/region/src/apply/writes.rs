@@ -72,6 +72,7 @@ impl Applier<'_> {
             region,
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
+            op: Some(op),
             id,
             now: timestamp,
         });

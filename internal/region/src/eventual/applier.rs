@@ -323,6 +323,7 @@ impl<'a> EventualApplier<'a> {
                 region: layout::with_top_bit(self.region),
                 namespace,
                 fingerprint: entry.fingerprint,
+                op: None,
                 id: &id,
                 now: timestamp,
             };

@@ -532,6 +532,7 @@ fn an_id_that_skips_its_row_is_still_found_in_the_raft_log() {
         region: REGION,
         namespace: NAMESPACE,
         fingerprint: fingerprint(&op),
+        op: None,
         id: &id,
         now: timestamp(0, 2),
     };

@@ -42,6 +42,7 @@ impl Eventual {
             region: layout::with_top_bit(self.0.home),
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
+            op: Some(op),
             id: &id,
             now: Timestamp::ZERO,
         };
@@ -107,6 +108,7 @@ impl PastResponses {
                 region,
                 namespace: self.namespace,
                 fingerprint: fingerprint(op),
+                op: Some(op),
                 id: &id,
                 now: Timestamp::ZERO,
             };

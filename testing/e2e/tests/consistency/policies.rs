@@ -1,8 +1,9 @@
 //! Concurrent updates of different policies all take effect.
 
 use rdb_client::PolicyChange;
-use rdb_e2e::calls::{channel, refused};
+use rdb_e2e::calls::{Plain, channel, refused};
 use rdb_e2e::cluster::Cluster;
+use rdb_proto::kv::PutRequest;
 use rdb_proto::raft::UpdateNamespaceRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_testkit::http;
@@ -13,6 +14,9 @@ async fn concurrent_updates_of_different_policies_lose_nothing() {
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client();
     let (first, second) = (client.on_endpoint(0), client.on_endpoint(1));
+    let plain = Plain::on(&cluster, 0).await;
+    let put = PutRequest { key: "k".into(), request_id: "id".into(), ..Default::default() };
+    let version = plain.put_as(put.clone()).await.unwrap().version;
     for round in 1..=20u64 {
         let value = round * 100_000;
         let (mut ttl, mut lag) = (PolicyChange::default(), PolicyChange::default());
@@ -32,6 +36,7 @@ async fn concurrent_updates_of_different_policies_lose_nothing() {
         let values = [now.ttl_ms as u64, now.max_lag_ms as u64, now.conflict_log_bytes];
         assert_eq!(values, [value; 3]);
     }
+    assert_eq!(plain.put_as(put).await.unwrap().version, version, "a retry under another TTL");
 
     let unknown =
         UpdateNamespaceRequest { name: "default".into(), policies: None, only: vec!["ttl".into()] };

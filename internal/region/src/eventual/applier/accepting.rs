@@ -81,6 +81,7 @@ impl EventualApplier<'_> {
             region: layout::with_top_bit(self.region),
             namespace,
             fingerprint: request_fingerprint,
+            op: Some(op),
             id,
             now: timestamp,
         });

@@ -98,6 +98,7 @@ impl EventualApplier<'_> {
                 region,
                 namespace,
                 fingerprint: response.fingerprint,
+                op: None,
                 id: &id,
                 now: Timestamp(response.timestamp),
             };
