@@ -23,7 +23,7 @@ use rdb_proto::raft::{
     peer_response,
 };
 use rdb_raft::transport::{Lane, TransportError};
-use rdb_region::eventual::{EventualState, conflicts};
+use rdb_region::eventual::{EventualState, Report, conflicts};
 use rdb_region::layout::data_range;
 use rdb_request::admission::AdmissionLimiter;
 use rdb_runtime::disk_space::Level;
@@ -225,6 +225,10 @@ pub(super) async fn sync_from(
     let range = local_range(shared, namespace);
     let sync_session = SyncSession { shared, from, namespace, epoch: served.epoch };
     let before = shared.state(namespace);
+    // Only a strong namespace trims a list or a stream, so a source that has swept once has no trimmed rows in this epoch.
+    let has_swept = |report: &Report| report.epoch == served.epoch && !report.is_sweeping;
+    let restores_read_only = reason == SyncReason::Repair
+        && shared.reports.lock().of(namespace, from).is_some_and(has_swept);
     let mut synced_range = SyncedRange::default();
     let mut start: Option<Bytes> = None;
     let mut initial_vector: Option<VersionVector> = None;
@@ -273,7 +277,9 @@ pub(super) async fn sync_from(
         start = if reply.more { Some(reply.resume) } else { next };
         let mut synced_bound = source_vector.clone();
         synced_bound.join(&beyond);
-        sync_session.merge(SyncPiece::Records { records, source_vector, beyond }).await?;
+        sync_session
+            .merge(SyncPiece::Records { records, source_vector, beyond, restores_read_only })
+            .await?;
         if start.is_none() {
             if reason != SyncReason::Repair {
                 sync_session.conflicts(&before.vector, &synced_bound).await?;

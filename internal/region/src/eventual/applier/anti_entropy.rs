@@ -10,7 +10,7 @@ use crate::request_ids::IdentifiedWrite;
 use bytes::Bytes;
 use rdb_proto::raft::read_request_ids_reply;
 use rdb_storage::{Family, StorageError};
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, parse_row_key};
 use rdb_types::{GlobalKey, NamespaceId, Record, RequestId, StoreId, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
@@ -43,6 +43,42 @@ impl EventualApplier<'_> {
             self.merge_synced_record(namespace, &key, record, &Source::Sync { source_vector })?;
         }
         Ok(true)
+    }
+
+    /// Restores the headers and rows of lists and streams that this replica has lost. Every replica began the period with
+    /// them. The source must have finished its sweeps, because trimmed rows look like any others until then.
+    ///
+    /// # Errors
+    /// A read failed or returned corrupt data.
+    pub fn restore_read_only(
+        &mut self,
+        namespace: NamespaceId,
+        records: &[(Bytes, Record)],
+        source_vector: &VersionVector,
+    ) -> Result<(), StorageError> {
+        if self.state(namespace).is_none_or(|state| !state.may_merge(source_vector)) {
+            return Ok(());
+        }
+        self.checkpoints.close();
+        let is_read_only = |it: &Record| it.kind.is_collection() && !it.kind.merges();
+        for (key, record) in records {
+            let is_wanted = match parse_row_key(key).filter(|_| record.kind == Kind::Row) {
+                Some((owner, _)) => {
+                    let owner = self.record(&GlobalKey::new(namespace, &owner))?;
+                    let state = self.merge_state_of(namespace, owner.as_ref())?;
+                    // A newer row belongs to a collection that has replaced this one on the source.
+                    owner.as_ref().is_some_and(is_read_only)
+                        && record.timestamp > state.hidden_through()
+                        && record.timestamp <= state.added.timestamp
+                }
+                None => is_read_only(record),
+            };
+            let global = GlobalKey::new(namespace, key);
+            if is_wanted && self.record(&global)?.is_none() {
+                self.replace(global, None, Some(record.clone()));
+            }
+        }
+        Ok(())
     }
 
     fn merge_synced_record(

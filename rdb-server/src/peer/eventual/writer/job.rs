@@ -87,7 +87,13 @@ pub(in crate::peer::eventual) enum Job {
 /// The pieces of an anti-entropy sync, in the order that they arrive.
 pub(in crate::peer::eventual) enum SyncPiece {
     /// Records. `source_vector` is the source's version vector, and `beyond` bounds any later writes among them.
-    Records { records: Vec<StoredRecord>, source_vector: VersionVector, beyond: VersionVector },
+    /// `restores_read_only` is set if they may also repair lists and streams.
+    Records {
+        records: Vec<StoredRecord>,
+        source_vector: VersionVector,
+        beyond: VersionVector,
+        restores_read_only: bool,
+    },
     /// The source's conflicts. `vector_before` is the local vector before the sync, and `synced_bound` bounds the writes among the
     /// synced records.
     Conflicts { rows: Vec<ConflictRow>, vector_before: VersionVector, synced_bound: VersionVector },

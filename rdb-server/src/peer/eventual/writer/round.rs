@@ -82,8 +82,13 @@ impl Round<'_, '_> {
                     return Ok(Err(self.switching_error(*namespace)));
                 }
                 let merged = match piece {
-                    SyncPiece::Records { records, source_vector, beyond } => {
-                        self.merge_synced_page(*namespace, records, (source_vector, beyond))?
+                    SyncPiece::Records { records, source_vector, beyond, restores_read_only } => {
+                        self.merge_synced_page(
+                            *namespace,
+                            records,
+                            (source_vector, beyond),
+                            *restores_read_only,
+                        )?
                     }
                     SyncPiece::Conflicts { rows, vector_before, synced_bound } => Ok(self
                         .applier
@@ -516,6 +521,7 @@ impl Round<'_, '_> {
         namespace: NamespaceId,
         records: &[StoredRecord],
         (source_vector, beyond): (&VersionVector, &VersionVector),
+        restores_read_only: bool,
     ) -> Result<Result<(), Error>, StorageError> {
         let mut decoded = Vec::with_capacity(records.len());
         for stored in records {
@@ -538,6 +544,9 @@ impl Round<'_, '_> {
                 )));
             }
             decoded.push((stored.key.clone(), record));
+        }
+        if restores_read_only {
+            self.applier.restore_read_only(namespace, &decoded, source_vector)?;
         }
         if !self.applier.merge_synced(namespace, decoded, source_vector, beyond)? {
             return Ok(Err(Error::new(

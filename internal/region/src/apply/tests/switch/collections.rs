@@ -3,6 +3,7 @@
 use super::*;
 use crate::apply::tests::collections::{commit, create, hash};
 use crate::eventual::applier::expired_collections;
+use rdb_proto::kv::ValueType;
 
 impl Replica {
     /// An eventual replica with a hash `h` of 2,500 rows that expires at 100, and a hash `kept` of two.
@@ -90,4 +91,46 @@ fn a_sweep_continues_after_a_switch_to_eventual() {
     assert!(replica.local().unswept_rows > 0);
     replica.sweep();
     assert_eq!((replica.region.rows_and_markers(), replica.local().bytes), ((vec![], 0), 0));
+}
+
+#[test]
+fn a_repair_restores_a_lost_list_or_stream_but_not_a_deleted_one() {
+    for kind in [ValueType::List, ValueType::Stream] {
+        let with_rows = |rows: Option<u32>| {
+            let mut replica = Replica::strong();
+            replica.write(0, create("kept", 1));
+            if let Some(rows) = rows {
+                let write =
+                    raft::CollectionWrite { r#type: kind.into(), ..hash("q", true, 0..rows) };
+                replica.write(1, commit(write, 3, None));
+            }
+            replica.open();
+            replica
+        };
+        let source = with_rows(Some(3));
+        let all = KeyRange::from(GlobalKey::namespace_start(ONE));
+        let records =
+            Vec::from_iter(sweep::stored(&source.region.engine, &all).map(Result::unwrap));
+        let repair = |replica: &mut Replica| {
+            let vector = VersionVector::new();
+            replica.with_applier(|applier| {
+                applier.restore_read_only(ONE, &records, &vector).unwrap();
+                applier.merge_synced(ONE, records.clone(), &vector, &vector).unwrap();
+            });
+            replica.sweep();
+        };
+        for mut replica in [None, Some(1)].map(with_rows) {
+            repair(&mut replica);
+            assert_eq!(replica.local().digest, source.local().digest);
+            replica.write_here(5, op(Kind::Delete, b"q", b""));
+            repair(&mut replica);
+            assert_eq!(replica.region.rows_and_markers(), (vec![0], 0));
+            replica.with_applier(|applier| {
+                let stable = applier.state(ONE).unwrap().vector.clone();
+                applier.collect_garbage(ONE, &stable).unwrap();
+            });
+            repair(&mut replica);
+            assert_eq!(replica.region.get(b"q"), None);
+        }
+    }
 }
