@@ -36,13 +36,19 @@ use rdb_region::eventual::reports::is_lost;
 use rdb_region::members::stores_to_wire;
 use rdb_region::state::NamespaceState;
 use rdb_region::switching::Members;
-use rdb_types::{Digest, Epoch, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector};
+use rdb_types::{
+    Digest, Dot, Epoch, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of writes that a replica may lack when a seal begins: a few milliseconds' worth.
 pub(crate) const DRAINED_WRITES: u64 = 2000;
 /// The size limit of those writes. A disk can store this much within the seal timeout.
 pub(crate) const DRAINED_BYTES: u64 = 16 << 20;
+
+/// The drain rounds after which an optional participant is left out if none of its writes has replicated.
+/// They take at least 2.5 s, and must fit in the default `switch_timeout`.
+const STALLED_ROUNDS: u32 = 250;
 
 /// A replica's report of its synced state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -115,7 +121,29 @@ impl Facts<'_> {
             self.desired.target == Mode::Strong && self.desired.accept_missing.contains(store);
         for_switch || self.state.fence_due.iter().any(|missing| missing.contains(store))
     }
+
+    /// Finds the writes that only optional participants hold.
+    fn unreplicated<'r>(
+        &self,
+        reports: impl Iterator<Item = (&'r StoreId, &'r ReplicaReport)>,
+    ) -> Unreplicated {
+        let (optional, required): (Vec<_>, Vec<_>) =
+            reports.partition(|(store, _)| self.may_leave_out(store));
+        let mut found = Unreplicated::new();
+        for (store, held) in optional {
+            for (origin, last) in held.vector.iter() {
+                let replicated = required.iter().map(|(_, it)| it.vector.get(origin)).max();
+                let first =
+                    replicated.filter(|it| *it < last).map(|it| Dot { origin, sequence: it + 1 });
+                found.extend(first.map(|first| (*store, first)));
+            }
+        }
+        found
+    }
 }
+
+/// Optional participants, each with the first write of an origin that it holds and no required participant does.
+type Unreplicated = Vec<(StoreId, Dot)>;
 
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
@@ -159,8 +187,13 @@ pub struct SwitchMachine {
     /// The backlog seen in the last round, for progress reports.
     remaining_writes: u64,
     waiting_for: BTreeMap<StoreId, String>,
-    /// Optional participants that responded but then failed a seal. The next seal excludes them.
+    /// Optional participants that responded but then failed a seal, or whose writes do not replicate. The next seal
+    /// excludes them.
     excluded: BTreeSet<StoreId>,
+    /// The writes that the drain or the current promises wait for.
+    unreplicated: Unreplicated,
+    /// The number of drain rounds in which they have stayed the same.
+    stalled_rounds: u32,
 }
 
 impl SwitchMachine {
@@ -172,6 +205,7 @@ impl SwitchMachine {
                 self.excluded.clear();
             }
             self.epoch_and_attempt = epoch_and_attempt;
+            self.unreplicated.clear();
             self.phase = Phase::Idle;
         }
         if self.phase != Phase::Idle || facts.is_complete() {
@@ -343,14 +377,16 @@ impl SwitchMachine {
         facts: Facts<'_>,
         answers: BTreeMap<StoreId, Result<ReplicaReport, String>>,
     ) -> Vec<Effect> {
-        let logs = || {
-            let held = answers.values().flatten();
-            held.map(|held| (&held.vector, &held.truncated))
-        };
+        self.excluded.retain(|store| facts.may_leave_out(store));
+        let included = answers.iter().filter(|(store, _)| !self.excluded.contains(store));
+        let included = Vec::from_iter(
+            included.filter_map(|(store, answer)| Some((store, answer.as_ref().ok()?))),
+        );
+        let logs = || included.iter().map(|(_, held)| (&held.vector, &held.truncated));
         let sizes = answers.values().flatten().map(|held| held.entry_bytes);
         let entry_bytes = sizes.max().unwrap_or_default();
         let (mut all_writes, mut skipped) = (VersionVector::new(), Skipped::default());
-        for held in answers.values().flatten() {
+        for (_, held) in &included {
             all_writes.join(&held.vector);
             skipped.join(&held.skipped);
         }
@@ -392,6 +428,12 @@ impl SwitchMachine {
         }
         self.remaining_writes = missing;
         if !self.waiting_for.is_empty() {
+            // A store that is down or syncing shows no progress for reasons of its own.
+            let is_receiving = |store| answers[store].as_ref().is_ok_and(|held| !held.partial);
+            let are_receiving = self.waiting_for.keys().all(is_receiving);
+            self.exclude_if_stalled(
+                facts.unreplicated(included.into_iter().filter(|_| are_receiving)),
+            );
             return Vec::new();
         }
         // A store that failed in an earlier seal is tried again if there is no quorum without it.
@@ -402,6 +444,15 @@ impl SwitchMachine {
         }
         let begin = BeginSeal { accept_missing: stores_to_wire(&left_out) };
         self.propose(facts, Step::BeginSeal(begin))
+    }
+
+    fn exclude_if_stalled(&mut self, unreplicated: Unreplicated) {
+        let is_stalled = !unreplicated.is_empty() && unreplicated == self.unreplicated;
+        self.stalled_rounds = if is_stalled { self.stalled_rounds + 1 } else { 0 };
+        if self.stalled_rounds >= STALLED_ROUNDS {
+            self.excluded.extend(unreplicated.iter().map(|(store, _)| *store));
+        }
+        self.unreplicated = unreplicated;
     }
 
     /// Handles a complete round of a seal, in which no participant accepts writes.
@@ -426,6 +477,11 @@ impl SwitchMachine {
                     self.waiting_for.insert(store, why);
                 }
             }
+        }
+        let unreplicated = std::mem::take(&mut self.unreplicated);
+        if held.keys().all(|store| facts.may_leave_out(store)) {
+            // No required participant could fetch these writes for its promise.
+            self.excluded.extend(unreplicated.into_iter().map(|(store, _)| store));
         }
         if !self.waiting_for.is_empty() {
             return Vec::new();
@@ -480,6 +536,7 @@ impl SwitchMachine {
                 })
             })
             .collect();
+        self.unreplicated = facts.unreplicated(held.iter());
         let polled = held.keys().copied().collect();
         self.ask(facts, polled, Some((fence, cutoff_ms, holders)))
     }

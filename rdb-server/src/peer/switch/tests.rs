@@ -302,6 +302,48 @@ fn optional_store_that_failed_is_left_out_of_the_next_seal() {
     );
 }
 
+#[test]
+fn optional_store_whose_writes_nobody_can_fetch_is_left_out_of_the_next_seal() {
+    let ahead = || held(&[(1, 9), (3, 1)], 0);
+    let report = |region: &mut Region| {
+        region.answer(1, held(&[(1, 9)], 0));
+        region.answer(2, held(&[(1, 9)], 0));
+        region.answer(3, ahead());
+    };
+    for (is_optional, has_fetched, participants) in
+        [(true, false, 2), (true, true, 3), (false, false, 3)]
+    {
+        let mut region = sealing();
+        region.desired.accept_missing.extend(is_optional.then(|| store(3)));
+        report(&mut region);
+        region.answer(1, Err("clock skew".into()));
+        region.answer(2, if has_fetched { ahead() } else { Err("clock skew".into()) });
+        region.answer(3, ahead());
+        region.on_seal_timeout();
+        region.advance();
+        report(&mut region);
+        assert_eq!(region.state.sealing.unwrap().participants.len(), participants);
+    }
+}
+
+#[test]
+fn optional_store_whose_backlog_does_not_shrink_is_left_out() {
+    for (is_optional, per_round, participants) in
+        [(true, 0, Some(2)), (true, 1, None), (false, 0, None)]
+    {
+        let mut region = Region::new(Mode::Eventual, Mode::Strong);
+        region.desired.accept_missing.extend(is_optional.then(|| store(3)));
+        for round in 0..u64::from(STALLED_ROUNDS) + 2 {
+            assert!(region.state.sealing.is_none());
+            region.advance();
+            region.answer(1, held(&[(3, 1 + round * per_round)], 0));
+            region.answer(2, held(&[(3, 1)], 0));
+            region.answer(3, held(&[(3, 9000)], 0));
+        }
+        assert_eq!(region.state.sealing.map(|it| it.participants.len()), participants);
+    }
+}
+
 /// A region that is being sealed, whose participants have been asked.
 fn sealing() -> Region {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
