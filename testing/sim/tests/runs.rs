@@ -218,3 +218,12 @@ fn a_forwarded_retry_is_applied_once_whatever_its_id() {
     );
     assert!(is_ok, "{text}");
 }
+
+/// A leader without a quorum answered a job only at the deadline of a later job in its batch.
+#[test]
+fn a_batched_job_keeps_its_own_deadline() {
+    let (is_ok, text) = simulator(
+        "run --seed 4171 --stores 6 --only --with placement,shards,journal,collections,switches,members,deletions,partitions,crashes,disk-faults,lost-region",
+    );
+    assert!(is_ok, "{text}");
+}

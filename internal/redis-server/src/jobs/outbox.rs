@@ -67,8 +67,15 @@ impl Redis {
         timeout: Duration,
     ) -> Result<Answer, Error> {
         if job.placement() != Placement::Shared || self.store.is_leader(shard) {
-            let mut outcomes =
-                self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered).await?;
+            let is_batched = job.placement() != Placement::Alone && job.waiter == 0;
+            let sent = self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered);
+            let mut outcomes = match is_batched {
+                // A batch runs until the latest deadline of its jobs.
+                true => tokio::time::timeout(timeout, sent)
+                    .await
+                    .map_err(|_| rdb_request::retry::no_answer())??,
+                false => sent.await?,
+            };
             return answer_of(outcomes.pop(), Phase::Replication);
         }
         let (answer, answered) = oneshot::channel();
