@@ -192,7 +192,8 @@ impl Client {
         // Wait longer than the store's deadline, so that a late response is detected.
         let result = self.env.net.call(store, CALL_TIMEOUT * 2, operation).await;
         let error = result.as_ref().err();
-        if !error.is_some_and(|error| error.disconnected) {
+        // `timed_scan` checks each page instead.
+        if !what.ends_with("scan") && !error.is_some_and(|error| error.disconnected) {
             self.check_deadline(what, began, CALL_TIMEOUT);
         }
         self.trace_call(format_args!("{what} at store {store}"), error.map(|error| &*error.reason));

@@ -6,7 +6,7 @@
 //!
 //! Every written value is a unique number.
 
-use super::requests::{delete, get, key, number, put, scan};
+use super::requests::{delete, get, key, number, put, timed_scan};
 use crate::client::{Client, Profile, Target, Workload};
 use crate::client_network::{CallError, Operation};
 use crate::clock::{ANY_TIME_MS, EPOCH_MS};
@@ -408,7 +408,8 @@ impl Eventual {
             read: Some(self.options(&at)),
             ..Default::default()
         };
-        let Ok(pages) = self.call(client, store, "session scan", scan(message)).await else {
+        let scan = timed_scan(message, client.env.findings.clone());
+        let Ok(pages) = self.call(client, store, "session scan", scan).await else {
             return;
         };
         for page in pages {

@@ -14,10 +14,8 @@ use crate::workload::registers::{
 use crate::workload::requests::{key, number};
 use crate::workload::strong;
 use bytes::Bytes;
-use futures::StreamExt;
 use rand::RngExt;
 use rdb_check::Op;
-use rdb_client::proto::kv;
 use rdb_client::{
     Change, Client, ClientError, ClientOptions, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WriteOptions,
@@ -225,18 +223,12 @@ impl Library {
             reverse: caller.rng.random_bool(0.3),
             ..ScanOptions::default()
         };
-        // Only the deadline is checked. The final reads check the contents.
-        let _ = self.call(caller, "scan", scan(&caller.env.net, options)).await;
+        // Only each page's deadline is checked. The final reads check the contents.
+        let mut pages = caller.env.net.scan_pages(PUTS_NAMESPACE, options);
+        while let Ok(Some(_)) =
+            self.call(caller, "scan", async { pages.next().await.transpose() }).await
+        {}
     }
-}
-
-async fn scan(client: &Client, options: ScanOptions) -> Result<Vec<kv::KeyValue>, ClientError> {
-    let mut pages = client.scan(PUTS_NAMESPACE, options);
-    let mut found = Vec::new();
-    while let Some(entry) = pages.next().await {
-        found.push(entry?);
-    }
-    Ok(found)
 }
 
 fn put_options(id: Option<&Bytes>) -> PutOptions {

@@ -1,10 +1,13 @@
 //! Builds calls to a store's service, and encodes numbers as keys and values.
 
+use crate::client::CALL_TIMEOUT;
 use crate::client_network::Operation;
+use crate::invariants::{Findings, in_time};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use rdb_proto::kv;
 use rdb_server::api::{Caller, RequestContext};
+use tokio::time::Instant;
 
 /// Returns the key with this number. Even and odd numbers get different prefixes, so they are in different regions if the
 /// namespace is split.
@@ -50,11 +53,31 @@ pub(crate) fn swap(message: kv::CompareAndSwapRequest) -> Operation<kv::CompareA
 }
 
 pub(crate) fn scan(message: kv::ScanRequest) -> Operation<Vec<kv::ScanResponse>> {
+    timed_scan(message, Findings::default())
+}
+
+/// Checks that each page arrives in time. A scan as a whole has no timeout.
+pub(crate) fn timed_scan(
+    message: kv::ScanRequest,
+    findings: Findings,
+) -> Operation<Vec<kv::ScanResponse>> {
     Box::new(move |api| {
         async move {
-            let mut pages = api.keys.scan(&context(), message, None).await?;
+            let mut since = Instant::now();
+            let mut check = || {
+                let took = std::mem::replace(&mut since, Instant::now()).elapsed();
+                let verdict = in_time::check(
+                    "a page",
+                    CALL_TIMEOUT.as_millis() as u64,
+                    took.as_millis() as u64,
+                );
+                findings.check(in_time::NAME, verdict);
+            };
+            let mut pages =
+                api.keys.scan(&context(), message, None).await.inspect_err(|_| check())?;
             let mut read = Vec::new();
             while let Some(page) = pages.next().await {
+                check();
                 read.push(page?);
             }
             Ok(read)

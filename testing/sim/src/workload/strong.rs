@@ -7,7 +7,7 @@ use super::ledger::Ledger;
 use super::registers::{
     PUTS_NAMESPACE, REGISTER_NAMESPACE, Registers, WriteResult, put_summary, swap_summary,
 };
-use super::requests::{delete, get, key, number, put, scan, scan_of, swap};
+use super::requests::{delete, get, key, number, put, scan_of, swap, timed_scan};
 use crate::client::{Client, Profile, Target, Workload};
 use crate::client_network::{CallError, Operation};
 use crate::invariants::nothing_lost;
@@ -202,7 +202,8 @@ impl Strong {
         message.limit = 50;
         message.reverse = client.rng.random_bool(0.3);
         let acknowledged = ledger.acknowledged_puts();
-        if let Ok(pages) = call(client, ledger, "scan", scan(message.clone())).await {
+        let scan = timed_scan(message.clone(), ledger.findings.clone());
+        if let Ok(pages) = call(client, ledger, "scan", scan).await {
             ledger
                 .findings
                 .check(nothing_lost::NAME, nothing_missing(&message, &pages, &acknowledged));
