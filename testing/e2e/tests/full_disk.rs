@@ -159,10 +159,10 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
         // The disk is full. Writes that add data are rejected in either mode, and other requests succeed.
         assert_found(&store, 0).await;
         assert_found(&store, written - 1).await;
-        delete(&store, 0).await;
+        delete_soon(&store, 0).await;
         let cas = store.cas("key/000001", 0, "larger", "").await.unwrap_err();
         assert_no_space(&CallError::of(&cas));
-        // The compaction that the delete starts can use up the rest of the disk for a moment.
+        // A flush or a compaction can use up the rest of the disk for a moment.
         eventually(RECOVERY_TIMEOUT, "only puts are rejected", async || {
             let line = disk_line(&cluster, 0).await;
             rdb_testkit::wait::ensure(line.starts_with("[!]") && line.contains("NO_SPACE"), line)
