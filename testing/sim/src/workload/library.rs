@@ -224,7 +224,7 @@ impl Library {
             ..ScanOptions::default()
         };
         // Only each page's deadline is checked. The final reads check the contents.
-        let mut pages = caller.env.net.scan_pages(PUTS_NAMESPACE, options);
+        let mut pages = caller.env.net.scanner(PUTS_NAMESPACE, options);
         while let Ok(Some(_)) =
             self.call(caller, "scan", async { pages.next().await.transpose() }).await
         {}
