@@ -114,6 +114,12 @@ pub fn mark_unrecorded(error: Error, skips_id_row: bool) -> Error {
     if skips_id_row && error.is_unknown() { error.with(UNRECORDED, true) } else { error }
 }
 
+/// The error of a command that is still running at its deadline.
+pub fn timed_out() -> Error {
+    Error::new(Reason::DeadlineExceeded, "the command ran past the request timeout")
+        .outcome(Outcome::Unknown)
+}
+
 /// The error of a request that the leader may have executed.
 pub fn no_answer() -> Error {
     Error::new(Reason::OutcomeUnknown, "the region's leader did not answer")

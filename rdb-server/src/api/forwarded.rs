@@ -217,9 +217,14 @@ impl ForwardedService {
                 region.check_range(row).map(|()| Cursor::only(replica))?
             }
             Request::StrongJobs(jobs) => Cursor::only(self.redis.lead_jobs(from, jobs).await?),
-            Request::EventualJobs(jobs) => Cursor::only(unless_corrupt(
-                self.redis.receive_jobs(from, Mode::Eventual, jobs).await?,
-            )?),
+            Request::EventualJobs(jobs) => {
+                // A batch runs until the latest deadline of its jobs, and no transport limits a store's call to itself.
+                let running = self.redis.receive_jobs(from, Mode::Eventual, jobs);
+                let reply = tokio::time::timeout_at(deadline, running)
+                    .await
+                    .map_err(|_| rdb_request::retry::timed_out())?;
+                Cursor::only(unless_corrupt(reply?)?)
+            }
             Request::SyncWaiters(sync) => Cursor::only(self.redis.lead_waiters(from, sync).await?),
             Request::LocalJob(job) => {
                 Cursor::only(self.redis.serve_job(shard, job, deadline).await?)

@@ -219,7 +219,7 @@ fn a_forwarded_retry_is_applied_once_whatever_its_id() {
     assert!(is_ok, "{text}");
 }
 
-/// A leader without a quorum answered a job only at the deadline of a later job in its batch.
+/// A store forwarded a job to itself, and answered it only at the deadline of a later job in its batch.
 #[test]
 fn a_batched_job_keeps_its_own_deadline() {
     let (is_ok, text) = simulator(

@@ -11,8 +11,8 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
 use rdb_request::shard::ShardRef;
-use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, Reason};
+use rdb_runtime::error::Error;
+use rdb_types::Mode;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,15 +67,8 @@ impl Redis {
         timeout: Duration,
     ) -> Result<Answer, Error> {
         if job.placement() != Placement::Shared || self.store.is_leader(shard) {
-            let is_batched = job.placement() != Placement::Alone && job.waiter == 0;
-            let sent = self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered);
-            let mut outcomes = match is_batched {
-                // A batch runs until the latest deadline of its jobs.
-                true => tokio::time::timeout(timeout, sent)
-                    .await
-                    .map_err(|_| rdb_request::retry::no_answer())??,
-                false => sent.await?,
-            };
+            let mut outcomes =
+                self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered).await?;
             return answer_of(outcomes.pop(), Phase::Replication);
         }
         let (answer, answered) = oneshot::channel();
@@ -109,10 +102,9 @@ impl Redis {
         // A batch runs until the latest deadline of its jobs.
         let running =
             self.receive_jobs(self.store_id, Mode::Eventual, request).during(Phase::Unanswered);
-        let mut reply = tokio::time::timeout(timeout, running).await.map_err(|_| {
-            let text = "the command ran past the request timeout";
-            Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown)
-        })??;
+        let mut reply = tokio::time::timeout(timeout, running)
+            .await
+            .map_err(|_| rdb_request::retry::timed_out())??;
         answer_of(reply.outcomes.pop(), Phase::Disk)
     }
 
