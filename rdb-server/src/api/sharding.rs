@@ -117,10 +117,15 @@ impl ShardService {
             let until =
                 Instant::now() + SPLIT_WAIT.min(deadline.duration_since(Instant::now()) / 2);
             self.placement.confirmed_tables(deadline).await?;
+            let mut was_recorded = false;
             loop {
                 let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
                 let root = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
                 let shard = shard_from(&tables, root, start);
+                if std::mem::replace(&mut was_recorded, shard.is_some()) && shard.is_none() {
+                    let text = "the split was cancelled, by an operator or for lack of disk space";
+                    return Err(Error::new(Reason::Refused, text).outcome(Outcome::NotApplied));
+                }
                 let is_finished = shard.is_some_and(|row| !shards::is_pending(row));
                 if is_finished || Instant::now() >= until {
                     return Ok(SplitNamespaceResponse {

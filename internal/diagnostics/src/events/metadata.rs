@@ -79,7 +79,7 @@ fn member_changes(id: StoreId, old: Option<&StoreRow>, row: &StoreRow) -> Change
             )),
             MemberState::Removed if is_abandoned(id, row) && !row.never_served => Some((
                 kind::MEMBER_ABANDONED,
-                format!("store {id} was removed without being drained: eventual writes that only it held are lost"),
+                format!("store {id} was removed without being drained: eventual writes that only it held are lost, unless its rebuild handed them over"),
             )),
             MemberState::Removed => Some((kind::MEMBER_REMOVED, format!("store {id} was removed"))),
         });

@@ -84,12 +84,14 @@ pub(super) async fn plan(shared: &Shared, client: &Client, name: &str) -> Result
 
 async fn cancel(shared: &Shared, client: &Client, name: &str) -> Result<ExitCode, Error> {
     let began = Instant::now();
+    let mut summary = format!("nothing to cancel: {name} has no split in progress");
     loop {
         let left = client.cancel_splits(name).await?;
         if left.is_finished {
-            exit::note(&format!("flaredb: {name} has no unfinished split now"));
+            exit::note(&format!("flaredb: {summary}"));
             return Ok(ExitCode::SUCCESS);
         }
+        summary = format!("the splits of {name} are cancelled, except any that had committed");
         if began.elapsed() >= shared.timeout {
             exit::note(&format!(
                 "flaredb: not all splits are cancelled: {}",

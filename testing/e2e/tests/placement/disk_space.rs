@@ -80,8 +80,14 @@ async fn a_blocked_split_and_a_blocked_removal_can_be_cancelled() {
     }
     cluster.stop(2).await;
     for (name, _) in namespaces {
-        flaredb(&cluster, &["ns", "split", name, "k01", "--no-wait"]).await.unwrap();
-        flaredb(&cluster, &["ns", "split", name, "--cancel", "--timeout", "30s"]).await.unwrap();
+        let cancel = eventually(SETTLE, "a split is cancelled", async || {
+            let said =
+                flaredb(&cluster, &["ns", "split", name, "--cancel", "--timeout", "30s"]).await?;
+            rdb_testkit::wait::ensure(said.contains("are cancelled"), said)
+        });
+        let split = ["ns", "split", name, "k01", "--timeout", "30s"];
+        let ended = tokio::join!(flaredb(&cluster, &split), cancel).0.unwrap_err();
+        assert!(ended.contains("the split was cancelled"), "{ended}");
     }
     cluster.restart(2).await;
     for (name, _) in namespaces {
