@@ -202,6 +202,12 @@ async fn supervise(socket: UnixStream, grace: Duration, command: &[OsString]) ->
         let arrivals = futures::stream::poll_fn(move |context| listener.poll_recv(context));
         signals.push(arrivals.map(move |()| kind));
     }
+    // Until `setsid`, the terminal could stop this process while the work runs on. The command does not inherit handlers.
+    for stop in [Signal::TSTP, Signal::TTIN].map(Signal::as_raw) {
+        if !signals::is_ignored(stop) {
+            drop(signal(SignalKind::from_raw(stop))?); // the handler stays installed
+        }
+    }
     let mut child_ended = signal(SignalKind::child())?;
     let mut until = match from_holder.next().await {
         Some(Message::AllowUntil(until)) if monotonic() < until => until,
