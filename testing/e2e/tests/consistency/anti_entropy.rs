@@ -83,10 +83,13 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.mesh().isolate(2);
     let large = "x".repeat(4096);
-    for number in 0..100 {
-        one.put(&format!("one/{number:03}"), &large).await.unwrap();
-        three.put(&format!("three/{number:03}"), &large).await.unwrap();
-    }
+    let overflow_logs = async || {
+        for number in 0..100 {
+            one.put(&format!("one/{number:03}"), &large).await.unwrap();
+            three.put(&format!("three/{number:03}"), &large).await.unwrap();
+        }
+    };
+    overflow_logs().await;
     eventually(LONG_TIMEOUT, "both sides have expired the records", async || {
         for store in [0, 2] {
             let report = report(&cluster, store, id).await?;
@@ -97,6 +100,8 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
         Ok(())
     })
     .await;
+    // Pushes of the first writes may wait in the blocked connections, and arrive after the partition.
+    overflow_logs().await;
     // The next maintenance rounds collect the tombstones and truncate the logs.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.mesh().heal();
