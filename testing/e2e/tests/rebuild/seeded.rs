@@ -12,7 +12,7 @@ fn value_of(key: u64) -> Vec<u8> {
     Rng::new(key).bytes(if key < 40 { 64 << 10 } else { 100 })
 }
 
-/// Returns a description. A file's chance follows its kind, because most files are small.
+/// Returns a description. It picks the kind of file first, because most files are small.
 fn damage(data_dir: &Path, rng: &mut Rng) -> String {
     let entries = [data_dir.to_owned(), data_dir.join("db")].map(|it| fs::read_dir(it).unwrap());
     let mut files = Vec::from_iter(entries.into_iter().flatten().map(|it| it.unwrap().path()));
