@@ -110,8 +110,12 @@ impl<'a> Registration<'a> {
         // Ids differ across restarts, because a pop from before one may finish later and remove its waiter from the queue.
         (state.last_id, state.bytes) = (now_us.max(state.last_id + 1), state.bytes + bytes);
         waiter.id = state.last_id;
+        // Those who have waited since before the namespace was sharded come first.
+        let is_resumed = has_moved
+            || (!state.sessions.contains_key(&shard)
+                && state.wake_moved(redis, &ShardRef::whole(shard.name())));
         let session = state.sessions.entry(shard.clone()).or_insert_with(|| {
-            redis.tasks.spawn(redis.clone().keep_registered(shard.clone(), has_moved));
+            redis.tasks.spawn(redis.clone().keep_registered(shard.clone(), is_resumed));
             Session::default()
         });
         session.waiters.insert(waiter.id);
@@ -148,6 +152,19 @@ impl Drop for Registration<'_> {
 }
 
 impl State {
+    /// Sends the waiters of a superseded shard to their new one. Returns whether there are any.
+    fn wake_moved(&mut self, redis: &Redis, shard: &ShardRef) -> bool {
+        let Some(session) = self.sessions.get(shard).filter(|_| redis.is_superseded(shard)) else {
+            return false;
+        };
+        for id in &session.waiters {
+            if let Some(wake) = self.waiters.get_mut(id).and_then(|it| it.wake.take()) {
+                let _ = wake.send(Wake::Turn); // it may just have timed out
+            }
+        }
+        !session.waiters.is_empty()
+    }
+
     fn take_unsent(&mut self, shard: &ShardRef, sync: &mut SyncWaiters) {
         let Some(session) = self.sessions.get_mut(shard) else { return };
         let mut bytes = 0;
@@ -328,6 +345,7 @@ impl Redis {
             is_resumed = self.store.support() < Support::Waiters
                 || self.run_session(&shard, &changed, is_resumed).await.is_err();
             if is_resumed {
+                self.jobs.blocked.state.lock().wake_moved(&self, &shard);
                 sleep(RETRY_INTERVAL).await;
             }
         }

@@ -106,11 +106,16 @@ impl Redis {
     pub(super) async fn sync_waiters(
         self: &Arc<Self>,
         from: StoreId,
-        sync: SyncWaiters,
+        mut sync: SyncWaiters,
     ) -> Result<raft::Turns, Error> {
         let (shard, session, now) =
             (ShardRef::from_wire(&sync.namespace), sync.session, Instant::now());
         let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
+        if sync.is_first && !shard.is_whole() {
+            // Other stores may have waiters from before the namespace was sharded.
+            sync.is_resumed |=
+                self.jobs.turns.shards.lock().contains_key(&ShardRef::whole(shard.name()));
+        }
         let mut offered = self.with_queues(&shard, |it| {
             it.queues.sync(from, sync, now);
             if !is_poll {
@@ -151,7 +156,8 @@ impl Redis {
             if self.is_superseded(&shard) {
                 self.with_queues(&shard, |it| {
                     it.queues.touch_all();
-                    for key in it.queues.take_stale(now) {
+                    // These turns have no order, so they need not wait for all stores to register.
+                    for key in it.queues.take_stale(now + MAX_TIMEOUT) {
                         it.offer(&key, Found::Elsewhere);
                     }
                 });
@@ -209,7 +215,7 @@ impl Redis {
     }
 
     /// Whether the waiters belong in other queues, because their namespace has become sharded or their shard was deleted.
-    fn is_superseded(&self, shard: &ShardRef) -> bool {
+    pub(super) fn is_superseded(&self, shard: &ShardRef) -> bool {
         shard.is_whole() == self.store.namespace(shard).is_some_and(|it| it.is_sharded)
     }
 }
