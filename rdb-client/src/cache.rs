@@ -52,6 +52,18 @@ pub(crate) fn is_recreated(id: &mut u32, receipt: &Receipt) -> bool {
     new != 0 && ![0, new].contains(&std::mem::replace(id, new))
 }
 
+/// Removes the shards that a merge has replaced with that of a receipt, and returns their regions. They have lower ids.
+pub(crate) fn remove_merged(shards: &mut BTreeMap<Bytes, u64>, receipt: &Receipt) -> Vec<u64> {
+    let (Some(start), Some(end)) = (&receipt.shard_start, &receipt.shard_end) else {
+        return Vec::new();
+    };
+    let within =
+        shards.range::<Bytes, _>(start..).take_while(|(first, _)| end.is_empty() || *first < end);
+    let older = within.filter(|(_, region)| **region < receipt.region_id);
+    let starts = Vec::from_iter(older.map(|(first, _)| first.clone()));
+    starts.iter().filter_map(|first| shards.remove(first)).collect()
+}
+
 impl Namespace {
     /// Whether a receipt would change nothing.
     fn knows(&self, receipt: &Receipt) -> bool {
@@ -91,6 +103,9 @@ impl ModeCache {
                 *cached = Namespace { id: cached.id, ..Namespace::default() };
             }
             cached.record_epoch(receipt.region_id, receipt.epoch, convert::mode(receipt.mode));
+            for region in remove_merged(&mut cached.shards, receipt) {
+                cached.regions.remove(&region);
+            }
             if let Some(start) = &receipt.shard_start {
                 cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
             }

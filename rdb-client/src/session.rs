@@ -2,7 +2,7 @@
 //!
 //! Invariant: a token drops a dependency only after a store has checked it.
 
-use crate::cache::is_recreated;
+use crate::cache::{is_recreated, remove_merged};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::Receipt;
@@ -98,15 +98,17 @@ impl SessionState {
         if is_recreated(&mut cached.id, receipt) {
             (cached.tokens, cached.shards, cached.last_region) = Default::default();
         }
-        match &receipt.shard_start {
-            Some(start) if cached.shards.get(start) != Some(&receipt.region_id) => {
-                // The first shard may have answered before the namespace was sharded.
-                if cached.shards.is_empty() && cached.last_region != 0 {
-                    cached.shards.insert(Bytes::new(), cached.last_region);
-                }
+        if let Some(start) = &receipt.shard_start {
+            // The first shard may have answered before the namespace was sharded.
+            if cached.shards.is_empty() && cached.last_region != 0 {
+                cached.shards.insert(Bytes::new(), cached.last_region);
+            }
+            for region in remove_merged(&mut cached.shards, receipt) {
+                cached.tokens.remove(&region);
+            }
+            if cached.shards.get(start) != Some(&receipt.region_id) {
                 cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
             }
-            _ => {}
         }
         cached.last_region = receipt.region_id;
         cached.join(receipt.region_id, sent_token, &receipt.session);
@@ -242,6 +244,32 @@ mod tests {
             [2, 7, 8].map(|it| part_for(it, &both)),
             [Bytes::new(), of(7).encode(), of(8).encode()]
         );
+    }
+
+    #[test]
+    fn a_merged_shard_replaces_only_older_shards_in_its_range() {
+        let session = SessionState::default();
+        let of = |region| SessionToken::new(RegionId(region), NamespaceId(9), Epoch(1)).encode();
+        // Region 8 replaces 5 and 6. Its receipt arrives after that of its child.
+        for (region_id, start, end) in [
+            (5, "b", None),
+            (6, "c", None),
+            (7, "f", None),
+            (9, "e", Some("f")),
+            (8, "b", Some("f")),
+        ] {
+            let (shard_start, shard_end) = (Some(start.into()), end.map(Bytes::from));
+            let receipt = Receipt {
+                region_id,
+                session: of(region_id),
+                shard_start,
+                shard_end,
+                ..Receipt::default()
+            };
+            session.record_receipt("n", &receipt, &[]);
+        }
+        let tokens = [b"b", b"c", b"e", b"f"].map(|key| session.token("n", Scope::Key(key)));
+        assert_eq!(tokens, [8, 8, 9, 7].map(of));
     }
 
     #[test]

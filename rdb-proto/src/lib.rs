@@ -117,7 +117,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
-/// | 8 | cancelling splits and removals, inherited certificates, and retries across a change of the default TTL |
+/// | 8 | merging shards, cancelling splits and removals, inherited certificates, and retries across a change of the default TTL |
 pub const WIRE_MINOR: u32 = 8;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -137,6 +137,8 @@ pub const WIRE_MINOR_COLLECTIONS: u32 = 7;
 pub const WIRE_MINOR_PLACEMENT: u32 = 7;
 /// The first minor version whose stores can cancel a split or a removal.
 pub const WIRE_MINOR_CANCELS: u32 = 8;
+/// The first minor version whose stores merge empty shards.
+pub const WIRE_MINOR_MERGES: u32 = 8;
 /// The first minor version whose stores accept the former certificate of a rebuilt store.
 pub const WIRE_MINOR_REBUILDS: u32 = 8;
 /// The first minor version whose stores apply `WriteOp.has_default_ttl`.

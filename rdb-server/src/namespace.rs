@@ -428,7 +428,7 @@ impl Namespaces {
     }
 
     /// The stores that should not get a new region: silent ones, and those short of disk space.
-    fn unfit_stores(&self) -> Vec<u32> {
+    pub(crate) fn unfit_stores(&self) -> Vec<u32> {
         let (tables, context) = (self.tables(), self.regions.context());
         let level = |store| match store == context.me {
             true => context.disk_levels.local(),

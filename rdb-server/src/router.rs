@@ -139,7 +139,9 @@ impl Router {
         if shard.is_whole() {
             return self.namespaces.find_local(shard.name());
         }
-        let row = shard.row(&self.namespaces.tables()).cloned();
+        let tables = self.namespaces.tables();
+        shard.check_not_merged(&tables)?;
+        let row = shard.row(&tables).cloned();
         row.ok_or_else(|| rdb_region::meta::not_found(shard.name()))
     }
 

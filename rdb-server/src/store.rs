@@ -16,6 +16,7 @@ pub(crate) mod inventory;
 pub mod joining;
 pub(crate) mod local;
 mod membership;
+mod merges;
 mod mismatches;
 mod neighbours;
 mod quarantine;
@@ -478,6 +479,7 @@ impl StoreCore {
                 self.finish_joining(),
                 self.change_members(),
                 self.split_shards(),
+                self.merge_shards(),
                 self.finish_removals(),
                 self.allocate(),
                 self.drive_switches(),

@@ -251,6 +251,7 @@ impl<'a> Applier<'a> {
             Some(command::Kind::PrepareSplit(prepare)) => self.prepare_split(prepare),
             Some(command::Kind::CommitSplit(commit)) => self.commit_split(commit)?,
             Some(command::Kind::CancelSplit(cancel)) => self.cancel_split(cancel),
+            Some(command::Kind::CloseShard(close)) => self.close_shard(close),
             Some(command::Kind::RetireStore(retire)) => self.retire(retire),
             Some(command::Kind::RecoverCluster(recover)) => {
                 self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?

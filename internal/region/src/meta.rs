@@ -14,6 +14,7 @@ pub mod auth;
 pub(crate) mod invariants;
 pub mod map;
 pub mod members;
+mod merges;
 pub mod modes;
 mod namespaces;
 pub mod placement;

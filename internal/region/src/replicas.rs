@@ -14,6 +14,7 @@ use crate::meta::MetaState;
 use crate::meta::map::{self, Role};
 use crate::meta::members::is_abandoned;
 use crate::owned;
+use crate::sharding::merging;
 use crate::state::{NamespaceState, RegionState};
 use prost::Message;
 use rdb_proto::raft::{self, RegionPlan, ReplicaRow};
@@ -83,11 +84,15 @@ pub fn found(me: StoreId, plan: &RegionPlan) -> Result<WriteBatch, StorageError>
             StorageError::corruption(format!("the plan of region {}", plan.id), error.to_string())
         })?;
     let (mut batch, first) = (WriteBatch::new(), log_id(1, 1));
-    let state = RegionState {
+    let mut state = RegionState {
         applied: Some(first),
         membership: StoredMembership::new(Some(first), membership),
         ..RegionState::empty(layout::descriptor(plan.id, 0))
     };
+    if let Some((token, local)) = merging::begin(&mut state, plan) {
+        state.write_namespace_row(token.namespace(), &mut batch);
+        local.write_row(state.id(), token.namespace(), &mut batch);
+    }
     state.write_row(&mut batch);
     recovery::begin_after(&mut batch, state.id(), me, first);
     put(&mut batch, &planned(plan, None));

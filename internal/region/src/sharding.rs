@@ -2,6 +2,7 @@
 //!
 //! A shard is stored under a namespace id of its own, so the rest of this crate treats it as a namespace. [`stage`] copies the
 //! keys of a split to the child's id, [`staging`] runs that beside the writers, and [`middle`] chooses the key.
+//! [`idle`] finds the shards to merge, and [`merging`] closes and replaces them.
 //!
 //! # Invariants
 //!
@@ -10,6 +11,8 @@
 //! - A split commits or is cancelled, never both. The parent's log decides.
 //! - An eventual shard splits only in a seal that includes every replica.
 
+pub mod idle;
+pub mod merging;
 pub mod middle;
 pub(crate) mod stage;
 pub mod staging;
@@ -65,7 +68,7 @@ pub fn check_write(end: &[u8], op: &WriteOp) -> Result<(), Error> {
 }
 
 /// The reason is not transient, so that nothing sends the request to the same shard again.
-fn out_of_range(end: &[u8]) -> Error {
+pub(crate) fn out_of_range(end: &[u8]) -> Error {
     let error = Error::new(Reason::Refused, "the keys have moved to another shard; try again");
     error.kind(Kind::OutOfRange).with(END, BASE64_STANDARD.encode(end)).outcome(Outcome::NotApplied)
 }

@@ -74,6 +74,10 @@ pub struct NamespaceState {
     pub pending_split: Option<raft::PendingSplit>,
     /// The region id of the last split that was cancelled.
     pub cancelled_child: u64,
+    /// The request to close the shard, which the next seal decides.
+    pub closing: Option<Box<raft::CloseShard>>,
+    /// Set once the shard has closed for a merge. It then ends at its start.
+    pub closed: Option<Box<raft::ClosedShard>>,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -136,6 +140,8 @@ impl NamespaceState {
             shard: None,
             pending_split: None,
             cancelled_child: 0,
+            closing: None,
+            closed: None,
         }
     }
 
@@ -231,6 +237,8 @@ impl NamespaceState {
             shard: self.shard.clone(),
             pending_split: self.pending_split.clone(),
             cancelled_child: self.cancelled_child,
+            closing: self.closing.as_deref().cloned(),
+            closed: self.closed.as_deref().cloned(),
         }
     }
 
@@ -270,6 +278,8 @@ impl NamespaceState {
             shard: row.shard.clone(),
             pending_split: row.pending_split.clone(),
             cancelled_child: row.cancelled_child,
+            closing: row.closing.clone().map(Box::new),
+            closed: row.closed.clone().map(Box::new),
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,

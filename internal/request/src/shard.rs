@@ -3,6 +3,7 @@
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::shards::SEPARATOR;
+use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, NamespaceName};
 
 /// A whole namespace, which need not exist, or exactly one shard.
@@ -43,6 +44,11 @@ impl ShardRef {
             None => tables.namespace(&self.name),
             Some(id) => tables.row(id).filter(|row| row.name == self.name && !row.deleted),
         }
+    }
+
+    /// See [`MetaState::check_not_merged`].
+    pub fn check_not_merged(&self, tables: &MetaState) -> Result<(), Error> {
+        self.id.map_or(Ok(()), |id| tables.check_not_merged(&self.name, id))
     }
 
     /// The form in `RunJobs`, `SyncWaiters` and `Waiter`: `orders`, or `orders#17` for a shard.

@@ -114,7 +114,12 @@ impl AdminService {
             last_backup_ms: cluster.last_backup_ms,
             regions: cluster.regions,
             placement: cluster.placement,
-            plans: tables.plans.values().cloned().collect(),
+            // The bounds of merged shards are keys, which the caller may not be allowed to read.
+            plans: tables
+                .plans
+                .values()
+                .map(|it| raft::RegionPlan { merged: Vec::new(), ..it.clone() })
+                .collect(),
             namespaces: tables.namespaces.values().cloned().collect(),
             shards: tables
                 .namespaces

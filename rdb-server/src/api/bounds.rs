@@ -36,10 +36,12 @@ impl Readable {
     }
 
     pub(super) fn redact(&self, receipt: Option<&mut Receipt>) {
-        if let Some(Receipt { shard_start: Some(start), region_id, .. }) = receipt
-            && self.is_secret(start)
-        {
-            *start = self.substitute(start, *region_id);
+        let Some(Receipt { shard_start, shard_end, region_id, .. }) = receipt else { return };
+        // With region 0, an end sorts before the start of the next shard.
+        for (bound, region) in [(shard_start, *region_id), (shard_end, 0)] {
+            if let Some(bound) = bound.as_mut().filter(|it| self.is_secret(it)) {
+                *bound = self.substitute(bound, region);
+            }
         }
     }
 

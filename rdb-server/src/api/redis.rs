@@ -96,6 +96,7 @@ impl RedisStore {
         if let Some(row) = shard.row(&tables) {
             return self.regions.serving(row);
         }
+        shard.check_not_merged(&tables)?;
         let first =
             data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
         first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))

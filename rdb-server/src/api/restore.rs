@@ -185,6 +185,7 @@ impl RestoreService {
         let mut search = Search::new(&self.regions, true, deadline);
         loop {
             let tables = self.namespaces.tables();
+            tables.check_not_merged(&row.name, NamespaceId(row.id))?;
             let row = tables.row(NamespaceId(row.id)).unwrap_or(row);
             let next = search.next(self.regions.region_of(row), None).await;
             let Some(store) = next.map_err(|error| search.earlier.conclude(error))? else {
@@ -215,7 +216,10 @@ impl RestoreService {
         if needs_policies || step.request.is_none() || tables.row(id).is_none() {
             tables = self.namespaces.refresh(deadline).await?;
         }
-        match tables.row(id).ok_or_else(Error::joining)? {
+        match tables
+            .row(id)
+            .ok_or_else(|| Error::joining().kind(rdb_runtime::error::Kind::Moved))?
+        {
             row if row.deleted => Err(meta::not_found(&row.name)),
             row => {
                 let mut row = row.clone();

@@ -122,6 +122,17 @@ impl ShardService {
                 let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
                 let root = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
                 let shard = shard_from(&tables, root, start);
+                if shard.is_some_and(shards::is_automatic) {
+                    // No merge may remove this bound from now on.
+                    let split = SplitShard {
+                        namespace_id: root.id,
+                        key: start.clone(),
+                        is_automatic: false,
+                    };
+                    self.placement
+                        .change_map(&tables, Change::SplitShard(split), Some(deadline))
+                        .await?;
+                }
                 if std::mem::replace(&mut was_recorded, shard.is_some()) && shard.is_none() {
                     let text = "the split was cancelled, by an operator or for lack of disk space";
                     return Err(Error::new(Reason::Refused, text).outcome(Outcome::NotApplied));
@@ -155,6 +166,7 @@ impl ShardService {
                     let split = Change::SplitShard(SplitShard {
                         namespace_id: root.id,
                         key: start.clone(),
+                        is_automatic: false,
                     });
                     // An earlier split of these keys has to finish first.
                     match self.placement.change_map(&tables, split, Some(deadline)).await {
@@ -166,8 +178,9 @@ impl ShardService {
             }
         };
         let tables = self.namespaces.tables();
-        let is_new =
-            tables.namespace(name).is_none_or(|root| shard_from(&tables, root, start).is_none());
+        let is_new = tables
+            .namespace(name)
+            .is_none_or(|root| shard_from(&tables, root, start).is_none_or(shards::is_automatic));
         self.gate.run(context, Operation::SplitNamespace.on(name).audited_if(is_new), work).await
     }
 

@@ -21,6 +21,7 @@ mod fenced_pushes;
 mod lag;
 mod link;
 mod maintenance;
+mod others;
 mod past_responses;
 mod sealing;
 mod writer;

@@ -80,6 +80,8 @@ impl Peer {
             // To the readers of a report, a shard is one of its namespace's regions.
             if let Some(shard) = &report.shard {
                 (report.namespace_id, report.shard_id) = (shard.root_id, id.0);
+                report.closed =
+                    self.cell.with(|it| it.namespaces.get(&id)?.closed.as_deref().cloned());
                 report.is_ready_to_split = self.cell.staging().is_ready();
             }
         }

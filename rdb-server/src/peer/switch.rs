@@ -12,7 +12,7 @@
 //!                          promise: send the fence, and ask each to hold exactly that
 //!                          Seal if all agree; AbortSeal on timeout or mismatch
 //! sealing      otherwise   AbortSeal
-//! eventual     eventual    if a store was retired or a split is due: as for strong, but the Seal reopens the namespace
+//! eventual     eventual    if a store was retired or a split or merge is due: as for strong, but the Seal reopens the namespace
 //! already as desired       AbortSeal, to record the attempt in the region
 //! ```
 //!
@@ -111,7 +111,8 @@ impl Facts<'_> {
     fn drains_only_for_split(&self, retired: &BTreeSet<StoreId>) -> bool {
         self.needs_drain()
             && self.desired.target == Mode::Eventual
-            && self.state.pending_split.as_ref().is_some_and(|split| split.is_due)
+            && (self.state.pending_split.as_ref().is_some_and(|split| split.is_due)
+                || self.state.closing.is_some())
             && self.members.all.is_disjoint(retired)
     }
 

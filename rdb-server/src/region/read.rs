@@ -11,12 +11,13 @@ use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::NamespaceRow;
+use rdb_region::meta::shards;
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};
 use rdb_region::sharding::check_key;
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -164,6 +165,15 @@ impl Region {
             let until = *waits.catch_up.get_or_insert(until);
             self.wait_for_session(row, token, until).await?;
         }
+        let has_other_token = !options.session.is_empty()
+            && token.as_ref().is_none_or(|it| it.namespace() != namespace);
+        if has_other_token
+            && !linearizable
+            && shards::is_merged(row)
+            && waits.caught_up.insert(namespace)
+        {
+            Box::pin(self.catch_up_with_replicas(route, row, waits.deadline)).await?;
+        }
         // Computed before the data is read: the bound may be too large, but never too small.
         let staleness_ms = match route.mode {
             Mode::Strong if linearizable => 0,
@@ -171,6 +181,31 @@ impl Region {
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
         };
         Ok(ReadBarrier { staleness_ms, token })
+    }
+
+    /// Waits for the writes of the replicas that this one can reach. A client of release 0.3.0 keeps sending the token of a
+    /// shard that was merged into this one, so its own writes are unknown.
+    async fn catch_up_with_replicas(
+        &self,
+        route: &Route,
+        row: &NamespaceRow,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (peer, now) = (&self.peer, Instant::now());
+        let limit = CATCH_UP_TIMEOUT.min(deadline.duration_since(now));
+        if route.mode == Mode::Strong {
+            // A stale read needs no quorum.
+            drop(peer.barrier(now + limit / 4).await);
+            return Ok(());
+        }
+        let (namespace, epoch) = (NamespaceId(row.id), rdb_types::Epoch(route.epoch));
+        let since = peer.eventual().state(namespace).last_seal;
+        let writes = peer.eventual().writes_of_others(namespace, epoch, limit / 4).await;
+        let token = SessionToken::new(peer.home(), namespace, epoch).with_writes(since, &writes);
+        match self.wait_for_session(row, &token, now + limit).await {
+            Err(error) if error.reason != Reason::SessionLost => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Waits, for a bounded time, until a local write would be newer than everything that the session has seen.
@@ -271,6 +306,8 @@ pub(crate) struct Waits {
     pub(super) epoch_deadline: Instant,
     /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
+    /// The merged shards that have caught up with their other replicas.
+    caught_up: BTreeSet<NamespaceId>,
     /// The deadline for a seal to end.
     pub(super) hold_limit: Instant,
     deadline: Instant,
@@ -283,6 +320,7 @@ impl Waits {
             barriers: BTreeMap::new(),
             epoch_deadline: deadline.min(now + EPOCH_WAIT),
             catch_up: None,
+            caught_up: BTreeSet::new(),
             hold_limit: hold_limit(now, deadline),
             deadline,
         }

@@ -36,6 +36,8 @@ pub(super) struct Route {
     pub(super) sealing: bool,
     /// The first key, if the namespace is sharded.
     pub(super) shard_start: Option<bytes::Bytes>,
+    /// The end, if shards were merged into this range.
+    pub(super) shard_end: Option<bytes::Bytes>,
     /// The id that all shards of the namespace share.
     pub(super) root_id: u32,
 }
@@ -66,6 +68,7 @@ impl Route {
             session: token.encode(),
             hidden_version: 0,
             shard_start: self.shard_start.clone(),
+            shard_end: self.shard_end.clone(),
             namespace_id: self.root_id,
             serving_region_id: if self.peer.id() == self.peer.home() {
                 0
@@ -117,7 +120,16 @@ pub(super) fn resolve_route(
         .outcome(Outcome::NotApplied));
     }
     let shard_start = row.shard.as_ref().map(|shard| shard.start.clone());
-    Ok(Route { peer, mode, epoch: epoch.0, sealing, shard_start, root_id: shards::root_id(row) })
+    let shard_end = shards::is_merged(row).then(|| peer.cell().end(namespace));
+    Ok(Route {
+        peer,
+        mode,
+        epoch: epoch.0,
+        sealing,
+        shard_start,
+        shard_end,
+        root_id: shards::root_id(row),
+    })
 }
 
 /// Like [`resolve_route`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`

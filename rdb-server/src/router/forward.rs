@@ -147,6 +147,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Delivery, Error> {
         let tables = self.namespaces.tables();
+        tables.check_not_merged(&row.name, NamespaceId(row.id))?;
         // The replica checks the caller's idea of the shard's range.
         let current = tables.row(NamespaceId(row.id)).unwrap_or(row);
         let row = &NamespaceRow { shard: row.shard.clone(), ..current.clone() };

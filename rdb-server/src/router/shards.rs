@@ -1,4 +1,4 @@
-//! Finds the shard of a key, and follows splits that the local map does not show yet.
+//! Finds the shard of a key, and follows splits and merges that the local map does not show yet.
 //!
 //! Invariant: a request goes to a pending shard only after its parent, or a session token, has shown that it exists.
 
@@ -56,8 +56,14 @@ impl Locate for Router {
                 return Err(give_up(error));
             }
             let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+            if at.check_not_merged(&tables).is_err() {
+                return Ok(());
+            }
             let Some(parent) = at.row(&tables) else { return Err(give_up(error)) };
-            let child = tables.pending_child(parent).filter(|child| shards::start(child) >= end);
+            // A shard that ends at its start has closed for a merge, and its pending child will never exist.
+            let is_born =
+                |child: &&NamespaceRow| shards::start(parent) < end && end <= shards::start(child);
+            let child = tables.pending_child(parent).filter(is_born);
             child.inspect(|child| self.record_birth(child));
             let known_end = child.map(shards::start).or(shards::range(parent).end);
             if known_end.is_none_or(|known| known > end) {
@@ -183,6 +189,9 @@ impl Router {
         let mut results = calls.remove(0).await?;
         let others = stream::iter(calls).buffered(CONCURRENT_SHARDS).try_concat();
         results.extend(keeping_label(others).await?);
+        // After a merge, several ranges have one shard.
+        let mut seen = std::collections::BTreeSet::new();
+        results.retain(|(_, shard)| seen.insert(shard.id));
         Ok(results)
     }
 

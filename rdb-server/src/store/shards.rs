@@ -7,8 +7,8 @@
 //! Each step follows from the map and the region's state, so any leader can continue. A split is planned only if the disks have
 //! space for its copy, and is cancelled if one fills before it commits.
 
-use super::StoreCore;
 use super::membership::{BUSY_INTERVAL, IDLE_INTERVAL, STEP_TIMEOUT};
+use super::{StoreCore, merges};
 use crate::peer::Peer;
 use crate::stores::Query;
 use futures::StreamExt;
@@ -41,6 +41,8 @@ enum Step {
     Cancel(u64),
     /// Remove the cancelled child with this namespace id from the map.
     Drop(u32),
+    /// Finish a merge that was interrupted after this shard had closed.
+    Replace(Box<raft::ClosedShard>),
 }
 
 impl StoreCore {
@@ -133,6 +135,9 @@ impl StoreCore {
         if let Some(split) = done {
             return Some(Step::Finish(split));
         }
+        if let Some(closed) = state.as_ref().and_then(|it| it.closed.clone()) {
+            return Some(Step::Replace(closed));
+        }
         if let Some((child, state)) = child.zip(state.as_ref())
             && tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a split").is_ok()
         {
@@ -198,12 +203,18 @@ impl StoreCore {
                 let cancel = raft::CancelSplit { namespace_id, child_region_id };
                 propose(&peer, command::Kind::CancelSplit(cancel), deadline()).await
             }
+            Step::Replace(closed) => {
+                sleep(merges::CLOSE_TIMEOUT + IDLE_INTERVAL).await;
+                self.replace_closed(vec![*closed]).await
+            }
             Step::Drop(child) => {
                 self.namespaces.change_placement(Change::DropSplit(child), deadline()).await
             }
             Step::Plan(bytes, has_rows) => match self.middle_of(&row, (bytes, has_rows)).await {
                 Ok(Some(key)) => {
-                    let split = SplitShard { namespace_id: shards::root_id(&row), key };
+                    let is_automatic = merges::is_supported(&self.namespaces.tables());
+                    let split =
+                        SplitShard { namespace_id: shards::root_id(&row), key, is_automatic };
                     self.namespaces.change_placement(Change::SplitShard(split), deadline()).await
                 }
                 Ok(None) => {

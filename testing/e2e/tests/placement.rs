@@ -7,6 +7,7 @@ mod failover;
 mod forwarding;
 mod growth;
 mod left_out;
+mod merges;
 mod moves;
 mod recovery;
 mod restarts;

@@ -2,6 +2,7 @@
 //!
 //! Episodes start at random times and overlap. One whose precondition fails ends early.
 
+mod merges;
 mod shards;
 
 use crate::features::{Counts, Feature};
@@ -37,7 +38,7 @@ pub enum Episode {
     EnablePlacement,
     /// A replica moves, or a namespace gets a region of its own.
     Move,
-    /// A shard splits.
+    /// A shard splits, or empty ones merge.
     Split,
     /// A namespace switches modes.
     Switch,

@@ -12,9 +12,10 @@ use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;
 use rdb_proto::raft::change_placement::Change;
-use rdb_proto::raft::{CreateNamespaceCommand, SetTarget};
+use rdb_proto::raft::{Command, CreateNamespaceCommand, NamespaceRow, SetTarget, command};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::allocator::{Observed, manual_move};
+use rdb_region::sharding::idle::close_command;
 use rdb_runtime::error::Error;
 use rdb_server::peer::Peer;
 use rdb_types::{Mode, RegionId, StoreId};
@@ -243,6 +244,19 @@ impl Operator {
         let statuses = statuses.iter().map(|(id, status)| (*id, Ok::<_, Duration>(status)));
         let set = manual_move(&self.tables(), &Observed::of(statuses), region, (from, to));
         self.change(Change::SetVoters(set.map_err(|error| error.message)?)).await
+    }
+
+    /// Asks an empty shard to close, as the meta region's leader would.
+    pub(crate) async fn close_shard(&self, row: &NamespaceRow) -> Done {
+        let region = RegionId(row.region_id);
+        let reports = Vec::from_iter(self.replicas(region).iter().map(|(_, it)| it.report()));
+        let close = close_command(&self.tables(), row, &reports).ok_or("it is in use")?;
+        let (store, peer) = self.leader(region).ok_or("no leader")?;
+        self.send(self.process(store), close.clone(), |_| async move {
+            let command = Command { kind: Some(command::Kind::CloseShard(close)) };
+            peer.command(command, deadline()).await.map(drop)
+        })
+        .await
     }
 
     pub(crate) async fn transfer_leader(&self, region: RegionId) -> Done {

@@ -20,6 +20,7 @@ const VOTES: &str = "votes outlast replicas";
 pub(crate) const MOVES: &str = "moves";
 pub(crate) const SPLITS: &str = "splits";
 pub(crate) const KEY_SPLITS: &str = "splits by key";
+pub(crate) const MERGES: &str = "merges of shards";
 pub(crate) const RETURNS: &str = "returns";
 
 #[derive(Default)]
@@ -96,6 +97,9 @@ impl Replicas {
         for (region, plan) in &tables.plans {
             let replicas = members(plan).filter(|(_, it)| it.role() >= Role::Leaving);
             leaving.extend(replicas.map(|(store, _)| (store, *region)));
+            if !plan.merged.is_empty() && children.insert(*region) {
+                self.counts.add(MERGES);
+            }
             if parent_region(plan).is_some() && !plan.is_splitting && children.insert(*region) {
                 self.counts.add(if plan.parent_id == 0 { SPLITS } else { KEY_SPLITS });
             }

@@ -35,6 +35,8 @@ pub(crate) enum Step {
     SplitShard,
     PrepareSplit,
     CommitSplit,
+    CloseShard,
+    MergeShards,
 }
 
 impl Step {
@@ -85,6 +87,7 @@ impl Step {
             Kind::SplitOff(_) => Step::SplitOff,
             Kind::PrepareSplit(_) => Step::PrepareSplit,
             Kind::CommitSplit(_) => Step::CommitSplit,
+            Kind::CloseShard(_) => Step::CloseShard,
             Kind::ChangePlacement(change) => match change.change? {
                 Change::SetVoters(_) => Step::SetVoters,
                 Change::RecordRemoval(_) => Step::RecordRemoval,
@@ -93,6 +96,7 @@ impl Step {
                     Step::Dedicate
                 }
                 Change::SplitShard(_) => Step::SplitShard,
+                Change::MergeShards(_) => Step::MergeShards,
                 Change::FinishSplit(_) => Step::FinishSplit,
                 Change::Enable(_) | Change::Pause(_) | Change::DropSplit(_) => return None,
             },

@@ -11,6 +11,7 @@
 //! | `properties.rs` | safety and reachability properties |
 //! | `switches.rs`, `joins.rs`, `removals.rs`, `moves.rs` | tests and their bounds |
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
+//! | `closing.rs` | the model of a shard that closes for a merge |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
@@ -32,6 +33,7 @@
 
 #![allow(unreachable_pub, reason = "the modules of a test are seen by the test alone")]
 
+mod closing;
 mod gc;
 mod joins;
 mod leader;

@@ -54,6 +54,7 @@ kinds! {
     REGION_MOVED: "region.moved", Info;
     REGION_SPLITTING: "region.splitting", Info;
     REGION_SPLIT: "region.split", Info;
+    REGION_MERGED: "region.merged", Info;
     REGION_DELETED: "region.deleted", Info;
     NAMESPACE_CREATED: "namespace.created", Info;
     NAMESPACE_CHANGED: "namespace.changed", Info;

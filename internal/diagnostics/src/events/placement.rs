@@ -46,6 +46,15 @@ pub(super) fn changes(before: &MetaState, after: &MetaState) -> Vec<Event> {
     for (id, plan) in before.plans.iter().filter(|(id, _)| !after.plans.contains_key(id)) {
         let message = match plan.is_splitting {
             true => format!("the split of region {id} was cancelled"),
+            false
+                if after
+                    .plans
+                    .values()
+                    .flat_map(|it| &it.merged)
+                    .any(|it| it.id == plan.namespace_id) =>
+            {
+                continue;
+            }
             false => format!("region {id} was deleted with its namespace"),
         };
         events.push(about(plan, (kind::REGION_DELETED, message)));
@@ -67,6 +76,13 @@ fn plan_changes(
                 "{part}namespace {name} is being split off region {parent}, as region {id}"
             );
             return vec![(kind::REGION_SPLITTING, message)];
+        }
+        None if !plan.merged.is_empty() => {
+            let count = plan.merged.len();
+            let message = format!(
+                "region {id} has replaced {count} of the empty regions of namespace {name}"
+            );
+            return vec![(kind::REGION_MERGED, message)];
         }
         None => {
             return vec![(
@@ -161,7 +177,14 @@ mod tests {
         step(tables, Change::MakeSharded("default".into()));
         let before = tables.clone();
         assert_eq!(
-            step(tables, Change::SplitShard(SplitShard { namespace_id: 1, key: "m".into() })),
+            step(
+                tables,
+                Change::SplitShard(SplitShard {
+                    namespace_id: 1,
+                    key: "m".into(),
+                    is_automatic: false
+                })
+            ),
             "region.splitting: a key range of namespace default is being split off region 3, as region 4"
         );
         assert_eq!(changes(&before, tables)[0].namespace, "default");

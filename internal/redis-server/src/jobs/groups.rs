@@ -112,7 +112,14 @@ impl Redis {
         shards.shuffle(&mut tasks::random());
         let mut done = Done::default();
         for shard in shards {
-            done = self.run_alone(&Client { shard, ..client.clone() }, job.clone(), None).await?;
+            done = match self
+                .run_alone(&Client { shard, ..client.clone() }, job.clone(), None)
+                .await
+            {
+                // It was empty, and has been merged.
+                Err(error) if rdb_request::locate::is_out_of_range(&error) => continue,
+                done => done?,
+            };
             if !matches!(done.replies.as_deref(), Some([Reply::Nil])) {
                 break;
             }

@@ -26,6 +26,9 @@ impl Applier<'_> {
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
+        if state.closed.is_some() {
+            return Ok(refuse(crate::sharding::out_of_range(state.end())));
+        }
         let (list, mut new) = (&mut state.quarantined, BTreeMap::new());
         for row in &report.rows {
             let at =

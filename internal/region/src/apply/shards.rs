@@ -11,7 +11,7 @@ use crate::layout;
 use crate::layout::eventual::{self as lists, with_top_bit};
 use crate::owned;
 use crate::session::SessionToken;
-use crate::sharding::{self, stage};
+use crate::sharding::{self, merging, stage};
 use crate::state::{NamespaceState, Quarantine};
 use crate::{replicas, sweep};
 use bytes::Bytes;
@@ -59,6 +59,13 @@ impl Applier<'_> {
         if let Some(split) = sharding::cancel(self.state, command) {
             layout::ranges::delete(&mut self.batch, owned::staged_by(&split));
         }
+        self.touched.insert(NamespaceId(command.namespace_id));
+        done()
+    }
+
+    /// Without an effect it succeeds too. Reports show whether the shard has closed.
+    pub(super) fn close_shard(&mut self, command: &raft::CloseShard) -> Answer {
+        merging::request_close(self.state, command);
         self.touched.insert(NamespaceId(command.namespace_id));
         done()
     }

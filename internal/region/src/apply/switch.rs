@@ -53,6 +53,7 @@ impl Applier<'_> {
                     return Err(unknown_to_this_build("step of a switch"));
                 };
                 self.seal(namespace, seal)?;
+                crate::sharding::merging::close_in_seal(self.state, namespace);
                 self.split_in_seal(namespace)?;
                 if seal.reopen {
                     self.open(namespace)?;

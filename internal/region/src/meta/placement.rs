@@ -64,6 +64,7 @@ impl MetaState {
             }
             Some(Change::MakeSharded(name)) => self.make_sharded(&mut rows, name)?,
             Some(Change::SplitShard(split)) => self.split_shard(&mut rows, split)?,
+            Some(Change::MergeShards(merge)) => self.merge_shards(&mut rows, merge),
             Some(Change::DropSplit(id)) => {
                 if let Some(child) =
                     self.row(NamespaceId(*id)).filter(|it| shards::is_pending(it)).cloned()

@@ -72,6 +72,23 @@ pub fn is_lost(row: &NamespaceRow) -> bool {
     row.shard.as_ref().is_some_and(|shard| shard.is_lost)
 }
 
+/// Whether a shard's start was chosen by size, and no operator has asked for it.
+pub fn is_automatic(row: &NamespaceRow) -> bool {
+    row.shard.as_ref().is_some_and(|shard| shard.is_automatic)
+}
+
+/// Whether a merge has created a shard or one of its ancestors.
+pub fn is_merged(row: &NamespaceRow) -> bool {
+    row.shard.as_ref().is_some_and(|shard| shard.is_merged)
+}
+
+/// Whether two shards have a common bound that a merge may remove.
+pub(crate) fn may_join(left: &NamespaceRow, right: &NamespaceRow) -> bool {
+    (root_id(left), range(left).end, is_lost(left))
+        == (root_id(right), Some(start(right)), is_lost(right))
+        && is_automatic(right)
+}
+
 /// The region that a planned one is, or was, split from.
 pub fn parent_region(plan: &RegionPlan) -> Option<RegionId> {
     [plan.parent_id, plan.home_id].into_iter().find(|id| *id != 0).map(RegionId)
@@ -179,6 +196,10 @@ impl MetaState {
             )));
         };
         if start(&parent) == key {
+            if is_automatic(&parent) && !command.is_automatic {
+                let shard = parent.shard.map(|it| Shard { is_automatic: false, ..it });
+                self.put_namespace(rows, NamespaceRow { shard, ..parent });
+            }
             return Ok(());
         }
         if self.all_shards(&self.namespaces[&NamespaceId(root)]).count() >= MAX_SHARDS {
@@ -212,6 +233,7 @@ impl MetaState {
             start: key,
             end,
             is_pending: true,
+            is_automatic: command.is_automatic,
             is_lost,
             ancestors,
             ..Shard::default()
@@ -239,6 +261,7 @@ impl MetaState {
             return;
         };
         shard.ancestors.extend(old.ancestors.iter().take(ANCESTORS_KEPT - 1));
+        shard.is_automatic = is_automatic(&child);
         let narrowed = Shard { end: shard.start.clone(), ..old.clone() };
         self.put_namespace(
             rows,

@@ -1,7 +1,7 @@
 //! Chooses the source of each region from the survivors' reports. No I/O.
 
 use crate::meta::MetaState;
-use crate::meta::recovery::shards::cover;
+use crate::meta::recovery::shards::{cover, is_replaced};
 use crate::placement;
 use rdb_proto::raft::recover_cluster::{self, Held};
 use rdb_proto::raft::survivor_report::Replica;
@@ -134,8 +134,10 @@ impl Plan {
         }
         candidates.retain(|id, _| !tables.is_deleted_region(*id));
         let regions = candidates.into_iter();
-        let regions =
+        let mut regions =
             BTreeMap::from_iter(regions.filter_map(|(id, it)| Some((id, Surviving::of(it)?))));
+        let all = Vec::from_iter(regions.values().flat_map(|it| it.namespaces.clone()));
+        regions.retain(|_, region| !region.namespaces.iter().any(|it| is_replaced(it, &all)));
         let mut plan = Plan { regions, lost: Vec::new(), splits };
         let held = plan.held(tables);
         let is_lost = |row: &&NamespaceRow| {

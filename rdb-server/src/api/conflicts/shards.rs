@@ -125,11 +125,15 @@ impl ConflictService {
             (keys.start.clone(), cursor.map(str::to_owned), Vec::new());
         if let Some((id, rest)) = cursor.and_then(|it| it.split_once('.')) {
             let tables = self.namespaces.tables();
-            let shard = id.parse().ok().and_then(|id| tables.row(NamespaceId(id)));
             let invalid =
                 || Error::invalid("cursor", "invalid cursor").outcome(Outcome::NotApplied);
-            let shard = shard.filter(|it| shards::root_id(it) == root.id).ok_or_else(invalid)?;
-            (start, inner) = (start.max(shards::start(shard)), Some(rest.to_owned()));
+            let id = NamespaceId(id.parse().map_err(|_| invalid())?);
+            (start, inner) = match tables.row(id).filter(|it| shards::root_id(it) == root.id) {
+                Some(shard) => (start.max(shards::start(shard)), Some(rest.to_owned())),
+                // The conflicts that earlier steps have handled are gone, so starting over repeats no write.
+                None if tables.check_not_merged(name, id).is_err() => (start, first.clone()),
+                None => return Err(invalid()),
+            };
         }
         loop {
             let run = |shard| run(shard, inner.clone());

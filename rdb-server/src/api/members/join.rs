@@ -8,6 +8,7 @@ use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::members::{refused, store_id};
+use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
@@ -133,6 +134,14 @@ impl MemberService {
         {
             return Err(refused(
                 "a store of this release cannot join during a removal, or after a rebuild with TLS: upgrade it".to_owned(),
+            ));
+        }
+        if is_older
+            && view.tables.rows().any(|row| shards::is_automatic(row) || shards::is_merged(row))
+        {
+            return Err(refused(
+                "a store of this release cannot join a cluster whose regions may merge: upgrade it"
+                    .to_owned(),
             ));
         }
         view.check_address(&member.address)?;

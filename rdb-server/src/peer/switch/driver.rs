@@ -393,7 +393,9 @@ fn propose(
     let message = match &step.step {
         Some(Step::SetEventual(_)) => "the namespace becomes eventual",
         Some(Step::BeginSeal(_)) => "the namespace is being sealed: writes are paused",
-        Some(Step::Seal(seal)) if seal.reopen => "fenced the namespace for a move or a split",
+        Some(Step::Seal(seal)) if seal.reopen => {
+            "fenced the namespace for a move, a split or a merge"
+        }
         Some(Step::Seal(_)) => "the namespace becomes strong",
         Some(Step::AbortSeal(_)) | None => "",
     };

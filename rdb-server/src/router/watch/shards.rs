@@ -1,9 +1,10 @@
-//! Merges the watches of a namespace's shards, and follows their splits.
+//! Merges the watches of a namespace's shards, and follows their splits and merges.
 //!
 //! A token has a cursor for some shards. Each stands for the keys up to the start of the next, so it covers the children that
 //! its shard has had since.
 //!
 //! Invariant: a child is watched from its first change, and only after its parent has delivered all changes before the split.
+//! The same holds for a shard that has replaced others.
 
 use super::ShardWatch;
 use super::local::PROGRESS;
@@ -149,7 +150,14 @@ impl ShardedWatch {
             }
         };
         let mut starts = Vec::new();
-        for cursor in cursors {
+        for cursor in &cursors {
+            let id = cursor.seen.namespace();
+            let cursor = match tables.check_not_merged(&self.root.name, id) {
+                Ok(()) => cursor.clone(),
+                Err(_) => tables
+                    .cursor_after_merge(id, &cursors, &keys)
+                    .ok_or_else(|| self.missed_merge())?,
+            };
             let row = tables
                 .row(cursor.seen.namespace())
                 .filter(|it| shards::root_id(it) == self.root.id);
@@ -281,6 +289,9 @@ impl ShardedWatch {
                 Err(error) if error.reason == Reason::ModeChanged => {
                     self.follow(followed, deadline)
                 }
+                Err(error) if end_in(&error).is_some_and(|end| end <= start) => {
+                    return Box::pin(self.after_merge(&followed.0, error, deadline)).await;
+                }
                 Err(error) => {
                     for followed in self.after_split(followed, error, deadline).await? {
                         self.follow(followed, deadline);
@@ -301,6 +312,29 @@ impl ShardedWatch {
             error.message = format!("{}. {PAGED_SCANS}", error.message);
         }
         error
+    }
+
+    /// Opens the watch again from its position, once the map has replaced a shard that has closed.
+    async fn after_merge(
+        &mut self,
+        closed: &NamespaceRow,
+        error: Error,
+        deadline: Instant,
+    ) -> Result<WatchResponse, Error> {
+        let (router, closed) = (self.router.clone(), ShardRef::of(closed));
+        while closed.row(&router.namespaces.tables()).is_some() {
+            router.follow_split(&closed, error.clone(), deadline).await?;
+        }
+        self.receiving.clear();
+        let session = self.complete(self.last.clone()).session;
+        let spec = WatchSpec { session, from_revision: 0, ..self.spec.clone() };
+        *self = ShardedWatch::open(router, self.root.clone(), spec, deadline).await?;
+        self.first.take().ok_or_else(not_covered)
+    }
+
+    fn missed_merge(&self) -> Error {
+        let text = "empty regions were merged since that position, and their changes are not retained: scan again and watch from the scan's session token";
+        Error::new(Reason::Compacted, text).with("namespace", &self.root.name)
     }
 
     /// Divides a shard's range among the shard and its children, if `error` says that it was split.
@@ -333,7 +367,8 @@ impl ShardedWatch {
         };
         let mut all = Vec::from_iter(tables.shards_of(&self.root).filter_map(child));
         if all.first().is_none_or(|(first, _)| shards::start(first) != lost.start) {
-            return Err(not_covered());
+            let is_merged = shards::is_merged(&self.router.shard_of(&self.root, &lost.start));
+            return Err(if is_merged { self.missed_merge() } else { not_covered() });
         }
         all.push(parent);
         Ok(adjoin(all, lost.end))

@@ -17,7 +17,7 @@ async fn start_with_redis() -> (Cluster, Client, Vec<Port>) {
 }
 
 /// Sends a command to the namespace `jobs` on a new connection, and returns once it is blocked.
-async fn block(port: &Port, command: &str) -> Resp {
+pub(super) async fn block(port: &Port, command: &str) -> Resp {
     let count = async || {
         let info = Resp::connect(port.addr()).await.run("INFO clients").await;
         let (_, rest) = info.split_once("blocked_clients:").unwrap();

@@ -25,6 +25,7 @@ impl Episodes {
             self.pause(200..1_500).await;
         }
         match self.rng.random_range(0..100) {
+            0..15 => self.merge(name).await,
             15..25 => self.cancelled_key_split(name).await,
             25..45 => self.key_split_with_fault(name).await,
             45..55 => self.missed_key_split(name).await,
@@ -52,7 +53,7 @@ impl Episodes {
         let shard = tables.last_shard(namespace_id, Bound::Included(key.clone()), |_| true)?;
         Some((
             *tables.own_regions(shard).first()?,
-            Change::SplitShard(SplitShard { namespace_id, key }),
+            Change::SplitShard(SplitShard { namespace_id, key, is_automatic: false }),
         ))
     }
 
@@ -150,7 +151,11 @@ impl Episodes {
             self.pause(300..1_000).await;
             // It is refused while the earlier split lasts.
             operator
-                .change(Change::SplitShard(SplitShard { namespace_id, key: key.into() }))
+                .change(Change::SplitShard(SplitShard {
+                    namespace_id,
+                    key: key.into(),
+                    is_automatic: false,
+                }))
                 .await
                 .ok();
         }

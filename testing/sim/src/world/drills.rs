@@ -160,8 +160,11 @@ impl World {
     /// Asks for a split between the [`KEYS`].
     async fn split(&mut self, name: &str) -> Option<()> {
         let operator = self.operator.clone();
-        let split =
-            SplitShard { namespace_id: operator.tables().namespace(name)?.id, key: "m".into() };
+        let split = SplitShard {
+            namespace_id: operator.tables().namespace(name)?.id,
+            key: "m".into(),
+            is_automatic: false,
+        };
         self.command(|| operator.change(Change::SplitShard(split.clone()))).await
     }
 

@@ -7,7 +7,7 @@ use crate::invariants::{Violation, kept};
 use crate::journal::JournalCoverage;
 use crate::observer::Coverage;
 use crate::plan::Planned;
-use crate::replica_observer::{KEY_SPLITS, MOVES, RETURNS, SPLITS};
+use crate::replica_observer::{KEY_SPLITS, MERGES, MOVES, RETURNS, SPLITS};
 use crate::switch_observer::Switches;
 use crate::trace::Trace;
 use crate::traffic::Traffic;
@@ -18,11 +18,12 @@ use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The events of [`Report::counts`] that a full search must reach.
-pub const RARE_EVENTS: [&str; 9] = [
+pub const RARE_EVENTS: [&str; 10] = [
     MOVES,
     RETURNS,
     SPLITS,
     KEY_SPLITS,
+    MERGES,
     MISSED_SPLITS,
     kept::LEFT_OUT,
     keys::SCANS,

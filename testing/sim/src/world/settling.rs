@@ -134,7 +134,13 @@ fn check_settled(operator: &Operator) -> Result<(), String> {
             && operator.leader(*region).is_some()
             && replicas.iter().all(|(_, peer)| {
                 let members = peer.cell().with(Summary::members);
-                members.voters == wanted && members.all == all && !peer.report().unreported_writes
+                let is_merging = peer.cell().with(|it| {
+                    it.namespaces.values().any(|it| it.closing.is_some() || it.closed.is_some())
+                });
+                !is_merging
+                    && members.voters == wanted
+                    && members.all == all
+                    && !peer.report().unreported_writes
             });
         if !is_final {
             let replicas = replicas.iter().map(|(store, peer)| {

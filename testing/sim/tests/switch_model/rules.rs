@@ -102,6 +102,12 @@ pub enum Rule {
     SnapshotAfterJoin,
     /// A joining store starts from a snapshot, which replaces what it got from the log.
     JoinerStartsFromSnapshot,
+    /// A shard closes only if its log has not grown since it was reported idle.
+    CloseFollowsReport,
+    /// An eventual shard closes only at the vector that was reported.
+    CloseAtReportedVector,
+    /// A seal that leaves a replica out closes no shard.
+    CloseNeedsAllReplicas,
 }
 
 /// The enabled rules: all, or all but one.

@@ -44,6 +44,14 @@ pub(crate) fn cover<'h>(
     Some(ranges)
 }
 
+/// Whether a survivor has closed for a merge, or is a replica that missed that: only a merge gives its first key to a newer shard.
+pub(crate) fn is_replaced(held: &Held, all: &[Held]) -> bool {
+    let Some(own) = &held.shard else { return false };
+    let mut newer = all.iter().filter(|it| it.id > held.id).flat_map(|it| &it.shard);
+    let has_start = |it: &Shard| crate::sharding::range(it).contains(&own.start);
+    !has_start(own) || newer.any(|it| it.root_id == own.root_id && has_start(it))
+}
+
 impl MetaState {
     /// Replaces the shards' rows. That of a gap names a region that does not exist yet.
     pub(super) fn recover_shards(&mut self, rows: &mut Rows, command: &RecoverCluster) {
@@ -68,6 +76,10 @@ impl MetaState {
                     None if range.start.is_empty() => (root.id, root.region_id),
                     None => (self.new_namespace_id(rows), self.new_region_id(rows)),
                 };
+                let is_automatic = self
+                    .row(rdb_types::NamespaceId(id))
+                    .is_some_and(crate::meta::shards::is_automatic);
+                let range = Shard { is_automatic, ..range };
                 self.put_namespace(
                     rows,
                     NamespaceRow { id, region_id, shard: Some(range), ..root.clone() },
