@@ -11,7 +11,7 @@ use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;
-use rdb_proto::raft::change_placement::Change;
+use rdb_proto::raft::change_placement::{Change, MergeShards};
 use rdb_proto::raft::{Command, CreateNamespaceCommand, NamespaceRow, SetTarget, command};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::allocator::{Observed, manual_move};
@@ -246,8 +246,22 @@ impl Operator {
         self.change(Change::SetVoters(set.map_err(|error| error.message)?)).await
     }
 
-    /// Asks an empty shard to close, as the meta region's leader would.
-    pub(crate) async fn close_shard(&self, row: &NamespaceRow) -> Done {
+    /// Merges empty shards, as the meta region's leader would. Unless it `finishes`, their own leaders must replace them.
+    pub(crate) async fn merge_shards(&self, rows: &[NamespaceRow], finishes: bool) -> Done {
+        futures::future::join_all(rows.iter().map(|row| self.close_shard(row))).await;
+        finishes.then_some(()).ok_or("interrupted")?;
+        sleep(Duration::from_millis(400)).await;
+        let closed = rows.iter().filter_map(|row| {
+            self.leader(RegionId(row.region_id))?.1.report().namespaces.pop()?.closed
+        });
+        self.change(Change::MergeShards(MergeShards {
+            closed: closed.collect(),
+            avoid: Vec::new(),
+        }))
+        .await
+    }
+
+    async fn close_shard(&self, row: &NamespaceRow) -> Done {
         let region = RegionId(row.region_id);
         let reports = Vec::from_iter(self.replicas(region).iter().map(|(_, it)| it.report()));
         let close = close_command(&self.tables(), row, &reports).ok_or("it is in use")?;

@@ -3,21 +3,18 @@
 //! A run is shorter than the retention of request ids, so the operator begins the merge. It therefore uses only ranges in
 //! which no key is ever deleted.
 
-use super::{Episodes, SWITCHED};
+use super::{Episodes, STEP_TIMEOUT, SWITCHED};
 use crate::features::Feature;
-use crate::operator::Operator;
+use crate::operator::eventually;
 use crate::steps::Step;
 use crate::workload::keys::{KEYED, ONCE};
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::join;
 use rand::RngExt;
-use rdb_proto::raft::NamespaceRow;
-use rdb_proto::raft::change_placement::{Change, MergeShards, SplitShard};
+use rdb_proto::raft::change_placement::{Change, SplitShard};
 use rdb_region::meta::shards;
 use rdb_types::RegionId;
 use std::ops::Bound;
-use std::time::Duration;
-use tokio::time::sleep;
 
 impl Episodes {
     pub(super) async fn merge(&mut self, name: &str) -> Option<()> {
@@ -40,17 +37,17 @@ impl Episodes {
             (shards::start(row) == key(suffix)).then(|| row.clone())
         };
         for suffix in ["0", "5", ":"] {
-            split(suffix, true).await.ok()?;
+            eventually(STEP_TIMEOUT, || split(suffix, true)).await.ok()?;
             self.until(|_| shard(suffix).is_some()).await?;
         }
         self.pause(300..2_500).await;
         let rows = [shard("0")?, shard("5")?];
         let region = RegionId(self.pick(&rows)?.region_id);
-        let merge = close_and_replace(&operator, &rows, self.rng.random_bool(0.8));
+        let merge = operator.merge_shards(&rows, self.rng.random_bool(0.8));
         match self.rng.random_range(0..5) {
-            0 => join(merge, split("7", false)).await.0,
+            0 => join(merge, split("7", false)).await.0.ok(),
             1 | 2 if self.options.has(Feature::Switches) && SWITCHED.contains(&name) => {
-                join(merge, operator.switch(name, None)).await.0
+                join(merge, operator.switch(name, None)).await.0.ok()
             }
             _ => {
                 let step = self.pick([Step::CloseShard, Step::Seal, Step::MergeShards])?;
@@ -58,22 +55,4 @@ impl Episodes {
             }
         }
     }
-}
-
-/// Unless it `finishes`, the shards' own leaders must replace them.
-async fn close_and_replace(
-    operator: &Operator,
-    rows: &[NamespaceRow],
-    finishes: bool,
-) -> Option<()> {
-    join_all(rows.iter().map(|row| operator.close_shard(row))).await;
-    finishes.then_some(())?;
-    sleep(Duration::from_millis(400)).await;
-    let closed = rows.iter().filter_map(|row| {
-        operator.leader(RegionId(row.region_id))?.1.report().namespaces.pop()?.closed
-    });
-    operator
-        .change(Change::MergeShards(MergeShards { closed: closed.collect(), avoid: Vec::new() }))
-        .await
-        .ok()
 }

@@ -17,7 +17,7 @@ pub(crate) const EVENTS: &str = "watch events";
 /// A watch starts afresh after this many stores in a row lacked its position.
 const MAX_COMPACTED: u32 = 4;
 
-fn watch(request: WatchRequest) -> Operation<Vec<WatchResponse>> {
+pub(crate) fn watch(request: WatchRequest) -> Operation<Vec<WatchResponse>> {
     Box::new(move |api| {
         async move {
             let until = Instant::now() + Duration::from_secs(2);

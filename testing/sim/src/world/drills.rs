@@ -7,6 +7,7 @@ mod availability;
 mod copies;
 mod left_out;
 mod lost_region;
+mod merge;
 mod rebuild;
 mod recovery;
 
@@ -70,6 +71,12 @@ impl World {
         }
         if can_forward && self.has(Shards) && self.has(Partitions) {
             self.split_in_partition().await?;
+        }
+        if can_forward
+            && self.has(Shards)
+            && self.eventual_ledger.with_writes(Writes::clocks_are_right)
+        {
+            self.merge_empty_shards().await?;
         }
         if can_forward && self.has(AcceptMissing) {
             self.leave_replica_out().await?;

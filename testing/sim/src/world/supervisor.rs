@@ -3,7 +3,6 @@
 use super::{OBSERVE_INTERVAL, World};
 use crate::features::Feature;
 use crate::invariants::{journal_intact, liveness, stays_up};
-use crate::operator::Done;
 use crate::plan::Keep;
 use crate::process::Ended;
 use futures::FutureExt;
@@ -26,11 +25,11 @@ impl World {
     }
 
     /// Runs a check, and reports its failure.
-    pub(super) async fn require(
+    pub(super) async fn require<T>(
         &mut self,
         invariant: &'static str,
-        check: impl Future<Output = Done>,
-    ) -> Option<()> {
+        check: impl Future<Output = Result<T, String>>,
+    ) -> Option<T> {
         self.during(check).await?.map_err(|why| self.findings.report(invariant, why)).ok()
     }
 
