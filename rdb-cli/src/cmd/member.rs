@@ -110,7 +110,8 @@ impl Remove {
             let kept = client
                 .remove_member(RemoveMemberRequest { cancel_store_id: id, ..Default::default() })
                 .await?;
-            exit::note(&format!("flaredb: store {id} stays in the cluster"));
+            let stays = format!("store {id} stays in the cluster");
+            exit::note(&format!("flaredb: {}", kept.warnings.first().unwrap_or(&stays)));
             return show(shared, item(&kept.member.unwrap_or_default()));
         }
         let request = RemoveMemberRequest {

@@ -160,7 +160,13 @@ impl MemberService {
             );
             let view = self.members(Arc::new(after.await?)).await;
             let member = Some(view.info(store, view.tables.member(store)?));
-            Ok(admin::RemoveMemberResponse { member, ..Default::default() })
+            let warning = (!tables.member(store)?.is_draining)
+                .then(|| format!("nothing to cancel: store {id} is not being removed"));
+            Ok(admin::RemoveMemberResponse {
+                member,
+                warnings: Vec::from_iter(warning),
+                ..Default::default()
+            })
         };
         let call = Call::from(Operation::RemoveMember).detail(format!("store={id} cancel"));
         self.gate.run(context, call.audited_if(!request.dry_run), work).await

@@ -143,6 +143,8 @@ async fn cancel_and_dismiss_report_no_ops() {
     let endpoint = cluster.addr(0).to_string();
     let cancel = run(&endpoint, &["ns", "set-mode", "default", "--cancel", "-o", "raw"]);
     assert_eq!((cancel.code, cancel.out().trim()), (0, "nothing to cancel"));
+    let cancel = run(&endpoint, &["member", "remove", "1", "--cancel"]);
+    assert!(cancel.code == 0 && cancel.err.contains("nothing to cancel"), "{}", cancel.err);
     let dismissed = json(&endpoint, &["conflicts", "default", "dismiss", "--all"]);
     assert_eq!(dismissed["dismissed"], "0");
     let unlisted = run(&endpoint, &["conflicts", "default", "dismiss", "2-0000000000000001-6b"]);
