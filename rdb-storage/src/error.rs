@@ -9,7 +9,7 @@ use thiserror::Error;
 /// Why a read, write or sync failed.
 #[derive(Clone, Debug, Error)]
 pub enum StorageError {
-    /// The disk is full. The write had no effect and will not appear after a restart. Reads still work.
+    /// The disk or a quota is full. The write had no effect and will not appear after a restart. Reads still work.
     #[error("the disk is full while {doing}: {detail}; free space on it or delete data")]
     NoSpace {
         /// The operation that failed.
@@ -19,8 +19,9 @@ pub enum StorageError {
     },
     /// The data on disk is corrupt.
     #[error(
-        "stored data is corrupt ({at}): {detail}; replace this store with a new \
-         one. Never start it from an older copy, which would lack acknowledged writes. \
+        "stored data is corrupt ({at}): {detail}; rdb-server rebuilds such a store from the other \
+         replicas. If that is off or the store is embedded, replace it. \
+         Never start it from an older copy, which would lack acknowledged writes. \
          The other stores keep serving as long as they form a majority. If no other store \
          has the data, keep the directory and restore a backup"
     )]
@@ -112,6 +113,10 @@ impl StorageError {
             ErrorKind::IOError if text.starts_with("IO error: No space left on device") => {
                 StorageError::NoSpace { doing, detail }
             }
+            // `EDQUOT` has no subcode, and each C library words it differently.
+            ErrorKind::IOError if text.to_lowercase().ends_with("quota exceeded") => {
+                StorageError::NoSpace { doing, detail }
+            }
             // `LockFile` of RocksDB's file system names the file that it could not lock.
             ErrorKind::IOError if text.contains("lock") && text.contains("LOCK") => {
                 StorageError::Locked { at: at.display().to_string().into(), detail }
@@ -168,6 +173,8 @@ mod tests {
             ),
             "io"
         );
+        let quota = "IO error: While appending to file: /data/db/000009.sst: Disk quota exceeded";
+        assert_eq!(kind(ErrorKind::IOError, quota), "no space");
         assert_eq!(kind(ErrorKind::Corruption, "Corruption: x"), "corruption");
         assert_eq!(kind(ErrorKind::Busy, "Resource busy: x"), "internal");
     }

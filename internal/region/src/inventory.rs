@@ -182,7 +182,9 @@ impl Remains {
     /// Consecutive entries of a log, from the one that follows sequence number `after`. Empty if that one is unreadable.
     pub fn entries_after(&self, log: &OwnWrites, mut after: u64) -> Vec<Bytes> {
         let (mut piece, mut bytes) = (Vec::new(), 0);
-        while let Some((sequence, entry)) = self.entry_after(log, after) {
+        while let Some((first, sequence, entry)) = self.entry_after(log, after)
+            && first <= after + 1
+        {
             bytes += entry.len();
             if bytes > PIECE_BYTES && !piece.is_empty() {
                 break;
@@ -193,7 +195,16 @@ impl Remains {
         piece
     }
 
-    fn entry_after(&self, log: &OwnWrites, after: u64) -> Option<(u64, Bytes)> {
+    /// An entry that skips the unreadable ones after sequence number `after`, if a readable one follows them.
+    pub fn filler_after(&self, log: &OwnWrites, after: u64) -> Option<Bytes> {
+        let (first, ..) = self.entry_after(log, after)?;
+        let filler =
+            OriginEntry { filler_from: after + 1, sequence: first - 1, ..OriginEntry::default() };
+        Some(filler.encode_to_vec().into())
+    }
+
+    /// The next readable entry, with its first and last sequence numbers.
+    fn entry_after(&self, log: &OwnWrites, after: u64) -> Option<(u64, u64, Bytes)> {
         let origin = StoreId::new(log.origin.into()).filter(|_| after < log.sequence)?;
         let range = layout::entries(
             RegionId(log.home_id),
@@ -202,16 +213,25 @@ impl Remains {
             after + 1,
             log.sequence,
         );
-        let if_next = |encoded: Bytes| {
+        let read = |encoded: Bytes| {
             let entry = OriginEntry::decode(encoded.clone()).ok()?;
-            [entry.sequence, entry.filler_from]
-                .contains(&(after + 1))
-                .then_some((entry.sequence, encoded))
+            match entry.filler_from {
+                // An obsolete table may hold a write that a seal has quarantined.
+                0 if entry.epoch < log.last_seal => None,
+                0 => Some((entry.sequence, entry.sequence, encoded)),
+                first => Some((first, entry.sequence, encoded)),
+            }
         };
-        let in_journal = self.entries.range(range.start.clone()..range.end.clone()?).next();
-        let in_base =
-            || if_next(self.base.as_ref()?.scan(Family::OriginLog, &range, false).next()?.ok()?.1);
-        in_journal.and_then(|(_, entry)| if_next(entry.clone())).or_else(in_base)
+        let in_journal = self
+            .entries
+            .range(range.start.clone()..range.end.clone()?)
+            .find_map(|(_, entry)| read(entry.clone()));
+        let in_base = self.base.as_ref().and_then(|base| {
+            base.scan(Family::OriginLog, &range, false)
+                .map_while(Result::ok)
+                .find_map(|(_, entry)| read(entry))
+        });
+        in_journal.into_iter().chain(in_base).min_by_key(|(first, ..)| *first)
     }
 }
 

@@ -301,6 +301,17 @@ impl Verdict {
             ));
         }
         let why = why_unreachable(store);
+        if why.contains("rebuilds itself") || why.contains("cannot rebuild itself") {
+            let advice = match self.lost.is_empty() {
+                true => "its log says what the rebuild needs",
+                false => {
+                    "a rebuild needs a quorum of other stores. If too many are corrupt, stop all stores, then run `rdb-server --recover` on an intact one, or restore a backup"
+                }
+            };
+            return self
+                .degraded
+                .push(format!("store {id} at {address} is corrupt ({why}): {advice}"));
+        }
         let replace = match self.lost.is_empty() {
             true => {
                 format!(". If its disk is lost, replace it: {}", members::replacement(answer, id))

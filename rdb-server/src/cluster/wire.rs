@@ -167,13 +167,14 @@ impl Handshake for Cluster {
             if let Some(error) = foreign::superseded(&self.handshake_for(0), &them) {
                 self.stop(error, None);
             }
-            return Err(Error::new(
-                Reason::Refused,
-                format!(
-                    "store {} answers at the address of store {to}: store {to} has moved or lost its directory, or else check the addresses of --peer",
-                    them.member.store_id
-                ),
-            ));
+            let address_of = |id| roster::find(them.members(), id).map(|it| &it.address);
+            let (id, former) = (them.member.store_id, address_of(to.get().into()));
+            let why = match former.is_some() && former == address_of(id) {
+                true => "was rebuilt or replaced there",
+                false => "has moved or lost its directory, or else check the addresses of --peer",
+            };
+            let text = format!("store {id} answers at the address of store {to}: store {to} {why}");
+            return Err(Error::new(Reason::Refused, text));
         }
         self.has_met_older_store
             .fetch_or(reply.wire_minor < WIRE_MINOR_COLLECTIONS, Ordering::Relaxed);

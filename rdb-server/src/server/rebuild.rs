@@ -87,7 +87,7 @@ impl Cause {
 
     /// The error without its advice, which is for an operator who has to act.
     fn summary(&self) -> &str {
-        self.error.split("; replace this store").next().unwrap_or_default()
+        self.error.split("; rdb-server rebuilds").next().unwrap_or_default()
     }
 }
 
@@ -190,7 +190,8 @@ pub fn prepare<'a>(
                 return Err(StartError::Disk(text));
             }
         };
-        let loss = if lost.is_empty() {
+        // An earlier forced attempt may have skipped writes.
+        let loss = if lost.is_empty() && config.storage.rebuild != Rebuild::Force {
             "no write is lost"
         } else {
             "eventual writes that only it held may be lost"
@@ -213,6 +214,7 @@ pub fn prepare<'a>(
             replaced: Some(store),
             is_moving: true,
         };
+        drop(remains);
         save(SideFile::REBUILT, path, &rebuilt)?;
         Ok(move_files(path, rebuilt)?)
     })
@@ -238,7 +240,7 @@ async fn hand_over(
                     tracing::warn!(
                         why,
                         error = cause.summary(),
-                        "this store is corrupt, and waits to rebuild itself"
+                        "this store is corrupt, and waits to rebuild itself. Start any stopped stores. If most voters are corrupt, they wait for each other: stop all stores, then run `rdb-server --recover` on an intact one, or restore a backup"
                     );
                 }
                 progress.send_modify(|it| {
@@ -299,6 +301,8 @@ fn read_remains(config: &Config) -> Option<Remains> {
         base.as_ref().and_then(|base| inventory::take(base, member, base.journal_mark()?).ok());
     let inventory = flushed.into_iter().chain(saved).max_by_key(|it| it.journal_record)?;
     let mark = JournalMark { salt: inventory.journal_salt, record: inventory.journal_record };
+    // Tables without their manifest cannot show which writes there were, but can supply their entries.
+    let base = base.or_else(|| ReadOnlyDatabase::open_tables(path, &[Family::OriginLog]).ok());
     let mut remains = Remains::new(inventory, base.map(|it| Arc::new(it) as Arc<dyn View>));
     DataDir::salvage_journal(path, mark, &mut |part| remains.add(part));
     Some(remains)

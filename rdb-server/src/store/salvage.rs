@@ -113,13 +113,19 @@ impl Salvager<'_> {
             for log in logs {
                 let mut received = answers.next().unwrap_or_default();
                 while received.sequence < log.sequence {
-                    let (before, entries) =
+                    let (before, mut entries) =
                         (received.sequence, remains.entries_after(log, received.sequence));
                     if received.is_sealed || entries.is_empty() {
                         lost.insert(log.namespace_id);
-                        break;
+                        match remains.filler_after(log, before) {
+                            Some(filler) if is_forced && !received.is_sealed => {
+                                entries.push(filler)
+                            }
+                            _ => break,
+                        }
+                    } else {
+                        count += entries.len();
                     }
-                    count += entries.len();
                     let piece = vec![OwnWrites { entries, ..log.clone() }];
                     received = self
                         .ask(Stage::Stopped, why, piece)

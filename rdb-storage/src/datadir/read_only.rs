@@ -1,4 +1,4 @@
-//! Reads from the database of a stopped store without changing any file.
+//! Reads from the database of a stopped store without changing any of its files.
 
 use super::{DB_DIRECTORY, DataDir};
 use crate::{
@@ -7,7 +7,11 @@ use crate::{
 };
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, IteratorMode, Options, ReadOptions};
+use std::fs;
 use std::path::{Path, PathBuf};
+
+/// Holds links to the table files and a new manifest, in the database's directory.
+const SALVAGE_DIRECTORY: &str = "salvage";
 
 /// Some families of RocksDB's files, without the writes that only the journal holds.
 pub struct ReadOnlyDatabase {
@@ -25,7 +29,42 @@ impl ReadOnlyDatabase {
     /// # Errors
     /// The database is missing or unreadable.
     pub fn open(path: &Path, families: &[Family]) -> Result<ReadOnlyDatabase, StorageError> {
-        let (path, mut options) = (path.join(DB_DIRECTORY), Options::default());
+        ReadOnlyDatabase::open_directory(path.join(DB_DIRECTORY), families)
+    }
+
+    /// Opens the readable table files of a database that does not open. Rows may be missing, outdated or deleted ones. The
+    /// caller holds the lock.
+    ///
+    /// # Errors
+    /// The files cannot be linked, or none holds one of the families.
+    pub fn open_tables(path: &Path, families: &[Family]) -> Result<ReadOnlyDatabase, StorageError> {
+        let db = path.join(DB_DIRECTORY);
+        let links = db.join(SALVAGE_DIRECTORY);
+        let link_tables = || {
+            let _ = fs::remove_dir_all(&links);
+            fs::create_dir(&links)?;
+            for entry in fs::read_dir(&db)? {
+                let entry = entry?;
+                if entry.path().extension().is_some_and(|it| it == "sst") {
+                    fs::hard_link(entry.path(), links.join(entry.file_name()))?;
+                }
+            }
+            Ok(())
+        };
+        link_tables()
+            .map_err(|error| StorageError::from_io("linking tables", &links, &error))
+            .and_then(|()| {
+                DB::repair(&Options::default(), &links).map_err(|error| failed(&links, &error))
+            })
+            .and_then(|()| ReadOnlyDatabase::open_directory(links.clone(), families))
+            .inspect_err(|_| drop(fs::remove_dir_all(&links)))
+    }
+
+    fn open_directory(
+        path: PathBuf,
+        families: &[Family],
+    ) -> Result<ReadOnlyDatabase, StorageError> {
+        let mut options = Options::default();
         options.set_max_open_files(i32::from(MAX_OPEN_FILES));
         // As in a normal open. Otherwise RocksDB tries to remove the WAL files from the manifest, and crashes because it is
         // read-only.
@@ -46,6 +85,14 @@ impl ReadOnlyDatabase {
         self.db
             .cf_handle(family.name())
             .unwrap_or_else(|| unreachable!("a caller reads only the families that it opened"))
+    }
+}
+
+impl Drop for ReadOnlyDatabase {
+    fn drop(&mut self) {
+        if self.path.ends_with(SALVAGE_DIRECTORY) {
+            let _ = fs::remove_dir_all(&self.path);
+        }
     }
 }
 

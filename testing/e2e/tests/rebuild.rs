@@ -41,7 +41,7 @@ async fn rebuilt_as(cluster: &mut Cluster, id: u32) {
     cluster.wait_ready(2).await;
 }
 
-/// Leaves the third store stopped, with the only copy of the eventual writes `first` and `last`.
+/// Leaves the third store stopped, with the only copy of the eventual writes `first`, `middle` and `last`.
 async fn with_unreplicated_writes() -> Cluster {
     let mut cluster = Cluster::start(3, &ARGS).await;
     cluster.wait_for_journal(2).await.unwrap();
@@ -50,7 +50,7 @@ async fn with_unreplicated_writes() -> Cluster {
     plain.get("strong").await.unwrap();
     cluster.kill_all(&[0, 1]);
     let cart = plain.namespace("cart");
-    for key in ["first", "last"] {
+    for key in ["first", "middle", "last"] {
         cart.put(key, &format!("the {key} value")).await.unwrap();
     }
     cluster.stop(2).await;
@@ -58,11 +58,13 @@ async fn with_unreplicated_writes() -> Cluster {
 }
 
 fn flip_in_journal(cluster: &Cluster, needle: &[u8]) {
-    let path = cluster.node(2).journal_segments().pop().unwrap();
-    let mut bytes = fs::read(&path).unwrap();
-    let at = bytes.windows(needle.len()).position(|it| it == needle).unwrap();
-    bytes[at] ^= 1;
-    fs::write(path, bytes).unwrap();
+    for path in cluster.node(2).journal_segments() {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(needle.len()).position(|it| it == needle) {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
 }
 
 async fn read(cluster: &Cluster, namespace: &str, key: &str) -> Option<String> {
@@ -81,7 +83,7 @@ async fn a_store_with_a_corrupt_journal_hands_over_its_writes_and_rebuilds_itsel
     .await;
     cluster.restart_all(&[0, 1]).await;
     // It is killed at about the time when it moves its files.
-    cluster.says(2, "salvaged_writes=2").await;
+    cluster.says(2, "salvaged_writes=3").await;
     cluster.kill(2);
     cluster.launch(2);
     rebuilt_as(&mut cluster, 4).await;
@@ -103,7 +105,7 @@ async fn a_store_with_a_corrupt_journal_hands_over_its_writes_and_rebuilds_itsel
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rebuild_that_would_lose_a_write_needs_force() {
     let mut cluster = with_unreplicated_writes().await;
-    flip_in_journal(&cluster, b"the last value");
+    flip_in_journal(&cluster, b"the middle value");
     cluster.restart_all(&[0, 1]).await;
     cluster.launch(2);
     assert_eq!(cluster.node_mut(2).wait_exit(START).await.unwrap().code(), Some(1));
@@ -130,7 +132,60 @@ async fn a_rebuild_that_would_lose_a_write_needs_force() {
     cluster.launch(2);
     rebuilt_as(&mut cluster, 4).await;
     assert_eq!(read(&cluster, "cart", "first").await.unwrap(), "the first value");
-    assert_eq!(read(&cluster, "cart", "last").await, None);
+    assert_eq!(read(&cluster, "cart", "middle").await, None);
+    assert_eq!(read(&cluster, "cart", "last").await.unwrap(), "the last value");
+    for log in (0..3).map(|store| cluster.log(store)) {
+        assert_eq!(log.lines().find(|line| line.contains("addresses of --peer")), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_only_the_tables_hold_survive_a_corrupt_manifest() {
+    let mut cluster = with_unreplicated_writes().await;
+
+    cluster.launch(2);
+    eventually(START, "it runs", async || cluster.report(2, DATA).await).await;
+    let cart = Plain::on(&cluster, 2).await.namespace("cart");
+    let db = cluster.node(2).data_dir().join("db");
+    eventually(REBUILD, "the origin log has spilled into a table", async || {
+        cart.put("large", &"x".repeat(256 << 10)).await.map_err(|it| it.to_string())?;
+        let paths = fs::read_dir(&db).unwrap().map(|it| it.unwrap().path());
+        let mut tables =
+            paths.filter(|it| it.extension() == Some("sst".as_ref())).flat_map(fs::read);
+        ensure(tables.any(|it| String::from_utf8_lossy(&it).contains("origin_log")), "it has not")
+    })
+    .await;
+    cluster.stop(2).await;
+    flip_in_journal(&cluster, b"the middle value");
+
+    let manifest = fs::read_to_string(db.join("CURRENT")).unwrap();
+    fs::write(db.join(manifest.trim()), [0xff; 100]).unwrap();
+    cluster.restart_all(&[0, 1]).await;
+    cluster.launch(2);
+    rebuilt_as(&mut cluster, 4).await;
+    assert_eq!(read(&cluster, "cart", "middle").await.unwrap(), "the middle value");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_corrupt_stores_and_the_status_name_the_way_out() {
+    let mut cluster = Cluster::start(3, &ARGS).await;
+    for store in [1, 2] {
+        cluster.wait_for_journal(store).await.unwrap();
+    }
+    for store in [1, 2] {
+        cluster.stop(store).await;
+        fs::remove_file(cluster.node(store).data_dir().join("db/CURRENT")).unwrap();
+    }
+    cluster.launch(1);
+    cluster.launch(2);
+    cluster.says(2, "rdb-server --recover").await;
+    eventually(START, "the status names both", async || {
+        let mut status = tokio::process::Command::new(rdb_e2e::process::cli());
+        status.args(["status", "--endpoints", &cluster.endpoints()[0]]);
+        let text = String::from_utf8(status.output().await.unwrap().stdout).unwrap();
+        ensure(text.matches("a rebuild needs a quorum").count() == 2, text)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
