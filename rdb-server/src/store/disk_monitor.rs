@@ -49,6 +49,7 @@ impl StoreCore {
             monitor: SpaceMonitor::default(),
             last_logged: (Level::Normal, false),
             hold_after: Instant::now(),
+            is_over_quota: false,
             stuck_since: None,
             reclaim: Reclaim::default(),
             checkpoints_in: path.filter(|it| DataDir::last_checkpoint(it).is_some()),
@@ -86,6 +87,10 @@ pub(crate) fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> 
     }
 }
 
+fn exceeds_quota(result: &io::Result<()>) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::QuotaExceeded)
+}
+
 struct DiskMonitor {
     manager: Arc<PeerManager>,
     committer: Committer,
@@ -94,6 +99,8 @@ struct DiskMonitor {
     /// The level and stall state that were last logged.
     last_logged: (Level, bool),
     hold_after: Instant,
+    /// Whether a disk quota leaves no space for the reserve. The free space does not show the quota of a user or a group.
+    is_over_quota: bool,
     /// The time since which writes have stalled despite free space.
     stuck_since: Option<Instant>,
     reclaim: Reclaim,
@@ -119,9 +126,10 @@ impl DiskMonitor {
         }
         let stalled = self.committer.is_stalled();
         let (level, action) = self.monitor.look(space, held, stalled, context.reserve_bytes);
+        let level = if self.is_over_quota { level.max(Level::AlmostFull) } else { level };
         context.disk_levels.set_own(level, stalled);
         self.log_change(level, stalled, space, held);
-        self.check_stuck_writes(stalled, space);
+        self.check_stuck_writes(stalled, space).await;
         match action {
             Action::Keep => {}
             Action::GiveUp => {
@@ -137,7 +145,9 @@ impl DiskMonitor {
             }
             Action::Hold(bytes) if Instant::now() >= self.hold_after => {
                 let reserve = self.reserve.clone();
-                match blocking(move || reserve.hold(bytes)).await {
+                let result = blocking(move || reserve.hold(bytes)).await;
+                self.is_over_quota = result.as_ref().is_ok_and(exceeds_quota);
+                match result {
                     Ok(Ok(())) => tracing::info!(held_bytes = bytes, "disk reserve allocated"),
                     Ok(Err(error)) => {
                         self.hold_after = Instant::now() + RESERVE_RETRY_DELAY;
@@ -163,18 +173,29 @@ impl DiskMonitor {
     /// Requests a restart if writes stay stalled after space was freed. RocksDB does not recover by itself from every
     /// error that a full disk can cause. The measures against those errors are no guarantee, so this is the last
     /// resort.
-    fn check_stuck_writes(&mut self, stalled: bool, space: Option<Space>) {
+    async fn check_stuck_writes(&mut self, stalled: bool, space: Option<Space>) {
         let reserve_bytes = self.manager.context().reserve_bytes;
-        let has_space = space.is_some_and(|space| {
+        let enough_bytes = space.filter(|_| stalled).and_then(|space| {
             let kept = disk_space::kept_bytes(reserve_bytes, space.total_bytes);
-            space.free_bytes >= kept.max(ENOUGH_FREE_BYTES.min(space.total_bytes / 2))
+            let enough_bytes = kept.max(ENOUGH_FREE_BYTES.min(space.total_bytes / 2));
+            (space.free_bytes >= enough_bytes).then_some(enough_bytes)
         });
-        if !(stalled && has_space) {
+        let Some(enough_bytes) = enough_bytes else {
             self.stuck_since = None;
             return;
-        }
+        };
         let since = *self.stuck_since.get_or_insert_with(Instant::now);
         if since.elapsed() > STUCK_TIMEOUT {
+            self.stuck_since = None;
+            let reserve = self.reserve.clone();
+            let probe =
+                blocking(move || reserve.hold(enough_bytes).and_then(|()| reserve.give_up()));
+            if probe.await.as_ref().is_ok_and(exceeds_quota) {
+                return tracing::warn!(
+                    needed_bytes = enough_bytes,
+                    "the disk quota is exceeded: raise it"
+                );
+            }
             let why = "the disk was full, and the database did not resume after space was freed: start the store again; nothing acknowledged is lost";
             tracing::error!("{why}");
             let _ = self
@@ -182,7 +203,6 @@ impl DiskMonitor {
                 .context()
                 .fatal
                 .send(Some(Ending { why: why.to_owned(), again: true }));
-            self.stuck_since = None;
         }
     }
 

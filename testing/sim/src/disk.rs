@@ -43,14 +43,15 @@ impl Point {
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Simulated disk space. The disk is either empty or full.
-pub struct SimDiskSpace(pub Arc<MemoryEngine>);
+pub struct SimDiskSpace(pub Arc<Disk>);
 
 /// The reported disk size.
 const DISK_BYTES: u64 = 1 << 40;
 
 impl Reserve for SimDiskSpace {
     fn space(&self) -> Option<Space> {
-        let free_bytes = if self.0.is_full() { 0 } else { DISK_BYTES };
+        let is_hidden = self.0.disk_settings.lock().is_over_quota;
+        let free_bytes = if self.0.engine.is_full() && !is_hidden { 0 } else { DISK_BYTES };
         Some(Space { free_bytes, total_bytes: DISK_BYTES })
     }
 
@@ -59,6 +60,9 @@ impl Reserve for SimDiskSpace {
     }
 
     fn hold(&self, _bytes: u64) -> std::io::Result<()> {
+        if self.0.disk_settings.lock().is_over_quota {
+            return Err(std::io::ErrorKind::QuotaExceeded.into());
+        }
         // There is no reserve, so a full disk has no free space at all. This is the harder case.
         Err(std::io::ErrorKind::Unsupported.into())
     }
@@ -77,11 +81,14 @@ pub struct DiskSettings {
     pub sync_us: u64,
     /// Crash the store at this point, after this many groups have passed it.
     pub stop_at: Option<(Point, u32)>,
+    /// Whether allocations exceed a quota, which the free space does not show.
+    pub is_over_quota: bool,
 }
 
 impl DiskSettings {
     /// A good local disk.
-    pub const HEALTHY: DiskSettings = DiskSettings { write_us: 100, sync_us: 900, stop_at: None };
+    pub const HEALTHY: DiskSettings =
+        DiskSettings { write_us: 100, sync_us: 900, stop_at: None, is_over_quota: false };
 }
 
 /// The disk of one store, the same across its restarts.

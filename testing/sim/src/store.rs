@@ -195,7 +195,7 @@ impl SimStore {
                 committer,
                 spool: self.spool.clone(),
                 store_uuid: self.uuid.clone(),
-                reserve: Arc::new(SimDiskSpace(self.disk.engine.clone())),
+                reserve: Arc::new(SimDiskSpace(self.disk.clone())),
                 incarnation: self.seed.wrapping_add(self.incarnation),
                 data_dir: None,
             },
