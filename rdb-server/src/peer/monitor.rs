@@ -22,6 +22,8 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval of the slowest work, and between the passes of a sleeping replica.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a store with a skewed clock keeps a leadership that has returned to it.
+const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Peer {
     /// The earliest Unix expiry time in the strong namespaces.
@@ -50,13 +52,13 @@ impl Peer {
     }
 
     /// Transfers leadership while the local clock cannot be used for timestamps, because the region's time would stand
-    /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `has_stepped_down` records
-    /// that it has lost leadership since the clock was found wrong.
+    /// still. If leadership returns, it waits before it does so again: the other stores may be no better, or gone.
+    /// `stepped_down_at` records when it lost leadership after the clock was found wrong.
     async fn step_down_if_clock_skewed(
         &self,
         skew_state: SkewState,
         was_logged: &mut bool,
-        has_stepped_down: &mut bool,
+        stepped_down_at: &mut Option<Instant>,
     ) {
         let clock_problem = match skew_state {
             SkewState::Fine => None,
@@ -65,11 +67,16 @@ impl Peer {
             SkewState::Skewed(skew) => Some(skew.to_string()),
         };
         let Some(clock_problem) = clock_problem else {
-            (*was_logged, *has_stepped_down) = (false, false);
+            (*was_logged, *stepped_down_at) = (false, None);
             return;
         };
-        *has_stepped_down |= *was_logged && !self.quorum.is_leader();
-        if *has_stepped_down || self.quorum.voters().len() < 2 {
+        if stepped_down_at.take_if(|at| at.elapsed() >= STEP_DOWN_INTERVAL).is_some() {
+            *was_logged = false;
+        }
+        if *was_logged && !self.quorum.is_leader() {
+            stepped_down_at.get_or_insert_with(Instant::now);
+        }
+        if stepped_down_at.is_some() || self.quorum.voters().len() < 2 {
             return;
         }
         match self.transfer_leader(None).await {
@@ -115,7 +122,7 @@ pub(super) async fn monitor_replica(
     let (mut leader, mut available) = (None, true);
     // A leader remembered from before the start is not a new election, and may be long gone.
     let leader_at_start = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
-    let (mut was_logged, mut has_stepped_down, mut is_abstaining) = (false, false, false);
+    let (mut was_logged, mut stepped_down_at, mut is_abstaining) = (false, None, false);
     let (mut iteration, mut warned_of_space) = (0u32, false);
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
@@ -157,7 +164,7 @@ pub(super) async fn monitor_replica(
             peer.step_down_if_clock_skewed(
                 clock.skew_state(),
                 &mut was_logged,
-                &mut has_stepped_down,
+                &mut stepped_down_at,
             )
             .await;
         }
