@@ -139,6 +139,8 @@ pub const WIRE_MINOR_PLACEMENT: u32 = 7;
 pub const WIRE_MINOR_CANCELS: u32 = 8;
 /// The first minor version whose stores accept the former certificate of a rebuilt store.
 pub const WIRE_MINOR_REBUILDS: u32 = 8;
+/// The first minor version whose stores apply a seal during an unfinished anti-entropy sync.
+pub const WIRE_MINOR_PARTIAL_SEALS: u32 = 8;
 /// The first minor version whose stores apply `WriteOp.has_default_ttl`.
 pub const WIRE_MINOR_DEFAULT_TTL: u32 = 8;
 

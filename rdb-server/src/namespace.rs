@@ -103,6 +103,9 @@ impl Namespaces {
     /// The desired mode of every namespace, from the local metadata.
     pub fn desired_state(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
+        let may_seal_partial = tables
+            .require_wire_minor(rdb_proto::WIRE_MINOR_PARTIAL_SEALS, "seal during a sync")
+            .is_ok();
         tables
             .rows()
             .filter(|row| !row.deleted)
@@ -112,6 +115,7 @@ impl Namespaces {
                     target: convert::mode(row.target)?,
                     attempt: row.attempt,
                     accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
+                    may_seal_partial,
                 };
                 Some((NamespaceId(row.id), desired))
             })

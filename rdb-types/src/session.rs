@@ -30,9 +30,14 @@
 //! A period stays in the token until a store answers a read that carried it, having checked it
 //! against local state or the fence ([`SessionToken::record_checked`]). Other responses, such as those to
 //! writes or from a mode without vectors, prove nothing about the period and do not remove it.
+//!
+//! A scan can return records of an unfinished anti-entropy sync, ahead of earlier writes of their
+//! origins. Reads must wait for them, but a watch must not skip those earlier writes. They form a
+//! period of their own, under the epoch after the seal's, in which there is never a seal.
 
 use crate::{Epoch, NamespaceId, Record, RegionId, StoreId, VersionVector};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 const FORMAT: u8 = 3;
@@ -145,11 +150,30 @@ impl SessionToken {
         self.epoch = self.epoch.max(record.epoch);
         self.revision = self.revision.max(record.revision);
         // Sequence 0 means that the write came through the Raft log, which every replica in this epoch has applied.
+        // Every replica also has the records from before the seal, even any beyond its fence.
         if let (Some(since), Some(origin)) = (since, record.timestamp.store())
             && record.origin_sequence > 0
+            && record.epoch >= since
         {
             self.add(since, &VersionVector::from_iter([(origin, record.origin_sequence)]));
         }
+    }
+
+    /// Like [`SessionToken::saw`], for a record that the replica holds ahead of earlier writes of its origin.
+    pub fn saw_ahead(&mut self, record: &Record, since: Option<Epoch>) {
+        self.saw(record, since.map(|since| Epoch(since.0 + 1)));
+    }
+
+    /// The token as a read must satisfy it: the writes seen ahead are part of the periods that follow these seals.
+    pub fn for_read(&self, seals: impl Iterator<Item = Epoch>) -> Cow<'_, SessionToken> {
+        let mut token = Cow::Borrowed(self);
+        for since in seals.chain([Epoch(0)]) {
+            if let Some((key, ahead)) = self.times.get_key_value(&Epoch(since.0 + 1)) {
+                token.to_mut().times.remove(key);
+                token.to_mut().add(since, ahead);
+            }
+        }
+        token
     }
 
     /// Merges another token into this one. Returns `false` and changes nothing if it belongs to another cluster, region

@@ -153,7 +153,8 @@ pub fn evaluate(token: &SessionToken, local: LocalState<'_>) -> Verdict {
         let fences = state.map_or(&[][..], |state| &state.fences);
         let last_seal = state.map_or(Epoch(0), NamespaceState::last_seal);
         let (mut lost, mut writes) = (false, Some(0));
-        for (since, seen) in token.times() {
+        let required = token.for_read(fences.iter().map(|fence| fence.epoch));
+        for (since, seen) in required.times() {
             let ended = since < last_seal || state.is_some_and(|state| state.mode == Mode::Strong);
             if !ended {
                 continue;
@@ -175,7 +176,7 @@ pub fn evaluate(token: &SessionToken, local: LocalState<'_>) -> Verdict {
             };
             return Verdict::Lost { fresh, writes };
         }
-        if let Some(seen) = token.writes(last_seal)
+        if let Some(seen) = required.writes(last_seal)
             && !local.vector.covers(seen)
             // In a strong namespace, the writes were compared with the fence above.
             && state.is_none_or(|state| state.mode == Mode::Eventual)

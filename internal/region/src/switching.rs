@@ -170,11 +170,11 @@ pub fn check_can_seal(
     if local_state.vector != fence {
         return Err(format!("this replica holds {} and the fence is {fence}", local_state.vector));
     }
-    if !local_state.partial.is_empty() {
-        return Err("an anti-entropy sync on this replica is incomplete".to_owned());
-    }
     if local_state.digest.to_bytes()[..] != seal.digest[..] {
-        return Err("this replica has seen the same writes and holds different data".to_owned());
+        return Err(match local_state.partial.is_empty() {
+            true => "this replica has seen the same writes and holds different data".to_owned(),
+            false => "an anti-entropy sync on this replica is incomplete".to_owned(),
+        });
     }
     Ok(())
 }

@@ -23,6 +23,7 @@
 //! - `BeginSeal` is proposed only when every participant has responded and has a small backlog. Writes continue
 //!   until then.
 //! - `Seal` is proposed only when every participant has promised the same vector and digest in the seal's epoch.
+//!   Only the digest of a partial replica may differ. That replica then quarantines its writes beyond the fence, and resyncs.
 
 pub mod driver;
 
@@ -120,6 +121,15 @@ impl Facts<'_> {
         let for_switch =
             self.desired.target == Mode::Strong && self.desired.accept_missing.contains(store);
         for_switch || self.state.fence_due.iter().any(|missing| missing.contains(store))
+    }
+
+    /// Whether partial replicas take part in a seal. They must if a switch goes ahead without a store, because that may be
+    /// the source of their sync.
+    fn admits_partial(&self, is_present: impl Fn(&StoreId) -> bool) -> bool {
+        let DesiredMode { target, accept_missing, may_seal_partial, .. } = self.desired;
+        *may_seal_partial
+            && *target == Mode::Strong
+            && !accept_missing.intersection(&self.members.all).all(is_present)
     }
 
     /// Finds the writes that only optional participants hold.
@@ -390,12 +400,15 @@ impl SwitchMachine {
             all_writes.join(&held.vector);
             skipped.join(&held.skipped);
         }
+        let admits_partial = facts.admits_partial(|store| included.iter().any(|it| it.0 == store));
         let (mut missing, mut left_out) = (0, BTreeSet::new());
         self.waiting_for.clear();
         for (store, answer) in &answers {
             let why = match answer {
                 Err(why) => Some(why.clone()),
-                Ok(held) if held.partial => Some("it is running an anti-entropy sync".to_owned()),
+                Ok(held) if held.partial && !admits_partial => {
+                    Some("it is running an anti-entropy sync".to_owned())
+                }
                 Ok(held) if held.unswept_rows > DRAINED_WRITES => {
                     Some("it is removing the elements of a deleted collection".to_owned())
                 }
@@ -462,11 +475,12 @@ impl SwitchMachine {
         answers: BTreeMap<StoreId, Result<ReplicaReport, String>>,
         fence: Option<(VersionVector, u64)>,
     ) -> Vec<Effect> {
+        let admits_partial = facts.admits_partial(|store| answers.contains_key(store));
         let mut held = BTreeMap::new();
         self.waiting_for.clear();
         for (store, answer) in answers {
             match answer {
-                Ok(answer) if answer.partial => {
+                Ok(answer) if answer.partial && !admits_partial => {
                     self.waiting_for
                         .insert(store, "its anti-entropy sync is incomplete".to_owned());
                 }
@@ -489,9 +503,16 @@ impl SwitchMachine {
         let Some((fence, cutoff_ms)) = fence else {
             return self.ask_promises(facts, &held);
         };
-        let mut digests = held.values().map(|held| held.digest);
-        let digest = digests.next().unwrap_or_default();
-        if digests.any(|other| other != digest) || held.values().any(|held| held.vector != fence) {
+        // If all are partial, the seal keeps the records beyond the fence that the first one has.
+        let digest = held
+            .values()
+            .min_by_key(|held| held.partial)
+            .map(|held| held.digest)
+            .unwrap_or_default();
+        if held
+            .values()
+            .any(|held| held.vector != fence || (held.digest != digest && !held.partial))
+        {
             let stores: Vec<_> = held.keys().map(StoreId::to_string).collect();
             let why = format!(
                 "stores {} have seen the same writes and hold different data; it is compared and repaired while the namespace is eventual",

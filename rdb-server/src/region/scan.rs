@@ -147,10 +147,8 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Whether the session token may cover this record. It must not if the record came from an unfinished anti-entropy
-    /// sync. The token would then cover all earlier writes of that origin, and a watch from it would miss those that
-    /// the sync delivers later.
-    fn may_advance_token(&self, record: &Record) -> bool {
+    /// Whether this replica has all earlier writes of the record's origin. It may not during an anti-entropy sync.
+    fn is_in_order(&self, record: &Record) -> bool {
         let Some(complete_through) = &self.complete_through else {
             return true;
         };
@@ -304,9 +302,9 @@ impl ScanCursor {
             if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > PAGE_BYTES {
                 return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
-            let is_covered = part.may_advance_token(&record);
-            if part.has_session && !is_covered {
-                // The session could otherwise read an older value of this key on another store.
+            let is_in_order = part.is_in_order(&record);
+            if part.has_session && !is_in_order {
+                // The session's next reads here would otherwise wait for the whole sync.
                 let text = format!(
                     "store {} is running an anti-entropy sync; ask another one or try again",
                     part.peer.store_id()
@@ -315,7 +313,10 @@ impl ScanCursor {
             }
             // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
             // counts as a read.
-            page.token.saw(&record, part.since.filter(|_| is_covered));
+            match is_in_order {
+                true => page.token.saw(&record, part.since),
+                false => page.token.saw_ahead(&record, part.since),
+            }
             if !is_live {
                 page.hidden_version = page.hidden_version.max(record.timestamp.0);
                 continue;

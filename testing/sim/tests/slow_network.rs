@@ -1,6 +1,8 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
 
 mod left_out;
+mod machines;
+mod partial;
 mod sleeping;
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use rdb_proto::kv::{GetRequest, PutRequest};
 use rdb_proto::raft::SetTarget;
 use rdb_raft::transport::Lane;
 use rdb_server::api::{ApiResult, Caller, RequestContext};
-use rdb_server::config::NamespaceConfig;
+use rdb_server::config::{Config, NamespaceConfig};
 use rdb_server::peer::Peer;
 use rdb_sim::network::{Network, Weather};
 use rdb_sim::{
@@ -35,6 +37,15 @@ struct Cluster {
 impl Cluster {
     /// Bootstraps a cluster whose round trips take between 90% and 100% of `round_trip_ms`.
     async fn start(seed: u64, size: u16, round_trip_ms: u64) -> Cluster {
+        Cluster::start_with(seed, size, round_trip_ms, |_| {}).await
+    }
+
+    async fn start_with(
+        seed: u64,
+        size: u16,
+        round_trip_ms: u64,
+        configure: fn(&mut Config),
+    ) -> Cluster {
         let trace = Trace::new(false);
         let network = Network::new(seed, trace.clone(), Vec::new());
         tokio::spawn(network.clone().run());
@@ -49,6 +60,7 @@ impl Cluster {
                 let eventual =
                     NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
                 config.namespaces.insert(CART.0.to_owned(), eventual);
+                configure(config);
             });
             cluster.stores.push(store);
             cluster.launch(cluster.stores.len() - 1);

@@ -467,8 +467,11 @@ impl<'a> EventualApplier<'a> {
         source: &Source<'_>,
     ) -> Result<(), StorageError> {
         let namespace = global.namespace();
-        let unseen =
-            current.as_ref().filter(|current| !self.incoming_had_seen(current, &incoming, source));
+        // Every write has seen the records from before the seal, even any beyond its fence.
+        let last_seal = self.state(namespace).map(|state| state.last_seal);
+        let unseen = current.as_ref().filter(|current| {
+            Some(current.epoch) >= last_seal && !self.incoming_had_seen(current, &incoming, source)
+        });
         let won = winner(current.as_ref(), &incoming);
         if unseen.is_some() || (current.is_some() && won != Winner::Incoming) {
             self.supersede(namespace, key, &incoming, source)?;

@@ -168,7 +168,7 @@ fn replica_becomes_strong_only_with_exactly_the_sealed_data() {
         EventualState { vector: vector(&[(1, 5)]), ..local_state.clone() },
         EventualState { vector: vector(&[(1, 5), (2, 4)]), ..local_state.clone() },
         EventualState { digest: Digest(8), ..local_state.clone() },
-        EventualState { partial: vector(&[(2, 9)]), ..local_state.clone() },
+        EventualState { partial: vector(&[(2, 9)]), digest: Digest(8), ..local_state.clone() },
     ] {
         assert!(check_can_seal(&state, store(1), &seal, &wrong).is_err(), "{wrong:?}");
     }

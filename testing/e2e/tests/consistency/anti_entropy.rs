@@ -190,7 +190,7 @@ async fn one_sync_is_enough_although_far_more_than_the_log_limit_is_written_mean
 async fn a_sync_continues_from_another_store_when_its_source_dies() {
     let (mut cluster, id) = syncing(3).await;
     cluster.kill(0);
-    // A scan's token cannot cover the records of an unfinished sync, so a session does not see them.
+    // A session that has seen a record of an unfinished sync waits for the sync.
     let partial = at(&cluster, 2).await;
     let mut scan = kv::ScanRequest { limit: 1, ..Default::default() };
     let (_, receipts) = partial.scan(scan.clone()).await.unwrap();

@@ -6,12 +6,12 @@ use rdb_proto::raft::change_placement::{Change, Enable};
 use rdb_runtime::error::Outcome;
 use rdb_server::store::StoreCore;
 
-fn deadline() -> Instant {
+pub(super) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
 impl Cluster {
-    fn core(&self, store: usize) -> Arc<StoreCore> {
+    pub(super) fn core(&self, store: usize) -> Arc<StoreCore> {
         self.stores[store].process().unwrap().core.clone()
     }
 
@@ -21,13 +21,13 @@ impl Cluster {
     }
 
     /// Disconnects these pairs of stores, and no others.
-    async fn disconnect(&self, pairs: &[(usize, usize)]) {
+    pub(super) async fn disconnect(&self, pairs: &[(usize, usize)]) {
         let ids = pairs.iter().map(|(a, b)| (self.stores[*a].id, self.stores[*b].id));
         self.network.set_cuts(ids.flat_map(|(a, b)| [(a, b), (b, a)]).collect());
         sleep(Duration::from_secs(3)).await;
     }
 
-    async fn move_leader(&self, region: RegionId, to: usize) {
+    pub(super) async fn move_leader(&self, region: RegionId, to: usize) {
         for peer in self.peers(region).flatten() {
             peer.transfer_leader(Some(self.stores[to].id)).await.unwrap();
         }
@@ -35,7 +35,7 @@ impl Cluster {
         until("the leader has moved", || leader.quorum().is_leader()).await;
     }
 
-    async fn switch_without(&self, store: usize, name: &str, missing: usize) {
+    pub(super) async fn switch_without(&self, store: usize, name: &str, missing: usize) {
         let target = SetTarget {
             name: name.to_owned(),
             mode: mode_to_wire(Mode::Strong),

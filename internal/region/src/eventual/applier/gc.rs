@@ -161,7 +161,10 @@ impl EventualApplier<'_> {
             return;
         };
         state.uncount(&key, record);
-        let at = At::Eventual { dot: conflicts::dot(record), expired_ms: record.expires_at_ms };
+        // A seal may have kept a record beyond its fence, which no watch position would ever cover.
+        let dot = conflicts::dot(record)
+            .filter(|dot| record.epoch >= state.last_seal || state.vector.has(*dot));
+        let at = At::Eventual { dot, expired_ms: record.expires_at_ms };
         let change = Change {
             epoch: state.epoch.max(record.epoch),
             revision: 0,

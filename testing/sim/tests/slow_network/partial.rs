@@ -1,0 +1,119 @@
+//! Tests replicas whose anti-entropy sync has lost its source midway.
+
+use super::left_out::deadline;
+use super::*;
+use futures::StreamExt;
+use rdb_proto::kv::{ReadOptions, ScanRequest};
+use rdb_region::eventual::EventualState;
+use rdb_server::config::ByteSize;
+use rdb_types::{Epoch, Reason, SessionToken};
+
+/// Keys that take four round trips to sync.
+const KEYS: u64 = 16;
+
+fn context() -> RequestContext {
+    RequestContext::new(Caller::Local, None)
+}
+
+impl Cluster {
+    /// The first store has crashed, and each of `receivers` has a different part of its writes.
+    async fn with_lost_source(receivers: &[usize]) -> Cluster {
+        let small_logs = |it: &mut Config| it.limits.origin_log = ByteSize::from_bytes(2 << 10);
+        let mut cluster = Cluster::start_with(1, 3, 100, small_logs).await;
+        sleep(Duration::from_secs(2)).await;
+        cluster.disconnect(&[(0, 1), (0, 2)]).await;
+        let process = cluster.stores[0].process().unwrap().clone();
+        for key in 0..KEYS {
+            let (key, value) = (format!("{key:02}").into(), vec![0; 256 << 10].into());
+            let put = PutRequest { namespace: CART.0.to_owned(), key, value, ..Default::default() };
+            process.tasks.enter(process.api.keys.put(&context(), put)).await.unwrap();
+        }
+        until("the log is truncated", || cluster.state(0).log_entries() == 0).await;
+        let mut keys = 0;
+        for &store in receivers {
+            cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+            cluster.disconnect(&[(0, 3 - store)]).await;
+            cluster.launch(0);
+            until("a part has arrived", || cluster.state(store).keys > keys).await;
+            keys = cluster.state(store).keys;
+        }
+        cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+        cluster.disconnect(&[]).await;
+        assert!(receivers.iter().all(|store| !cluster.state(*store).partial.is_empty()));
+        assert_ne!(cluster.state(1).keys, cluster.state(2).keys);
+        cluster
+    }
+
+    fn state(&self, store: usize) -> EventualState {
+        EventualState::load(DATA, CART.1, &*self.stores[store].disk.engine).unwrap()
+    }
+
+    /// Scans for the first key, and returns the session token.
+    async fn scan(&self, store: usize, session: Bytes) -> ApiResult<Bytes> {
+        let process = self.stores[store].process().unwrap();
+        let read = Some(ReadOptions { session, ..Default::default() });
+        let scan =
+            ScanRequest { namespace: CART.0.to_owned(), limit: 1, read, ..Default::default() };
+        let page =
+            async { process.api.keys.scan(&context(), scan, None).await?.next().await.unwrap() };
+        Ok(process.tasks.enter(page).await?.receipt.unwrap().session)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switch_without_the_source_keeps_or_quarantines_each_of_its_writes() {
+    for (receivers, leader) in [(&[1][..], 1), (&[1, 2], 2), (&[2, 1], 1)] {
+        let mut cluster = Cluster::with_lost_source(receivers).await;
+        // This index counts the running stores.
+        let peer = cluster.peers(DATA).nth(cluster.leader().await - 1).flatten().unwrap();
+        peer.transfer_leader(Some(cluster.stores[leader].id)).await.unwrap();
+        cluster.switch_without(1, CART.0, 0).await;
+        until("both are strong", || cluster.all_in_mode(Mode::Strong)).await;
+        for key in (0..KEYS).map(|key| format!("{key:02}")) {
+            assert_eq!(cluster.finds(1, CART.0, &key).await, cluster.finds(2, CART.0, &key).await);
+        }
+        cluster.launch(0);
+        until("every write is accounted for", || {
+            let state = peer.cell().with(|it| it.namespaces[&CART.1].clone());
+            state.keys + state.quarantined.rows == KEYS
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_kept_beyond_the_fence_are_ordinary_in_the_next_eventual_period() {
+    let cluster = Cluster::with_lost_source(&[1, 2]).await;
+    cluster.switch_without(1, CART.0, 0).await;
+    until("both are strong", || cluster.all_in_mode(Mode::Strong)).await;
+    let (name, mode) = (CART.0.to_owned(), mode_to_wire(Mode::Eventual));
+    let target = SetTarget { name, mode, ..SetTarget::default() };
+    cluster.core(1).namespaces().set_target(target, deadline()).await.unwrap();
+    until("both are eventual", || cluster.all_in_mode(Mode::Eventual)).await;
+    assert!(cluster.finds(1, CART.0, "00").await);
+    let session = cluster.scan(1, Bytes::new()).await.unwrap();
+    cluster.scan(2, session).await.unwrap();
+    cluster.put(1, CART.0, "00").await.unwrap();
+    until("it has replicated", || cluster.state(1).digest == cluster.state(2).digest).await;
+    assert_eq!(cluster.state(2).conflicts, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_scan_covers_the_records_of_an_unfinished_sync() {
+    for returns in [true, false] {
+        let mut cluster = Cluster::with_lost_source(&[1]).await;
+        let session = cluster.scan(1, Bytes::new()).await.unwrap();
+        let position = SessionToken::decode(&session).unwrap();
+        assert_eq!(position.writes(Epoch(0)), None, "a watch from it must skip nothing");
+        let behind = cluster.scan(2, session.clone()).await.unwrap_err();
+        assert_eq!(behind.error.reason, Reason::StaleReplica);
+        if returns {
+            cluster.launch(0);
+            until("it has synced", || cluster.state(2).keys == KEYS).await;
+            cluster.scan(2, session.clone()).await.unwrap();
+        }
+        cluster.switch_without(2, CART.0, 0).await;
+        let lost = cluster.scan(2, session).await.err().map(|it| it.error.reason);
+        assert_eq!(lost, (!returns).then_some(Reason::SessionLost));
+    }
+}
