@@ -178,7 +178,7 @@ async fn two_corrupt_stores_and_the_status_name_the_way_out() {
     }
     cluster.launch(1);
     cluster.launch(2);
-    cluster.says(2, "rdb-server --recover").await;
+    cluster.says(2, "they wait for each other").await;
     eventually(START, "the status names both", async || {
         let mut status = tokio::process::Command::new(rdb_e2e::process::cli());
         status.args(["status", "--endpoints", &cluster.endpoints()[0]]);
