@@ -9,7 +9,7 @@
 use super::StoreCore;
 use super::membership::{BUSY_INTERVAL, IDLE_INTERVAL, STEP_TIMEOUT};
 use crate::stores::Query;
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all, pending};
 use rdb_proto::raft::change_placement::{Change, MergeShards};
 use rdb_proto::raft::{ClosedShard, RegionReport, command};
 use rdb_region::meta::MetaState;
@@ -18,7 +18,7 @@ use rdb_runtime::error::Error;
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long the shards that have closed wait for the others of their merge.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,18 +78,30 @@ impl StoreCore {
         self.namespaces.refresh(Instant::now() + STEP_TIMEOUT).await?;
         let (stores, mut closed) = (self.stores(), BTreeMap::new());
         let offers = join_all(merge.iter().map(|(region, close)| {
-            stores.offer(tables, *region, command::Kind::CloseShard(close.clone()), CLOSE_TIMEOUT)
+            stores.offer(tables, *region, command::Kind::CloseShard(close.clone()), STEP_TIMEOUT)
         }));
         let collect = async {
-            while closed.len() < merge.len() {
+            // A shard that was written meanwhile stays open.
+            let mut deadline = Instant::now() + 2 * STEP_TIMEOUT;
+            while closed.len() < merge.len() && Instant::now() < deadline {
                 sleep(BUSY_INTERVAL).await;
-                let reports = stores.reports(tables, merge.iter().map(|it| it.0).collect()).await;
-                let shards = reports.into_iter().flat_map(|region| region.namespaces);
+                let reports = stores.reports(tables, merge.iter().map(|it| it.0).collect());
+                let shards = timeout_at(deadline, reports)
+                    .await
+                    .into_iter()
+                    .flatten()
+                    .flat_map(|it| it.namespaces);
                 closed.extend(shards.filter_map(|it| Some((it.shard_id, it.closed?))));
+                if !closed.is_empty() {
+                    deadline = deadline.min(Instant::now() + CLOSE_TIMEOUT);
+                }
             }
         };
-        // A shard that was written meanwhile stays open.
-        let _ = timeout(CLOSE_TIMEOUT, async { tokio::join!(offers, collect) }).await;
+        tokio::select! {
+            biased;
+            () = offers.then(|_| pending()) => {}
+            () = collect => {}
+        }
         self.replace_closed(
             merge.iter().filter_map(|it| closed.remove(&it.1.namespace_id)).collect(),
         )

@@ -86,13 +86,14 @@ pub fn begin(state: &mut RegionState, plan: &RegionPlan) -> Option<(SessionToken
     let (first, last) = (plan.merged.first()?, plan.merged.last()?);
     let highest = |of: fn(&ClosedShard) -> u64| plan.merged.iter().map(of).max().unwrap_or(0);
     let (mode, epoch) = (convert::mode(first.mode)?, Epoch(highest(|it| it.epoch)));
-    // It starts as if from a seal, which an eventual namespace follows by one epoch.
-    let last_seal = Epoch(epoch.0 - u64::from(mode == Mode::Eventual));
+    // It starts as if from a seal, which an eventual namespace follows by one epoch. Session tokens rely on there being no seal
+    // in the first epoch.
+    let seal = (epoch > Epoch::FIRST).then(|| Epoch(epoch.0 - u64::from(mode == Mode::Eventual)));
     let shard = NamespaceState {
         epoch,
         attempt: first.attempt,
-        fences: vec![Fence { epoch: last_seal, vector: VersionVector::new() }],
-        complete_since: Some(last_seal),
+        fences: Vec::from_iter(seal.map(|epoch| Fence { epoch, vector: VersionVector::new() })),
+        complete_since: seal,
         removed_in: epoch,
         restore: RestoreRow::decode(&first.restore[..]).ok().filter(|it| it.id != 0),
         shard: Some(Shard {
@@ -107,6 +108,7 @@ pub fn begin(state: &mut RegionState, plan: &RegionPlan) -> Option<(SessionToken
     state.namespaces.insert(id, shard);
     (state.revision, state.last_timestamp) = (highest(|it| it.revision), last_timestamp);
     let token = SessionToken::new(state.id(), id, epoch).at_revision(state.revision);
+    let last_seal = seal.unwrap_or(Epoch(0));
     Some((token, EventualState { epoch, last_seal, last_timestamp, ..EventualState::default() }))
 }
 

@@ -89,6 +89,8 @@ async fn merge_in_use(mode: Mode, other_mode: Mode) {
 
     split(&admin, NAME, "k22x").await;
     switch(&admin, NAME, other_mode).await;
+    let session = plain.put("k23", "new").await.unwrap().receipt.unwrap().session;
+    plain.get_as("k23", kv::ReadOptions { session, ..Default::default() }).await.unwrap();
     cluster.kill_all(&[0, 1, 2, 3]);
     cluster.restart_all(&[0, 1, 2, 3]).await;
     regions(&admin, NAME, 4).await;
