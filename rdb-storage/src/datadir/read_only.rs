@@ -64,6 +64,7 @@ impl ReadOnlyDatabase {
         path: PathBuf,
         families: &[Family],
     ) -> Result<ReadOnlyDatabase, StorageError> {
+        crate::rocks::wal_check::check_directory(&path)?;
         let mut options = Options::default();
         options.set_max_open_files(i32::from(MAX_OPEN_FILES));
         // As in a normal open. Otherwise RocksDB tries to remove the WAL files from the manifest, and crashes because it is

@@ -29,12 +29,14 @@ use std::{
 use super::wal_format::{BLOCK_BYTES, HEADER_BYTES, Header, log_files, read_full};
 use crate::StorageError;
 
-/// Checks every log file in a database's directory. A missing directory passes.
+/// Checks every log file in a database's directory, and the manifest, which has the same format. A missing directory passes.
 ///
 /// # Errors
 /// [`StorageError::Corruption`] with the file and offset, or the directory cannot be read.
 pub fn check_directory(path: &Path) -> Result<(), StorageError> {
-    for file in log_files(path)? {
+    // RocksDB itself reports a manifest that is missing.
+    let manifest = std::fs::read_to_string(path.join("CURRENT")).map(|name| path.join(name.trim()));
+    for file in log_files(path)?.into_iter().chain(manifest.ok().filter(|it| it.is_file())) {
         if let Some(corruption) = find_corruption(&file, false)? {
             return Err(corruption.into_error(&file));
         }
@@ -193,6 +195,16 @@ mod tests {
         scan(&mut &bytes[..], false)
             .expect("a slice can be read")
             .map(|corruption| corruption.offset)
+    }
+
+    /// One flipped bit in the type of a record made RocksDB loop forever.
+    #[test]
+    fn the_manifest_is_checked_too() {
+        let (directory, mut manifest) = (tempfile::tempdir().unwrap(), log());
+        manifest[100 + 2 * HEADER_BYTES - 1] ^= 4;
+        std::fs::write(directory.path().join("CURRENT"), "MANIFEST-000005\n").unwrap();
+        std::fs::write(directory.path().join("MANIFEST-000005"), manifest).unwrap();
+        assert!(check_directory(directory.path()).unwrap_err().is_corruption());
     }
 
     #[test]
