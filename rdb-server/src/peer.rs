@@ -155,6 +155,7 @@ pub struct Peer {
     progress: Progress,
     /// The reads and writes that this replica has answered.
     pub(crate) requests: AtomicU64,
+    pub(crate) opened_at: Instant,
     /// While this replica leads: what each store's membership change is waiting for.
     member_waits: Mutex<BTreeMap<StoreId, String>>,
     served_snapshots: tokio::sync::Mutex<BTreeMap<StoreId, ServedSnapshot>>,
@@ -260,6 +261,7 @@ impl Peer {
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
             requests: AtomicU64::new(0),
+            opened_at: Instant::now(),
             corruption,
             snapshots_in_flight,
             progress: Progress::default(),

@@ -227,7 +227,10 @@ impl PeerManager {
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),
-            regions: peers.iter().map(|peer| peer.report()).collect(),
+            regions: peers
+                .iter()
+                .map(|peer| raft::RegionReport { is_new: self.is_new(peer), ..peer.report() })
+                .collect(),
             opening_regions: self.opening.lock().iter().map(|region| region.0).collect(),
             zone: self.zone(),
             snapshot_lacks_space: self.sources.lacks_space(),

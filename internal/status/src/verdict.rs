@@ -432,7 +432,7 @@ impl Verdict {
                 ));
             }
         }
-        for region in replicas.iter().filter(|it| !it.behind.is_empty()) {
+        for region in replicas.iter().filter(|it| !it.behind.is_empty() && !it.is_new) {
             self.degraded.push(format!(
                 "store {id} at {address} is behind in region {} ({}): linearizable reads there are answered by the \
                  other stores until it has caught up",

@@ -21,7 +21,7 @@ pub(crate) enum Cluster {
     EnablePlacement(Enable),
     /// Start no more automatic moves; those that have begun still finish
     ///
-    /// This also pauses the replacement of dead stores' replicas, and drains. `flaredb region move`
+    /// This also pauses automatic splits and merges, the replacement of dead stores' replicas, and drains. `flaredb region move`
     /// still works.
     PauseMoves,
     /// Resume automatic moves
@@ -121,7 +121,7 @@ async fn set_paused(shared: &Shared, paused: bool) -> Result<ExitCode, Error> {
     let was_paused = shared.client()?.set_placement_paused(paused).await?.was_paused;
     if paused {
         exit::note(
-            "flaredb: no replica is replaced, drained or balanced until you run `flaredb cluster resume-moves`",
+            "flaredb: no replica is replaced, drained or balanced, and no region splits or merges by itself, until you run `flaredb cluster resume-moves`",
         );
     }
     let state = if paused { "paused" } else { "running" };

@@ -97,6 +97,7 @@ impl Peer {
             home_id: self.descriptor().home_id,
             requests: self.requests.load(std::sync::atomic::Ordering::Relaxed),
             is_asleep: self.is_asleep(),
+            is_new: false,
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,
             applied_index: self.cell.applied_index(),

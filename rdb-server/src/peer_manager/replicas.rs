@@ -18,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 /// How long a request for a vote waits for its replica to open. The voters of a new region open it at about the same time.
 const OPENING_WAIT: Duration = Duration::from_millis(500);
 
+/// How long a replica may take to open and to catch up with its first leader.
+const STARTUP_TIME: Duration = Duration::from_secs(5);
+
 type Peers = BTreeMap<RegionId, Arc<Peer>>;
 
 impl PeerManager {
@@ -59,6 +62,13 @@ impl PeerManager {
             self.announce();
             peer.close().await;
         }
+    }
+
+    /// Whether a replica has just opened, and not because this store has started.
+    pub(super) fn is_new(&self, peer: &Peer) -> bool {
+        !peer.is_first_region()
+            && peer.opened_at.elapsed() < STARTUP_TIME
+            && peer.opened_at > self.started + STARTUP_TIME
     }
 
     fn announce(&self) {

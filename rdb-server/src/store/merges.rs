@@ -111,12 +111,15 @@ impl StoreCore {
     /// Replaces closed shards, which must be in key order.
     pub(super) async fn replace_closed(&self, mut closed: Vec<ClosedShard>) -> Result<(), Error> {
         let tables = self.namespaces.tables();
-        closed.retain(|it| tables.row(rdb_types::NamespaceId(it.id)).is_some());
-        if closed.is_empty() {
-            return Ok(());
-        }
+        let row =
+            |it: &ClosedShard| tables.row(rdb_types::NamespaceId(it.id)).filter(|row| !row.deleted);
+        closed.retain(|it| row(it).is_some());
+        let Some(first) = closed.first().and_then(row) else { return Ok(()) };
+        let regions = Vec::from_iter(closed.iter().filter_map(row).map(|it| it.region_id));
         let merge =
             Change::MergeShards(MergeShards { closed, avoid: self.namespaces.unfit_stores() });
-        self.namespaces.change_placement(merge, Instant::now() + STEP_TIMEOUT).await
+        self.namespaces.change_placement(merge, Instant::now() + STEP_TIMEOUT).await?;
+        tracing::info!(namespace = first.name, ?regions, "merged empty regions");
+        Ok(())
     }
 }

@@ -353,7 +353,11 @@ impl SwitchObserver {
             rows.extend(tables.own_regions(row).into_iter().map(|it| (observations.home(it), row)));
         }
         let row_in = |region| *rows.get(&region).unwrap_or(&root);
-        for (scope, mode, wrote, store) in ledger.receipts() {
+        // The map no longer has the id and the range of a shard that was merged.
+        let is_mapped = |region| rows.contains_key(&region) || !tables.is_deleted_region(region);
+        for (scope, mode, wrote, store) in
+            ledger.receipts().into_iter().filter(|it| is_mapped(it.0.0))
+        {
             let scope = (scope.0, NamespaceId(row_in(scope.0).id), scope.1);
             let verdict = observations.modes.served(scope, mode, wrote, store);
             self.findings.check(one_mode::NAME, verdict);
@@ -376,7 +380,7 @@ impl SwitchObserver {
             });
         }
         let mut checked_calls = 0;
-        for (region, epoch) in ledger.strong_periods() {
+        for (region, epoch) in ledger.strong_periods().into_iter().filter(|it| is_mapped(it.0)) {
             let namespace = NamespaceId(row_in(region).id);
             let sealed = observations.sealed.get(&(region, namespace, epoch));
             // A new namespace starts empty. Every other strong period starts with a seal or a split.

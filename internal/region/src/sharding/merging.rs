@@ -119,9 +119,16 @@ pub fn has_delivered(cursor: &WatchCursor, closed: &ClosedShard) -> bool {
     };
     let (seen, epoch) = (&cursor.seen, cursor.seen.epoch());
     let is_in_later_period = epoch > last.seen.epoch() && epoch.0 >= closed.epoch;
+    // The token of a scan has no position among expiries. As on any shard, it does not require them.
+    let is_current = match *cursor == seen.clone().into() {
+        true => last.index == 0 || seen.revision() >= closed.revision,
+        false => {
+            (cursor.index, cursor.nth) >= (last.index, last.nth)
+                && cursor.expired_through_ms >= last.expired_through_ms
+        }
+    };
     let is_after = epoch >= last.seen.epoch()
-        && (cursor.index, cursor.nth) >= (last.index, last.nth)
-        && cursor.expired_through_ms >= last.expired_through_ms
+        && is_current
         && last
             .seen
             .times()

@@ -159,7 +159,7 @@ fn a_store_that_is_behind_its_leader_is_named() {
     if let Some(status) = &mut behind.status {
         status.regions[0].behind = "a snapshot is being installed here".into();
     }
-    let answer =
+    let mut answer =
         cluster(vec![store(1, &[(1, 7, 80_000, true)]), store(2, &[(1, 7, 80_000, true)]), behind]);
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "degraded");
@@ -167,6 +167,8 @@ fn a_store_that_is_behind_its_leader_is_named() {
     for part in ["store 3 at s3:1 is behind in region 2", "snapshot"] {
         assert!(finding.contains(part), "{finding}");
     }
+    answer.stores[2].status.as_mut().unwrap().regions[0].is_new = true;
+    assert_eq!(Verdict::of(&answer).degraded, [""; 0]);
 }
 
 #[test]

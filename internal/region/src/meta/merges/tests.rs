@@ -119,6 +119,8 @@ fn a_watch_continues_only_after_all_changes_of_its_keys() {
     assert_eq!(after(&[cursor(b, 10), cursor(d, 9)], b""), None);
     assert_eq!(after(&[cursor(b, 10)], b""), None);
     assert!(after(&[cursor(b, 10)], b"c").is_some());
+    let after_scan = |revision| after(&[cursor(b, 0).seen.at_revision(revision).into()], b"c");
+    assert!(after_scan(b.region_id).is_some() && after_scan(b.region_id - 1).is_none());
 }
 
 #[test]
