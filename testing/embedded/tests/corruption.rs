@@ -30,8 +30,11 @@ fn value(key: &str) -> String {
     letters.collect()
 }
 
-/// Puts the key to be corrupted, and others around it.
-async fn put_all(store: &Plain) {
+/// Puts the key to be corrupted, and others around it. They must all reach one file, so the journal has to start first.
+/// Otherwise the key can be in a file's first block, which a starting store reads into its cache.
+async fn put_all(cluster: &Cluster) {
+    cluster.wait_for_journal(0).await.unwrap();
+    let store = Plain::on(cluster, 0).await;
     for key in 0..80 {
         let key = format!("k{key}");
         store.put(&key, &value(&key)).await.unwrap();
@@ -81,8 +84,7 @@ async fn flip(data_dir: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_read_is_reported_and_ends_leadership() {
     let mut cluster = Cluster::start(3, &["--rebuild", "off"]).await;
-    let store = Plain::on(&cluster, 0).await;
-    put_all(&store).await;
+    put_all(&cluster).await;
     cluster.stop(0).await;
     flush(cluster.node(0).data_dir());
     cluster.restart(0).await;
@@ -148,8 +150,7 @@ async fn corruption_in_compaction_exits_with_1_and_names_the_file() {
     // Small write buffers that cannot grow, so that the writes below cause a compaction on any machine.
     let mut cluster = Cluster::start(1, &["--memory", "32MiB"]).await;
     for _ in 0..OVERLAPPING_FILES {
-        let store = Plain::on(&cluster, 0).await;
-        put_all(&store).await;
+        put_all(&cluster).await;
         cluster.stop(0).await;
         flush(cluster.node(0).data_dir());
         cluster.restart(0).await;
