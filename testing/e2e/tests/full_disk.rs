@@ -175,11 +175,14 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
         );
         cluster.says(0, "the disk is full").await;
 
-        // Another program takes the remaining space. The store releases its reserve, so deletes still work.
-        let filler = Filler::take_all(&disk);
+        // Another program takes the remaining space. The store releases its reserve, so deletes still work. A flush
+        // during the fill may have made it do so already, and that program would then take the released space too.
+        let has_reserve = metric(&cluster, 0, "flaredb_storage_reserve_held_bytes").await > 0.0;
+        let filler = has_reserve.then(|| Filler::take_all(&disk));
         for number in 1..20 {
             delete_soon(&store, number).await;
         }
+        let filler = filler.unwrap_or_else(|| Filler::take_all(&disk));
         assert_found(&store, 20).await;
         // A flush or a compaction can free enough space for a put at any time.
         let rejection = eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {

@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - The jobs of a key's turns are released in the order of their waiters' arrival.
+//! - The jobs of a key's turns are released in the order of their waiters' arrival, unless the key is [`Found::Elsewhere`].
 //! - A waiter keeps its place, and has no second turn, until its store removes it or adds it again.
 
 use bytes::Bytes;
@@ -228,22 +228,22 @@ impl<J> Queues<J> {
                 Found::Value { kind, elements, version } => (kind == *wanted, elements, version),
                 Found::Missing | Found::Elsewhere => (false, 0, 0),
             };
-            let is_eventual = matches!(found, Found::Elsewhere);
+            let is_elsewhere = matches!(found, Found::Elsewhere);
             let is_pop = *wanted != ValueType::Stream;
-            let candidates = match (is_pop && !is_eventual, matches) {
+            let candidates = match (is_pop && !is_elsewhere, matches) {
                 (true, true) => elements.min(MAX_TURNS) as usize,
                 (true, false) => 0,
                 (false, _) => usize::MAX,
             };
             for (place @ (_, id), seen) in waiters.iter().take(candidates) {
-                if !is_pop && !is_eventual && *seen == version {
+                if !is_pop && !is_elsewhere && *seen == version {
                     continue;
                 }
                 let Some(entry) = self.waiters.get_mut(id).filter(|it| it.turn.is_none()) else {
                     continue;
                 };
                 // A group's reader gets an error when the stream is gone. Others keep waiting.
-                if entry.waiter.is_reader && !matches && !is_eventual {
+                if entry.waiter.is_reader && !matches && !is_elsewhere {
                     continue;
                 }
                 let Some(session) = self.sessions.get_mut(&id.0) else {
@@ -252,7 +252,8 @@ impl<J> Queues<J> {
                 session.last_number += 1;
                 session.unconfirmed.push((session.last_number, id.1));
                 (entry.turn, has_offered) = (Some(key.clone()), true);
-                if !entry.waiter.is_reader {
+                // A waiter that leaves for another shard never uses its turn, and must not hold up the others.
+                if !entry.waiter.is_reader && !is_elsewhere {
                     line.turns.insert(*place, (now, None));
                 }
             }

@@ -128,3 +128,12 @@ fn stream_wakes_all_that_saw_another_version_and_its_deletion_wakes_groups() {
 fn switch_to_eventual_wakes_everyone() {
     assert_eq!(Leader::with_pops(false).offer(Found::Elsewhere), [10, 20, 30]);
 }
+
+/// The first waiter has left for the key's new shard. The store of the second does not know of that shard yet.
+#[test]
+fn turns_of_a_moved_key_do_not_wait_for_each_other() {
+    let mut leader = Leader::with_pops(false);
+    leader.offer(Found::Elsewhere);
+    leader.queues.arrive((store(2), 20), 20);
+    assert_eq!(leader.queues.released, [20]);
+}
