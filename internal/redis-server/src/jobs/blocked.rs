@@ -264,6 +264,7 @@ impl Redis {
                 }
             }
             client.context.deadline = Some(self.default_deadline());
+            repeat.turn_in = Some(at.clone());
             match Box::pin(self.run_job(&client, repeat.clone())).await {
                 Ok(Done { blocked: Some(blocked), .. }) => {
                     keys.iter_mut()

@@ -20,6 +20,7 @@ use rdb_redis::command::{Command, Handler};
 use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
 use rdb_request::retry::Backoff;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Reason};
 use std::sync::Arc;
@@ -37,6 +38,7 @@ pub(super) struct LeaderForm {
     sources: Vec<(usize, Bytes)>,
     /// Decides the shard.
     key: Bytes,
+    turn_in: Option<ShardRef>,
 }
 
 /// Whether the command gives the same reply on any store.
@@ -75,6 +77,7 @@ impl LeaderForm {
             commands.push(Arguments { arguments });
         }
         let (watched, key) = (job.watched.iter(), job.first_key().unwrap_or_default());
+        let turn_in = job.turn_in.clone();
         let job = raft::Job {
             commands,
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
@@ -82,7 +85,7 @@ impl LeaderForm {
             waiter: job.waiter,
             ..raft::Job::default()
         };
-        Some(LeaderForm { job, sources, key })
+        Some(LeaderForm { job, sources, key, turn_in })
     }
 
     fn attach_sources(&mut self) {
@@ -161,7 +164,9 @@ impl Redis {
         form.job.caller = caller.to_wire();
         let mut backoff = Backoff::until(deadline);
         loop {
-            let shard = &self.store.map().shard_for(shard, &form.key);
+            // In another shard, a waiter would pass those that are queued there.
+            let turn_in = form.turn_in.clone().filter(|_| !form.job.is_resent);
+            let shard = &turn_in.unwrap_or_else(|| self.store.map().shard_for(shard, &form.key));
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;

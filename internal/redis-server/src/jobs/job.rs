@@ -39,6 +39,8 @@ pub(crate) struct Job {
     pub(crate) may_block: bool,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
+    /// The shard that gave the waiter its turn.
+    pub(crate) turn_in: Option<rdb_request::shard::ShardRef>,
     /// In an eventual namespace, the request id of its commit. That commit compares nothing, because a failed compare
     /// would use up the id.
     pub(crate) request_id: Option<Bytes>,

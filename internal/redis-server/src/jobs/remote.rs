@@ -160,6 +160,7 @@ impl Redis {
         Box::pin(async move {
             let sent = request.job.unwrap_or_default();
             let mut job = Job {
+                turn_in: None,
                 commands: Vec::with_capacity(sent.commands.len()),
                 watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
                 is_optional: request.is_optional,
