@@ -139,12 +139,23 @@ fn logs(path: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// Copies an open database. It starts over if a file changes meanwhile, because no crash leaves such a mixture.
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("it can be made");
-    for entry in fs::read_dir(from).expect("it can be listed") {
-        let entry = entry.expect("it can be listed");
-        fs::copy(entry.path(), to.join(entry.file_name())).expect("it can be copied");
+    let list = || {
+        let entries = fs::read_dir(from).expect("it exists").flatten();
+        Vec::from_iter(entries.map(|it| (it.file_name(), it.metadata().map(|it| it.len()).ok())))
+    };
+    for _ in 0..100 {
+        fs::create_dir_all(to).expect("it can be made");
+        let files = list();
+        if files.iter().all(|(name, _)| fs::copy(from.join(name), to.join(name)).is_ok())
+            && files == list()
+        {
+            return;
+        }
+        fs::remove_dir_all(to).expect("it exists");
     }
+    panic!("the database keeps changing");
 }
 
 #[test]
