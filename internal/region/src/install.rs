@@ -271,9 +271,10 @@ impl Installer {
             }
             if let Some(fence) = replaced.fence {
                 // A first snapshot brings the source's responses instead.
-                if replaced.is_fence_exact && !plan.first {
+                if !plan.first {
+                    let exact = replaced.is_fence_exact.then_some(&fence);
                     let of = (self.descriptor.as_ref(), namespace);
-                    let mut scan = ResponseScan::new(engine.as_ref(), of, &fence, &local_state)
+                    let mut scan = ResponseScan::new(engine.as_ref(), of, exact, &local_state)
                         .map_err(io::Error::other)?;
                     self.commit_batches(Durability::Written, move |view| scan.next_batch(view))
                         .await?;

@@ -25,6 +25,14 @@ pub(crate) fn key_prefix(key: &[u8]) -> &[u8] {
     &key[..key.len().min(KEY_PREFIX_BYTES)]
 }
 
+/// The fingerprint of a write that a seal may have kept or quarantined. Older releases reject its retry as a reused id.
+pub(crate) const IN_DOUBT: u64 = u64::MAX;
+
+/// Whether a lookup has found a write that a seal may have kept or quarantined.
+pub fn is_in_doubt(error: &Error) -> bool {
+    error.metadata.contains_key("in_doubt")
+}
+
 /// Maximum ids per generation. Each takes about 70 bytes on disk, and two generations are kept.
 pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
 
@@ -174,6 +182,11 @@ impl IdTable {
                     None => continue,
                 },
             };
+            if row.fingerprint == IN_DOUBT {
+                let text = "this write was applied on a store that a switch or a removal then left out, and all or part of it may be quarantined: read the key and `flaredb conflicts`, then write with a fresh id";
+                let error = Error::new(Reason::RequestIdExpired, text).with("in_doubt", true);
+                return Ok(Err(error.outcome(Outcome::Unknown)));
+            }
             if !write.matches(row.fingerprint) {
                 return Ok(Err(Error::invalid(
                     "request_id",

@@ -267,7 +267,10 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
             namespace,
             b"",
         ));
-        assert_eq!(engine.scan(Family::RequestIds, &ids, false).count(), answers);
+        let (_, row) = engine.scan(Family::RequestIds, &ids, false).next().unwrap().unwrap();
+        let is_in_doubt =
+            raft::RequestIdRow::decode(row).unwrap().fingerprint == crate::request_ids::IN_DOUBT;
+        assert_eq!(usize::from(!is_in_doubt), answers);
         let local = EventualState::load(RegionId(2), namespace, engine.as_ref()).unwrap();
         assert_eq!(local.unanswered_through_ms, unanswered_ms);
     }

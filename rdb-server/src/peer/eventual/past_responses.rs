@@ -10,7 +10,9 @@ use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{WriteOp, WriteResult, write_result};
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as layout;
-use rdb_region::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
+use rdb_region::request_ids::{
+    FreshIds, IdTable, IdentifiedWrite, Known, fingerprint, is_in_doubt,
+};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Durability, Engine, WriteBatch};
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
@@ -49,8 +51,10 @@ impl Eventual {
         let core = &self.0.core;
         let ids = load_ids(self.0.region, core.engine.as_ref())?;
         let known = ids.look_up(core.engine.as_ref(), &FreshIds::default(), write, u64::MAX)?;
-        let Ok(Known::AlreadyApplied(applied)) = known else {
-            return Ok(None);
+        let applied = match known {
+            Ok(Known::AlreadyApplied(applied)) => applied,
+            Err(error) if is_in_doubt(&error) => return Err(error),
+            _ => return Ok(None),
         };
         core.committer.commit(WriteBatch::new(), Durability::Synced).await?;
         Ok(Some(applied))
@@ -116,7 +120,7 @@ impl PastResponses {
         };
         let outcome = match look_up(&self.ids, layout::with_top_bit(self.region))? {
             Ok(Known::AlreadyApplied(applied)) => write_result::Outcome::Applied(applied),
-            Err(error) if error.reason == Reason::InvalidArgument => {
+            Err(error) if error.reason == Reason::InvalidArgument || is_in_doubt(&error) => {
                 write_result::Outcome::Error(error.to_wire())
             }
             // An id that is too old for this table is checked against the Raft log's table.
