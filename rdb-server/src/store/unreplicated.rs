@@ -2,6 +2,8 @@
 //!
 //! A store that has learned of its removal knows which of its writes the cluster kept. Any other store only knows which
 //! writes every replica had acknowledged, so its list can include writes that the cluster has.
+//! The same holds for a store that may have been the source of an anti-entropy sync. Its removal ends the sync, and the
+//! fence then covers writes that never arrived.
 
 use super::StartError;
 use super::recovery::Survivor;
@@ -36,7 +38,7 @@ impl Survivor {
             return Ok(Precision::Exact);
         }
         let kept = removed.and_then(|removed| removed.kept.as_ref());
-        let mut tables = Default::default();
+        let (mut tables, mut is_exact) = (Default::default(), kept.is_some());
         // The meta region comes first.
         for descriptor in &self.regions()? {
             let state = RegionState::load(descriptor.clone(), self.engine.as_ref())?;
@@ -55,23 +57,25 @@ impl Survivor {
                     }
                 }
                 if namespace_state.mode == Mode::Eventual {
-                    self.own_records(descriptor, *id, kept, |row| visit(&name, row))?;
+                    let local = EventualState::load(home(descriptor), *id, self.engine.as_ref())?;
+                    let may_have_synced = !local.causally_stable.covers(&local.truncated);
+                    is_exact &= !may_have_synced;
+                    let kept = kept.filter(|_| !may_have_synced);
+                    self.own_records(descriptor, (*id, &local), kept, |row| visit(&name, row))?;
                 }
             }
         }
-        Ok(kept.map_or(Precision::UpperBound, |_| Precision::Exact))
+        Ok(if is_exact { Precision::Exact } else { Precision::UpperBound })
     }
 
     /// Visits the writes that this store made after those that the cluster is known to have.
     fn own_records(
         &self,
         descriptor: &RegionDescriptor,
-        namespace: NamespaceId,
+        (namespace, eventual_state): (NamespaceId, &EventualState),
         kept: Option<&KeptWrites>,
         mut visit: impl FnMut(ConflictRow),
     ) -> Result<(), StorageError> {
-        let eventual_state =
-            EventualState::load(home(descriptor), namespace, self.engine.as_ref())?;
         let mut logs = kept.iter().flat_map(|kept| &kept.logs);
         let log =
             logs.find(|log| (log.region_id, log.namespace_id) == (home(descriptor).0, namespace.0));
@@ -80,7 +84,7 @@ impl Survivor {
         if eventual_state.vector.get(self.me) <= replicated {
             return Ok(());
         }
-        let writes = Writes::new(home(descriptor), namespace, &eventual_state);
+        let writes = Writes::new(home(descriptor), namespace, eventual_state);
         let all = KeyRange {
             start: GlobalKey::namespace_start(namespace),
             end: GlobalKey::namespace_end(namespace),

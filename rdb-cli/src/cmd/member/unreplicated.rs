@@ -64,7 +64,7 @@ impl Unreplicated {
         }
         if precision == Precision::UpperBound && writes > 0 {
             exit::note(
-                "flaredb: the cluster may have some of these writes. If the store was removed, start it once so that it learns which",
+                "flaredb: the cluster may have some of these writes. If the store was removed and has not run since, start it once so that it can learn which",
             );
         }
         Ok(ExitCode::SUCCESS)

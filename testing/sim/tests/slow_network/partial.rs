@@ -117,3 +117,28 @@ async fn the_token_of_a_scan_covers_the_records_of_an_unfinished_sync() {
         assert_eq!(lost, (!returns).then_some(Reason::SessionLost));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_source_lists_every_write_that_the_cluster_lacks() {
+    let mut cluster = Cluster::with_lost_source(&[1]).await;
+    let process = cluster.stores[1].process().unwrap().clone();
+    let remove = rdb_proto::admin::RemoveMemberRequest {
+        store_id: 1,
+        accept_missing: true,
+        ..Default::default()
+    };
+    process.tasks.enter(process.api.members.remove_member(&context(), remove)).await.unwrap();
+    until("it is removed", || !cluster.core(1).namespaces().tables().removed.is_empty()).await;
+    assert!((1..KEYS).contains(&cluster.state(1).keys));
+    cluster.launch(0);
+    let failure = cluster.core(0).failure();
+    until("it has learned of that", || failure.borrow().is_some()).await;
+    let mut listed = Vec::new();
+    cluster.stores[0].unreplicated(|_, row| listed.push(row.key)).unwrap();
+    for key in (0..KEYS).map(|key| format!("{key:02}")) {
+        assert!(
+            cluster.finds(1, CART.0, &key).await || listed.iter().any(|it| *it == key),
+            "{key}"
+        );
+    }
+}
