@@ -224,6 +224,28 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
 }
 
 #[test]
+fn a_store_releases_its_reserve_when_another_program_fills_the_disk() {
+    on_a_small_disk(512, async |disk| {
+        let cluster = start_on(&disk, 1, &[0]).await;
+        let store = Plain::on(&cluster, 0).await;
+        put(&store, 0).await.unwrap();
+        let held = || metric(&cluster, 0, "flaredb_storage_reserve_held_bytes");
+        let before = eventually(RECOVERY_TIMEOUT, "a reserve is held", async || {
+            let bytes = held().await;
+            ensure(bytes > 0.0, bytes).map(|()| bytes)
+        })
+        .await;
+        let _filler = Filler::take_all(&disk);
+        delete_soon(&store, 0).await;
+        eventually(RECOVERY_TIMEOUT, "it is released", async || {
+            let bytes = held().await;
+            ensure(bytes < before, bytes)
+        })
+        .await;
+    });
+}
+
+#[test]
 fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
     on_a_small_disk(512, async |disk| {
         let mut cluster = start_on(&disk, 1, &[0]).await;

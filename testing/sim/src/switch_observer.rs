@@ -56,6 +56,8 @@ pub struct Switches {
 struct Observations {
     /// The key range of each region.
     regions: BTreeMap<RegionId, RegionDescriptor>,
+    /// The shards that the switched namespace has had, by home region.
+    shards: BTreeMap<RegionId, rdb_proto::raft::NamespaceRow>,
     modes: one_mode::Modes,
     sealed: BTreeMap<one_mode::EpochKey, Sealed>,
     corrupted: BTreeSet<StoreId>,
@@ -101,6 +103,16 @@ impl SwitchObserver {
         for peer in process.core.manager().data_peers() {
             let regions = &mut observations.regions;
             regions.entry(peer.id()).or_insert_with(|| peer.descriptor().clone());
+        }
+        let tables = process.core.namespaces().tables();
+        let rows = tables.namespace(SWITCHED).into_iter().flat_map(|root| tables.shards_of(root));
+        for row in rows.filter(|row| shards::root_id(row) != row.id) {
+            let home = observations.home(RegionId(row.region_id));
+            let known = observations.shards.entry(home).or_insert_with(|| row.clone());
+            // A shard only shrinks, and this store's tables may lag.
+            if shards::range(row).end.is_some_and(|end| shards::range(known).contains(&end)) {
+                known.clone_from(row);
+            }
         }
     }
 
@@ -348,16 +360,14 @@ impl SwitchObserver {
     pub fn check_history(&self, tables: &MetaState, ledger: &SwitchedLedger, now_ms: u64) {
         let Some(root) = tables.namespace(SWITCHED) else { return };
         let mut observations = self.observations.lock();
-        let mut rows = BTreeMap::new();
+        // The map no longer has the shards that were merged.
+        let past = observations.shards.clone();
+        let mut rows = BTreeMap::from_iter(past.iter().map(|(home, row)| (*home, row)));
         for row in tables.shards_of(root) {
             rows.extend(tables.own_regions(row).into_iter().map(|it| (observations.home(it), row)));
         }
         let row_in = |region| *rows.get(&region).unwrap_or(&root);
-        // The map no longer has the id and the range of a shard that was merged.
-        let is_mapped = |region| rows.contains_key(&region) || !tables.is_deleted_region(region);
-        for (scope, mode, wrote, store) in
-            ledger.receipts().into_iter().filter(|it| is_mapped(it.0.0))
-        {
+        for (scope, mode, wrote, store) in ledger.receipts() {
             let scope = (scope.0, NamespaceId(row_in(scope.0).id), scope.1);
             let verdict = observations.modes.served(scope, mode, wrote, store);
             self.findings.check(one_mode::NAME, verdict);
@@ -380,7 +390,7 @@ impl SwitchObserver {
             });
         }
         let mut checked_calls = 0;
-        for (region, epoch) in ledger.strong_periods().into_iter().filter(|it| is_mapped(it.0)) {
+        for (region, epoch) in ledger.strong_periods() {
             let namespace = NamespaceId(row_in(region).id);
             let sealed = observations.sealed.get(&(region, namespace, epoch));
             // A new namespace starts empty. Every other strong period starts with a seal or a split.

@@ -139,6 +139,10 @@ impl Applier<'_> {
         let fence = state.fences.last().map(|fence| &fence.vector);
         assert_eq!(fence, Some(&local_state.vector), "a replica seals exactly the fence");
         assert_eq!(state.digest, local_state.digest, "a replica that differs resyncs instead");
+        debug_assert!(
+            local_state.partial.is_empty() || state.complete_since.is_none(),
+            "a sync stays unfinished only if a store is left out"
+        );
         (state.keys, state.bytes) = (local_state.keys, local_state.bytes);
         let has_rows = state.collections.is_some() || local_state.has_merged;
         state.collections = has_rows.then_some(local_state.collections);
