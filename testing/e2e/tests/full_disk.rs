@@ -159,7 +159,6 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
         // The disk is full. Writes that add data are rejected in either mode, and other requests succeed.
         assert_found(&store, 0).await;
         assert_found(&store, written - 1).await;
-        delete_soon(&store, 0).await;
         let cas = store.cas("key/000001", 0, "larger", "").await.unwrap_err();
         assert_no_space(&CallError::of(&cas));
         // A flush or a compaction can use up the rest of the disk for a moment.
@@ -174,6 +173,8 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
                 >= 1.0
         );
         cluster.says(0, "the disk is full").await;
+        // A delete starts a flush, which can free enough space to end the rejections.
+        delete_soon(&store, 0).await;
 
         // Another program takes the remaining space. The store releases its reserve, so deletes still work. A flush
         // during the fill may have made it do so already, and that program would then take the released space too.
@@ -189,7 +190,9 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
             Filler::take_all(&disk);
             let level = metric(&cluster, 0, "flaredb_storage_room_level").await;
             ensure(level >= 1.0, level)?;
-            put(&store, written).await.err().ok_or("the put succeeded".to_owned())
+            let error = put(&store, written).await.err().ok_or("the put succeeded")?;
+            // A put that is admitted just as the disk fills up stalls.
+            ensure(error.code != Code::DeadlineExceeded, "the put stalled").map(|()| error)
         })
         .await;
         assert_no_space(&rejection);
