@@ -145,6 +145,8 @@ pub const WIRE_MINOR_REBUILDS: u32 = 8;
 pub const WIRE_MINOR_PARTIAL_SEALS: u32 = 8;
 /// The first minor version whose stores apply `WriteOp.has_default_ttl`.
 pub const WIRE_MINOR_DEFAULT_TTL: u32 = 8;
+/// The first minor version whose stores record an announced primary, and recognize a repeated pub/sub message.
+pub const WIRE_MINOR_DISCOVERY: u32 = 8;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

@@ -51,6 +51,7 @@ interface Status {
   cluster_id: string;
   answered_by: number;
   last_backup_ms: string;
+  redis_primary: { store_id: number } | null;
   verdict: "healthy" | "degraded" | "no quorum" | "no space";
   findings: string[];
   notes: string[];

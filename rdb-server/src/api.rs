@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions; read and export collections |
 //! | [`redis`], [`load`] | the store's side of the Redis server; loads of collections |
+//! | [`primary`] | the announced primary for Sentinel and Cluster clients |
 //! | [`dispatcher`], [`forwarded`] | the requests of other stores, and of those that have no replica of a namespace |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
@@ -48,6 +49,7 @@ mod members;
 mod modes;
 mod namespaces;
 mod placement;
+mod primary;
 mod rate;
 mod redis;
 mod replication;
@@ -93,6 +95,7 @@ pub struct Api {
     pub(crate) diagnostics: Arc<diagnostics::DiagnosticsService>,
     pub(crate) scrub: Arc<scrub::ScrubService>,
     pub(crate) probes: Arc<health::ProbeService>,
+    pub(crate) primary: Arc<primary::PrimaryService>,
     pub(crate) loads: Arc<load::LoadService>,
     pub(crate) forwarded: Arc<forwarded::ForwardedService>,
     /// Runs Redis commands.
@@ -123,7 +126,8 @@ impl Api {
         let diagnostics = diagnostics::DiagnosticsService::new(handles, &gate);
         let scrub = scrub::ScrubService::new(handles, &gate, &catalog);
         let probes = health::ProbeService::new(handles, &gate, Health::new(core));
-        let redis_store = redis::RedisStore::new(handles, &gate, &keys, &slow_log);
+        let primary = primary::PrimaryService::new(handles, &gate, probes.health().clone());
+        let redis_store = redis::RedisStore::new(handles, &gate, &keys, &slow_log, &primary);
         let redis = Redis::new(
             core.me(),
             redis_store,
@@ -139,6 +143,7 @@ impl Api {
         let dispatcher = Arc::new(Dispatcher {
             regions: core.regions(),
             redis: redis.clone(),
+            primary: primary.clone(),
             backup: backup.clone(),
             restore: restore.clone(),
             forwarded: forwarded.clone(),
@@ -175,7 +180,13 @@ impl Api {
             loads,
             forwarded,
             redis,
+            primary,
             _dispatcher: dispatcher,
         })
+    }
+
+    /// Takes part in announcing a primary to Redis clients. A store without addresses only helps to choose it. Call it once.
+    pub fn start_discovery(&self, addresses: Option<rdb_proto::raft::RedisAddresses>) {
+        self.primary.start(self.redis.clone(), addresses);
     }
 }

@@ -414,6 +414,8 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::Backup(_)
         | peer_request::Body::Restore(_)
         | peer_request::Body::StoreReport(_)
+        | peer_request::Body::ShareCaches(_)
+        | peer_request::Body::ProbeFitness(_)
         | peer_request::Body::Forward(_)
         | peer_request::Body::NextPiece(_) = request
         {

@@ -59,8 +59,8 @@ pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
 /// Whether other machines may be able to reach a port.
 pub(crate) fn is_exposed(config: &Config) -> bool {
     [config.store.addr, config.store.http_addr]
-        .iter()
-        .chain(&config.resp.addr)
+        .into_iter()
+        .chain(config.resp.ports().into_iter().map(|(_, (addr, ..))| addr))
         .any(|addr| !addr.ip().to_canonical().is_loopback())
 }
 

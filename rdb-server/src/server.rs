@@ -22,6 +22,7 @@ pub mod preflight;
 #[doc(hidden)]
 pub mod rebuild;
 mod recover;
+mod redis_ports;
 mod survivors;
 mod task_scope;
 mod undo;
@@ -46,6 +47,7 @@ pub use front_ends::{FrontEnds, WrapTransport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rdb_raft::transport::grpc::Tcp;
+use rdb_redis_server::Port;
 use rdb_runtime::clock::{PhysicalClock, SystemClock};
 use rdb_runtime::error::{Ending, Error};
 use rdb_runtime::tasks::Tasks;
@@ -120,7 +122,7 @@ impl StoreOptions {
 pub struct Store {
     addr: SocketAddr,
     http_addr: SocketAddr,
-    resp_addr: Option<SocketAddr>,
+    redis_ports: redis_ports::Bound,
     front_ends: Arc<FrontEnds>,
     main_task: JoinHandle<()>,
     tasks: JoinSet<()>,
@@ -164,15 +166,17 @@ impl Store {
         let mut candidacy = None;
         if config.store.id == AUTO_STORE_ID {
             // Only a check. Redis clients are refused, and try another store, until this one has an id.
-            drop(listen_resp(&config).await?);
+            drop(redis_ports::bind(&config).await?);
             let (ports, addresses) =
                 ((&listener, &http_listener), (address.clone(), http_addr.to_string()));
             candidacy = Some(auto_id::resolve(&mut config, ports, addresses, &progress).await?);
         }
         let probe_listener = duplicate_port(&http_listener)?;
-        let resp_listener = listen_resp(&config).await?;
-        let resp_addr = resp_listener.as_ref().and_then(|it| it.local_addr().ok());
-
+        let resp_listeners = redis_ports::bind(&config).await?;
+        let bound =
+            resp_listeners.iter().filter_map(|(port, it)| Some((*port, it.local_addr().ok()?)));
+        let redis_ports = redis_ports::Bound::from_iter(bound);
+        let resp_addr = redis_ports.get(&Port::Data);
         // Before the data directory is created.
         crate::security::load(&config).map_err(StartError::Disk)?;
         let mut disk = open_disk(&config, on_fatal)?;
@@ -188,6 +192,16 @@ impl Store {
             http_address: http_addr.to_string(),
         };
         let front_ends = FrontEnds::open(setup, Arc::new(Tcp), wrap_transport)?;
+        let core = front_ends.core();
+        let announced = redis_ports::announced(
+            &core.config().load(),
+            &core.manager().facts().member.address,
+            &redis_ports,
+        )
+        .inspect_err(|_| core.tasks().abort_all())?;
+        announced.iter().for_each(|it| redis_ports::log(it, front_ends.tls().as_deref()));
+        front_ends.api().start_discovery(announced);
+        core.tasks().spawn(front_ends.api().redis.clone().copy_scripts());
         if let Some(read) = read_config {
             front_ends.core().reloader().reads(read);
         }
@@ -213,8 +227,8 @@ impl Store {
             stop.clone(),
         );
         tasks.spawn(served);
-        if let Some(listener) = resp_listener {
-            tasks.spawn(front_ends.serve_resp(listener, stop.clone()));
+        for (port, listener) in resp_listeners {
+            tasks.spawn(front_ends.serve_resp(port, listener, stop.clone()));
         }
         let (fatal, main_task) = (front_ends.core().failure(), front_ends.core().start());
         let cluster = front_ends.core().config().load().cluster.name.clone();
@@ -222,7 +236,7 @@ impl Store {
         Ok(Store {
             addr,
             http_addr,
-            resp_addr,
+            redis_ports,
             front_ends,
             main_task,
             tasks,
@@ -244,7 +258,17 @@ impl Store {
 
     /// The address of the Redis protocol, if it is on.
     pub fn resp_addr(&self) -> Option<SocketAddr> {
-        self.resp_addr
+        self.redis_ports.get(&Port::Data).copied()
+    }
+
+    /// The address of the Sentinel port, if it is on.
+    pub fn sentinel_addr(&self) -> Option<SocketAddr> {
+        self.redis_ports.get(&Port::Sentinel).copied()
+    }
+
+    /// The address of the port for Redis Cluster clients, if it is on.
+    pub fn resp_cluster_addr(&self) -> Option<SocketAddr> {
+        self.redis_ports.get(&Port::Cluster).copied()
     }
 
     /// Whether requests can be served.
@@ -367,6 +391,7 @@ pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
         api.probes.health().begin_shutdown();
         // The store may have been re-elected since an earlier transfer.
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
+        api.primary.await_successor().await;
         api.forwarded.drain().await;
     })
 }
@@ -376,13 +401,6 @@ fn duplicate_port(listener: &TcpListener) -> Result<TcpListener, StartError> {
     let second = listener.as_fd().try_clone_to_owned();
     let second = second.and_then(|socket| TcpListener::from_std(socket.into()));
     second.map_err(|error| StartError::Disk(error.to_string()))
-}
-
-async fn listen_resp(config: &Config) -> Result<Option<TcpListener>, StartError> {
-    match config.resp.addr {
-        Some(addr) => listen(addr, "resp.addr", "resp-addr").await.map(Some),
-        None => Ok(None),
-    }
 }
 
 async fn listen(

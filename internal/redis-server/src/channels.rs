@@ -24,6 +24,8 @@ pub(crate) struct Channels<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) caller: Principal,
     pub(super) namespace: &'a str,
+    /// Whether `PUBSUB` leaves out the subscribers of other stores.
+    pub(super) counts_locally: bool,
 }
 
 /// The subscriptions of one connection. They end when this is dropped.
@@ -45,19 +47,16 @@ impl Redis {
         namespace: &'a str,
     ) -> Result<Channels<'a>, Error> {
         let caller = self.store.admit(context, namespace)?;
-        Ok(Channels { redis: self, context, caller, namespace })
+        Ok(Channels { redis: self, context, caller, namespace, counts_locally: false })
     }
 
-    /// Sends the messages of a committed transaction at once. [`Channels::check_publish`] has accepted them.
-    ///
-    /// The client's own store must call it, so that all of a connection's messages pass through the same queues.
-    pub(crate) async fn send_published(&self, namespace: &str, messages: &[Message]) {
-        if !messages.is_empty() {
-            let hub = &self.hub;
-            hub.matching(messages, || {
-                messages.iter().for_each(|it| _ = hub.publish(namespace, it))
-            });
-            hub.wait_for_capacity().await;
+    /// Sends the messages of a committed job, unless the leader has. [`Channels::check_publish`] has accepted them.
+    pub(crate) async fn send_published(&self, namespace: &str, done: &crate::jobs::Done) {
+        let count = done.sent_messages + done.published.len() as u64;
+        if count > 0 {
+            self.hub.count_published(count);
+            self.hub.publish_committed(namespace, &done.published, done.first_message_id);
+            self.hub.wait_for_capacity().await;
         }
     }
 }
@@ -110,16 +109,20 @@ impl Channels<'_> {
     }
 
     pub(crate) fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Error> {
-        Ok(self.redis.hub.subscribers(&self.topic(kind, name)?))
+        Ok(self.redis.hub.subscribers(&self.topic(kind, name)?, self.counts_locally))
     }
 
     /// The channels or patterns that have subscribers and that the caller may read.
     pub(crate) fn names(&self, kind: Kind) -> Vec<Bytes> {
-        let mut names = self.redis.hub.names(self.namespace, kind);
+        let mut names = self.redis.hub.names(self.namespace, kind, self.counts_locally);
         let call = || Operation::Subscribe.on(self.namespace);
         names.retain(|name| self.caller.may(&call().prefix(&scope(kind, name))));
         names
     }
+}
+
+pub(crate) fn size_of_subscriptions(names: &[Bytes]) -> usize {
+    names.iter().map(|name| SUBSCRIPTION_OVERHEAD_BYTES + name.len()).sum()
 }
 
 fn size_of_subscription(topic: &Topic) -> usize {

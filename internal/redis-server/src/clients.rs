@@ -2,6 +2,7 @@
 //!
 //! Invariant: no field of a connection's line contains white space, so a client cannot forge a field.
 
+use crate::Port;
 use parking_lot::Mutex;
 use rdb_proto::raft::client_filter::Test;
 use rdb_proto::raft::{ClientFilter, ListClientsReply, ListClientsRequest};
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The list of connections.
 #[derive(Default)]
@@ -102,6 +104,9 @@ struct Client {
     /// The fields `addr`, `laddr` and `fd`.
     socket: String,
     account: Arc<Account>,
+    port: Port,
+    /// Closes the connection after its current commands.
+    stop: CancellationToken,
     is_killed: AtomicBool,
     gauges: Gauges,
     state: Mutex<State>,
@@ -193,6 +198,7 @@ impl Clients {
     pub(crate) fn add(
         self: &Arc<Self>,
         store: StoreId,
+        (port, stop): (Port, CancellationToken),
         socket: String,
         account: Arc<Account>,
     ) -> Listing {
@@ -206,6 +212,8 @@ impl Clients {
             connected: now,
             socket,
             account,
+            port,
+            stop,
             is_killed: AtomicBool::new(false),
             gauges: Gauges::default(),
             state: Mutex::new(state),
@@ -236,6 +244,17 @@ impl Clients {
             }
         }
         reply
+    }
+
+    /// Closes connections after their current commands. `is_wanted` gets the port and the namespace of each.
+    pub(crate) fn shed(&self, is_wanted: impl Fn(Port, &str) -> bool) {
+        let clients: Vec<Arc<Client>> = self.0.lock().clients.values().cloned().collect();
+        for client in clients {
+            let namespace = client.state.lock().settings.namespace.clone();
+            if is_wanted(client.port, &namespace) {
+                client.stop.cancel();
+            }
+        }
     }
 
     pub(crate) fn totals(&self) -> Totals {

@@ -15,6 +15,7 @@
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
 //! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
 //!
 //! # Invariants
@@ -35,6 +36,7 @@ mod job;
 mod limits;
 mod load;
 mod local;
+mod messages;
 mod outbox;
 mod queues;
 mod remote;
@@ -81,6 +83,7 @@ pub(super) struct Jobs {
     blocked: blocked::BlockedClients,
     executor: executor::Executor,
     turns: turns::Turns,
+    commit_order: messages::CommitOrder,
     /// The scripts of jobs that came without a connection to this store.
     scripts: Scripts,
     /// Cloned by each request to the leader, to count those in flight.
@@ -97,6 +100,7 @@ impl Default for Jobs {
             blocked: Default::default(),
             executor: Default::default(),
             turns: Default::default(),
+            commit_order: Default::default(),
             scripts: Default::default(),
             requests: Arc::default(),
             threads: Semaphore::new(THREADS),
@@ -221,7 +225,7 @@ impl Redis {
             .kinds(&done)
             .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
         self.store.count_usage(&client.context, client.shard.name(), &mut { kinds });
-        self.send_published(client.shard.name(), &done.published).await;
+        self.send_published(client.shard.name(), &done).await;
         Ok(done)
     }
 

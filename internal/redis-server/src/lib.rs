@@ -6,8 +6,11 @@
 //! | `jobs` | atomic execution of the commands in `rdb-redis`, batches and blocked clients |
 //! | [`pubsub`], `channels` | pub/sub across the stores, and its grants |
 //! | [`clients`] | the list of connections |
+//! | [`topology`] | what Sentinel and Cluster clients are told, and when they are disconnected |
+//! | `caches` | the scripts and `SCAN` cursors that the stores share |
 //! | [`store`] | the interface that a store implements |
 
+mod caches;
 mod channels;
 pub mod clients;
 mod jobs;
@@ -16,9 +19,10 @@ mod resp;
 pub mod store;
 #[cfg(test)]
 mod tests;
+pub mod topology;
 
 pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
-pub use resp::serve;
+pub use resp::{Port, serve};
 
 use clients::Clients;
 use pubsub::Hub;
@@ -40,6 +44,8 @@ pub struct Redis {
     hub: Arc<Hub>,
     clients: Arc<Clients>,
     jobs: jobs::Jobs,
+    caches: caches::Caches,
+    discovery: topology::Discovery,
 }
 
 impl Redis {
@@ -54,7 +60,18 @@ impl Redis {
         clients: Arc<Clients>,
     ) -> Arc<Redis> {
         let jobs = jobs::Jobs::default();
-        Arc::new(Redis { store_id, store, access, tasks, buffers, hub, clients, jobs })
+        Arc::new(Redis {
+            store_id,
+            store,
+            access,
+            tasks,
+            buffers,
+            hub,
+            clients,
+            jobs,
+            caches: Default::default(),
+            discovery: Default::default(),
+        })
     }
 
     /// The deadline of a command that starts now.

@@ -39,7 +39,7 @@ use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_runtime::tasks::in_place;
 use rdb_types::StoreId;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -51,6 +51,9 @@ use tokio::time::{Instant, timeout};
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a wait checks whether the other store has stalled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The size of a generation of message ids.
+const SEEN_IDS: usize = 200_000;
 
 /// The pub/sub state of one store.
 pub struct Hub {
@@ -70,6 +73,8 @@ struct State {
     table: Table<Arc<Mailbox>>,
     links: BTreeMap<StoreId, Link>,
     stats: Stats,
+    /// The ids of the messages delivered lately, in a current and a previous generation.
+    seen: [HashSet<u64>; 2],
 }
 
 /// The number of subscribed connections, and counters since this store started.
@@ -148,8 +153,49 @@ impl Hub {
 
     /// Delivers a message to this store's subscribers and queues it for the other stores. Returns the number of receivers.
     pub(crate) fn publish(&self, namespace: &str, message: &Message) -> u64 {
-        let (state, now) = (&mut *self.lock(), Instant::now());
+        let state = &mut *self.lock();
         state.stats.published += 1;
+        self.broadcast(state, namespace, message, 0)
+    }
+
+    /// Sends a job's messages. Unless `first_id` is 0, each store delivers them only once, whoever sends them.
+    pub(crate) fn publish_committed(&self, namespace: &str, messages: &[Message], first_id: u64) {
+        self.matching(messages, || {
+            for (id, message) in (first_id..).zip(messages) {
+                self.broadcast(
+                    &mut self.lock(),
+                    namespace,
+                    message,
+                    if first_id == 0 { 0 } else { id },
+                );
+            }
+        });
+    }
+
+    /// Counts the messages of a job of this store's client.
+    pub(crate) fn count_published(&self, count: u64) {
+        self.lock().stats.published += count;
+    }
+
+    /// Delivers a message to this store's subscribers only.
+    pub(crate) fn publish_locally(&self, namespace: &str, message: &Message) {
+        self.deliver(&mut self.lock(), namespace, (message, 0), u64::MAX);
+    }
+
+    /// Waits until the healthy stores have the messages so far that have receivers there.
+    pub(crate) async fn flush(&self) {
+        let last = BTreeMap::from_iter(
+            self.lock().links.iter().map(|(store, link)| (*store, link.last_wanted)),
+        );
+        self.wait_while(|store, link| {
+            let is_pending = last.get(&store).is_some_and(|last| link.holds(*last));
+            (is_pending || link.is_congested()) && link.is_healthy(Instant::now())
+        })
+        .await;
+    }
+
+    fn broadcast(&self, state: &mut State, namespace: &str, message: &Message, id: u64) -> u64 {
+        let now = Instant::now();
         let (mut receivers, mut stores) = (0, Vec::new());
         for (_, subscribers) in state.table.matching(namespace, message) {
             receivers += self.count(&state.links, subscribers);
@@ -157,9 +203,9 @@ impl Hub {
         }
         for (store, link) in &mut state.links {
             let has_receivers = stores.contains(store);
-            state.stats.dropped += link.push(namespace, message, has_receivers, now);
+            state.stats.dropped += link.push(namespace, (message, id), has_receivers, now);
         }
-        self.deliver(state, namespace, message, u64::MAX);
+        self.deliver(state, namespace, (message, id), u64::MAX);
         receivers
     }
 
@@ -174,15 +220,19 @@ impl Hub {
         table.matching(namespace, message).map(|(_, it)| self.count(links, it)).sum()
     }
 
-    pub(crate) fn subscribers(&self, topic: &Topic) -> u64 {
+    pub(crate) fn subscribers(&self, topic: &Topic, only_local: bool) -> u64 {
         let State { table, links, .. } = &*self.lock();
-        table.get(topic).map_or(0, |subscribers| self.count(links, subscribers))
+        table
+            .get(topic)
+            .map_or(0, |it| if only_local { it.count(|_| false) } else { self.count(links, it) })
     }
 
     /// The channels or patterns that have subscribers on a reachable store.
-    pub(crate) fn names(&self, namespace: &str, kind: Kind) -> Vec<Bytes> {
+    pub(crate) fn names(&self, namespace: &str, kind: Kind, only_local: bool) -> Vec<Bytes> {
         let State { table, links, .. } = &*self.lock();
-        let active = table.of_kind(namespace, kind).filter(|(_, it)| self.count(links, it) > 0);
+        let active = table.of_kind(namespace, kind).filter(|(_, it)| {
+            it.count(|_| false) > 0 || (!only_local && self.count(links, it) > 0)
+        });
         active.map(|(name, _)| name.clone()).collect()
     }
 
@@ -219,8 +269,22 @@ impl Hub {
     }
 
     /// Puts a message into the mailboxes of the subscriptions that were made up to `version`.
-    fn deliver(&self, state: &mut State, namespace: &str, message: &Message, version: u64) {
-        let State { table, stats, .. } = state;
+    fn deliver(
+        &self,
+        state: &mut State,
+        namespace: &str,
+        (message, id): (&Message, u64),
+        version: u64,
+    ) {
+        let State { table, stats, seen, .. } = state;
+        if id != 0 && table.matching(namespace, message).any(|(_, it)| it.count(|_| false) > 0) {
+            if seen[1].contains(&id) || !seen[0].insert(id) {
+                return;
+            }
+            if seen[0].len() == SEEN_IDS {
+                seen[1] = std::mem::take(&mut seen[0]);
+            }
+        }
         for (pattern, subscribers) in table.matching(namespace, message) {
             let mut frame = None;
             for mailbox in subscribers.local_through(version) {

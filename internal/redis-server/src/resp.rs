@@ -10,6 +10,7 @@
 //! | [`clients`], [`databases`], [`wait`] | `CLIENT`, `SELECT` and `WAIT` |
 //! | [`info`], [`stats`], [`slow_log`] | `INFO`, its counters, and `SLOWLOG` |
 //! | [`pubsub`] | subscriptions and messages |
+//! | [`sentinel`], [`cluster`], [`command_info`] | the two ports for discovery, and `COMMAND` |
 //! | [`failure`] | errors and their replies |
 //! | [`scan`] | commands on all keys |
 //!
@@ -17,6 +18,8 @@
 
 mod atomic;
 mod clients;
+mod cluster;
+mod command_info;
 mod connection;
 mod databases;
 mod direct;
@@ -24,6 +27,7 @@ mod failure;
 mod info;
 mod pubsub;
 mod scan;
+mod sentinel;
 mod server_commands;
 mod session;
 mod slow_log;
@@ -49,12 +53,35 @@ use tokio_util::sync::CancellationToken;
 /// After this long without traffic, the kernel checks that the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// State shared by all connections.
+/// The kinds of Redis port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Port {
+    /// Serves data as a standalone server.
+    Data,
+    /// Names the primary's data port, and serves no data.
+    Sentinel,
+    /// Serves data as a node of a Redis Cluster.
+    Cluster,
+}
+
+impl Port {
+    /// The mode in `INFO` and `HELLO`.
+    fn mode(self) -> &'static str {
+        match self {
+            Port::Data => "standalone",
+            Port::Sentinel => "sentinel",
+            Port::Cluster => "cluster",
+        }
+    }
+}
+
+/// State shared by the connections of a port.
 struct Shared {
     redis: Arc<Redis>,
     permits: Arc<Permits>,
-    cursors: scan::Cursors,
-    scripts: Scripts,
+    kind: Port,
+    /// Cancelled when the store shuts down.
+    stop: CancellationToken,
     stats: stats::Stats,
     started: Instant,
     /// Identifies this run of the store.
@@ -77,7 +104,7 @@ impl Server for Shared {
     }
 
     fn scripts(&self) -> &Scripts {
-        &self.scripts
+        &self.redis.caches.scripts
     }
 
     fn script_timeout(&self) -> Duration {
@@ -91,16 +118,18 @@ impl Server for Shared {
 
 /// Serves connections until `stop` is cancelled, then lets each finish its current commands.
 pub fn serve(
+    kind: Port,
     listener: TcpListener,
     redis: Arc<Redis>,
     permits: Arc<Permits>,
     tls: Option<Arc<Tls>>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(accept(listener, redis, permits, tls, stop))
+    Box::pin(accept(kind, listener, redis, permits, tls, stop))
 }
 
 async fn accept(
+    kind: Port,
     mut listener: TcpListener,
     redis: Arc<Redis>,
     permits: Arc<Permits>,
@@ -110,8 +139,8 @@ async fn accept(
     let shared = Arc::new(Shared {
         redis,
         permits,
-        cursors: Default::default(),
-        scripts: Default::default(),
+        kind,
+        stop: stop.clone(),
         stats: Default::default(),
         started: Instant::now(),
         run_id: rand::random::<[u8; 20]>().map(|byte| format!("{byte:02x}")).concat(),
@@ -141,7 +170,8 @@ async fn accept(
         let local = socket.local_addr().map(|address| address.to_string()).unwrap_or_default();
         let fields = format!("addr={from} laddr={local} fd={}", socket.as_raw_fd());
         let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
-        let (session, stop) = (session::Session::new(shared.clone(), origin, fields), stop.clone());
+        let stop = stop.child_token();
+        let session = session::Session::new(shared.clone(), origin, fields, stop.clone());
         connections.spawn(tasks::inherit(async move {
             if let Err(error) = connection::serve(stream, session, stop).await {
                 tracing::debug!(%from, %error, "a Redis connection failed");

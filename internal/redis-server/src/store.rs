@@ -21,7 +21,8 @@ use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+    CacheEntries, ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, ShareCaches,
+    peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
@@ -35,6 +36,7 @@ use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Record;
+use rdb_types::StoreId;
 use rdb_types::collection::Kind;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -247,6 +249,20 @@ pub trait Routing {
     /// The features that the whole cluster has.
     fn support(&self) -> Support;
 
+    /// Whether every store delivers a pub/sub message with an id only once.
+    fn has_message_ids(&self) -> bool;
+
+    /// The other stores that have been heard from lately, by id.
+    fn other_stores(&self) -> Vec<StoreId>;
+
+    /// Calls [`crate::Redis::serve_caches`] on another store. Returns `None` if it fails or is too old.
+    fn share_caches(
+        &self,
+        store: StoreId,
+        request: ShareCaches,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<CacheEntries>>;
+
     /// Whether this store leads the namespace's region.
     fn is_leader(&self, shard: &ShardRef) -> bool;
 
@@ -279,8 +295,11 @@ pub trait Routing {
     ) -> Pending<'a, Pending<'a, JobResult>>;
 }
 
-/// The operations behind `CLIENT`, `SLOWLOG` and `WAIT`, which the store admits.
+/// The operations behind `CLIENT`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
 pub trait Operations {
+    /// Announces another primary. Returns false if no other store can be it.
+    fn move_primary<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, bool>;
+
     /// Describes the connections of all reachable stores.
     fn list_clients<'a>(
         &'a self,

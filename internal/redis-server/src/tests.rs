@@ -38,7 +38,14 @@ impl Server {
         );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tasks.spawn(serve(listener, redis.clone(), Permits::new(100), None, Default::default()));
+        tasks.spawn(serve(
+            crate::Port::Data,
+            listener,
+            redis.clone(),
+            Permits::new(100),
+            None,
+            Default::default(),
+        ));
         Server { store, redis, address }
     }
 
@@ -122,4 +129,16 @@ async fn a_push_wakes_a_blocked_client() {
     }
     server.connect().await.check("RPUSH queue a b", ":2").await;
     waiter.check("LRANGE queue 0 -1", "queue a b").await;
+}
+
+#[tokio::test]
+async fn a_job_whose_commit_loses_its_reply_publishes_once() {
+    let server = Server::start().await;
+    let (mut client, mut subscriber) = (server.connect().await, server.connect().await);
+    subscriber.check("SUBSCRIBE c", "subscribe c :1").await;
+    server.store.loses_reply.store(true, Relaxed);
+    client
+        .check("MULTI; INCR k; PUBLISH c a; EXEC; PUBLISH c b", "+OK +QUEUED +QUEUED :1 :1 :1")
+        .await;
+    subscriber.check("", "message c a message c b").await;
 }

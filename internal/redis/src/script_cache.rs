@@ -27,7 +27,8 @@ struct Cache {
     bytes: usize,
 }
 
-pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
+/// The SHA-1 digest in hexadecimal.
+pub fn sha1_hex(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, bytes);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -72,7 +73,22 @@ impl Scripts {
         Ok(digest)
     }
 
-    pub(crate) fn flush(&self) {
+    /// Caches a script that another store has checked, and returns its digest.
+    pub fn adopt(&self, source: &[u8]) -> Option<String> {
+        self.load(source, |_, _| Ok(())).ok()
+    }
+
+    /// The cached digests that follow `after`, in order.
+    pub fn digests_after(&self, after: &str) -> Vec<String> {
+        let mut digests = Vec::from_iter(
+            self.cache.lock().order.iter().filter(|it| it.as_str() > after).cloned(),
+        );
+        digests.sort_unstable();
+        digests
+    }
+
+    /// Removes all scripts.
+    pub fn flush(&self) {
         *self.cache.lock() = Cache::default();
     }
 

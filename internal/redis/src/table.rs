@@ -86,6 +86,10 @@ static GENERAL: &[Command] = &[
     Command { keys: ALL, ..other("watch", -2, Handler::Control) },
     other("unwatch", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
     other("readonly", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
+    other("readwrite", 1, Handler::Session),
+    other("asking", 1, Handler::Session),
+    other("cluster", -2, Handler::Session),
+    other("role", 1, Handler::Session),
     other("quit", -1, Handler::Control),
     other("reset", 1, Handler::Control),
     other("select", 2, Handler::Session),
@@ -114,7 +118,6 @@ const OUT_OF_SCOPE: &[(&str, &str)] = &[
         "per-field expiry",
         "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
-    ("Redis Cluster", "asking cluster readwrite"),
     ("Redis's serialization format", "dump migrate restore restore-asking"),
     ("moving keys between databases", "move swapdb"),
 ];
@@ -137,8 +140,15 @@ pub fn named(name: &[u8]) -> Option<&'static Command> {
 
 /// The name of the subcommand that the arguments call, if the command has it. It is never the client's own text.
 pub fn subcommand(command: &Command, args: &[Bytes]) -> Option<&'static str> {
+    let given = args.get(1)?;
+    subcommands(command).find(|name| given.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+/// The names of a command's subcommands.
+pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
     let names = match command.name {
         "client" => "getname help id info kill list no-evict no-touch setinfo setname unblock",
+        "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",
         "config" => "get",
         "memory" => "usage",
@@ -148,10 +158,9 @@ pub fn subcommand(command: &Command, args: &[Bytes]) -> Option<&'static str> {
         "slowlog" => "get help len reset",
         "xgroup" => "create createconsumer delconsumer destroy help setid",
         "xinfo" => "consumers groups help stream",
-        _ => return None,
+        _ => "",
     };
-    let given = args.get(1)?;
-    names.split(' ').find(|name| given.eq_ignore_ascii_case(name.as_bytes()))
+    names.split_terminator(' ')
 }
 
 /// Finds a command and checks the number of its arguments.

@@ -232,6 +232,12 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RemoveQuarantined(remove)) => self.remove_quarantined(remove)?,
             Some(command::Kind::BeginRestore(begin)) => self.begin_restore(begin)?,
             Some(command::Kind::FinishRestore(finish)) => self.finish_restore(finish),
+            Some(command::Kind::SetRedisAddresses(set)) => {
+                self.meta(|meta| Ok((done(), meta.set_redis_addresses(set))))?
+            }
+            Some(command::Kind::AnnouncePrimary(primary)) => {
+                self.meta(|meta| meta.announce_primary(*primary).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::ConfirmBackup(backup)) => {
                 self.meta(|meta| Ok((done(), meta.confirm_backup(backup.created_at_ms))))?
             }

@@ -18,6 +18,7 @@ mod merges;
 pub mod modes;
 mod namespaces;
 pub mod placement;
+mod primary;
 pub(crate) mod recovery;
 pub mod shards;
 pub mod spread;
@@ -229,6 +230,7 @@ impl MetaState {
             last_backup_ms: 0,
             numbered_databases: bootstrap.numbered_databases,
             placement: None,
+            redis_primary: None,
         };
         self.put_cluster(&mut rows, row);
         rows

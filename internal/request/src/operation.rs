@@ -87,6 +87,7 @@ operations! {
     StoreReport: Need::Monitor;
     ListClients: Need::Monitor;
     KillClients: Need::Root, audited;
+    MovePrimary: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;
     ListEvents: Need::Monitor;

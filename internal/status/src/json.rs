@@ -124,6 +124,12 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
         "cluster_id": answer.cluster_id,
         "answered_by": answer.answered_by,
         "last_backup_ms": answer.last_backup_ms.to_string(),
+        "redis_primary": answer.redis_primary.as_ref().map(|it| json!({
+            "store_id": it.store_id,
+            "epoch": it.epoch.to_string(),
+            "address": it.address,
+            "cluster_address": it.cluster_address,
+        })),
         "verdict": verdict.word(),
         "findings": verdict.findings().collect::<Vec<_>>(),
         "notes": verdict.notes,

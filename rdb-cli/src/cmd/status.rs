@@ -121,6 +121,16 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if answer.last_backup_ms > 0 {
         text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
+    if let Some(primary) = &answer.redis_primary {
+        text += &format!("\nRedis primary: store {}", primary.store_id);
+        for (mode, address) in
+            [("Sentinel", &primary.address), ("Cluster", &primary.cluster_address)]
+        {
+            if !address.is_empty() {
+                text += &format!(", {address} for {mode} clients");
+            }
+        }
+    }
     let mut store_columns = vec![
         "STORE",
         "ADDRESS",

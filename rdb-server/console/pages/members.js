@@ -56,7 +56,7 @@ function memberRow(member, status, sample) {
         (reachable || state !== "up") && badge(isRemoved ? "plain" : state === "up" ? "good" : "warn", state),
         !reachable && !isRemoved && [" ", badge("bad", "unreachable")],
       ],
-      isRemoved ? "–" : `${member.non_voting ? "non-voting" : "voter"}${leads ? ", leader" : ""}`,
+      isRemoved ? "–" : `${member.non_voting ? "non-voting" : "voter"}${leads ? ", leader" : ""}${status.redis_primary?.store_id === store_id ? ", Redis primary" : ""}`,
       member.version || "–",
       store?.uptime_ms ? duration(store.uptime_ms) : "–",
       ...resourceCells(store, sample),

@@ -112,6 +112,12 @@ impl AdminService {
             stores: stores.collect(),
             removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
             last_backup_ms: cluster.last_backup_ms,
+            redis_primary: tables.primary().map(|(store, addresses)| admin::AnnouncedPrimary {
+                store_id: store.get().into(),
+                epoch: tables.primary_epoch(),
+                address: addresses.data.clone(),
+                cluster_address: addresses.cluster.clone(),
+            }),
             regions: cluster.regions,
             placement: cluster.placement,
             // The bounds of merged shards are keys, which the caller may not be allowed to read.
@@ -340,6 +346,7 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
         stores: status.stores.into_iter().map(store).collect(),
         namespaces: status.namespaces.into_iter().map(namespace).collect(),
         last_backup_ms: 0,
+        redis_primary: None,
         token_expiries: Vec::new(),
         plans: Vec::new(),
         ..status

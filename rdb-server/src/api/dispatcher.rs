@@ -20,6 +20,7 @@ use tokio::time::Instant;
 pub(super) struct Dispatcher {
     pub(super) regions: Regions,
     pub(super) redis: Arc<Redis>,
+    pub(super) primary: Arc<super::primary::PrimaryService>,
     pub(super) backup: Arc<BackupService>,
     pub(super) restore: Arc<RestoreService>,
     pub(super) forwarded: Arc<ForwardedService>,
@@ -36,6 +37,12 @@ impl Dispatcher {
         let deadline = Instant::now() + timeout;
         match request {
             Request::RunJobs(_) | Request::SyncWaiters(_) => self.redis.lead(from, request),
+            Request::ShareCaches(share) => {
+                futures::future::ok(Response::CacheEntries(self.redis.serve_caches(share))).boxed()
+            }
+            Request::ProbeFitness(_) => {
+                futures::future::ok(Response::Fitness(self.primary.serve_probe())).boxed()
+            }
             Request::HoldWrites(hold) => {
                 let reply = Response::HoldWrites(HoldWritesReply {});
                 self.regions.serve_hold(from, &hold).map(|()| Ok(reply)).boxed()

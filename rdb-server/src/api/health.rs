@@ -199,9 +199,13 @@ impl Health {
             .collect()
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        self.leaving.load(Ordering::Acquire)
+    }
+
     fn checks(&self) -> Vec<Check> {
         let mut checks = vec![Check::new("cluster", membership_problem(&self.cluster))];
-        if self.leaving.load(Ordering::Acquire) {
+        if self.is_stopping() {
             let problem = "this store is shutting down".to_owned();
             checks.push(Check::new("leaving", Some(problem)));
         }
@@ -241,7 +245,7 @@ impl Health {
     }
 
     /// Whether requests to eventual namespaces can be served, with a quorum or without.
-    fn serves_eventual(&self) -> bool {
+    pub(super) fn serves_eventual(&self) -> bool {
         let checks = self.checks();
         let mut needed = checks.iter().filter(|check| check.eventual);
         needed.all(|check| check.problem.is_none())

@@ -9,6 +9,7 @@ use super::access::Access;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::kv::KeyService;
+use super::primary::PrimaryService;
 use super::slow::SlowLogService;
 use crate::config::{EngineKind, LiveConfig};
 use crate::namespace::Namespaces;
@@ -55,6 +56,7 @@ pub(crate) struct RedisStore {
     gate: Arc<Gate>,
     keys: Arc<KeyService>,
     slow_log: Arc<SlowLogService>,
+    primary: Arc<PrimaryService>,
     store_id: StoreId,
     config: LiveConfig,
     router: Router,
@@ -72,11 +74,13 @@ impl RedisStore {
         gate: &Arc<Gate>,
         keys: &Arc<KeyService>,
         slow_log: &Arc<SlowLogService>,
+        primary: &Arc<PrimaryService>,
     ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
             keys: keys.clone(),
             slow_log: slow_log.clone(),
+            primary: primary.clone(),
             store_id: handles.store_id,
             config: handles.config.clone(),
             router: handles.router.clone(),
@@ -117,6 +121,7 @@ impl Environment for RedisStore {
             max_request_bytes: config.limits.max_request.as_bytes(),
             max_connections: config.limits.max_connections,
             is_durable: config.store.engine == EngineKind::Rocksdb,
+            is_sentinel_anonymous: config.resp.sentinel_anonymous,
         }
     }
 
@@ -325,6 +330,10 @@ impl Replica for RedisStore {
 }
 
 impl Operations for RedisStore {
+    fn move_primary<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, bool> {
+        Box::pin(self.primary.fail_over(context))
+    }
+
     fn list_clients<'a>(
         &'a self,
         context: &'a RequestContext,

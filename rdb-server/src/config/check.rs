@@ -111,16 +111,25 @@ fn check_sizes(builder: &mut Builder) {
 
 fn check_listen_addresses(builder: &mut Builder) {
     let (addr, http) = (builder.config.store.addr, builder.config.store.http_addr);
-    for (key, taken) in [("store.addr", addr), ("store.http_addr", http)] {
-        if let Some(resp) = builder.config.resp.addr.filter(|resp| overlap(*resp, taken))
-            && all_valid(builder, &["resp.addr", key])
-        {
-            reject(
-                builder,
-                "resp.addr",
-                format!("{resp} is taken by {key} ({taken}): give each its own port"),
-            );
+    let mut earlier = vec![("store.addr", addr), ("store.http_addr", http)];
+    for (_, (resp, path, _)) in builder.config.resp.ports() {
+        for &(key, taken) in &earlier {
+            if overlap(resp, taken) && all_valid(builder, &[path, key]) {
+                reject(
+                    builder,
+                    path,
+                    format!("{resp} is taken by {key} ({taken}): give each its own port"),
+                );
+            }
         }
+        earlier.push((path, resp));
+    }
+    let resp = &builder.config.resp;
+    if resp.sentinel_addr.is_some()
+        && resp.addr.is_none()
+        && all_valid(builder, &["resp.addr", "resp.sentinel_addr"])
+    {
+        reject(builder, "resp.sentinel_addr", "it requires resp.addr (--resp-addr)".to_owned());
     }
     let (path, other) = last_set_first(builder, "store.http_addr", "store.addr");
     if overlap(addr, http) && all_valid(builder, &[path, other]) {

@@ -242,6 +242,28 @@ pub struct Cli {
     /// How long a Lua script may run [default: 5s]
     #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
     pub script_timeout: Option<String>,
+    /// Answer as a Redis Sentinel on this address, such as 127.0.0.1:26379 [default: off]
+    #[arg(long, value_name = "ADDR", help_heading = "Redis protocol")]
+    pub sentinel_addr: Option<String>,
+    /// The name that Sentinel clients ask for [default: mymaster]
+    #[arg(long, value_name = "NAME", help_heading = "Redis protocol")]
+    pub sentinel_name: Option<String>,
+    /// Whether Sentinel clients may find the primary without a token [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = "Redis protocol")]
+    pub sentinel_anonymous: Option<String>,
+    /// Serve Redis Cluster clients on this address, such as 127.0.0.1:7379 [default: off]
+    #[arg(long, value_name = "ADDR", help_heading = "Redis protocol")]
+    pub resp_cluster_addr: Option<String>,
+    /// Where Sentinel clients reach the Redis port. Its host also applies to the next two [default: the listen address,
+    /// or with TLS or a wildcard the host that the store advertises]
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Redis protocol")]
+    pub resp_advertise_addr: Option<String>,
+    /// Where clients reach the Sentinel port
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Redis protocol")]
+    pub sentinel_advertise_addr: Option<String>,
+    /// Where clients reach the Cluster port
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Redis protocol")]
+    pub resp_cluster_advertise_addr: Option<String>,
 
     /// off, error, warn, info, debug or trace, with optional comma-separated target=level filters
     /// [default: info]

@@ -82,6 +82,12 @@ pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
     if let Some((_, addr)) = listen_addr(builder, "resp.addr", host) {
         builder.config.resp.addr = Some(addr);
     }
+    if let Some((_, addr)) = listen_addr(builder, "resp.sentinel_addr", host) {
+        builder.config.resp.sentinel_addr = Some(addr);
+    }
+    if let Some((_, addr)) = listen_addr(builder, "resp.cluster_addr", host) {
+        builder.config.resp.cluster_addr = Some(addr);
+    }
     let named = listen_addr(builder, "store.addr", host);
     if let Some((_, addr)) = named {
         builder.config.store.addr = addr;

@@ -230,6 +230,23 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     },
     key!(resp.numbered_databases, Live, |v: &Value| v.boolean().map(Some), optional_bare),
     key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MINUTE), duration),
+    key!(resp.sentinel_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
+    key!(resp.sentinel_name, Restart, Value::sentinel_name, text),
+    key!(resp.sentinel_anonymous, Live, Value::boolean, bare),
+    key!(
+        resp.cluster_addr as resp_cluster_addr,
+        Restart,
+        |v: &Value| v.socket_addr().map(Some),
+        optional_text
+    ),
+    key!(resp.advertise_addr as resp_advertise_addr, Restart, Value::announced, optional_text),
+    key!(resp.sentinel_advertise_addr, Restart, Value::announced, optional_text),
+    key!(
+        resp.cluster_advertise_addr as resp_cluster_advertise_addr,
+        Restart,
+        Value::announced,
+        optional_text
+    ),
     key!(log.level as log_level, Live, Value::log_level, text),
     key!(
         log.format as log_format,

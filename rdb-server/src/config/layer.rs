@@ -12,7 +12,8 @@ use super::schema::{Config, NamespaceConfig};
 use super::value::Value;
 
 /// The keys that accept a host name in place of an IP address.
-const LISTEN_KEYS: [&str; 3] = ["store.addr", "store.http_addr", "resp.addr"];
+const LISTEN_KEYS: [&str; 5] =
+    ["store.addr", "store.http_addr", "resp.addr", "resp.sentinel_addr", "resp.cluster_addr"];
 
 /// The item that a setting applies to.
 pub(crate) enum Target {

@@ -3,6 +3,7 @@
 //! [`super::load`] validates a `Config`. One that is built directly, as in tests and the demo, is
 //! not validated.
 
+use rdb_redis_server::Port;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -265,6 +266,34 @@ pub struct RespConfig {
     pub numbered_databases: Option<bool>,
     /// How long a Lua script may run.
     pub script_timeout: Duration,
+    /// The listen address for Sentinel clients. `None` disables it.
+    pub sentinel_addr: Option<SocketAddr>,
+    /// The name that Sentinel clients ask for.
+    pub sentinel_name: String,
+    /// Whether discovery on the Sentinel port needs no token.
+    pub sentinel_anonymous: bool,
+    /// The listen address for Cluster clients. `None` disables it.
+    pub cluster_addr: Option<SocketAddr>,
+    /// The `host` or `host:port` announced for `addr`. Its host is the default for the other two ports.
+    pub advertise_addr: Option<String>,
+    /// The `host` or `host:port` announced for `sentinel_addr`.
+    pub sentinel_advertise_addr: Option<String>,
+    /// The `host` or `host:port` announced for `cluster_addr`.
+    pub cluster_advertise_addr: Option<String>,
+}
+
+impl RespConfig {
+    /// The ports that are on, each with its listen address, key and flag.
+    pub(crate) fn ports(&self) -> Vec<(Port, (SocketAddr, &'static str, &'static str))> {
+        let all = [
+            (Port::Data, self.addr, "resp.addr", "resp-addr"),
+            (Port::Sentinel, self.sentinel_addr, "resp.sentinel_addr", "sentinel-addr"),
+            (Port::Cluster, self.cluster_addr, "resp.cluster_addr", "resp-cluster-addr"),
+        ];
+        all.into_iter()
+            .filter_map(|(port, addr, key, flag)| Some((port, (addr?, key, flag))))
+            .collect()
+    }
 }
 
 impl Default for RespConfig {
@@ -274,6 +303,13 @@ impl Default for RespConfig {
             databases: BTreeMap::new(),
             numbered_databases: None,
             script_timeout: Duration::from_secs(5),
+            sentinel_addr: None,
+            sentinel_name: "mymaster".to_owned(),
+            sentinel_anonymous: false,
+            cluster_addr: None,
+            advertise_addr: None,
+            sentinel_advertise_addr: None,
+            cluster_advertise_addr: None,
         }
     }
 }

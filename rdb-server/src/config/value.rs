@@ -183,6 +183,25 @@ impl Value {
         (is_name && (port == "0" || is_port(port))).then(|| text.to_owned())
     }
 
+    /// A name without the characters that separate the fields of Sentinel's events and `INFO`.
+    pub(crate) fn sentinel_name(&self) -> ParseResult<String> {
+        let name = self.name()?;
+        match name.contains([' ', ',', '=']) {
+            true => Err(bad(&name, "a name without spaces, ',' or '='")),
+            false => Ok(name),
+        }
+    }
+
+    /// A host with an optional port.
+    pub(crate) fn announced(&self) -> ParseResult<Option<String>> {
+        let text = self.as_text(HOST_PORT)?.trim();
+        if is_host(text) && !is_port(text) {
+            Ok(Some(text.to_owned()))
+        } else {
+            self.host_port().map(Some)
+        }
+    }
+
     /// An address to connect to: a name or an IP address, and a port.
     pub(crate) fn host_port(&self) -> ParseResult<String> {
         let text = self.as_text(HOST_PORT)?.trim();

@@ -106,10 +106,12 @@ impl FrontEnds {
     /// Serves the Redis protocol until `stop` is cancelled.
     pub(super) fn serve_resp(
         &self,
+        port: rdb_redis_server::Port,
         listener: tokio::net::TcpListener,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
         let served = rdb_redis_server::serve(
+            port,
             listener,
             self.api.redis.clone(),
             self.permits.clone(),

@@ -74,10 +74,11 @@ pub fn check(config: &Config) -> Findings {
             Err(error) => findings.errors.push(error.into()),
         }
     }
+    findings.errors.extend(super::redis_ports::check(config).err());
     for (addr, key, flag) in
         [(store.addr, "store.addr", "addr"), (store.http_addr, "store.http_addr", "http-addr")]
             .into_iter()
-            .chain(config.resp.addr.map(|addr| (addr, "resp.addr", "resp-addr")))
+            .chain(config.resp.ports().into_iter().map(|(_, port)| port))
     {
         match bind(addr) {
             Ok(()) => {}

@@ -8,9 +8,17 @@ use tokio::net::TcpStream;
 
 /// Gives every store a Redis port. Keep the result for as long as they run.
 pub fn add_ports(cluster: &mut Cluster) -> Vec<Port> {
+    add_ports_as(cluster, "--resp-addr")
+}
+
+/// The flags of the Redis, Sentinel and Cluster ports.
+pub const DISCOVERY_FLAGS: [&str; 3] = ["--resp-addr", "--sentinel-addr", "--resp-cluster-addr"];
+
+/// Like [`add_ports`], for the port of any flag.
+pub fn add_ports_as(cluster: &mut Cluster, flag: &str) -> Vec<Port> {
     let ports = cluster.nodes.iter_mut().map(|node| {
         let port = Port::take().unwrap();
-        node.set_flag("--resp-addr", &port.addr().to_string());
+        node.set_flag(flag, &port.addr().to_string());
         port
     });
     ports.collect()

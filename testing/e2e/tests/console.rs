@@ -56,7 +56,11 @@ async fn an_event_source_outlasts_a_lost_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_a_backup_and_a_dead_store_are_shown() {
-    play_in_plaintext("members.js").await;
+    let mut cluster = Cluster::prepare(3, &CART);
+    cluster.node_mut(0).set_flag("--resp-cluster-addr", "127.0.0.1:0");
+    cluster.start_all().await.unwrap();
+    let client = cluster.client();
+    play("members.js", "http", cluster, client, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

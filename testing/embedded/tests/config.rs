@@ -114,6 +114,13 @@ const ALL_KEYS: &[&str] = &[
     "resp.databases",
     "resp.numbered_databases",
     "resp.script_timeout",
+    "resp.sentinel_addr",
+    "resp.sentinel_name",
+    "resp.sentinel_anonymous",
+    "resp.cluster_addr",
+    "resp.advertise_addr",
+    "resp.sentinel_advertise_addr",
+    "resp.cluster_advertise_addr",
     "log.level",
     "log.format",
     "slowlog.threshold",
@@ -250,6 +257,13 @@ addr = "127.0.0.1:6380"
 databases = ["1=cart"]
 numbered_databases = false
 script_timeout = "2s"
+sentinel_addr = "127.0.0.1:26380"
+sentinel_name = "orders"
+sentinel_anonymous = true
+cluster_addr = "127.0.0.1:7380"
+advertise_addr = "db1.example"
+sentinel_advertise_addr = "db1.example:1"
+cluster_advertise_addr = "[::1]:2"
 
 [log]
 level = "warn,rdb_server::raft=debug"

@@ -431,6 +431,8 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::ListClients(_) => "list-clients",
         Body::SlowLog(_) => "slow-log",
         Body::StoreReport(_) => "store-report",
+        Body::ShareCaches(_) => "share-caches",
+        Body::ProbeFitness(_) => "probe-fitness",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",

@@ -66,6 +66,7 @@ kinds! {
     BACKUP_SENT: "backup.sent", Info;
     BACKUP_FAILED: "backup.failed", Warning;
     BACKUP_STORED: "backup.stored", Info;
+    PRIMARY_ANNOUNCED: "primary.announced", Info;
     RESTORE_STARTED: "restore.started", Info;
     RESTORE_FINISHED: "restore.finished", Info;
     RESTORE_ABORTED: "restore.aborted", Warning;

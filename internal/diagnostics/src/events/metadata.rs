@@ -49,6 +49,10 @@ fn cluster_change(before: &MetaState, after: &MetaState) -> Option<(Kind, String
         let message = format!("cluster {} was created with {stores}", cluster.cluster_id);
         return Some((kind::CLUSTER_CREATED, message));
     };
+    if let Some(primary) = cluster.redis_primary.filter(|it| Some(*it) != old.redis_primary) {
+        let message = format!("store {} is the primary for Redis clients", primary.store_id);
+        return Some((kind::PRIMARY_ANNOUNCED, message));
+    }
     (cluster.last_backup_ms > old.last_backup_ms).then(|| {
         let time = utc(cluster.last_backup_ms);
         (kind::BACKUP_STORED, format!("the backup of all namespaces from {time} was stored"))

@@ -45,6 +45,8 @@ pub(super) struct Batch {
     /// Held by a job that runs alone.
     claim: Option<Claim>,
     fence: Option<Claim>,
+    /// Held from the start of a commit until its messages are sent.
+    turn: Option<tokio::sync::OwnedMutexGuard<()>>,
     reservation: Arc<Reservation>,
     conflicts: u32,
     needs_barrier: bool,
@@ -67,6 +69,7 @@ impl Batch {
             unreached: Vec::new(),
             claim,
             fence: None,
+            turn: None,
             reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
             needs_barrier,
@@ -157,7 +160,12 @@ impl Batch {
             redis.store.flush_writes(shard, key, true, deadline).await;
             return Ok(());
         }
-        if self.validate(shard, changes, &results, deadline).await? {
+        let turn = timeout_at(deadline, redis.jobs.commit_order.turn(shard, &results));
+        self.turn = turn.await.map_err(|_| too_late())?;
+        let is_valid = self.validate(shard, changes, &results, deadline).await;
+        let _turn = self.turn.take();
+        if is_valid? {
+            redis.send_in_order(shard, &mut results);
             for (queued, result) in self.jobs.drain(..).zip(results) {
                 queued.answer(Answer::Result(result));
             }
@@ -239,6 +247,7 @@ impl Batch {
             self.needs_barrier = true;
             return Ok(false);
         }
+        self.turn = None;
         self.protect(shard, keys, deadline).await.map(|()| false)
     }
 

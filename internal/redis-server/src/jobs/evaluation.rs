@@ -99,6 +99,12 @@ impl Evaluation {
             None => (self.evaluate(work)?, false),
         };
         self.host.redis.set_arrival(&mut done);
+        if !done.published.is_empty()
+            && self.snapshot.is_strong()
+            && self.host.redis.store.has_message_ids()
+        {
+            done.first_message_id = super::messages::first_id(&work.id);
+        }
         let written = self.changes.written_bytes().saturating_sub(written_before);
         let mut result_bytes: usize = done.replies.iter().flatten().map(Reply::size).sum();
         // Encoding copies the replies, which the reservation does not cover if they are too large to travel.

@@ -144,7 +144,14 @@ impl Redis {
                     execution_us: phases.micros(Phase::Execution),
                 }
             };
-            Ok(RunJobsReply { outcomes: join_all(request.jobs.into_iter().map(run)).await })
+            let outcomes = join_all(request.jobs.into_iter().map(run)).await;
+            if outcomes
+                .iter()
+                .any(|it| matches!(&it.outcome, Some(Answer::Result(it)) if it.sent_messages > 0))
+            {
+                self.hub.flush().await;
+            }
+            Ok(RunJobsReply { outcomes })
         })
     }
 

@@ -52,7 +52,11 @@ pub(crate) struct Done {
     /// `None` if a watched key has changed.
     pub(crate) replies: Option<Vec<Reply>>,
     /// The messages that the client's store must send.
-    pub(super) published: Vec<Message>,
+    pub(crate) published: Vec<Message>,
+    /// See [`super::messages`].
+    pub(crate) first_message_id: u64,
+    /// The number of messages that the leader has sent instead.
+    pub(crate) sent_messages: u64,
     /// Set if the caller must wait. The reply is then that of a timeout.
     pub(crate) blocked: Option<raft::Blocked>,
     pub(super) has_written: bool,
@@ -111,7 +115,8 @@ impl Job {
         let Setting { redis, server, snapshot, budget, deadline } = setting;
         let is_overwritten = self.watched.keys().any(|key| changes.writes.contains_key(key));
         let (context, caller, namespace) = snapshot.caller();
-        let channels = Channels { redis, context, caller: caller.clone(), namespace };
+        let channels =
+            Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
         let mut db = Db::new(server, snapshot, budget, changes);
         db.channels = Some(&channels);
         for (key, mark) in &self.watched {
@@ -149,6 +154,8 @@ impl Job {
             has_written: changes.has_new_writes(),
             needs: changes.needs,
             crosses_groups: false,
+            first_message_id: 0,
+            sent_messages: 0,
             published: std::mem::take(&mut changes.published),
         })
     }
@@ -196,6 +203,8 @@ impl Done {
                 })
                 .collect(),
             blocked: self.blocked,
+            first_message_id: self.first_message_id,
+            sent_messages: self.sent_messages,
         }
     }
 
@@ -206,20 +215,16 @@ impl Done {
             None if result.replies.is_empty() => None,
             _ => return Err(super::unexpected()),
         };
-        let published = result.published.into_iter();
+
         Ok(Done {
             replies,
             has_written: result.has_written,
             needs: Needs::from_number(result.needs),
             crosses_groups: result.crosses_groups,
-            published: published
-                .map(|Published { is_shard, channel, payload }| Message {
-                    is_shard,
-                    channel,
-                    payload,
-                })
-                .collect(),
+            published: super::messages::from_wire(result.published),
             blocked: result.blocked,
+            first_message_id: result.first_message_id,
+            sent_messages: result.sent_messages,
         })
     }
 }

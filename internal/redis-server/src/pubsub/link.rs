@@ -44,6 +44,7 @@ pub(super) enum Response {
 }
 
 struct Queued {
+    number: u64,
     at: Instant,
     has_receivers: bool,
     message: relay::Message,
@@ -70,6 +71,9 @@ pub(super) struct Link {
     pub(super) acknowledged_version: u64,
     /// Subscriptions up to this version were confirmed without the other store, so they get all of its messages.
     pub(super) waived_version: u64,
+    /// The number of the last message, and of the last with receivers.
+    last_pushed: u64,
+    pub(super) last_wanted: u64,
     queue: VecDeque<Queued>,
     queued_bytes: usize,
     in_flight: Option<InFlight>,
@@ -97,7 +101,7 @@ impl Link {
     pub(super) fn push(
         &mut self,
         namespace: &str,
-        message: &Message,
+        (message, id): (&Message, u64),
         has_receivers: bool,
         now: Instant,
     ) -> u64 {
@@ -106,12 +110,17 @@ impl Link {
         }
         let message = relay::Message {
             namespace: namespace.to_owned(),
+            id,
             is_shard: message.is_shard,
             channel: message.channel.clone(),
             payload: message.payload.clone(),
             known_version: self.copy_version.unwrap_or(0),
         };
-        let queued = Queued { at: now, has_receivers, message };
+        self.last_pushed += 1;
+        if has_receivers {
+            self.last_wanted = self.last_pushed;
+        }
+        let queued = Queued { number: self.last_pushed, at: now, has_receivers, message };
         self.queued_bytes += queued.size();
         self.queue.push_back(queued);
         self.wake.notify_one();
@@ -235,6 +244,12 @@ impl Link {
     /// Whether the table has a copy of the other store's counts that its changes apply to.
     pub(super) fn has_copy(&self) -> bool {
         self.copy_version.is_some()
+    }
+
+    /// Whether a message up to this number is queued or in flight.
+    pub(super) fn holds(&self, number: u64) -> bool {
+        let sent = self.in_flight.as_ref().and_then(|it| it.messages.first());
+        sent.or(self.queue.front()).is_some_and(|oldest| oldest.number <= number)
     }
 
     pub(super) fn has_messages(&self) -> bool {

@@ -124,13 +124,19 @@ impl Hub {
         let channel_bytes = request.messages.iter().map(|it| it.channel.len()).sum();
         in_place(state.table.is_costly(channel_bytes), || {
             for sent in request.messages {
-                let relay::Message { namespace, is_shard, channel, payload, known_version } = sent;
+                let relay::Message { namespace, is_shard, channel, payload, known_version, id } =
+                    sent;
                 // A subscription that the publisher's store learned of afterwards is newer than the message.
                 let version = match known_version {
                     0 => u64::MAX,
                     known => known.max(waived_version),
                 };
-                self.deliver(state, &namespace, &Message { is_shard, channel, payload }, version);
+                self.deliver(
+                    state,
+                    &namespace,
+                    (&Message { is_shard, channel, payload }, id),
+                    version,
+                );
             }
         });
         RelayReply { wants_reset: !has_copy }

@@ -217,7 +217,7 @@ async fn counts_recover_from_a_restart_of_either_store() {
         settle().await;
         pair.restart(restarted, 2);
         settle().await;
-        assert_eq!(pair.hub(0).names("n", Kind::Channel).len(), expected);
+        assert_eq!(pair.hub(0).names("n", Kind::Channel, false).len(), expected);
     }
 }
 
@@ -243,4 +243,15 @@ async fn subscribers_share_a_message_and_the_slowest_are_disconnected() {
     send("b", mailbox::MAX_BACKLOG_BYTES >> 20);
     assert_eq!(evicted(), [false, true, true], "over a subscriber's limit");
     assert_eq!((hub.frame_bytes.load(Ordering::Relaxed), hub.stats().overruns), (0, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn committed_messages_have_arrived_after_a_flush_and_are_not_repeated() {
+    let pair = Pair::start().await;
+    let mailboxes = [subscribe(&pair.hub(0), 1).await, subscribe(&pair.hub(1), 2).await];
+    for (at, expected) in [(0, &["a", "b"][..]), (1, &[])] {
+        pair.hub(at).publish_committed("n", &[message("c", "a"), message("c", "b")], 7);
+        pair.hub(at).flush().await;
+        mailboxes.iter().for_each(|it| assert_eq!(payloads(it), expected));
+    }
 }

@@ -57,7 +57,23 @@ async fn submit(session: &mut Session, job: Job) -> Result<Done, Error> {
         may_write_any |= named.is_empty() && !pubsub::has(command);
         keys.extend_from_slice(&named);
     }
-    let done = session.shared.redis.run_job(&client(session), job).await;
+    let redis = &session.shared.redis;
+    let digests =
+        job.commands.iter().filter(|it| it.0.name.starts_with("evalsha")).map(|it| &it.1[1]);
+    let missing = Vec::from_iter(digests.filter(|it| redis.lacks_script(it)).cloned());
+    if !missing.is_empty() {
+        Box::pin(redis.fetch_scripts(missing)).await;
+    }
+    // The leader sends the job's messages, and they must not overtake the connection's earlier ones.
+    if session.has_published
+        && job.commands.iter().any(|(it, _)| it.is_script() || pubsub::has(it))
+        && !redis.store.is_eventual(&ShardRef::whole(&session.namespace))
+    {
+        Box::pin(redis.hub.flush()).await;
+        session.has_published = false;
+    }
+    let done = redis.run_job(&client(session), job).await;
+    session.has_published |= done.as_ref().is_ok_and(|done| !done.published.is_empty());
     if done.as_ref().err().is_none_or(Error::is_unknown) {
         keys.iter().for_each(|key| session.record_write(key));
         if may_write_any {

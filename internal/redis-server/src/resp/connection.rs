@@ -129,7 +129,7 @@ pub(super) async fn serve(
             () = &mut evicted => return Ok(()),
             sent = sender.send(), if !sender.is_flushed => sent?,
             () = stop.cancelled(), if !is_blocked => break,
-            () = sleep_until(login_by), if must_log_in => break,
+            () = sleep_until(login_by), if must_log_in && !session.allows_anonymous() => break,
             read = reader.read_buf(input), if may_read => {
                 let count = read?;
                 gauges.received_bytes.add(count);
@@ -152,7 +152,7 @@ pub(super) async fn serve(
         sender.writer.shutdown().await?;
         tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
     };
-    match stop.is_cancelled() && is_flushed {
+    match connection.session.shared.stop.is_cancelled() && is_flushed {
         true => Ok(()),
         false => timeout(LINGER, close).await?,
     }

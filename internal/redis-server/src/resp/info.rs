@@ -74,7 +74,7 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
     let [channels, patterns, shards] = redis.hub.local_topics();
     let server = lines! {
         redis_version: REDIS_VERSION,
-        redis_mode: "standalone",
+        redis_mode: shared.kind.mode(),
         server_name: "flaredb",
         flaredb_version: env!("CARGO_PKG_VERSION"),
         flaredb_store_id: redis.store_id,
@@ -99,15 +99,21 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
         pubsubshard_channels: shards,
         evicted_keys: 0,
     };
+    let replication = match shared.replica_of() {
+        None => lines! { role: "master", connected_slaves: 0 },
+        Some((host, port)) => lines! {
+            role: "slave", master_host: host, master_port: port, master_link_status: "up", connected_slaves: 0,
+        },
+    };
     vec![
         ("Server", server),
         ("Clients", clients),
         ("Memory", memory()),
         ("Persistence", persistence),
         ("Stats", stats),
-        ("Replication", lines! { role: "master", connected_slaves: 0 }),
+        ("Replication", replication),
         ("Modules", String::new()),
-        ("Cluster", lines! { cluster_enabled: 0 }),
+        ("Cluster", lines! { cluster_enabled: u8::from(shared.kind == super::Port::Cluster) }),
     ]
 }
 

@@ -2,8 +2,10 @@
 //!
 //! Invariant: messages that arrived before a command are sent before its reply, so none follows its `UNSUBSCRIBE`.
 
+use super::Port;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
+use crate::channels::Channels;
 use crate::channels::Subscriber;
 use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use rdb_redis::glob::Glob;
 use rdb_redis::parse::Args;
 use rdb_redis::pubsub::{self, Kind, message_of};
 use rdb_redis::reply::Reply;
+use rdb_request::access::Principal;
 use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_runtime::tasks;
 use std::collections::VecDeque;
@@ -73,7 +76,10 @@ impl Session {
     pub(super) async fn run_pubsub(&mut self, name: &str, args: &[Bytes]) -> Outcome {
         let (redis, context) = (self.shared.redis.clone(), self.context());
         if name == "pubsub" {
-            let channels = redis.channels(&context, &self.namespace)?;
+            // Cluster clients add up the counts of all nodes.
+            let counts_locally = self.shared.kind == Port::Cluster;
+            let channels =
+                Channels { counts_locally, ..redis.channels(&context, &self.namespace)? };
             // The other subcommands visit every channel.
             let is_costly = !args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"numsub"));
             return Ok(tasks::in_place(is_costly, || pubsub::inspect(&channels, args))?);
@@ -96,7 +102,9 @@ impl Session {
             Reply::Push(vec![Reply::text(name), channel.into(), count.into()])
         };
         let mut changed = changed?;
-        redis.hub.announce().await;
+        if self.shared.kind != Port::Sentinel {
+            redis.hub.announce().await;
+        }
         let last = changed.pop().map_or(Reply::Nil, confirm);
         changed.into_iter().for_each(|it| confirm(it).encode(self.is_resp3, &mut self.output));
         Ok(last)
@@ -113,7 +121,18 @@ impl Session {
             Glob::new(pattern)?;
         }
         let context = self.context();
-        let channels = self.shared.redis.channels(&context, &self.namespace)?;
+        let (redis, context, namespace) = (&self.shared.redis, &context, &self.namespace);
+        let channels = match self.shared.kind {
+            // Its events need no grant.
+            Port::Sentinel => Channels {
+                redis,
+                context,
+                caller: Principal::Unrestricted,
+                namespace,
+                counts_locally: true,
+            },
+            _ => redis.channels(context, namespace)?,
+        };
         let added = subscriber.check_new(&channels, kind, names)?.into_iter().map(|topic| {
             let name = topic.name.clone();
             subscriber.add(&channels, topic);
@@ -152,10 +171,14 @@ impl Session {
         // Auth requires TLS.
         let context =
             (self.subscriber.is_some() && self.origin.is_encrypted()).then(|| self.context());
+        let login =
+            (context.is_some() && self.shared.kind == Port::Sentinel).then(|| self.check_login());
         let Some(subscriber) = &mut self.subscriber else {
             return;
         };
-        match context.map_or(Ok(()), |context| subscriber.recheck(&context)) {
+        match login
+            .unwrap_or_else(|| context.map_or(Ok(()), |context| subscriber.recheck(&context)))
+        {
             Ok(()) => {
                 subscriber.mailbox.take(max_bytes, |it| self.output.push_message(it, self.is_resp3))
             }

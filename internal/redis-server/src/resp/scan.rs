@@ -4,7 +4,6 @@ use super::databases;
 use super::failure::Outcome;
 use super::session::Session;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use rdb_proto::kv::ScanRequest;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
@@ -13,89 +12,8 @@ use rdb_request::write::Write;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind;
 use rdb_types::key::prefix_end;
-use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::Instant;
 
 const FLUSH_BATCH: u32 = 500;
-const CURSOR_TTL: Duration = Duration::from_secs(15 * 60);
-const MAX_CURSOR_BYTES: usize = 16 << 20;
-
-/// Scan positions by cursor. Clients parse a cursor as a number, so it cannot hold the key itself.
-pub(super) struct Cursors(Mutex<CursorTable>);
-
-struct CursorTable {
-    /// Cursors increase, so the first is the oldest.
-    positions: BTreeMap<u64, Position>,
-    bytes: usize,
-    last: u64,
-}
-
-struct Position {
-    namespace: String,
-    key: Bytes,
-    /// The cursor that led here. It stays valid until this one is used, so that a call can be repeated.
-    previous: u64,
-    created: Instant,
-}
-
-impl Position {
-    fn size(&self) -> usize {
-        2 * size_of::<Position>() + self.namespace.len() + self.key.len()
-    }
-}
-
-impl Default for Cursors {
-    /// Cursors start at a random number, so that those of another store or process are unknown here. They stay below
-    /// 2^53 for JavaScript.
-    fn default() -> Cursors {
-        Cursors(Mutex::new(CursorTable {
-            positions: BTreeMap::new(),
-            bytes: 0,
-            last: rand::random::<u64>() >> 12,
-        }))
-    }
-}
-
-impl CursorTable {
-    fn remove(&mut self, cursor: u64) {
-        self.bytes -= self.positions.remove(&cursor).map_or(0, |position| position.size());
-    }
-
-    fn evict(&mut self) {
-        while let Some((oldest, position)) = self.positions.first_key_value()
-            && (self.bytes > MAX_CURSOR_BYTES || position.created.elapsed() > CURSOR_TTL)
-        {
-            self.remove(*oldest);
-        }
-    }
-}
-
-impl Cursors {
-    fn resume(&self, cursor: u64, namespace: &str) -> Option<Bytes> {
-        let mut table = self.0.lock();
-        table.evict();
-        let position = table.positions.get(&cursor).filter(|it| it.namespace == namespace)?;
-        let (key, previous) = (position.key.clone(), position.previous);
-        table.remove(previous);
-        Some(key)
-    }
-
-    fn save(&self, previous: u64, namespace: &str, key: &[u8]) -> u64 {
-        let position = Position {
-            namespace: namespace.to_owned(),
-            key: Bytes::copy_from_slice(key),
-            previous,
-            created: Instant::now(),
-        };
-        let table = &mut *self.0.lock();
-        table.last += 1;
-        table.bytes += position.size();
-        table.positions.insert(table.last, position);
-        table.evict();
-        table.last
-    }
-}
 
 fn range(namespace: &str, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
     let (start, end) = (from.max(prefix.clone()), prefix_end(prefix).unwrap_or_default());
@@ -155,14 +73,17 @@ impl Session {
     }
 
     async fn scan(&self, scan: Scan) -> Outcome {
-        let cursors = &self.shared.cursors;
+        let redis = &self.shared.redis;
         let from = match scan.cursor {
             0 => Bytes::new(),
-            cursor => cursors.resume(cursor, &self.namespace).map_or_else(unknown_cursor, Ok)?,
+            cursor => redis
+                .resume_cursor(cursor, &self.namespace)
+                .await
+                .map_or_else(unknown_cursor, Ok)?,
         };
         let (keys, next) =
             self.page(&self.namespace, &scan.pattern.prefix(), from, scan.count).await?;
-        let cursor = next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key));
+        let cursor = next.map_or(0, |key| redis.save_cursor(scan.cursor, &self.namespace, key));
         let is_costly = scan.pattern.is_costly(keys.iter().map(|(key, _)| key.len()).sum());
         let reply = move || {
             let keys = keys.into_iter().filter(|(_, kind)| scan.kind.is_none_or(|it| it == *kind));
@@ -200,30 +121,5 @@ impl Session {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn cursors_are_bounded_expire_and_survive_a_long_scan() {
-        let cursors = Cursors::default();
-        let idle = cursors.save(0, "n", b"idle");
-        let mut cursor = cursors.save(0, "n", b"k");
-        for _ in 0..MAX_CURSOR_BYTES / 4096 {
-            assert!(cursors.resume(cursor, "n").is_some());
-            cursor = cursors.save(cursor, "n", &[0; 8192]);
-        }
-        assert_eq!(cursors.resume(idle, "n").unwrap(), "idle");
-        assert_eq!(cursors.resume(idle, "other"), None);
-        for _ in 0..MAX_CURSOR_BYTES / 4096 {
-            cursor = cursors.save(0, "n", &[0; 8192]);
-        }
-        assert!(cursors.0.lock().bytes <= MAX_CURSOR_BYTES);
-        assert_eq!(cursors.resume(idle, "n"), None);
-        tokio::time::advance(2 * CURSOR_TTL).await;
-        assert_eq!(cursors.resume(cursor, "n"), None);
     }
 }

@@ -3,40 +3,55 @@
 use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use super::{databases, info};
-use crate::jobs::{INLINE_SCRIPT_BYTES, is_blocking};
+use super::{Port, command_info, databases, info};
+use crate::jobs::INLINE_SCRIPT_BYTES;
 use bytes::Bytes;
 use rdb_redis::args::word;
-use rdb_redis::command::{Command, Handler};
 use rdb_redis::glob::Glob;
-use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
-use rdb_redis::{pubsub, script, table};
+use rdb_redis::reply::{Reply, quoted, syntax_error};
+use rdb_redis::script;
 use rdb_runtime::tasks;
 use rdb_types::counter::parse_integer;
-
-/// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
-const MAX_DESCRIBED: usize = 1024;
 
 /// Runs `INFO`, or a command whose handler is `Session`.
 pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
     match name {
         "auth" => auth(session, args),
         "client" => session.client(args).await,
-        "command" => command(args),
+        "asking" | "cluster" | "readwrite" => session.cluster(name, args).await,
+        "command" => command_info::run(args),
         "config" => config(session, args).await,
         "flushall" => session.flush_all(args).await,
         "hello" => hello(session, args),
         "info" => Ok(info::run(session, args).await),
-        "script" if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) => {
-            let (shared, args) = (session.shared.clone(), args.to_vec());
-            let deadline = shared.redis.default_deadline();
-            Ok(tasks::costly(deadline, move || script::manage(&shared.scripts, &args)).await??)
-        }
-        "script" => Ok(script::manage(&session.shared.scripts, args)?),
+        "role" => Ok(session.shared.role()),
+        "script" => manage_scripts(session, args).await,
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,
         _ => unreachable!("{name} is not a session command"),
     }
+}
+
+async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
+    let (redis, subcommand) = (&session.shared.redis, word(&args[1]));
+    if subcommand == "exists" {
+        redis.fetch_scripts(args[2..].to_vec()).await;
+    }
+    let reply = if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) {
+        let (redis, args) = (redis.clone(), args.to_vec());
+        tasks::costly(redis.default_deadline(), move || {
+            script::manage(&redis.caches.scripts, &args)
+        })
+        .await??
+    } else {
+        script::manage(&redis.caches.scripts, args)?
+    };
+    match &*subcommand {
+        "load" => redis.push_script(Some(args[2].clone())).await,
+        "flush" => redis.push_script(None).await,
+        _ => {}
+    }
+    Ok(reply)
 }
 
 /// The user name is ignored: a secret identifies its token.
@@ -89,65 +104,22 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
             }
         };
     }
-    session.shared.redis.access.connect(&session.context())?;
+    session.check_login()?;
+    let role = match (session.shared.kind, session.shared.replica_of()) {
+        (Port::Sentinel, _) => "sentinel",
+        (_, Some(_)) => "replica",
+        (_, None) => "master",
+    };
     (session.is_resp3, session.names.client) = (is_resp3, name);
     Ok(Reply::named([
         ("server", Reply::text("redis")),
         ("version", Reply::text(info::REDIS_VERSION)),
         ("proto", Reply::Integer(2 + i64::from(is_resp3))),
         ("id", Reply::Integer(session.id)),
-        ("mode", Reply::text("standalone")),
-        ("role", Reply::text("master")),
+        ("mode", Reply::text(session.shared.kind.mode())),
+        ("role", Reply::text(role)),
         ("modules", Reply::Array(Vec::new())),
     ]))
-}
-
-fn flags(command: &Command) -> Vec<Reply> {
-    let has_data = matches!(command.handler, Handler::Data(_) | Handler::Whole(_));
-    let has_keys = has_data && !pubsub::has(command);
-    let flags = [
-        ("write", has_keys && command.writes),
-        ("readonly", has_keys && !command.writes),
-        ("blocking", is_blocking(command)),
-        ("pubsub", pubsub::has(command)),
-        (
-            "noscript",
-            command.is_script() || matches!(command.handler, Handler::Session | Handler::Control),
-        ),
-        ("movablekeys", command.find_keys.is_some()),
-    ];
-    flags.into_iter().filter(|flag| flag.1).map(|flag| Reply::Status(flag.0.to_owned())).collect()
-}
-
-fn command(args: &[Bytes]) -> Outcome {
-    let describe = |command: &Command| {
-        let head = [
-            Reply::text(command.name),
-            Reply::Integer(command.arity),
-            Reply::Array(flags(command)),
-        ];
-        // ACL categories, tips, key specifications and subcommands.
-        let lists = vec![Reply::Array(Vec::new()); 4];
-        Reply::Array(
-            head.into_iter().chain(command.keys.map(Reply::Integer)).chain(lists).collect(),
-        )
-    };
-    match (args.get(1).map(|it| word(it)).as_deref(), args.get(2..).unwrap_or_default()) {
-        (None | Some("info"), []) => Ok(Reply::Array(table::all().map(describe).collect())),
-        (Some("info"), names) if names.len() > MAX_DESCRIBED => {
-            err(format_args!("COMMAND INFO takes at most {MAX_DESCRIBED} names"))
-        }
-        (Some("info"), names) => Ok(Reply::Array(
-            names.iter().map(|name| table::named(name).map_or(Reply::Nil, describe)).collect(),
-        )),
-        (Some("count"), []) => Ok(table::all().count().into()),
-        (Some("list"), []) => Ok(Reply::bulks(table::all().map(|command| command.name.into()))),
-        (Some("getkeys"), call @ [_, ..]) => {
-            Ok(Reply::bulks(table::find(call)?.keys_of(call).iter().cloned()))
-        }
-        // Without `COMMAND DOCS`, redis-cli uses its built-in help.
-        _ => Ok(unknown_subcommand(args)?),
-    }
 }
 
 async fn config(session: &Session, args: &[Bytes]) -> Outcome {

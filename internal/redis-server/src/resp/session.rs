@@ -6,11 +6,12 @@ use super::atomic::{self, Blocked};
 use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
-use super::{Shared, direct, server_commands};
+use super::{Port, Shared, direct, server_commands};
 use crate::channels::Subscriber;
 use crate::clients::Listing;
 use crate::jobs::{Job, Reservation, Watched, is_blocking};
 use crate::store::WrittenRanges;
+use crate::topology::SENTINEL_NAMESPACE;
 use bytes::Bytes;
 use multi::Multi;
 use rdb_diagnostics::subject::Subject;
@@ -27,6 +28,7 @@ use rdb_types::NamespaceName;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The most commands of a pipeline that share a transaction.
 const MAX_MERGED: usize = 64;
@@ -46,6 +48,10 @@ pub(super) struct Session {
     /// `None` without subscriptions.
     pub(super) subscriber: Option<Subscriber>,
     pub(super) is_resp3: bool,
+    /// Whether a Cluster client has sent `READONLY`.
+    pub(super) reads_replicas: bool,
+    /// Whether this store may still be relaying messages of this connection.
+    pub(super) has_published: bool,
     /// Encoded replies that the connection has not taken yet.
     pub(super) output: Output,
     pub(super) reservation: Arc<Reservation>,
@@ -73,10 +79,16 @@ fn may_name_database(command: &Command, args: &[Bytes]) -> bool {
 
 impl Session {
     /// `socket` has the fields of `CLIENT LIST` that describe it.
-    pub(super) fn new(shared: Arc<Shared>, origin: Arc<Origin>, socket: String) -> Session {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        origin: Arc<Origin>,
+        socket: String,
+        stop: CancellationToken,
+    ) -> Session {
         let reservation = Arc::new(Reservation::open(&shared.redis.buffers));
         let listing = Arc::new(shared.redis.clients.add(
             shared.redis.store_id,
+            (shared.kind, stop),
             socket,
             reservation.account.clone(),
         ));
@@ -91,7 +103,10 @@ impl Session {
         shared: Arc<Shared>,
         origin: Arc<Origin>,
     ) -> Session {
-        let first = shared.redis.store.databases().mapped.remove(&0);
+        let first = match shared.kind {
+            Port::Sentinel => Some(SENTINEL_NAMESPACE.to_owned()),
+            _ => shared.redis.store.databases().mapped.remove(&0),
+        };
         Session {
             id: listing.id(),
             credentials: Credentials::new(Some(origin.clone()), None),
@@ -104,6 +119,8 @@ impl Session {
             subscriber: None,
             is_described: false,
             is_resp3: false,
+            reads_replicas: false,
+            has_published: false,
             output: Output::default(),
             reservation,
             blocked: None,
@@ -153,13 +170,25 @@ impl Session {
         self.written.add(&self.namespace, key, shard);
     }
 
-    pub(super) fn send(&mut self, reply: Reply) {
-        if let Reply::Error(text) = &reply {
+    pub(super) fn send(&mut self, mut reply: Reply) {
+        if let Reply::Error(text) = &mut reply {
+            self.steer(text);
             self.error_code = self.error_code.or(Some(self.shared.stats.count_error(text)));
         }
         let is_large = Reply::are_large(std::slice::from_ref(&reply));
         // Dropping it takes as long as encoding it.
         tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
+    }
+
+    /// Makes a client with discovery try another store after an error that applied nothing.
+    fn steer(&mut self, error: &mut String) {
+        let Some(("NOQUORUM" | "NOTREADY", text)) = error.split_once(' ') else { return };
+        let Shared { redis, kind, .. } = &*self.shared;
+        let topology = redis.topology();
+        self.is_closing |= topology.is_cut_off && topology.node(redis.store_id, *kind).is_some();
+        if *kind == Port::Cluster {
+            *error = format!("CLUSTERDOWN {text}");
+        }
     }
 
     /// Ends the connection after invalid input.
@@ -228,13 +257,20 @@ impl Session {
     }
 
     async fn run_next(&mut self, commands: &mut VecDeque<Args>) {
-        if self.multi.is_none() && !self.is_in_subscriber_mode() {
+        if self.multi.is_none()
+            && !self.is_in_subscriber_mode()
+            && self.shared.kind != Port::Sentinel
+        {
             if commands.front().is_some_and(|args| pubsub::message_of(args).is_some()) {
+                self.has_published = true;
                 let replies = Box::pin(self.publish_all(commands)).await;
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
-            let mut replies = direct::run(self, commands).await;
-            if replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
+            // A replica checks each command for a redirect.
+            let may_batch = self.shared.replica_of().is_none();
+            let mut replies =
+                if may_batch { direct::run(self, commands).await } else { Vec::new() };
+            if may_batch && replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
                 replies = Box::pin(self.run_merged(commands)).await;
             }
             if !replies.is_empty() {
@@ -282,6 +318,11 @@ impl Session {
     }
 
     async fn dispatch(&mut self, args: Args) -> Outcome {
+        if self.shared.kind == Port::Sentinel
+            && let Some(reply) = self.run_as_sentinel(&args).await?
+        {
+            return Ok(reply);
+        }
         let command = self.check(&args).inspect_err(|_| {
             if let Some(multi) = &mut self.multi {
                 multi.has_error = true;
@@ -311,6 +352,10 @@ impl Session {
             }
             (Handler::Plain(_), None) if command.name == "unwatch" => {
                 self.end_transaction();
+                Ok(Reply::ok())
+            }
+            (Handler::Plain(_), None) if command.name == "readonly" => {
+                self.reads_replicas = true;
                 Ok(Reply::ok())
             }
             (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
@@ -349,9 +394,10 @@ impl Session {
     fn check(&self, args: &Args) -> Outcome<&'static Command> {
         let command = table::find(args)?;
         if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
-            self.shared.redis.access.connect(&self.context())?;
+            self.check_login()?;
         }
         self.check_subscriber_mode(command.name)?;
+        self.check_slot(command, args)?;
         self.check_in_multi(command, args).map(|()| command)
     }
 

@@ -23,6 +23,8 @@ pub struct Settings {
     pub max_connections: u64,
     /// Whether the data is on disk.
     pub is_durable: bool,
+    /// `resp.sentinel_anonymous`.
+    pub is_sentinel_anonymous: bool,
 }
 
 /// The configuration of database numbers.

@@ -71,6 +71,7 @@ impl Environment for MapStore {
             request_timeout: timeout,
             script_timeout: timeout,
             slow_threshold: Duration::ZERO,
+            is_sentinel_anonymous: false,
             max_key_bytes: limit,
             max_value_bytes: limit,
             max_request_bytes: limit,
@@ -236,6 +237,20 @@ impl Routing for MapStore {
     fn shards<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, Vec<ShardRef>> {
         unreachable!()
     }
+    fn has_message_ids(&self) -> bool {
+        true
+    }
+    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
+        Vec::new()
+    }
+    fn share_caches(
+        &self,
+        _: rdb_types::StoreId,
+        _: rdb_proto::raft::ShareCaches,
+        _: Duration,
+    ) -> BoxFuture<'static, Option<rdb_proto::raft::CacheEntries>> {
+        unreachable!("there is no other store")
+    }
     fn support(&self) -> Support {
         Support::Batches
     }
@@ -276,6 +291,9 @@ impl Routing for MapStore {
 }
 
 impl Operations for MapStore {
+    fn move_primary<'a>(&'a self, _: &'a RequestContext) -> Pending<'a, bool> {
+        Box::pin(async { Ok(false) })
+    }
     fn list_clients<'a>(
         &'a self,
         _: &'a RequestContext,

@@ -79,7 +79,7 @@ impl Health {
     }
 
     /// Whether this store has or reaches enough replicas to serve a namespace. Other stores are checked by their last contact.
-    pub(super) fn reaches_region(&self, tables: &MetaState, row: &NamespaceRow) -> bool {
+    pub(in crate::api) fn reaches_region(&self, tables: &MetaState, row: &NamespaceRow) -> bool {
         let is_eventual = convert::mode(row.mode) == Some(Mode::Eventual);
         let context = self.store.context();
         let responds =

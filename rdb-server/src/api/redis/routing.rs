@@ -4,7 +4,9 @@ use super::RedisStore;
 use futures::{FutureExt, TryFutureExt};
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::forward::{LocalJob, Request};
-use rdb_proto::raft::{JobResult, RunJobs, RunJobsReply, peer_request, peer_response};
+use rdb_proto::raft::{
+    CacheEntries, JobResult, RunJobs, RunJobsReply, ShareCaches, peer_request, peer_response,
+};
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::shard::ShardRef;
@@ -45,6 +47,37 @@ impl Routing for RedisStore {
             Some(cluster) if cluster.regions.len() > 2 => Support::Waiters,
             Some(_) => Support::Batches,
         }
+    }
+
+    fn has_message_ids(&self) -> bool {
+        self.namespaces
+            .tables()
+            .require_wire_minor(rdb_proto::WIRE_MINOR_DISCOVERY, "order messages")
+            .is_ok()
+    }
+
+    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
+        let mut others = self.store.context().cluster.others();
+        others.retain(|store| !self.regions.is_silent(*store));
+        others
+    }
+
+    fn share_caches(
+        &self,
+        store: rdb_types::StoreId,
+        request: ShareCaches,
+        timeout: Duration,
+    ) -> futures::future::BoxFuture<'static, Option<CacheEntries>> {
+        let reply = self.stores.send(
+            store,
+            rdb_raft::transport::Lane::Forward,
+            peer_request::Body::ShareCaches(request),
+            timeout,
+        );
+        Box::pin(reply.map(|reply| match reply {
+            Ok(peer_response::Body::CacheEntries(entries)) => Some(entries),
+            _ => None,
+        }))
     }
 
     fn is_leader(&self, shard: &ShardRef) -> bool {

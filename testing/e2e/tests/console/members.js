@@ -7,6 +7,7 @@ run(async (open) => {
   const page = await open(1, "/ui/members");
   await sees(card(page, "Stores"), /Store 3\s+\S+\s+up\s+voter.*\d+\.\d+\.\d+.*\d+%\s+\d+ MiB of [\d.,]+ .iB[^]*free of/);
   await sees(card(page, "CPU and memory"), /CPU[^]*Store 3 \d+%[^]*memory[^]*Store 3 \d+ MiB/);
+  await sees(card(page, "Stores"), /Store 1\s+\S+\s+up\s+voter.*, Redis primary/);
   await sees(card(page, "Backup"), /No full backup/);
   await cluster("backup");
   await sees(card(page, "Backup"), /last full backup was taken/);

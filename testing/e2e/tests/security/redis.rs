@@ -60,8 +60,10 @@ async fn every_command_checks_the_token_and_its_grants() {
     let (mut root, mut app) = (connect(&secure, addr), connect(&secure, addr));
     root.expect(&[(&log_in_as_root, "+OK"), ("MSET secret 1 readable 2", "+OK")]).await;
     // No command but these four works without a token.
-    let names = root.run("COMMAND INFO").await;
-    for (name, rest) in names.split("[\"").skip(1).map(|entry| entry.split_once("\", :").unwrap()) {
+    let names = root.run("COMMAND LIST").await;
+    for name in names.split('"').skip(1).step_by(2) {
+        let info = root.call(&["COMMAND", "INFO", name]).await;
+        let (_, rest) = info.split_once("\", :").unwrap();
         let arity = rest.split(',').next().unwrap().parse::<i64>().unwrap().unsigned_abs() as usize;
         if !["auth", "hello", "quit", "reset"].contains(&name) {
             let reply = app.run(&(name.to_owned() + &" 1".repeat(arity - 1))).await;
@@ -213,4 +215,56 @@ async fn prefix_grants_apply_to_the_conflicts_of_elements() {
     assert!(app.restore_conflict("cart", &parts.join("-"), false).await.is_err());
     assert_eq!(app.restore_conflicts("cart", "app:", false).await.unwrap().restored, 1);
     assert!(list(&root, "").await.unwrap().contains_key(&b"secret"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn discovery_needs_tls_and_a_token_unless_it_is_anonymous_and_a_failover_needs_root() {
+    let mut secure = Secure::prepare(2, &[]);
+    secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
+    secure.cluster.nodes[1].set_flag("--sentinel-anonymous", "true");
+    let [_data, sentinels, nodes] =
+        resp::DISCOVERY_FLAGS.map(|flag| resp::add_ports_as(&mut secure.cluster, flag));
+    secure.start(0..2).await;
+    let log_in = format!("AUTH {}", secure.token("app", "read:shop").await);
+    let (ask, fail_over) = ("SENTINEL MASTERS", "SENTINEL FAILOVER mymaster");
+    for (port, command) in [(&sentinels[0], ask), (&nodes[1], "CLUSTER SLOTS")] {
+        Resp::connect(port.addr()).await.expect(&[(command, "-ERR this port requires TLS")]).await;
+        let mut app = connect(&secure, port.addr());
+        app.expect(&[
+            (command, "-NOAUTH"),
+            ("INFO", "-NOAUTH"),
+            ("SUBSCRIBE +sdown", "-NOAUTH"),
+            (&log_in, "+OK"),
+        ])
+        .await;
+        eventually(START, "a primary is announced", async || {
+            let reply = app.run(command).await;
+            ensure(reply.contains("127.0.0.1"), reply)
+        })
+        .await;
+    }
+    let (mut anonymous, mut app) =
+        (connect(&secure, sentinels[1].addr()), connect(&secure, sentinels[0].addr()));
+    anonymous
+        .expect(&[
+            (ask, r#"[["name", "mymaster""#),
+            (fail_over, "-NOAUTH"),
+            ("CLIENT LIST", "-NOAUTH"),
+            ("GET k", "-ERR unknown"),
+        ])
+        .await;
+    app.expect(&[(&log_in, "+OK"), (fail_over, "-NOPERM")]).await;
+    for subscriber in [&mut anonymous, &mut app] {
+        subscriber.expect(&[("SUBSCRIBE +switch-master", r#"["subscribe""#)]).await;
+    }
+    let mut root = connect(&secure, sentinels[0].addr());
+    root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK")]).await;
+    eventually(START, "the primary moves", async || {
+        let reply = root.run(fail_over).await;
+        ensure(reply == "+OK", reply)
+    })
+    .await;
+    for subscriber in [&mut anonymous, &mut app] {
+        assert!(subscriber.reply().await.contains("mymaster 127.0.0.1"));
+    }
 }

@@ -69,7 +69,7 @@ impl Session {
             "client" => word(&args[1]) != "list",
             "slowlog" => word(&args[1]) != "get",
             "select" => self.is_selected(&args[1]),
-            _ => matches!(name, "config" | "wait" | "waitaof"),
+            _ => matches!(name, "config" | "role" | "wait" | "waitaof"),
         }
     }
 

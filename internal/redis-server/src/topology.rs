@@ -1,0 +1,198 @@
+//! What this store tells Sentinel and Cluster clients, and what it does when that changes.
+//!
+//! Most clients look for another store only when their connection closes. A store therefore sheds its clients when it is
+//! cut off, stopping, or no longer the primary. A connection first gets the replies to the commands that have started.
+
+use crate::{Port, Redis};
+use parking_lot::Mutex;
+use rdb_proto::raft::RedisAddresses;
+use rdb_redis::changes::Message;
+use rdb_redis::script_cache::sha1_hex;
+use rdb_request::shard::ShardRef;
+use rdb_types::StoreId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+/// Holds the channels of the Sentinel port. No namespace can have this name.
+pub(crate) const SENTINEL_NAMESPACE: &str = "+sentinel";
+/// How long a client waits for a [`Primary::Pending`].
+const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a store that can name no primary sheds the clients that have connected since.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The cluster as this store announces it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Topology {
+    /// The name that Sentinel clients ask for.
+    pub name: String,
+    /// Where clients belong.
+    pub primary: Primary,
+    /// Grows with each announcement.
+    pub epoch: u64,
+    /// The stores with a Sentinel or Cluster port.
+    pub nodes: Vec<Node>,
+    /// A store that is silent for this long is down.
+    pub down_after: Duration,
+    /// Whether this store lacks the meta region's quorum.
+    pub is_cut_off: bool,
+    /// Whether this store is shutting down.
+    pub is_stopping: bool,
+}
+
+/// What a store knows of the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Primary {
+    /// The store or the cluster is starting.
+    #[default]
+    Pending,
+    /// Clients must ask another store, for this reason.
+    Unknown(String),
+    /// One of the nodes.
+    Store(StoreId),
+}
+
+/// A store with a Sentinel or Cluster port.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Node {
+    /// Its id.
+    pub store: StoreId,
+    /// The identity of its data directory.
+    pub uuid: String,
+    /// Where clients reach it.
+    pub addresses: RedisAddresses,
+    /// Whether it responds and serves.
+    pub is_up: bool,
+}
+
+impl Node {
+    /// Its id for Redis clients: 40 hexadecimal digits that outlast a restart.
+    pub(crate) fn id(&self) -> String {
+        sha1_hex(self.uuid.as_bytes())
+    }
+
+    /// The host, without brackets, and the port number. That is 0 if the port is off.
+    pub(crate) fn address(&self, port: Port) -> (&str, u16) {
+        let address = match port {
+            Port::Data => &self.addresses.data,
+            Port::Sentinel => &self.addresses.sentinel,
+            Port::Cluster => &self.addresses.cluster,
+        };
+        let (host, number) = address.rsplit_once(':').unwrap_or_default();
+        (host.trim_matches(['[', ']']), number.parse().unwrap_or(0))
+    }
+
+    /// The address as Sentinel's events have it.
+    fn words(&self, port: Port) -> String {
+        let (host, number) = self.address(port);
+        format!("{host} {number}")
+    }
+}
+
+impl Topology {
+    pub(crate) fn nodes_with(&self, port: Port) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(move |node| node.address(port).1 != 0)
+    }
+
+    pub(crate) fn node(&self, store: StoreId, port: Port) -> Option<&Node> {
+        self.nodes_with(port).find(|node| node.store == store)
+    }
+
+    /// The primary for the clients of a port, or the reason why there is none.
+    pub(crate) fn primary_at(&self, port: Port) -> Result<&Node, String> {
+        match &self.primary {
+            Primary::Pending => Err("this store knows no primary yet".to_owned()),
+            Primary::Unknown(why) => Err(why.clone()),
+            Primary::Store(store) => self.node(*store, port).ok_or_else(|| {
+                format!(
+                    "the primary, store {store}, lacks this port: give every store the same ports"
+                )
+            }),
+        }
+    }
+
+    fn names_other_than(&self, me: StoreId) -> bool {
+        matches!(self.primary, Primary::Store(store) if store != me)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Discovery {
+    topology: watch::Sender<Arc<Topology>>,
+    /// The last primary that Sentinel clients were sent to.
+    last_primary: Mutex<Option<Node>>,
+    shed_at: Mutex<Option<Instant>>,
+}
+
+impl Redis {
+    /// The current topology.
+    pub fn topology(&self) -> Arc<Topology> {
+        self.discovery.topology.borrow().clone()
+    }
+
+    /// Like [`Redis::topology`], but waits for a store that is starting.
+    pub(crate) async fn await_topology(&self) -> Arc<Topology> {
+        let mut changes = self.discovery.topology.subscribe();
+        drop(timeout(PENDING_TIMEOUT, changes.wait_for(|it| it.primary != Primary::Pending)).await);
+        self.topology()
+    }
+
+    /// Updates the topology, and notifies or sheds clients. Call it regularly, also without a change.
+    pub fn set_topology(&self, topology: Topology) {
+        let (me, now) = (self.store_id, Arc::new(topology));
+        let before = self.discovery.topology.send_replace(now.clone());
+        if let Ok(primary) = now.primary_at(Port::Data) {
+            let last = self.discovery.last_primary.lock().replace(primary.clone());
+            let last = last.as_ref().unwrap_or(primary);
+            self.notify(&before, &now, last, primary);
+            if last.store == me && primary.store != me {
+                self.clients.shed(|port, _| port == Port::Data);
+            }
+        }
+        // The Redis port of a store without a Sentinel keeps its clients.
+        let is_announced = |port| now.node(me, port).is_some();
+        let is_leaving = |it: &Topology| it.is_stopping && it.names_other_than(me);
+        if is_leaving(&now) && !is_leaving(&before) {
+            self.clients.shed(|port, _| port != Port::Sentinel && is_announced(port));
+        }
+        let has_primary = matches!(now.primary, Primary::Store(_));
+        let mut shed_at = self.discovery.shed_at.lock();
+        let is_due = !has_primary && shed_at.is_none_or(|at| at.elapsed() >= SHED_INTERVAL);
+        if now.is_cut_off && (is_due || !before.is_cut_off) {
+            *shed_at = Some(Instant::now());
+            self.clients.shed(|port, namespace| match port {
+                Port::Sentinel => !has_primary,
+                _ => is_announced(port) && !self.store.is_eventual(&ShardRef::whole(namespace)),
+            });
+        }
+    }
+
+    /// Publishes Sentinel's events to this store's subscribers.
+    fn notify(&self, before: &Topology, now: &Topology, last: &Node, primary: &Node) {
+        let publish = |channel: &'static str, text: String| {
+            let message =
+                Message { is_shard: false, channel: channel.into(), payload: text.into() };
+            self.hub.publish_locally(SENTINEL_NAMESPACE, &message);
+        };
+        let (name, old, new) = (&now.name, last.words(Port::Data), primary.words(Port::Data));
+        if old != new {
+            // node-redis does not subscribe to the second.
+            publish("+sdown", format!("master {name} {old}"));
+            publish("+switch-master", format!("{name} {old} {new}"));
+        }
+        for node in now.nodes_with(Port::Sentinel).filter(|it| it.store != self.store_id) {
+            let channel =
+                match (before.node(node.store, Port::Sentinel).map(|it| it.is_up), node.is_up) {
+                    (None, _) => "+sentinel",
+                    (Some(true), false) => "+sdown",
+                    (Some(false), true) => "-sdown",
+                    _ => continue,
+                };
+            publish(
+                channel,
+                format!("sentinel {} {} @ {name} {new}", node.id(), node.words(Port::Sentinel)),
+            );
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Keeps one store announced as the primary for Redis Sentinel and Cluster clients.
+//!
+//! Every store serves every key, so the announcement is only advice, and no guarantee depends on it. The meta region
+//! holds it, and its leader replaces it ([`choice`]). All stores probe, so that a new leader already knows who has failed.
+
+mod choice;
+
+use super::gate::Gate;
+use super::handles::Handles;
+use super::{Health, RequestContext};
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::stores::Stores;
+use choice::Candidate;
+use parking_lot::Mutex;
+use rdb_proto::convert;
+use rdb_proto::raft::fitness_reply::Fitness;
+use rdb_proto::raft::{self, NamespaceRow, RedisAddresses, command, peer_request, peer_response};
+use rdb_raft::transport::Lane;
+use rdb_redis_server::Redis;
+use rdb_redis_server::topology::{Node, Primary, Topology};
+use rdb_region::meta::MetaState;
+use rdb_request::operation::Operation;
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::Error;
+use rdb_types::{Mode, NamespaceName, RegionId, StoreId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The interval between checks, and between probes of the primary.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// The interval between checks in a cluster without discovery.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// A store that is silent for this long is down. Longer election timeouts raise it.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What is known of a store.
+struct Probe {
+    fitness: Fitness,
+    /// Since when it has had this fitness. `None` until the first probe ends.
+    since: Option<Instant>,
+    /// The end of the last probe. `None` while one is in flight.
+    ended: Option<Instant>,
+}
+
+impl Probe {
+    const NEW: Probe = Probe { fitness: Fitness::Down, since: None, ended: None };
+}
+
+pub(crate) struct PrimaryService {
+    me: StoreId,
+    gate: Arc<Gate>,
+    health: Health,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+    probes: Mutex<BTreeMap<StoreId, Probe>>,
+}
+
+fn announced(tables: &MetaState) -> Option<StoreId> {
+    tables.primary().map(|(store, _)| store)
+}
+
+fn check_versions(tables: &MetaState) -> Result<(), Error> {
+    tables.require_wire_minor(rdb_proto::WIRE_MINOR_DISCOVERY, "announce a primary")
+}
+
+impl PrimaryService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>, health: Health) -> Arc<Self> {
+        Arc::new(Self {
+            me: handles.store_id,
+            gate: gate.clone(),
+            health,
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            probes: Mutex::default(),
+        })
+    }
+
+    pub(super) fn start(self: &Arc<Self>, redis: Arc<Redis>, own: Option<RedisAddresses>) {
+        let tasks = &self.regions.context().tasks;
+        tasks.spawn_vital(self.clone().observe(redis, own.clone()));
+        let this = self.clone();
+        tasks.spawn_vital(async move {
+            loop {
+                let index = this.namespaces.applied_index();
+                if let Err(error) = this.update_metadata(&own).await {
+                    tracing::debug!(%error, "could not update the announcement for Redis clients");
+                }
+                this.pause(index, own.is_some()).await;
+            }
+        });
+    }
+
+    async fn pause(&self, applied_index: u64, has_ports: bool) {
+        let tables = self.namespaces.tables();
+        let is_busy = has_ports
+            || tables.cluster.is_none()
+            || tables.stores.values().any(|row| row.redis.is_some());
+        self.namespaces
+            .changed(applied_index, if is_busy { INTERVAL } else { IDLE_INTERVAL })
+            .await;
+    }
+
+    fn timeout(&self) -> Duration {
+        let raft = &self.regions.context().config.load().raft;
+        MIN_TIMEOUT.max(2 * (raft.election_min + raft.election_max))
+    }
+
+    /// Probes the stores, and tells the Redis server what to announce. It never waits for another store.
+    async fn observe(self: Arc<Self>, redis: Arc<Redis>, own: Option<RedisAddresses>) {
+        loop {
+            let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+            self.start_probes(&tables);
+            if own.is_some() {
+                let is_listed = tables.stores.get(&self.me).is_some_and(|row| row.redis == own);
+                let fitness = if is_listed { self.own_fitness(&tables) } else { Fitness::Down };
+                self.record(self.me, fitness, Instant::now());
+                redis.set_topology(self.topology(&tables, fitness));
+            }
+            self.pause(index, own.is_some()).await;
+        }
+    }
+
+    fn start_probes(self: &Arc<Self>, tables: &MetaState) {
+        let mut probes = self.probes.lock();
+        probes.retain(|store, _| tables.stores.get(store).is_some_and(|row| row.redis.is_some()));
+        for (&store, _) in
+            tables.stores.iter().filter(|(id, row)| **id != self.me && row.redis.is_some())
+        {
+            // The other stores share about one probe per interval, however many there are.
+            let rounds =
+                if announced(tables) == Some(store) { 0 } else { tables.stores.len() as u32 };
+            if probes
+                .get(&store)
+                .is_some_and(|it| it.ended.is_none_or(|at| at.elapsed() < INTERVAL * rounds))
+            {
+                continue;
+            }
+            probes.entry(store).or_insert(Probe::NEW).ended = None;
+            let (this, sent) = (self.clone(), Instant::now());
+            self.regions.context().tasks.spawn(async move {
+                let request = peer_request::Body::ProbeFitness(raft::ProbeFitness {});
+                let fitness =
+                    match this.stores.send(store, Lane::Control, request, this.timeout()).await {
+                        Ok(peer_response::Body::Fitness(reply)) => reply.fitness(),
+                        _ => Fitness::Down,
+                    };
+                this.record(store, fitness, sent);
+            });
+        }
+    }
+
+    fn record(&self, store: StoreId, fitness: Fitness, at: Instant) {
+        let mut probes = self.probes.lock();
+        let since = probes.get(&store).filter(|it| it.fitness == fitness).and_then(|it| it.since);
+        probes.insert(
+            store,
+            Probe { fitness, since: since.or(Some(at)), ended: Some(Instant::now()) },
+        );
+    }
+
+    pub(super) fn serve_probe(&self) -> raft::FitnessReply {
+        raft::FitnessReply {
+            fitness: self.probes.lock().get(&self.me).unwrap_or(&Probe::NEW).fitness.into(),
+        }
+    }
+
+    fn database_0<'t>(&self, tables: &'t MetaState) -> Option<&'t NamespaceRow> {
+        let config = self.regions.context().config.load();
+        tables
+            .namespace(config.resp.databases.get(&0).map_or(NamespaceName::DEFAULT, String::as_str))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.regions.get(RegionId::META).is_some_and(|meta| !meta.has_quorum())
+    }
+
+    fn own_fitness(&self, tables: &MetaState) -> Fitness {
+        let (row, context) = (self.database_0(tables), self.regions.context());
+        let is_eventual = row.is_some_and(|row| convert::mode(row.mode) == Some(Mode::Eventual));
+        let is_ready =
+            if is_eventual { self.health.serves_eventual() } else { self.health.ready() };
+        let reaches_data = tables.placement().is_none()
+            || row.is_none_or(|row| self.health.reaches_region(tables, row));
+        let is_degraded = !reaches_data
+            || tables.stores.get(&self.me).is_some_and(|row| row.is_draining)
+            || context.disk_levels.local() != Level::Normal
+            || context.clock.excess_skew().is_some();
+        if self.health.is_stopping() {
+            Fitness::Stopping
+        } else if !is_ready || (!reaches_data && self.is_cut_off()) {
+            Fitness::Down
+        } else if is_degraded {
+            Fitness::Degraded
+        } else {
+            Fitness::Fit
+        }
+    }
+
+    fn candidates(&self, tables: &MetaState) -> Vec<Candidate> {
+        let leader =
+            self.database_0(tables).and_then(|row| self.regions.serving(row).ok()?.leader());
+        let probes = self.probes.lock();
+        let all = tables.stores.iter().filter_map(|(&store, row)| {
+            let (addresses, probe) =
+                (row.redis.as_ref()?, probes.get(&store).unwrap_or(&Probe::NEW));
+            Some(Candidate {
+                store,
+                fitness: probe.fitness,
+                age: probe.since.map_or(Duration::ZERO, |at| at.elapsed()),
+                ports: [&addresses.sentinel, &addresses.cluster]
+                    .iter()
+                    .filter(|it| !it.is_empty())
+                    .count(),
+                is_leader: leader == Some(store),
+            })
+        });
+        all.collect()
+    }
+
+    fn topology(&self, tables: &MetaState, own: Fitness) -> Topology {
+        let (all, is_cut_off) = (self.candidates(tables), self.is_cut_off());
+        let is_current = self.regions.get(RegionId::META).is_some_and(|it| it.problem().is_none());
+        let primary = if is_cut_off {
+            let stand_in =
+                choice::stand_in(&all, announced(tables)).filter(|_| own >= Fitness::Degraded);
+            stand_in.map_or_else(
+                || Primary::Unknown(format!("store {} has no quorum", self.me)),
+                Primary::Store,
+            )
+        } else if let Some(store) = announced(tables).filter(|_| is_current) {
+            Primary::Store(store)
+        } else {
+            check_versions(tables)
+                .map_or_else(|error| Primary::Unknown(error.message), |()| Primary::Pending)
+        };
+        let nodes = all.iter().filter_map(|it| {
+            let row = tables.stores.get(&it.store)?;
+            let uuid = row.member.as_ref()?.store_uuid.clone();
+            Some(Node { store: it.store, uuid, addresses: row.redis.clone()?, is_up: it.serves() })
+        });
+        Topology {
+            name: self.regions.context().config.load().resp.sentinel_name.clone(),
+            primary,
+            epoch: tables.primary_epoch(),
+            nodes: nodes.collect(),
+            down_after: self.timeout(),
+            is_cut_off,
+            is_stopping: own == Fitness::Stopping,
+        }
+    }
+
+    /// Publishes this store's addresses. The meta region's leader also replaces the primary.
+    async fn update_metadata(&self, own: &Option<RedisAddresses>) -> Result<(), Error> {
+        let (tables, deadline) = (self.namespaces.tables(), Instant::now() + 2 * self.timeout());
+        let Some(meta) = self
+            .regions
+            .get(RegionId::META)
+            .filter(|it| it.has_quorum() && check_versions(&tables).is_ok())
+        else {
+            return Ok(());
+        };
+        if tables.stores.get(&self.me).is_some_and(|row| row.redis != *own)
+            && meta.problem().is_none()
+        {
+            let set =
+                raft::SetRedisAddresses { store_id: self.me.get().into(), addresses: own.clone() };
+            return meta.propose(command::Kind::SetRedisAddresses(set), deadline).await;
+        }
+        let next = || {
+            meta.is_leader()
+                .then(|| choice::replacement(&self.candidates(&tables), announced(&tables)))?
+        };
+        if next().is_some() {
+            // A leader that was frozen or cut off sees every other store as down.
+            meta.barrier(deadline).await?;
+            if let Some(store) = next() {
+                self.announce(&tables, store, deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn announce(
+        &self,
+        tables: &MetaState,
+        store: StoreId,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let primary =
+            raft::RedisPrimary { store_id: store.get().into(), epoch: tables.primary_epoch() + 1 };
+        self.regions
+            .require(RegionId::META)?
+            .propose(command::Kind::AnnouncePrimary(primary), deadline)
+            .await?;
+        tracing::info!(
+            store = store.get(),
+            epoch = primary.epoch,
+            "announced a primary to Redis clients"
+        );
+        Ok(())
+    }
+
+    /// Announces another store. Returns false if none serves.
+    pub(super) async fn fail_over(&self, context: &RequestContext) -> Result<bool, Error> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh(deadline).await?;
+            match choice::successor(&self.candidates(&tables), announced(&tables)) {
+                Some(next) => self.announce(&tables, next.store, deadline).await.map(|()| true),
+                None => Ok(false),
+            }
+        };
+        self.gate.run(context, Operation::MovePrimary, work).await.map_err(|failed| failed.error)
+    }
+
+    /// Gives the cluster a moment to replace this store, which is stopping, so that its clients find a successor at once.
+    pub(crate) async fn await_successor(&self) {
+        let until = Instant::now() + MIN_TIMEOUT;
+        let is_pending = |tables: &MetaState| {
+            announced(tables) == Some(self.me)
+                && choice::successor(&self.candidates(tables), Some(self.me)).is_some()
+        };
+        while Instant::now() < until && is_pending(&self.namespaces.tables()) {
+            sleep(INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Chooses the announced primary. No I/O.
+//!
+//! Invariant: a primary is replaced only by a better store, because every change disconnects clients.
+
+use rdb_proto::raft::fitness_reply::Fitness;
+use rdb_types::StoreId;
+use std::cmp::Reverse;
+use std::time::Duration;
+
+/// A shorter problem, such as a reconnect, does not move the primary.
+const GRACE: Duration = Duration::from_millis(400);
+
+/// A store with a Sentinel or Cluster port.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub(super) store: StoreId,
+    pub(super) fitness: Fitness,
+    /// How long it has had this fitness.
+    pub(super) age: Duration,
+    /// How many of the two ports it has.
+    pub(super) ports: usize,
+    /// Whether it leads database 0, which saves each write a hop.
+    pub(super) is_leader: bool,
+}
+
+impl Candidate {
+    pub(super) fn serves(&self) -> bool {
+        self.fitness >= Fitness::Degraded
+    }
+
+    fn rank(&self) -> (bool, usize, Fitness) {
+        (self.serves(), self.ports, self.fitness)
+    }
+}
+
+/// The best store other than the primary.
+pub(super) fn successor(all: &[Candidate], primary: Option<StoreId>) -> Option<&Candidate> {
+    let others = all.iter().filter(|it| it.serves() && Some(it.store) != primary);
+    others.max_by_key(|it| (it.rank(), it.is_leader, Reverse(it.store)))
+}
+
+/// The store that the meta region's leader should announce now.
+pub(super) fn replacement(all: &[Candidate], primary: Option<StoreId>) -> Option<StoreId> {
+    let best = successor(all, primary)?;
+    // Stores that start or regain a quorum together report it at different times.
+    let is_steady = all.iter().any(|it| it.rank() == best.rank() && it.age >= GRACE);
+    let is_due = match all.iter().find(|it| Some(it.store) == primary) {
+        Some(it) if it.fitness == Fitness::Stopping => true,
+        Some(it) => is_steady && it.rank() < best.rank() && it.age >= GRACE,
+        None => is_steady,
+    };
+    is_due.then_some(best.store)
+}
+
+/// The store to name without the meta region's quorum. Stores that reach each other name the same.
+pub(super) fn stand_in(all: &[Candidate], primary: Option<StoreId>) -> Option<StoreId> {
+    let serving = all.iter().filter(|it| it.serves());
+    serving
+        .min_by_key(|it| (Some(it.store) != primary, Reverse(it.ports), it.store))
+        .map(|it| it.store)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Fitness::{Degraded, Down, Fit, Stopping};
+
+    /// Store 3 leads.
+    fn stores(fitness: [Fitness; 3]) -> Vec<Candidate> {
+        let store = |(id, fitness)| Candidate {
+            store: StoreId::new(id).unwrap(),
+            fitness,
+            age: GRACE,
+            ports: 2,
+            is_leader: id == 3,
+        };
+        (1..).zip(fitness).map(store).collect()
+    }
+
+    #[test]
+    fn only_a_better_store_replaces_the_primary() {
+        for (fitness, primary, next) in [
+            ([Fit, Fit, Fit], 0, 3),
+            ([Fit, Fit, Fit], 1, 0),
+            ([Down, Fit, Fit], 1, 3),
+            ([Degraded, Fit, Degraded], 1, 2),
+            ([Degraded, Degraded, Down], 1, 0),
+            ([Stopping, Degraded, Down], 1, 2),
+            ([Down, Stopping, Down], 1, 0),
+        ] {
+            assert_eq!(
+                replacement(&stores(fitness), StoreId::new(primary)),
+                StoreId::new(next),
+                "{fitness:?}"
+            );
+        }
+        let mut all = stores([Fit; 3]);
+        (all[0].ports, all[2].ports) = (1, 1);
+        assert_eq!(replacement(&all, StoreId::new(1)), StoreId::new(2));
+    }
+
+    #[test]
+    fn a_recent_change_moves_only_a_stopping_primary() {
+        for (fitness, changed, moves) in [(Down, 0, false), (Down, 1, false), (Stopping, 0, true)] {
+            let mut all = stores([fitness, Fit, Down]);
+            all[changed].age = GRACE / 2;
+            assert_eq!(replacement(&all, StoreId::new(1)).is_some(), moves);
+        }
+    }
+
+    #[test]
+    fn a_minority_keeps_its_primary_or_names_its_lowest_store() {
+        let all = stores([Down, Fit, Fit]);
+        assert_eq!([1, 3].map(|it| stand_in(&all, StoreId::new(it))), [2, 3].map(StoreId::new));
+    }
+}
