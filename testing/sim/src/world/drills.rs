@@ -8,6 +8,7 @@ mod copies;
 mod left_out;
 mod lost_region;
 mod merge;
+mod primary;
 mod rebuild;
 mod recovery;
 
@@ -101,6 +102,8 @@ impl World {
             self.rebuild().await?;
         } else if self.has(Journal) && self.has(Corruption) {
             self.damage_journal().await;
+        } else if is_redundant {
+            self.fail_announced_primary().await?;
         }
         Some(())
     }
