@@ -39,6 +39,14 @@ impl Shared {
         Some((host.to_owned(), port))
     }
 
+    /// Fails a connection's handshake while this store is cut off. node-redis keeps its map for as long as it can connect.
+    pub(super) fn rejection_of_first(&self, args: &[Bytes]) -> Option<Reply> {
+        let topology = (self.kind == Port::Cluster && word(&args[0]) != "cluster")
+            .then(|| self.redis.topology());
+        let why = topology.filter(|it| it.is_cut_off)?.primary_at(Port::Cluster).err()?;
+        Some(Reply::Error(format!("CLUSTERDOWN {why}")))
+    }
+
     /// The reply to `ROLE`. There are no replication offsets.
     pub(super) fn role(&self) -> Reply {
         Reply::Array(match self.replica_of() {

@@ -50,6 +50,8 @@ fn describe(error: &Error) -> String {
     let text = &error.message;
     match (error.code(), error.reason) {
         _ if error.is_unknown() => {
+            // The message is that of the last attempt.
+            let error = error.to_string().replace("; the write was not applied", "");
             format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
         }
         _ if is_contended(error) => format!("TRYAGAIN {text}"),

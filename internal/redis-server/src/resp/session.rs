@@ -212,6 +212,13 @@ impl Session {
                 "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
             ));
         }
+        if self.last_command.is_none()
+            && let Some(error) =
+                commands.front().and_then(|args| self.shared.rejection_of_first(args))
+        {
+            self.is_closing = true;
+            return self.send(error);
+        }
         let (now, pending) = (Instant::now(), commands.len());
         let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);
         // A blocked command waits outside this function, so its wait is not timed.

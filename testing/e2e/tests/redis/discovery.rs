@@ -144,7 +144,8 @@ async fn a_stopping_store_sheds_its_clients_while_it_still_runs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_cut_off_sheds_its_strong_clients_and_reports_unknown_outcomes() {
-    let stores = Stores::start(&["--namespace-mode", "cart=eventual"]).await;
+    let stores =
+        Stores::start(&["--namespace-mode", "cart=eventual", "--request-timeout", "4s"]).await;
     let old = stores.primary(&[0, 1, 2]).await;
     let mut idle = Vec::new();
     for port in [&stores.data[old], &stores.sentinels[old], &stores.nodes[old]] {
@@ -166,7 +167,10 @@ async fn a_store_that_is_cut_off_sheds_its_strong_clients_and_reports_unknown_ou
     replies(&stores.sentinels[old], ASK, "-IDONTKNOW").await;
     replies(&stores.sentinels[old], "SENTINEL MASTERS", "[]").await;
     replies(&stores.nodes[old], "CLUSTER INFO", "cluster_state:fail").await;
-    replies(&stores.nodes[old], "SET k v", "-CLUSTERDOWN").await;
+    cart.expect(&[("SELECT 0", "+OK")]).await;
+    let reply = cart.run("SET k v").await;
+    assert!(reply.starts_with("-CLUSTERDOWN region") || reply == "closed", "{reply}");
+    replies(&stores.nodes[old], "HELLO 3", "-CLUSTERDOWN").await;
     replies(&stores.data[old], "SET k v", "-NOQUORUM").await;
     replies(&stores.nodes[stores.primary(&others(old)).await], "SET k v", "+OK").await;
 }
