@@ -107,6 +107,8 @@ struct Client {
     port: Port,
     /// Closes the connection after its current commands.
     stop: CancellationToken,
+    /// Ends its wait for those commands.
+    abort: CancellationToken,
     is_killed: AtomicBool,
     gauges: Gauges,
     state: Mutex<State>,
@@ -214,6 +216,7 @@ impl Clients {
             account,
             port,
             stop,
+            abort: CancellationToken::new(),
             is_killed: AtomicBool::new(false),
             gauges: Gauges::default(),
             state: Mutex::new(state),
@@ -257,6 +260,16 @@ impl Clients {
         }
     }
 
+    /// Makes the connections that have been shed give up on their current commands.
+    pub(crate) fn abort_shed(&self) {
+        let registry = self.0.lock();
+        registry
+            .clients
+            .values()
+            .filter(|it| it.stop.is_cancelled())
+            .for_each(|it| it.abort.cancel());
+    }
+
     pub(crate) fn totals(&self) -> Totals {
         let registry = self.0.lock();
         let mut totals = registry.past;
@@ -269,6 +282,11 @@ impl Listing {
     /// The connection id, which is unique in the cluster.
     pub(crate) fn id(&self) -> i64 {
         self.client.id
+    }
+
+    /// Resolves after [`Clients::abort_shed`].
+    pub(crate) async fn aborted(&self) {
+        self.client.abort.cancelled().await;
     }
 
     pub(crate) fn gauges(&self) -> &Gauges {

@@ -2,6 +2,7 @@
 //!
 //! Most clients look for another store only when their connection closes. A store therefore sheds its clients when it is
 //! cut off, stopping, or no longer the primary. A connection first gets the replies to the commands that have started.
+//! Only a store that is cut off gives up on those, because it cannot learn their outcome.
 
 use crate::{Port, Redis};
 use parking_lot::Mutex;
@@ -19,8 +20,8 @@ use tokio::time::{Instant, timeout};
 pub(crate) const SENTINEL_NAMESPACE: &str = "+sentinel";
 /// How long a client waits for a [`Primary::Pending`].
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a store that can name no primary sheds the clients that have connected since.
-const SHED_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a store that can name no primary sheds the clients that have connected since, and aborts the earlier ones.
+const SHED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The cluster as this store announces it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -161,6 +162,7 @@ impl Redis {
         let is_due = !has_primary && shed_at.is_none_or(|at| at.elapsed() >= SHED_INTERVAL);
         if now.is_cut_off && (is_due || !before.is_cut_off) {
             *shed_at = Some(Instant::now());
+            self.clients.abort_shed();
             self.clients.shed(|port, namespace| match port {
                 Port::Sentinel => !has_primary,
                 _ => is_announced(port) && !self.store.is_eventual(&ShardRef::whole(namespace)),

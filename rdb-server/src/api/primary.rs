@@ -190,7 +190,11 @@ impl PrimaryService {
             || tables.stores.get(&self.me).is_some_and(|row| row.is_draining)
             || context.disk_levels.local() != Level::Normal
             || context.clock.excess_skew().is_some();
-        if self.health.is_stopping() {
+        let is_leaving = tables
+            .stores
+            .get(&self.me)
+            .is_some_and(|row| row.state() == raft::MemberState::Leaving);
+        if is_leaving || self.health.is_stopping() {
             Fitness::Stopping
         } else if !is_ready || (!reaches_data && self.is_cut_off()) {
             Fitness::Down
@@ -269,7 +273,9 @@ impl PrimaryService {
         {
             let set =
                 raft::SetRedisAddresses { store_id: self.me.get().into(), addresses: own.clone() };
-            return meta.propose(command::Kind::SetRedisAddresses(set), deadline).await;
+            meta.propose(command::Kind::SetRedisAddresses(set), deadline).await?;
+            own.iter().for_each(|own| self.warn_of_duplicates(own));
+            return Ok(());
         }
         let next = || {
             meta.is_leader()
@@ -283,6 +289,20 @@ impl PrimaryService {
             }
         }
         Ok(())
+    }
+
+    fn warn_of_duplicates(&self, own: &RedisAddresses) {
+        for (store, row) in self.namespaces.tables().stores.iter().filter(|it| *it.0 != self.me) {
+            let pairs = row
+                .redis
+                .iter()
+                .flat_map(|it| [(&own.data, &it.data), (&own.cluster, &it.cluster)]);
+            for (address, _) in pairs.filter(|(own, other)| !own.is_empty() && own == other) {
+                tracing::warn!(
+                    "store {store} also announces {address}, so Redis clients cannot fail over between the two: give each store its own address"
+                );
+            }
+        }
     }
 
     async fn announce(
@@ -305,7 +325,7 @@ impl PrimaryService {
         Ok(())
     }
 
-    /// Announces another store. Returns false if none serves.
+    /// Announces another store. Returns false if none is as good.
     pub(super) async fn fail_over(&self, context: &RequestContext) -> Result<bool, Error> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;

@@ -35,6 +35,8 @@ const READ_BYTES: usize = 16 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for delivering the last replies. Closing a socket with unread input would discard them.
 const LINGER: Duration = Duration::from_secs(1);
+/// The same for a client that is shed, which has done nothing wrong and may have many replies to read.
+const SHED_LINGER: Duration = Duration::from_secs(30);
 
 pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite,
@@ -147,6 +149,7 @@ pub(super) async fn serve(
     }
     drop(blocked);
     let is_flushed = sender.is_flushed;
+    let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
     let close = async {
         sender.send().await?;
         sender.writer.shutdown().await?;
@@ -154,7 +157,10 @@ pub(super) async fn serve(
     };
     match connection.session.shared.stop.is_cancelled() && is_flushed {
         true => Ok(()),
-        false => timeout(LINGER, close).await?,
+        false => tokio::select! {
+            closed = timeout(linger, close) => closed?,
+            () = evicted => Ok(()),
+        },
     }
 }
 

@@ -1,6 +1,7 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
 mod multi;
+mod shedding;
 
 use super::atomic::{self, Blocked};
 use super::clients::Names;
@@ -180,17 +181,6 @@ impl Session {
         tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
     }
 
-    /// Makes a client with discovery try another store after an error that applied nothing.
-    fn steer(&mut self, error: &mut String) {
-        let Some(("NOQUORUM" | "NOTREADY", text)) = error.split_once(' ') else { return };
-        let Shared { redis, kind, .. } = &*self.shared;
-        let topology = redis.topology();
-        self.is_closing |= topology.is_cut_off && topology.node(redis.store_id, *kind).is_some();
-        if *kind == Port::Cluster {
-            *error = format!("CLUSTERDOWN {text}");
-        }
-    }
-
     /// Ends the connection after invalid input.
     pub(super) fn reject(&mut self, invalid: Invalid) {
         match invalid {
@@ -225,7 +215,12 @@ impl Session {
         let mut timeline = Timeline::start(now);
         self.take_messages(usize::MAX);
         if !self.is_closing {
-            self.run_next(commands).recorded(&mut timeline).await;
+            let listing = self.listing.clone();
+            tokio::select! {
+                biased;
+                () = self.run_next(commands).recorded(&mut timeline) => {}
+                () = listing.aborted() => self.abandon(pending),
+            }
         }
         subject.operations = pending - commands.len();
         if timeline.is_slow(self.shared.redis.store.settings().slow_threshold) {

@@ -55,9 +55,7 @@ fn kind_named(name: &[u8]) -> Outcome<Kind> {
 
 /// The failure for a cursor that this store does not hold.
 pub fn unknown_cursor<T>() -> Outcome<T> {
-    err(
-        "invalid cursor: it has expired, or belongs to another store or database; start again from 0",
-    )
+    err("invalid cursor: it has expired, or belongs to another database; start again from 0")
 }
 
 /// Checks the arguments of `FLUSHDB`.

@@ -33,9 +33,12 @@ impl Candidate {
     }
 }
 
-/// The best store other than the primary.
+/// The best other store, unless it is worse than the primary.
 pub(super) fn successor(all: &[Candidate], primary: Option<StoreId>) -> Option<&Candidate> {
-    let others = all.iter().filter(|it| it.serves() && Some(it.store) != primary);
+    let least = all.iter().find(|it| Some(it.store) == primary).map(Candidate::rank);
+    let others = all
+        .iter()
+        .filter(|it| it.serves() && Some(it.rank()) >= least && Some(it.store) != primary);
     others.max_by_key(|it| (it.rank(), it.is_leader, Reverse(it.store)))
 }
 
@@ -97,6 +100,7 @@ mod tests {
         let mut all = stores([Fit; 3]);
         (all[0].ports, all[2].ports) = (1, 1);
         assert_eq!(replacement(&all, StoreId::new(1)), StoreId::new(2));
+        assert!(successor(&all, StoreId::new(2)).is_none(), "a manual failover would be undone");
     }
 
     #[test]

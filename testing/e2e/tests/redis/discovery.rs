@@ -89,6 +89,11 @@ async fn a_failover_is_published_moves_the_clients_and_is_not_undone() {
             (ASK, "-ERR unknown"),
         ])
         .await;
+    // This client reads its replies only after the failover.
+    let mut slow = connect(&stores.data[old]).await;
+    slow.call(&["SET", "large", &"x".repeat(500_000)]).await;
+    slow.write("GET large\r\nINCR n\r\n".repeat(40).as_bytes()).await;
+    replies(&stores.data[old], "GET n", "40").await;
     sentinel
         .expect(&[
             ("ROLE", r#"["sentinel", ["mymaster"]]"#),
@@ -128,6 +133,10 @@ async fn a_failover_is_published_moves_the_clients_and_is_not_undone() {
     stores.cluster.restart(new).await;
     replies(&stores.nodes[last], "CLUSTER SLOTS", &id).await;
     assert_eq!(stores.primary(&[0, 1, 2]).await, last);
+    for count in 1..=40 {
+        slow.skip(500_011).await;
+        assert_eq!(slow.reply().await, format!(":{count}"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,7 +154,7 @@ async fn a_stopping_store_sheds_its_clients_while_it_still_runs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_cut_off_sheds_its_strong_clients_and_reports_unknown_outcomes() {
     let stores =
-        Stores::start(&["--namespace-mode", "cart=eventual", "--request-timeout", "4s"]).await;
+        Stores::start(&["--namespace-mode", "cart=eventual", "--request-timeout", "1m"]).await;
     let old = stores.primary(&[0, 1, 2]).await;
     let mut idle = Vec::new();
     for port in [&stores.data[old], &stores.sentinels[old], &stores.nodes[old]] {
@@ -171,7 +180,7 @@ async fn a_store_that_is_cut_off_sheds_its_strong_clients_and_reports_unknown_ou
     let reply = cart.run("SET k v").await;
     assert!(reply.starts_with("-CLUSTERDOWN region") || reply == "closed", "{reply}");
     replies(&stores.nodes[old], "HELLO 3", "-CLUSTERDOWN").await;
-    replies(&stores.data[old], "SET k v", "-NOQUORUM").await;
+    replies(&stores.data[old], "SET k v", "-LOADING NOQUORUM").await;
     replies(&stores.nodes[stores.primary(&others(old)).await], "SET k v", "+OK").await;
 }
 
@@ -241,4 +250,20 @@ async fn the_cluster_port_shows_one_shard_and_redirects_to_its_primary() {
         connection.write(b"*1\r\n$9999999999\r\n").await;
         assert!(connection.reply().await.starts_with("-ERR Protocol error"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_warns_of_an_address_that_another_announces() {
+    let cluster = Cluster::start(
+        2,
+        &["--resp-cluster-addr", "127.0.0.1:0", "--resp-cluster-advertise-addr", "db.example:1"],
+    )
+    .await;
+    eventually(START, "one of them warns", async || {
+        ensure(
+            (0..2).any(|store| cluster.log(store).contains("also announces db.example:1")),
+            "neither",
+        )
+    })
+    .await;
 }
