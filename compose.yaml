@@ -24,6 +24,8 @@ x-store: &store
     FLAREDB_CLUSTER__BOOTSTRAP_EXPECT: "3"
     # By default, each store would take a quarter of the machine's memory.
     FLAREDB_STORAGE__MEMORY: 512MiB
+    FLAREDB_RESP__SENTINEL_ADDR: 0.0.0.0:26379
+    FLAREDB_RESP__CLUSTER_ADDR: 0.0.0.0:7379
     FLAREDB_TLS__CA: /etc/flaredb/credentials/ca.crt
     FLAREDB_TLS__CERT: /etc/flaredb/store.pem
     FLAREDB_TLS__KEY: /etc/flaredb/store.pem
@@ -44,21 +46,37 @@ services:
       HOSTS: store1,store2,store3,localhost,127.0.0.1
     volumes: ["authority:/var/lib/flaredb", "secrets:/etc/flaredb"]
 
-  # The ports are gRPC, HTTP with the console, and Redis. 6379 stays free for the server that you import from.
+  # The ports are gRPC, HTTP with the console, Redis, Sentinel and Cluster. 6379 stays free for the server that you import from.
+  # The stores announce the published ports, for clients on the host. deploy/container/compose.internal.yaml is for clients in containers.
   store1:
     <<: *store
-    environment: {<<: *environment, FLAREDB_STORE__ZONE: a}
-    ports: ["127.0.0.1:50051:50051", "127.0.0.1:50061:50061", "127.0.0.1:6381:6379"]
+    environment:
+      <<: *environment
+      FLAREDB_STORE__ZONE: a
+      FLAREDB_RESP__ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:6381
+      FLAREDB_RESP__SENTINEL_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:26381
+      FLAREDB_RESP__CLUSTER_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:7381
+    ports: ["127.0.0.1:50051:50051", "127.0.0.1:50061:50061", "127.0.0.1:6381:6379", "127.0.0.1:26381:26379", "127.0.0.1:7381:7379"]
     volumes: ["store1:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
   store2:
     <<: *store
-    environment: {<<: *environment, FLAREDB_STORE__ZONE: b}
-    ports: ["127.0.0.1:50052:50051", "127.0.0.1:50062:50061", "127.0.0.1:6382:6379"]
+    environment:
+      <<: *environment
+      FLAREDB_STORE__ZONE: b
+      FLAREDB_RESP__ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:6382
+      FLAREDB_RESP__SENTINEL_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:26382
+      FLAREDB_RESP__CLUSTER_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:7382
+    ports: ["127.0.0.1:50052:50051", "127.0.0.1:50062:50061", "127.0.0.1:6382:6379", "127.0.0.1:26382:26379", "127.0.0.1:7382:7379"]
     volumes: ["store2:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
   store3:
     <<: *store
-    environment: {<<: *environment, FLAREDB_STORE__ZONE: c}
-    ports: ["127.0.0.1:50053:50051", "127.0.0.1:50063:50061", "127.0.0.1:6383:6379"]
+    environment:
+      <<: *environment
+      FLAREDB_STORE__ZONE: c
+      FLAREDB_RESP__ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:6383
+      FLAREDB_RESP__SENTINEL_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:26383
+      FLAREDB_RESP__CLUSTER_ADVERTISE_ADDR: ${ANNOUNCED_HOST:-127.0.0.1}:7383
+    ports: ["127.0.0.1:50053:50051", "127.0.0.1:50063:50061", "127.0.0.1:6383:6379", "127.0.0.1:26383:26379", "127.0.0.1:7383:7379"]
     volumes: ["store3:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
 
 volumes:

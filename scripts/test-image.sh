@@ -26,14 +26,14 @@ outside() {
   local program
   [[ $(id -u) -eq 0 ]] || skip "needs root"
   "${NAMESPACES[@]}" true 2>/dev/null || skip "namespaces cannot be created (unshare)"
-  for program in podman runc iptables; do have "$program" || want_apt "$program"; done
+  for program in podman runc iptables openssl python3; do have "$program" || want_apt "$program"; done
   for program in netavark aardvark-dns; do has_helper "$program" || want_apt "$program"; done
   have ip || want_apt iproute2
   have curl || want_apt curl
   want_conda docker-compose=5.5.1 docker-compose
   want_conda valkey-server=9.1.0 valkey-server redis-cli
   install_wanted
-  for program in podman runc iptables ip curl docker-compose valkey-server redis-cli; do
+  for program in podman runc iptables ip curl openssl python3 docker-compose valkey-server redis-cli; do
     have "$program" || skip "$program is not installed"
   done
   has_helper netavark && has_helper aardvark-dns || skip "netavark or aardvark-dns is not installed"
@@ -48,6 +48,18 @@ has_helper() { [[ -x /usr/lib/podman/$1 || -x /usr/libexec/podman/$1 ]]; }
 
 # ---- the container engine ---------------------------------------------------------------------------------------
 
+# podman's name server forwards the name of a stopped container, and other queries stall until it gets an answer.
+answer_nxdomain() {
+  python3 - <<'END'
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.1", 53))
+while True:
+    query, client = server.recvfrom(4096)
+    server.sendto(query[:2] + b"\x81\x83" + query[4:], client)
+END
+}
+
 prepare_engine() {
   local dir
   PATH=$PATH:/usr/sbin:/sbin
@@ -55,6 +67,7 @@ prepare_engine() {
   # The machine's name servers are unreachable from here.
   echo 'nameserver 127.0.0.1' >"$work/resolv.conf"
   mount --bind "$work/resolv.conf" /etc/resolv.conf
+  answer_nxdomain &
   # podman keeps state in these, whatever its configuration says.
   for dir in /run /dev/shm /var/lib/containers; do mount --mkdir -t tmpfs tmpfs "$dir"; done
   # The images are large and short-lived.
@@ -86,12 +99,12 @@ network_config_dir = "$work/networks"
 END
 }
 
-# Imports the image localhost/base, with the programs that the Dockerfile and flaredb-secrets use.
+# Imports the image localhost/base, with the programs that the Dockerfile, flaredb-secrets and the checks use.
 assemble_base() {
   local root=$work/base program
   mkdir -p "$root"/{bin,etc}
   mkdir -m 1777 "$root/tmp"
-  for program in sh base64 cat chown head id mkdir mv rm sync; do cp "$(type -P "$program")" "$root/bin/"; done
+  for program in sh base64 cat chown head id mkdir mv openssl rm sync; do cp "$(type -P "$program")" "$root/bin/"; done
   ldd "$root"/bin/* "$binaries"/{rdb-server,flaredb} | grep -oP '/\S+(?= \(0x)' | sort -u | xargs cp --parents -t "$root"
   echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
   tar --create --directory "$root" . | podman import --quiet --change ENV=PATH=/usr/local/bin:/bin - localhost/base >/dev/null
@@ -160,6 +173,46 @@ members() { flaredb member list -o raw | xargs; }
 in_store() { podman exec "flaredb-$1-1" "${@:2}"; }
 secrets() { in_store store1 cat /etc/flaredb/{store.pem,credentials/ca.crt,credentials/root.token} | sha256sum; }
 
+# ask HOST:PORT COMMAND: prints the words of the reply. Unlike redis-cli, openssl verifies the host in the certificate.
+# The caller's array `client` runs openssl with the CA.
+ask() {
+  local verify=-verify_hostname
+  [[ $1 != [0-9]* ]] || verify=-verify_ip
+  printf '%s\r\n' "AUTH $(<credentials/root.token)" "$2" QUIT \
+    | timeout 20 "${client[@]}" -quiet -verify_quiet -ignore_unexpected_eof -verify_return_error $verify "${1%:*}" -connect "$1" \
+    | tr -d '\r' | sed '1d; $d; /^[*$]/d; s/^[+:]//' | paste -s -d ' '
+}
+
+# write_to_primary STORE REDIS SENTINEL CLUSTER: asks the store for the primary on both ports, writes to both answers, and sets `primary`.
+# In the addresses, N stands for a store's number.
+write_to_primary() {
+  local host port
+  read -r host port < <(ask "${3/N/$1}" 'SENTINEL GET-MASTER-ADDR-BY-NAME mymaster')
+  echo "Sentinel announces $host:$port"
+  [[ $host:$port =~ ^${2/N/([123])}$ ]] && primary=${BASH_REMATCH[1]} && prints OK ask "$host:$port" 'SET mode sentinel' || return
+  read -r _ _ host port _ < <(ask "${4/N/$1}" 'CLUSTER SLOTS')
+  echo "Cluster announces $host:$port"
+  [[ $host:$port == "${4/N/$primary}" ]] && prints OK ask "$host:$port" 'SET mode cluster'
+}
+
+# lists_sentinels SENTINEL: whether store 1 announces the other two at that address
+lists_sentinels() {
+  local listed
+  listed=$(ask "${1/N/1}" 'SENTINEL SENTINELS mymaster' | grep -oP '\bip \K\S+ port \d+' | sed 's/ port /:/' | sort)
+  prints "${1/N/2} ${1/N/3}" xargs <<<"$listed"
+}
+
+# fail_over REDIS SENTINEL CLUSTER
+fail_over() {
+  local primary stopped
+  eventually "the primary accepts writes" write_to_primary 1 "$@"
+  eventually "the other Sentinels are listed" lists_sentinels "$2"
+  stopped=$primary
+  docker compose stop "store$stopped"
+  eventually "another primary accepts writes" write_to_primary $((stopped % 3 + 1)) "$@"
+  docker compose up --wait --no-deps "store$stopped"
+}
+
 check_artifacts() {
   local version
   COMPRESSION=1 make --no-print-directory image BUILT="$binaries" DIST="$work/dist" ENGINE=podman BASE=localhost/base ARGS='--quiet --pull=never --layers=false'
@@ -207,12 +260,20 @@ check_first_start() {
 
   prints 401 curl -s -o /dev/null -w '%{http_code}' --cacert credentials/ca.crt https://127.0.0.1:50061/v1/kv/default/greeting
   [[ $(redis-cli --tls --cacert credentials/ca.crt -p 6381 GET greeting) == NOAUTH* ]]
+  [[ $(redis-cli --tls --cacert credentials/ca.crt -p 26381 SENTINEL MASTERS) == NOAUTH* ]]
+  [[ $(redis-cli --tls --cacert credentials/ca.crt -p 7381 CLUSTER SLOTS) == NOAUTH* ]]
   [[ $(redis-cli -p 6381 GET greeting 2>&1) == *TLS* ]]
-  prints '9 127.0.0.1' eval "podman port --all | grep -oP '(?<=-> ).*(?=:)' | uniq -c | xargs"
+  prints '15 127.0.0.1' eval "podman port --all | grep -oP '(?<=-> ).*(?=:)' | uniq -c | xargs"
   prints $'ca.crt\nroot.token' ls credentials
   prints 600 stat -c %a credentials/root.token
   prints '/etc/flaredb/credentials /etc/flaredb/store.pem' in_store store1 sh -c 'echo /etc/flaredb/*'
   ok "they need TLS and a token, are published only on loopback, and lack the CA's key"
+}
+
+check_discovery_from_host() {
+  local client=(openssl s_client -CAfile credentials/ca.crt)
+  fail_over 127.0.0.1:638N 127.0.0.1:2638N 127.0.0.1:738N
+  ok "a client on the host finds the primary through Sentinel and Cluster, and then its successor"
 }
 
 check_lost_volume() {
@@ -228,11 +289,18 @@ check_restart() {
   local before
   before=$(secrets)
   docker compose down
-  docker compose up --wait
+  example "Clients in containers"
   prints "$before" secrets
   prints '1 2 4' members
   prints from-valkey flaredb get greeting
   ok "new containers keep the data, the certificates and the root token"
+}
+
+check_discovery_from_container() {
+  local client=(podman exec --interactive client openssl s_client -CAfile /ca.crt)
+  podman run --detach --tty --name client --network flaredb_default --volume "$PWD/credentials/ca.crt:/ca.crt:ro" localhost/base cat >/dev/null
+  fail_over storeN:6379 storeN:26379 storeN:7379
+  ok "with the override file, a client in a container finds the primary and its successor"
 }
 
 certificate_at() { curl -sS -o /dev/null -w '%{certs}' --cacert credentials/ca.crt "https://127.0.0.1:$1/livez" | sha256sum; }
@@ -280,8 +348,10 @@ inside() {
   check_one_store
   run_health_checks >/dev/null 2>&1 &
   check_first_start
+  check_discovery_from_host
   check_lost_volume
   check_restart
+  check_discovery_from_container
   check_renewal
   check_health
   echo "$me: all checks passed"
