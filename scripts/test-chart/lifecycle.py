@@ -9,12 +9,14 @@ import os
 import secrets
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
 from urllib.error import HTTPError
 
 from control_plane import ControlPlane
+from discovery import Client
 from kubelet import CORE, NAMESPACE, Kubelet
 from support import CHART, TIMEOUT_S, Json, eventually, failure, run
 
@@ -30,6 +32,7 @@ SMALL = {
 SECURE = {
     "tls": {"certManager": {"enabled": True}},
     "auth": {"rootTokenSecret": "root"},
+    "redis": {"sentinel": {"enabled": True, "name": "orders"}, "cluster": {"enabled": True}},
     "spread": {"zones": "required", "nodes": "required"},
     "backup": {"enabled": True, "existingClaim": "backups", "schedule": "0 0 29 2 *"},
     "metrics": {"serviceMonitor": {"enabled": True, "tokenSecret": "monitor"}, "rules": {"enabled": True}},
@@ -56,6 +59,7 @@ class Release:
         self.chart = next((work / "chart").iterdir())
         self.values: Json = {}
         self.keys: set[str] = set()
+        self.redis = Client(self.kubelet.root / "etc/hosts", work / "certs/ca.crt", token=secrets.token_hex())
 
     # ---- the steps ----
 
@@ -69,7 +73,7 @@ class Release:
     def install_again_with_tls_and_auth(self) -> None:
         run("helm", "uninstall", NAME, f"--namespace={NAMESPACE}")
         eventually("the pods are gone", lambda: not self.pods())
-        self.create_secret("root", {"token": secrets.token_hex()})
+        self.create_secret("root", {"token": self.redis.token})
         self.helm("install", **SECURE)
         # What cert-manager would do.
         spec = self.api.call("GET", f"/apis/cert-manager.io/v1/namespaces/{NAMESPACE}/certificates/{NAME}")["spec"]
@@ -81,6 +85,16 @@ class Release:
         self.create_secret(spec["secretName"], {key: (certs / file).read_text() for key, file in files.items()})
         self.check([1, 2, 3])
         assert "token" in failure(lambda: self.flaredb(0, "--token=wrong", "scan"))
+
+    def follow_the_announced_primary(self) -> None:
+        first = eventually("the primary accepts writes", self.write_to_primary)
+        anonymous = replace(self.redis, token="")
+        assert "NOAUTH" in failure(lambda: anonymous.sentinel_primary(self.service("sentinel"), "orders"))
+        assert "NOAUTH" in failure(lambda: anonymous.cluster_primary(self.service("redis-cluster")))
+        self.stop(int(first.split(".")[0].split("-")[-1]))
+        assert eventually("another primary accepts writes", self.write_to_primary) != first
+        self.kubelet.held.clear()
+        self.check([1, 2, 3])
 
     def spread_and_limit_evictions(self) -> None:
         assert {it["spec"]["nodeName"][0] for it in self.pods()} == set("abc")
@@ -187,6 +201,7 @@ class Release:
         staying = [store for store, ordinal in self.members().items() if ordinal == 0]
         self.helm("upgrade", replicas=1)
         self.check(staying)
+        eventually("the last store is the primary", self.write_to_primary)
 
     # ---- actions and observations ----
 
@@ -200,6 +215,24 @@ class Release:
         store = f"--endpoints={NAME}-{ordinal}.{NAME}-stores.{NAMESPACE}.svc.cluster.local:50051"
         pod = self.kubelet.pod(f"{NAME}-{ordinal}")
         return run(*pod.enter, "flaredb", store, "--timeout=60s", *arguments, stdin=stdin)
+
+    def service(self, port_name: str) -> tuple[str, int]:
+        """Returns the address of a port of the client service."""
+        ports = self.api.call("GET", f"{CORE}/services/{NAME}")["spec"]["ports"]
+        [port] = [it for it in ports if it["name"] == port_name]
+        targets = {it["name"]: it["containerPort"] for it in self.kubelet.pod(f"{NAME}-0").container["ports"]}
+        assert targets[port["targetPort"]] == port["port"]
+        return f"{NAME}.{NAMESPACE}.svc.cluster.local", port["port"]
+
+    def write_to_primary(self) -> str | None:
+        """Writes to the addresses that the Sentinel and Cluster ports announce. Returns their host if they agree."""
+        by_sentinel = self.redis.sentinel_primary(self.service("sentinel"), "orders")
+        by_cluster = self.redis.cluster_primary(self.service("redis-cluster"))
+        assert (by_sentinel[1], by_cluster[1]) == (6379, 7379)
+        for address in [by_sentinel, by_cluster]:
+            # `check` expects the same keys in both namespaces, so this adds none.
+            assert self.redis.call(address, "SET key-0 key-0") == ["OK"]
+        return by_sentinel[0] if by_sentinel[0] == by_cluster[0] else None
 
     def create_secret(self, name: str, data: dict[str, str]) -> None:
         encoded = {key: base64.b64encode(value.encode()).decode() for key, value in data.items()}
@@ -287,6 +320,7 @@ def main() -> None:
         for step in [
             release.install_with_the_defaults,
             release.install_again_with_tls_and_auth,
+            release.follow_the_announced_primary,
             release.spread_and_limit_evictions,
             release.lose_a_volume,
             release.upgrade_one_store_at_a_time,

@@ -12,7 +12,8 @@ from support import CHART, REPOSITORY, CommandError, run
 RULES = "metrics.serviceMonitor.enabled=true,metrics.rules.enabled=true"
 EVERYTHING = (
     f"{RULES},metrics.serviceMonitor.tokenSecret=monitor,tls.certManager.enabled=true,auth.rootTokenSecret=root,"
-    "backup.enabled=true,backup.s3=s3://bucket/prefix/,backup.envSecret=aws,ipv6=true,image.pullSecrets={registry}"
+    "backup.enabled=true,backup.s3=s3://bucket/prefix/,backup.envSecret=aws,ipv6=true,image.pullSecrets={registry},"
+    "redis.sentinel.enabled=true,redis.sentinel.anonymous=true,redis.cluster.enabled=true"
 )
 
 
@@ -41,6 +42,8 @@ class Rendering(unittest.TestCase):
             ("persistence.size=10GB", "size"),
             ("spread.zones=always", "zones"),
             ("zone.byOrdinal={a b}", "byOrdinal"),
+            ("redis.sentinel.name=a b", "name"),
+            ("redis.enabled=false,redis.sentinel.enabled=true", "set redis.enabled"),
             ("auth.rootTokenSecret=root", "needs TLS"),
             ("tls.secretName=tls,tls.certManager.enabled=true", "not both"),
             ("backup.enabled=true", "one destination"),
@@ -54,6 +57,13 @@ class Rendering(unittest.TestCase):
     def test_any_user_removes_the_ids_from_every_pod(self) -> None:
         self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 3)
         self.assertNotIn(": 10001", render(f"{EVERYTHING},anyUser=true"))
+
+    def test_discovery_is_optional(self) -> None:
+        self.assertIn("--sentinel-anonymous=true", render(EVERYTHING))
+        # `helm upgrade --reuse-values` from chart 0.3.0 leaves these keys out.
+        for values in ["replicas=3", "redis.sentinel=null,redis.cluster=null"]:
+            self.assertNotRegex(render(values), "sentinel|resp-cluster|redis-cluster")
+        self.assertNotIn("--sentinel-name", render("redis.sentinel.enabled=true,redis.sentinel.name=null"))
 
     def test_the_longest_release_name_fits_a_cron_job(self) -> None:
         name = re.findall(r"(?m)^  name: (.*)", render(EVERYTHING, "backup", release="x" * 53))[0]

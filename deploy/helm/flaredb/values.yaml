@@ -57,6 +57,17 @@ service:
 redis:
   # Serve the Redis protocol on port 6379.
   enabled: true
+  # Both of these announce the name of the primary's pod, so that clients fail over by themselves.
+  sentinel:
+    # Answer as a Sentinel on port 26379.
+    enabled: false
+    # The name that clients ask for.
+    name: mymaster
+    # With auth: whether discovery works without a token.
+    anonymous: false
+  cluster:
+    # Serve Redis Cluster clients on port 7379.
+    enabled: false
 
 # Set secretName or certManager.enabled to require TLS on every port.
 tls:

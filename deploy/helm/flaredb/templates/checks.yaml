@@ -9,6 +9,10 @@
 {{- fail "auth.rootTokenSecret needs TLS: set tls.secretName or tls.certManager.enabled" -}}
 {{- end -}}
 
+{{- if and (.Values.redis.sentinel).enabled (not .Values.redis.enabled) -}}
+{{- fail "Sentinel announces the Redis port: set redis.enabled" -}}
+{{- end -}}
+
 {{- if and .Values.backup.enabled (eq (empty .Values.backup.s3) (empty .Values.backup.existingClaim)) -}}
 {{- fail "a backup needs one destination: set either backup.s3 or backup.existingClaim" -}}
 {{- end -}}

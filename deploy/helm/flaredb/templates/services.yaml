@@ -4,6 +4,12 @@
 {{- if .Values.redis.enabled }}
 - {name: redis, port: 6379, targetPort: redis}
 {{- end }}
+{{- if (.Values.redis.sentinel).enabled }}
+- {name: sentinel, port: 26379, targetPort: sentinel}
+{{- end }}
+{{- if (.Values.redis.cluster).enabled }}
+- {name: redis-cluster, port: 7379, targetPort: redis-cluster}
+{{- end }}
 {{- end -}}
 # For clients: routes to the ready stores.
 apiVersion: v1

@@ -63,6 +63,19 @@ spec:
             {{- if .Values.redis.enabled }}
             - "--resp-addr={{ $any }}:6379"
             {{- end }}
+            {{- /* Both announce the host of --advertise-addr. Values reused from chart 0.3.0 lack their keys. */}}
+            {{- if (.Values.redis.sentinel).enabled }}
+            - "--sentinel-addr={{ $any }}:26379"
+            {{- with .Values.redis.sentinel.name }}
+            - --sentinel-name={{ . }}
+            {{- end }}
+            {{- if .Values.redis.sentinel.anonymous }}
+            - --sentinel-anonymous=true
+            {{- end }}
+            {{- end }}
+            {{- if (.Values.redis.cluster).enabled }}
+            - "--resp-cluster-addr={{ $any }}:7379"
+            {{- end }}
             {{- if .Values.replaceLost }}
             - --replace-lost
             {{- end }}
@@ -107,6 +120,12 @@ spec:
             - {name: http, containerPort: 50061}
             {{- if .Values.redis.enabled }}
             - {name: redis, containerPort: 6379}
+            {{- end }}
+            {{- if (.Values.redis.sentinel).enabled }}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
+            {{- if (.Values.redis.cluster).enabled }}
+            - {name: redis-cluster, containerPort: 7379}
             {{- end }}
           # Opening a large database can take minutes.
           startupProbe:
