@@ -26,14 +26,14 @@ outside() {
   local program
   [[ $(id -u) -eq 0 ]] || skip "needs root"
   "${NAMESPACES[@]}" true 2>/dev/null || skip "namespaces cannot be created (unshare)"
-  for program in podman runc iptables openssl python3; do have "$program" || want_apt "$program"; done
+  for program in podman runc iptables openssl; do have "$program" || want_apt "$program"; done
   for program in netavark aardvark-dns; do has_helper "$program" || want_apt "$program"; done
   have ip || want_apt iproute2
   have curl || want_apt curl
   want_conda docker-compose=5.5.1 docker-compose
   want_conda valkey-server=9.1.0 valkey-server redis-cli
   install_wanted
-  for program in podman runc iptables ip curl openssl python3 docker-compose valkey-server redis-cli; do
+  for program in podman runc iptables ip curl openssl docker-compose valkey-server redis-cli; do
     have "$program" || skip "$program is not installed"
   done
   has_helper netavark && has_helper aardvark-dns || skip "netavark or aardvark-dns is not installed"
@@ -48,18 +48,6 @@ has_helper() { [[ -x /usr/lib/podman/$1 || -x /usr/libexec/podman/$1 ]]; }
 
 # ---- the container engine ---------------------------------------------------------------------------------------
 
-# podman's name server forwards the name of a stopped container, and other queries stall until it gets an answer.
-answer_nxdomain() {
-  python3 - <<'END'
-import socket
-server = socket.socket(type=socket.SOCK_DGRAM)
-server.bind(("127.0.0.1", 53))
-while True:
-    query, client = server.recvfrom(4096)
-    server.sendto(query[:2] + b"\x81\x83" + query[4:], client)
-END
-}
-
 prepare_engine() {
   local dir
   PATH=$PATH:/usr/sbin:/sbin
@@ -67,7 +55,6 @@ prepare_engine() {
   # The machine's name servers are unreachable from here.
   echo 'nameserver 127.0.0.1' >"$work/resolv.conf"
   mount --bind "$work/resolv.conf" /etc/resolv.conf
-  answer_nxdomain &
   # podman keeps state in these, whatever its configuration says.
   for dir in /run /dev/shm /var/lib/containers; do mount --mkdir -t tmpfs tmpfs "$dir"; done
   # The images are large and short-lived.
@@ -116,6 +103,15 @@ run_health_checks() {
   while sleep 0.5; do
     for container in $(podman ps --quiet --filter health=starting); do podman healthcheck run "$container" || true; done
   done
+}
+
+# Unless its MAC address is set, a bridge takes that of a port. When that container stops, the others cannot reach podman's
+# name server until their ARP entries expire.
+pin_bridge_address() {
+  local bridge
+  bridge=$(podman network inspect --format '{{.NetworkInterface}}' flaredb_default)
+  echo 1 >"/proc/sys/net/ipv4/conf/$bridge/arp_notify"
+  ip link set "$bridge" address 02:00:00:00:00:01
 }
 
 # The examples say `docker`.
@@ -205,6 +201,7 @@ lists_sentinels() {
 # fail_over REDIS SENTINEL CLUSTER
 fail_over() {
   local primary stopped
+  pin_bridge_address
   eventually "the primary accepts writes" write_to_primary 1 "$@"
   eventually "the other Sentinels are listed" lists_sentinels "$2"
   stopped=$primary
