@@ -9,16 +9,8 @@ use std::time::Duration;
 
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
 /// With these, a busy machine does not move the primary.
-const STEADY: &[&str] = &[
-    "--election-min",
-    "1s",
-    "--election-max",
-    "2s",
-    "--quorum-timeout",
-    "10s",
-    "--request-timeout",
-    "20s",
-];
+const STEADY: &[&str] =
+    &["--election-min=500ms", "--election-max=1s", "--quorum-timeout=5s", "--request-timeout=1m"];
 
 struct Stores {
     cluster: Cluster,
@@ -42,7 +34,7 @@ async fn replies(port: &Port, command: &str, wanted: &str) {
 
 impl Stores {
     async fn start(args: &[&str]) -> Stores {
-        let mut cluster = Cluster::prepare(3, args);
+        let mut cluster = Cluster::prepare(3, &[STEADY, args].concat());
         let [data, sentinels, nodes] = DISCOVERY_FLAGS.map(|flag| add_ports_as(&mut cluster, flag));
         cluster.add_mesh(Duration::ZERO).await;
         cluster.start_all().await.unwrap();
@@ -77,7 +69,7 @@ fn others(store: usize) -> [usize; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_is_published_moves_the_clients_and_is_not_undone() {
-    let mut stores = Stores::start(STEADY).await;
+    let mut stores = Stores::start(&[]).await;
     let old = stores.primary(&[0, 1, 2]).await;
     let (mut client, mut sentinel) =
         (connect(&stores.data[old]).await, connect(&stores.sentinels[old]).await);
@@ -153,8 +145,7 @@ async fn a_stopping_store_sheds_its_clients_while_it_still_runs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_cut_off_sheds_its_strong_clients_and_reports_unknown_outcomes() {
-    let stores =
-        Stores::start(&["--namespace-mode", "cart=eventual", "--request-timeout", "1m"]).await;
+    let stores = Stores::start(&["--namespace-mode", "cart=eventual"]).await;
     let old = stores.primary(&[0, 1, 2]).await;
     let mut idle = Vec::new();
     for port in [&stores.data[old], &stores.sentinels[old], &stores.nodes[old]] {
@@ -201,7 +192,7 @@ async fn an_eventual_database_0_has_a_primary_on_each_side_of_a_partition() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_port_shows_one_shard_and_redirects_to_its_primary() {
-    let stores = Stores::start(STEADY).await;
+    let stores = Stores::start(&[]).await;
     let at = stores.primary(&[0, 1, 2]).await;
     let (address, other) = (stores.nodes[at].addr(), others(at)[0]);
     let (mut primary, mut replica) =
