@@ -5,6 +5,7 @@ use crate::node::Node;
 use crate::ports::Port;
 use crate::proxy::{self, Link};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -13,7 +14,8 @@ use tokio::task::JoinSet;
 /// The proxies of a cluster. Client traffic does not pass through them.
 #[derive(Default)]
 pub struct Mesh {
-    links: BTreeMap<(usize, usize), (Port, watch::Sender<bool>)>,
+    links: BTreeMap<(usize, usize), watch::Sender<bool>>,
+    ports: Vec<Port>,
     tasks: JoinSet<()>,
 }
 
@@ -32,11 +34,40 @@ impl Mesh {
                 let (control, blocked) = watch::channel(false);
                 mesh.tasks.spawn(proxy::serve(listener, addrs[to], Link { delay, blocked }));
                 peers[to] = port.addr();
-                mesh.links.insert((from, to), (port, control));
+                mesh.links.insert((from, to), control);
+                mesh.ports.push(port);
             }
             node.set_peers(&peers);
         }
         Ok(mesh)
+    }
+
+    /// Starts proxies for servers that give all their peers the same address, as Valkey does. Each node must announce its
+    /// [`Mesh::host`], where both of its ports are proxied, and connect from it. Needs Linux's loopback range.
+    pub async fn by_source(nodes: &[Node]) -> Result<Mesh, Error> {
+        let mut mesh = Mesh::default();
+        for (to, node) in nodes.iter().enumerate() {
+            let mut links = BTreeMap::new();
+            for from in 0..nodes.len() {
+                let (control, blocked) = watch::channel(false);
+                links.insert(Mesh::host(from), Link { delay: Duration::ZERO, blocked });
+                mesh.links.insert((from, to), control);
+            }
+            for target in [node.addr(), node.http_addr()] {
+                let listener = TcpListener::bind((Mesh::host(to), target.port()))
+                    .await
+                    .map_err(|error| Error::because("cannot start a proxy", error))?;
+                let links = links.clone();
+                let link_from = move |source| links.get(&source).cloned();
+                mesh.tasks.spawn(proxy::serve_by_source(listener, target, link_from));
+            }
+        }
+        Ok(mesh)
+    }
+
+    /// A node's own loopback address in [`Mesh::by_source`].
+    pub fn host(node: usize) -> IpAddr {
+        IpAddr::from([127, 0, 0, 2 + node as u8])
     }
 
     /// Partitions a store from all others.
@@ -71,7 +102,7 @@ impl Mesh {
     }
 
     fn set(&self, blocked: bool, which: impl Fn(usize, usize) -> bool) {
-        for ((from, to), (_, control)) in &self.links {
+        for ((from, to), control) in &self.links {
             if which(*from, *to) {
                 control.send_replace(blocked);
             }

@@ -5,7 +5,7 @@
 //! arrives once the link reopens, as it would after TCP retransmission.
 
 use bytes::{Bytes, BytesMut};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -29,8 +29,19 @@ pub struct Link {
 
 /// Forwards every connection on `listener` to `target`, until cancelled.
 pub async fn serve(listener: TcpListener, target: SocketAddr, link: Link) {
-    while let Ok((inbound, _)) = listener.accept().await {
-        let link = link.clone();
+    serve_by_source(listener, target, |_| Some(link.clone())).await;
+}
+
+/// Like [`serve`], with a link for each source address. A connection without a link is closed.
+pub(crate) async fn serve_by_source(
+    listener: TcpListener,
+    target: SocketAddr,
+    link_from: impl Fn(IpAddr) -> Option<Link>,
+) {
+    while let Ok((inbound, source)) = listener.accept().await {
+        let Some(link) = link_from(source.ip()) else {
+            continue;
+        };
         tokio::spawn(async move {
             // An error just ends the connection, as it would without the proxy.
             let _ = forward(inbound, target, link).await;
