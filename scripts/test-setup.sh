@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs the tools of `make test`, and reports the tests that will be skipped. See scripts/install.sh.
+# With --failover, installs only those of `make bench-failover`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -9,6 +10,36 @@ me=test-setup
 
 mapfile -t python_clients < <(cat examples/python/requirements.txt testing/e2e/tests/redis_clients/requirements.txt)
 mapfile -t node_clients < <(node_example_packages)
+
+want_valkey_and_redis_py() {
+  want_conda valkey-server=9.1.0 valkey-server valkey-cli valkey-benchmark redis-cli redis-benchmark
+  want_pypi python-redis "${python_clients[@]}"
+}
+
+want_haproxy() {
+  if can_apt; then
+    want "haproxy from Debian's package, in $tools" with_fresh_lists unpack_haproxy
+  else
+    plan_unavailable+=("haproxy (Debian: haproxy)")
+  fi
+}
+
+# Unlike want_unpacked, this also extracts the libraries that the system lacks.
+unpack_haproxy() (
+  dir=$tools/haproxy
+  mapfile -t packages < <(apt-get install --no-install-recommends --simulate haproxy | sed -n 's/^Inst \([^ ]*\) (.*/\1/p')
+  ((${#packages[@]})) && mkdir -p "$dir" "$tools/bin" && cd "$dir" || exit 1
+  timeout --foreground 120s apt-get download -qq "${packages[@]}" >/dev/null || exit 1
+  for package in ./*.deb; do dpkg-deb -x "$package" . && rm "$package" || exit 1; done
+  libraries=("$dir"/usr/lib/*-linux-*)
+  launcher haproxy env "LD_LIBRARY_PATH=${libraries[0]}:$dir/usr/lib" "$dir/usr/sbin/haproxy"
+)
+
+if [[ ${1:-} == --failover ]]; then
+  want_valkey_and_redis_py
+  install_wanted
+  exit
+fi
 
 want_toolchain
 want_conda cargo-nextest=0.9.132 cargo-nextest
@@ -25,8 +56,8 @@ have openssl || want_apt openssl
 want_conda grpcurl=1.9.3 grpcurl
 want_conda grpcio=1.83.1 python=python-grpcio
 # The Redis protocol.
-want_conda valkey-server=9.1.0 valkey-server valkey-cli valkey-benchmark redis-cli redis-benchmark
-want_pypi python-redis "${python_clients[@]}"
+want_valkey_and_redis_py
+have haproxy || want_haproxy
 want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
   express-session@1.19.0 connect-redis@9.0.0 redis@6.4.0
 # The web console. The headless shell needs less CPU time than the full browser.
@@ -45,9 +76,10 @@ have grpcurl || skipped "grpcurl is not tested" "it is not installed"
 have python-grpcio || skipped "Python's grpcio is not tested" "it is not installed"
 have valkey-server && have redis-cli \
   || skipped "replies are not compared with Valkey's, and redis-cli and redis-benchmark are not tested" "Valkey is not installed"
-have python-redis || skipped "redis-py, Django, django-redis, limits, Celery, RQ, the Python examples and failover through redis-py are not tested" \
+have python-redis || skipped "redis-py, valkey-glide, Django, django-redis, limits, Celery, RQ, the Python examples and failover through redis-py are not tested" \
   "the Python packages are not installed (they need Python 3.10 with venv)"
-have node-ioredis || skipped "ioredis, BullMQ, socket.io, connect-redis, the Node example and job queues under failover are not tested" \
+have node-ioredis || skipped "ioredis, node-redis, BullMQ, socket.io, connect-redis, the Node example and job queues under failover are not tested" \
   "the Node.js packages are not installed (they need Node.js 20 and npm)"
+have haproxy || skipped "the HAProxy configuration is not tested" "HAProxy is not installed"
 have node-playwright || skipped "the web console is not tested in a browser" \
   "Chromium or Playwright is not installed (Playwright needs Node.js 20 and npm)"
