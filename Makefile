@@ -2,15 +2,15 @@
 #
 #   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
 #   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
-#   release     what users run: install, deb, deb-test, dist, image, bench
+#   release     what users run: install, deb, deb-test, dist, image, cluster, bench, bench-failover
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install uninstall up down demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down cluster demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
-.PHONY: dist image image-test chart-test scale-test
+.PHONY: dist image image-test chart-test scale-test bench-failover
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -31,8 +31,8 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, api-check, chaos, fuzz-parsers and image'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, chaos, fuzz-parsers and image'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
@@ -56,6 +56,9 @@ up: build ## start one unoptimized store in the background, with data in ./data
 
 down: ## stop that store
 	@scripts/down.sh
+
+cluster: release ## run three local stores with Sentinel and Cluster ports, until Ctrl-C
+	scripts/cluster.sh
 
 demo: ## run three stores, inject faults, and check that no write is lost
 	$(call build,$(optimized) --workspace --bin flaredb)
@@ -87,6 +90,11 @@ fix: setup ## format the code and apply clippy's fixes
 bench: release ## benchmark the release build against etcd, Kvrocks and Valkey
 	$(call build,$(release_flags) --bin rdb-bench)
 	scripts/bench.sh "$(release_bin)/rdb-bench" $(ARGS)
+
+bench-failover: release ## measure a Redis client's lost writes and pauses in a failover, beside Valkey
+	$(call build,$(release_flags) --bin rdb-bench)
+	@scripts/test-setup.sh --failover
+	"$(release_bin)/rdb-bench" redis-failover $(ARGS)
 
 bench-heal: release chaos-build ## time the healing of a partition with 1M divergent keys a side
 	"$(bin)/rdb-chaos" heal $(if $(findstring --rdb-server,$(ARGS)),,--rdb-server "$(release_bin)/rdb-server") $(ARGS)

@@ -33,10 +33,10 @@ scripts/check-setup.sh
 
 step "Python (ruff, mypy)"
 if have python-lint; then
-  python=(--no-cache --config .config/ruff.toml examples testing/e2e/tests/redis_clients scripts/test-chart)
+  python=(--no-cache --config .config/ruff.toml examples testing/bench testing/e2e/tests/redis_clients scripts/test-chart)
   python-lint -m ruff check "${python[@]}"
   python-lint -m ruff format --check "${python[@]}"
-  python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python scripts/test-chart
+  python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python testing/bench/*.py scripts/test-chart
 else
   skipped "the Python programs were not checked" "Ruff and mypy are not installed (scripts/verify-setup.sh)"
 fi

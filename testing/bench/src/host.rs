@@ -18,6 +18,7 @@ pub(crate) fn find_or_report(program: &str) -> Option<PathBuf> {
         let how = match program {
             "etcd" => "apt-get install etcd-server",
             "node-ioredis" => "Node.js with BullMQ, from scripts/test-setup.sh",
+            "python-redis" => "Python with redis-py, which make bench-failover fetches",
             "kvrocks" => {
                 "conda-forge's kvrocks, which make bench fetches if micromamba is installed"
             }

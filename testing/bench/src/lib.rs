@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`suite`] | the default run and its sections |
 //! | [`eventual`], [`failover`], [`switching`] | eventual writes and their delay, failover time, mode switch pauses |
+//! | [`redis_failover`] | lost writes and pauses of Sentinel and Cluster clients, beside Valkey |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
 //! | [`import`] | the rate of an import from Valkey |
@@ -34,6 +35,7 @@ pub mod import;
 pub mod memory;
 mod plot;
 mod record;
+pub mod redis_failover;
 mod report;
 mod resp;
 pub mod scale;

@@ -7,7 +7,8 @@
 
 use clap::Parser;
 use rdb_bench::{
-    backup, churn, console, eventual, failover, import, memory, scale, suite, switching,
+    backup, churn, console, eventual, failover, import, memory, redis_failover, scale, suite,
+    switching,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -53,6 +54,11 @@ enum Command {
     Import(import::Args),
     /// Measure the peak memory of one store under a budget, and its restart after kill -9
     Memory(memory::Args),
+    /// Measure the writes that redis-py loses, and its longest pause, when the primary fails
+    ///
+    /// Compares FlareDB and Valkey, each with Sentinel and with Cluster. make bench-failover installs
+    /// redis-py and Valkey. Exits with 1 if FlareDB loses an acknowledged write.
+    RedisFailover(redis_failover::Args),
     /// Measure each store's work in clusters of 3, 6 and 9 stores, idle replicas, splits and moves
     ///
     /// FlareDB only, with placement enabled. Network bytes need ss, from iproute2.
@@ -88,6 +94,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Failover(args)) => failover::measure(args).await,
         Some(Command::Import(args)) => import::measure(args, print).await,
         Some(Command::Memory(args)) => memory::measure(args, print).await,
+        Some(Command::RedisFailover(args)) => redis_failover::measure(args).await,
         Some(Command::Scale(args)) => scale::measure(args).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
