@@ -3,6 +3,7 @@
 mod applications;
 mod command_line;
 mod failover;
+mod haproxy;
 mod libraries;
 mod partition;
 #[path = "../../../examples/rust/shop.rs"]
@@ -15,9 +16,9 @@ use rdb_e2e::tool::{TIMEOUT, Tool};
 use rdb_testkit::ports::Port;
 use std::time::Duration;
 
-/// A Python that can import redis-py, Django, django-redis, limits, Celery and RQ.
+/// A Python that can import redis-py, valkey-glide, Django, django-redis, limits, Celery and RQ.
 const PYTHON: &str = "python-redis";
-/// A Node.js that can require ioredis, BullMQ, socket.io, express-session and connect-redis.
+/// A Node.js that can require ioredis, node-redis, BullMQ, socket.io, express-session and connect-redis.
 const NODE: &str = "node-ioredis";
 
 /// Three stores that serve the Redis protocol. Database 1 is the eventual namespace `cart`.
