@@ -2,6 +2,7 @@
 
 mod applications;
 mod command_line;
+mod discovery;
 mod failover;
 mod haproxy;
 mod libraries;
@@ -9,6 +10,7 @@ mod partition;
 #[path = "../../../examples/rust/shop.rs"]
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
 mod shop;
+mod workload;
 
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp;

@@ -3,15 +3,14 @@
 //! Invariant: `acknowledged <= counter <= acknowledged + unknown`, for both counters of
 //! `failover.py`. `queues.js` checks its own invariants. `FAILOVER_ROUNDS=n` repeats the faults.
 
-use super::{NODE, PYTHON, Stores, TIMEOUT, Tool};
+use super::workload::Workload;
+use super::{NODE, PYTHON, Stores, Tool};
 use rdb_e2e::cluster::{DATA, START};
 use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout};
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// Shorter than the client's timeout, so that the client gets the isolated store's errors.
@@ -23,7 +22,7 @@ async fn counters_and_locks_survive_a_leader_kill_and_a_partition() {
         return;
     };
     let mut stores = Stores::start(&SHORT_TIMEOUT).await;
-    let mut workload = Workload::start(&python, "failover.py", &stores);
+    let mut workload = Workload::start(&python, "failover.py", &stores.urls_from(0));
     inject_faults(&mut stores, &mut workload, "counter").await;
 
     for (key, outcomes) in workload.stop().await {
@@ -50,7 +49,7 @@ async fn job_queues_survive_a_leader_kill_and_a_partition() {
         return;
     };
     let mut stores = Stores::start(&SHORT_TIMEOUT).await;
-    let mut workload = Workload::start(&node, "queues.js", &stores);
+    let mut workload = Workload::start(&node, "queues.js", &stores.urls_from(0));
     inject_faults(&mut stores, &mut workload, "RPUSH").await;
     for (operation, outcomes) in workload.stop().await {
         println!("{operation}: {outcomes:?}");
@@ -58,7 +57,7 @@ async fn job_queues_survive_a_leader_kill_and_a_partition() {
 }
 
 /// Kills the leader, then isolates the next one until it has rejected the operation `write`.
-async fn inject_faults(stores: &mut Stores, workload: &mut Workload, write: &str) {
+async fn inject_faults(stores: &mut Stores, workload: &mut Workload<Report>, write: &str) {
     let rounds: u32 = std::env::var("FAILOVER_ROUNDS").map_or(1, |it| it.parse().unwrap());
     let others = |store| Vec::from_iter(ALL.into_iter().filter(|it| *it != store));
     workload.progresses("at the start", &ALL).await;
@@ -97,20 +96,7 @@ struct Outcomes {
 /// The outcomes by operation and store.
 type Report = BTreeMap<String, [Outcomes; 3]>;
 
-struct Workload {
-    child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
-}
-
-impl Workload {
-    fn start(interpreter: &Tool, file: &str, stores: &Stores) -> Workload {
-        let mut command =
-            interpreter.command(&[&format!("testing/e2e/tests/redis_clients/{file}")]);
-        let mut child = command.args(stores.urls_from(0)).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Workload { child, lines }
-    }
-
+impl Workload<Report> {
     /// Waits until each of these stores has acknowledged more operations of every kind.
     async fn progresses(&mut self, when: &str, stores: &[usize]) {
         let before = self.report().await;
@@ -125,24 +111,5 @@ impl Workload {
             ensure(now.keys().all(has_grown), format!("{before:?}, then {now:?}"))
         })
         .await;
-    }
-
-    async fn report(&mut self) -> Report {
-        let stdin = self.child.stdin.as_mut().unwrap();
-        stdin.write_all(b"\n").await.unwrap();
-        self.read().await
-    }
-
-    async fn stop(mut self) -> Report {
-        drop(self.child.stdin.take());
-        let report = self.read().await;
-        assert!(self.child.wait().await.unwrap().success());
-        report
-    }
-
-    async fn read(&mut self) -> Report {
-        let line = tokio::time::timeout(TIMEOUT, self.lines.next_line()).await;
-        let line = line.expect("the workload answers").unwrap();
-        serde_json::from_str(&line.expect("the workload failed: see its stderr")).unwrap()
     }
 }
