@@ -12,7 +12,7 @@ const { createCluster, createSentinel } = require("redis");
 const { eventually } = require("./support.js");
 
 const PAUSE_MS = 100;
-// Only a timeout or a Sentinel's event makes a client leave a frozen store.
+// Only a timeout makes a client leave a frozen store.
 const SILENCE_MS = 1000;
 const addresses = (ports) => ports.split(",").map((port) => ({ host: "127.0.0.1", port: Number(port) }));
 const [sentinels, seeds] = process.argv.slice(2).map(addresses);
@@ -20,7 +20,8 @@ const report = {};
 const ignore = () => {};
 let isRunning = true;
 
-const ioredisSentinel = { name: "mymaster", sentinels, sentinelCommandTimeout: SILENCE_MS, failoverDetector: true };
+// failoverDetector is no substitute for socketTimeout: it misses the events of a Sentinel that has just restarted.
+const ioredisSentinel = { name: "mymaster", sentinels, sentinelCommandTimeout: SILENCE_MS, socketTimeout: SILENCE_MS };
 const nodeRedisOptions = {
   // The socket's timeout counts idle time, and by default it ends the reconnecting.
   socket: { socketTimeout: SILENCE_MS, reconnectStrategy: () => PAUSE_MS },
@@ -67,11 +68,12 @@ async function nodeRedis(name, create) {
 
 /** Every acknowledged job must complete. */
 function bullmq() {
-  const connection = { ...ioredisSentinel, maxRetriesPerRequest: null, retryStrategy: () => PAUSE_MS };
+  // The timeout must exceed drainDelay, the seconds for which the worker blocks.
+  const connection = { ...ioredisSentinel, socketTimeout: 2 * SILENCE_MS, maxRetriesPerRequest: null, retryStrategy: () => PAUSE_MS };
   const queue = new Queue("jobs", { connection }).on("error", ignore);
   const recovery = { lockDuration: 5000, stalledInterval: 2000, maxStalledCount: 1000, runRetryDelay: 500 };
   const counts = outcomes("BullMQ worker");
-  new Worker("jobs", async () => {}, { connection, ...recovery })
+  new Worker("jobs", async () => {}, { connection, drainDelay: 1, ...recovery })
     .on("completed", () => (counts.acknowledged += 1))
     .on("error", (error) => fail(counts, error));
   const completed = async () => (await queue.getJobCountByTypes("waiting", "active")) === 0 && queue.getRanges(["completed"], 0, -1);
