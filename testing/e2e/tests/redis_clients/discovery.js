@@ -24,8 +24,9 @@ let isRunning = true;
 const ioredisSentinel = { name: "mymaster", sentinels, sentinelCommandTimeout: SILENCE_MS, socketTimeout: SILENCE_MS };
 const nodeRedisOptions = {
   // The socket's timeout counts idle time, and by default it ends the reconnecting.
-  socket: { socketTimeout: SILENCE_MS, reconnectStrategy: () => PAUSE_MS },
-  pingInterval: SILENCE_MS / 2,
+  // On a busy machine a rediscovery blocks the event loop for a second. A timeout during that starts another, forever.
+  socket: { socketTimeout: 3 * SILENCE_MS, reconnectStrategy: () => PAUSE_MS },
+  pingInterval: SILENCE_MS / 4,
 };
 
 function outcomes(name) {
