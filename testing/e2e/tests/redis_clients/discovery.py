@@ -158,7 +158,7 @@ def celery_tasks() -> Writer:
 def celery_backlog() -> Writer:
     """Queues tasks that no worker takes, so all of them must remain.
 
-    A consumed queue cannot show that. On any server, Celery loses a task if its connection breaks just after BRPOP.
+    A consumed queue cannot show that: the worker records a task only after BRPOP, and drops it if that write fails.
     """
 
     def read() -> list[int]:
