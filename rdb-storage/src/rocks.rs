@@ -55,6 +55,7 @@ pub(crate) use self::base::read_position;
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
 pub use self::scaling::Scaling;
+pub use self::view::skipped_on_thread;
 use self::{
     free_space::Allowance,
     id_filter::IdFilters,
@@ -74,7 +75,7 @@ use crate::{
 pub struct RocksEngine {
     database: Arc<Database>,
     reads: PointReads,
-    records: RecordCache,
+    records: Arc<RecordCache>,
     ids: IdFilters,
     /// Keeps `records` and `ids` in step with the database.
     writer: parking_lot::Mutex<()>,
@@ -167,7 +168,7 @@ impl RocksEngine {
         let spare_disk_bytes = options.spare_disk_bytes;
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
-        let records = RecordCache::new(options.record_cache_bytes);
+        let records = Arc::new(RecordCache::new(options.record_cache_bytes));
         let ids = IdFilters::new(cache_bytes + options.record_cache_bytes);
         let mut settings =
             options::Settings::new(options, scaling).map_err(|error| opening(&error))?;
@@ -400,7 +401,7 @@ impl Engine for RocksEngine {
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        Arc::new(RocksSnapshot::new(Arc::clone(&self.database)))
+        Arc::new(RocksSnapshot::new(Arc::clone(&self.database), Arc::clone(&self.records)))
     }
 
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {

@@ -1,7 +1,7 @@
 //! A bounded write-through cache of the latest rows of [`Family::Data`](crate::Family::Data).
 //!
 //! It serves gets, and the read that precedes each write, with one hash lookup. It also remembers keys that a read found
-//! absent. Scans and snapshots do not use it.
+//! absent. A snapshot uses the rows that have not changed since it was taken. Scans do not use it.
 //!
 //! A version counter orders the cache and the database. It is odd while a batch is being written.
 //!
@@ -99,13 +99,22 @@ impl RecordCache {
         &self.written[hash as usize % SLOTS]
     }
 
+    /// The version of the last write that has ended.
+    pub(super) fn last_written(&self) -> u64 {
+        self.version.load(SeqCst) & !1
+    }
+
     /// `None` is a miss, and `Some(None)` means that the key does not exist.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.get_as_of(self.last_written(), key)
+    }
+
+    /// Misses if the row may have been written after `version`.
+    fn get_as_of(&self, version: u64, key: &[u8]) -> Option<Option<Bytes>> {
         let (hash, shard) = self.shard(key);
         let row = shard.get(&hash)?;
         let (cached_key, value) = row.key_and_value.split_at(row.key_bytes as usize);
-        let is_valid =
-            row.version <= self.version.load(SeqCst) && row.version >= self.valid_from.load(SeqCst);
+        let is_valid = (self.valid_from.load(SeqCst)..=version).contains(&row.version);
         (is_valid && cached_key == key).then(|| row.exists.then(|| Bytes::copy_from_slice(value)))
     }
 
@@ -115,16 +124,24 @@ impl RecordCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        if let Some(found) = self.get(key) {
+        self.get_or_read_as_of(self.last_written(), key, read)
+    }
+
+    /// Like [`RecordCache::get_or_read`], if `read` sees at least the writes up to `version`.
+    pub(super) fn get_or_read_as_of<E>(
+        &self,
+        version: u64,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, E>,
+    ) -> Result<Option<Bytes>, E> {
+        if let Some(found) = self.get_as_of(version, key) {
             return Ok(found);
         }
-        // The version of the last write that has ended.
-        let before = self.version.load(SeqCst) & !1;
         let found = read()?;
         let (hash, mut shard) = self.shard(key);
         // A write that has yet to reach the slot replaces this row before it changes the database.
-        if self.slot(hash).load(SeqCst) <= before {
-            store(&mut shard, hash, before, key, found.as_deref());
+        if self.slot(hash).load(SeqCst) <= version {
+            store(&mut shard, hash, version, key, found.as_deref());
         }
         Ok(found)
     }
@@ -271,6 +288,20 @@ mod tests {
 
         cache.get_or_read(b"d", || absent().inspect(|_| write(&cache, &[put("d", "1")]))).unwrap();
         assert_eq!(cache.get(b"d"), Some(Some(Bytes::from("1"))));
+    }
+
+    #[test]
+    fn a_snapshot_neither_gets_nor_replaces_a_newer_row() {
+        let cache = cache_of_a_and_b();
+        let version = cache.last_written();
+        write(&cache, &[put("a", "2"), Op::Delete { family: Data, key: b"c" }]);
+        let stored = || Ok::<_, ()>(Some(Bytes::from("stored")));
+        let get = |key: &str| cache.get_or_read_as_of(version, key.as_bytes(), stored).unwrap();
+        assert_eq!(["a", "b", "c"].map(|key| get(key).unwrap()), ["stored", "1", "stored"]);
+        assert_eq!((cache.get(b"a"), cache.get(b"c")), (Some(Some("2".into())), None));
+
+        write(&cache, &[Op::DeleteRange { family: Data, start: b"a", end: b"z" }]);
+        assert_eq!((get("b").unwrap(), cache.get(b"b")), ("stored".into(), None));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use rocksdb::{DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, Re
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-use super::Database;
+use super::{Database, RecordCache};
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
 
 /// The number of calls for which [`Database::has_missed_lately`] remembers a cache miss.
@@ -49,8 +49,8 @@ fn count_on_thread(metric: PerfMetric) -> u64 {
     CONTEXT.try_with(|context| context.metric(metric)).unwrap_or(0)
 }
 
-/// Tombstones that iterators have skipped on this thread.
-fn skipped_on_thread() -> u64 {
+/// The number of tombstones that RocksDB's scans have skipped on this thread.
+pub fn skipped_on_thread() -> u64 {
     count_on_thread(PerfMetric::InternalDeleteSkippedCount)
 }
 
@@ -336,10 +336,14 @@ pub(super) struct RocksSnapshot {
     /// Must be dropped before `database`, which it uses to release itself.
     snapshot: Snapshot<'static>,
     database: Arc<Database>,
+    records: Arc<RecordCache>,
+    /// A version of `records` whose writes are all in the snapshot.
+    version: u64,
 }
 
 impl RocksSnapshot {
-    pub(super) fn new(database: Arc<Database>) -> Self {
+    pub(super) fn new(database: Arc<Database>, records: Arc<RecordCache>) -> Self {
+        let version = records.last_written();
         let borrowed: Snapshot<'_> = database.db.snapshot();
         #[allow(
             unsafe_code,
@@ -351,13 +355,17 @@ impl RocksSnapshot {
         // the snapshot because it is declared after it. The `'static` never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(borrowed) };
         let options = PointReads::new(Some(&snapshot));
-        Self { options, snapshot, database }
+        Self { options, snapshot, database, records, version }
     }
 }
 
 impl View for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.database.get(family, key, &self.options)
+        let read = || self.database.get(family, key, &self.options);
+        match family {
+            Family::Data => self.records.get_or_read_as_of(self.version, key, read),
+            _ => read(),
+        }
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
