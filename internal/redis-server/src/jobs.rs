@@ -212,7 +212,7 @@ impl Redis {
         let mut crosses_groups =
             !job.is_optional && job.separable().is_none() && job.crossing().is_some();
         let namespace = self.store.namespace(&client.shard);
-        let across = match namespace.is_some_and(|it| it.is_sharded) {
+        let across = match client.shard.is_whole() && namespace.is_some_and(|it| it.is_sharded) {
             true => Box::pin(self.run_across_groups(client, &job)).await?,
             false => None,
         };

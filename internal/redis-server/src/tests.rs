@@ -80,6 +80,14 @@ async fn a_pipeline_of_direct_commands_and_jobs_runs_in_order() {
     client.check(commands, "+OK :2 2 :1 7 v :1 $-1").await;
 }
 
+#[tokio::test]
+async fn a_pipeline_of_mixed_commands_is_one_commit() {
+    let server = Server::start().await;
+    let commands = Vec::from_iter((0..100).map(|at| format!("INCR {at}; EXPIRE {at} 9; GET {at}")));
+    server.connect().await.check(&commands.join("; "), &[":1 :1 1"; 100].join(" ")).await;
+    assert_eq!(server.store.map.borrow().commits, 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn concurrent_jobs_share_a_commit() {
     let Server { store, redis, .. } = Server::start().await;

@@ -72,6 +72,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         }
     }
 
+    /// Like [`Resp::expect`], but sends all commands at once.
+    pub async fn pipeline(&mut self, steps: &[(&str, &str)]) {
+        let encoded = steps.iter().map(|(command, _)| encode(&Vec::from_iter(command.split(' '))));
+        self.write(&Vec::from_iter(encoded).concat()).await;
+        for (command, start) in steps {
+            let reply = self.reply().await;
+            assert!(reply.starts_with(start), "{command}: {reply}, not {start}");
+        }
+    }
+
     /// The next reply: `+OK`, `-ERR text`, `:1`, `"bulk"`, `$-1`, `[a, b]` and so on, or `closed`.
     pub async fn reply(&mut self) -> String {
         tokio::time::timeout(START, self.read()).await.expect("a reply")

@@ -39,6 +39,7 @@ pub(super) struct LeaderForm {
     /// Decides the shard.
     key: Bytes,
     turn_in: Option<ShardRef>,
+    is_bound_to_shard: bool,
 }
 
 /// Whether the command gives the same reply on any store.
@@ -78,6 +79,7 @@ impl LeaderForm {
         }
         let (watched, key) = (job.watched.iter(), job.first_key().unwrap_or_default());
         let turn_in = job.turn_in.clone();
+        let is_bound_to_shard = job.is_optional && !client.shard.is_whole();
         let job = raft::Job {
             commands,
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
@@ -85,7 +87,7 @@ impl LeaderForm {
             waiter: job.waiter,
             ..raft::Job::default()
         };
-        Some(LeaderForm { job, sources, key, turn_in })
+        Some(LeaderForm { job, sources, key, turn_in, is_bound_to_shard })
     }
 
     fn attach_sources(&mut self) {
@@ -207,6 +209,10 @@ impl Redis {
             }
             // The child knows the job's id, if an earlier attempt was applied.
             if is_out_of_range(&error) {
+                // The keys of a merged pipeline may now be in several shards.
+                if form.is_bound_to_shard {
+                    return Err(error);
+                }
                 self.store.map().follow_split(shard, error.clone(), deadline).await?;
                 // A blocked client first takes its place in the child's queue.
                 if form.job.waiter != 0 && !form.job.is_resent {

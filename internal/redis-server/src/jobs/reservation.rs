@@ -29,12 +29,25 @@ struct State {
 impl Reservation {
     /// Opens the account of a new connection.
     pub(crate) fn open(buffers: &Arc<ClientBuffers>) -> Reservation {
-        let account = buffers.open();
+        Reservation::on(buffers, buffers.open())
+    }
+
+    /// An empty reservation on the same account, for a command that runs concurrently.
+    pub(crate) fn sibling(&self) -> Reservation {
+        Reservation::on(&self.buffers, self.account.clone())
+    }
+
+    fn on(buffers: &Arc<ClientBuffers>, account: Arc<Account>) -> Reservation {
         Reservation {
             buffers: buffers.clone(),
             state: Mutex::new(State { charge: account.charge(0), wanted: None }),
             account,
         }
+    }
+
+    /// Takes over what a [sibling](Reservation::sibling) has reserved.
+    pub(crate) fn absorb(&self, sibling: &Reservation) {
+        sibling.finish(&mut self.state.lock().charge);
     }
 
     pub(crate) fn bytes(&self) -> usize {

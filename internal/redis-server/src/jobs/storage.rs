@@ -1,5 +1,6 @@
 //! Gives the commands their budget and channels, and turns their changes into writes.
 
+use super::Job;
 use super::reservation::Reservation;
 use crate::channels::Channels;
 use crate::store::Snapshot;
@@ -90,10 +91,17 @@ pub(super) enum Form {
 
 impl Form {
     /// The form for one job. `has_transactions` says whether the cluster can commit one in an eventual namespace.
-    pub(super) fn of(changes: &Changes, snapshot: &dyn Snapshot, has_transactions: bool) -> Form {
-        let has_edits = !changes.edits.is_empty() && changes.written_bytes() <= MAX_COMMIT_BYTES;
+    pub(super) fn of(
+        job: &Job,
+        changes: &Changes,
+        snapshot: &dyn Snapshot,
+        has_transactions: bool,
+    ) -> Form {
+        // If some writes of a merged pipeline failed, none of its commands would know its outcome.
+        let prefers_one = (!changes.edits.is_empty() || (job.is_optional && snapshot.exists()))
+            && changes.written_bytes() <= MAX_COMMIT_BYTES;
         let is_atomic = changes.needs > Needs::Nothing
-            || (has_transactions && (has_edits || snapshot.offers(Needs::Atomics)));
+            || (has_transactions && (prefers_one || snapshot.offers(Needs::Atomics)));
         match is_atomic {
             _ if snapshot.is_strong() => Form::Strong,
             true if snapshot.exists() => Form::Merging,

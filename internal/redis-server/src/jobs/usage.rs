@@ -78,7 +78,11 @@ fn most_needs(command: &Command, args: &Args) -> Needs {
         {
             Needs::Strong
         }
-        "hincrby" | "hincrbyfloat" | "zincrby" | "incrbyfloat" => Needs::Increments,
+        name if name.contains("incr") || name.starts_with("decr") => Needs::Increments,
+        "setex" | "psetex" => Needs::Nothing,
+        "set" if args.len() == 3 || !has_option(&["nx", "xx", "ifeq", "get", "keepttl"]) => {
+            Needs::Nothing
+        }
         "hset" | "hmset" | "hdel" | "sadd" | "srem" | "zrem" | "mset" | "del" | "unlink" => {
             Needs::Merging
         }
@@ -138,6 +142,11 @@ mod tests {
         assert_eq!(
             kinds(&pipeline, Needs::Strong),
             [Kind::Read, Kind::ElementWrite, Kind::ReadModifyWrite, Kind::Increment, Kind::Queue]
+        );
+        let commands = ["SET k nx", "SET k v EX 1", "SET k v NX", "DECR n", "GET k"];
+        assert_eq!(
+            kinds(&Job { is_optional: true, ..job(&commands) }, Needs::Atomics),
+            [Kind::Write, Kind::Write, Kind::ReadModifyWrite, Kind::Increment, Kind::Read]
         );
     }
 }

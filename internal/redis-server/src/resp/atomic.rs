@@ -4,6 +4,7 @@ use super::failure::Outcome;
 use super::session::Session;
 use super::wait::Wait;
 use crate::jobs::{Client, Done, Job, is_blocking};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rdb_redis::command::Command;
@@ -12,6 +13,7 @@ use rdb_redis::pubsub;
 use rdb_redis::reply::Reply;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// A command that must wait for its reply.
@@ -48,14 +50,53 @@ pub(super) fn client(session: &Session) -> Client {
     }
 }
 
+/// The keys that a job may write.
+#[derive(Default)]
+struct Writes {
+    keys: Vec<Bytes>,
+    is_any: bool,
+}
+
 /// Runs a job, and records the keys that it may have written.
 async fn submit(session: &mut Session, job: Job) -> Result<Done, Error> {
-    let (mut keys, mut may_write_any) = (Vec::new(), false);
+    let writes = prepare(session, &job).await;
+    let done = session.shared.redis.run_job(&client(session), job).await;
+    record(session, writes, &done);
+    done
+}
+
+/// Like [`submit`], for jobs that run concurrently. Each may be bound to a shard.
+pub(super) async fn submit_all(
+    session: &mut Session,
+    jobs: Vec<(Option<ShardRef>, Job)>,
+) -> Vec<Result<Done, Error>> {
+    let (redis, mut all_writes, mut runs) = (session.shared.redis.clone(), Vec::new(), Vec::new());
+    for (shard, job) in jobs {
+        all_writes.push(prepare(session, &job).await);
+        let (redis, mut client) = (&redis, client(session));
+        client.shard = shard.unwrap_or(client.shard);
+        let shared =
+            std::mem::replace(&mut client.reservation, Arc::new(session.reservation.sibling()));
+        runs.push(async move {
+            let done = redis.run_job(&client, job).await;
+            if done.is_ok() {
+                shared.absorb(&client.reservation);
+            }
+            done
+        });
+    }
+    let results = futures::future::join_all(runs).await;
+    all_writes.into_iter().zip(&results).for_each(|(writes, done)| record(session, writes, done));
+    results
+}
+
+async fn prepare(session: &mut Session, job: &Job) -> Writes {
+    let mut writes = Writes::default();
     for (command, args) in job.commands.iter().filter(|(command, _)| command.writes) {
         let named = command.keys_of(args);
         // In a sharded namespace, a script stays in the group of the keys that it names.
-        may_write_any |= named.is_empty() && !pubsub::has(command);
-        keys.extend_from_slice(&named);
+        writes.is_any |= named.is_empty() && !pubsub::has(command);
+        writes.keys.extend_from_slice(&named);
     }
     let redis = &session.shared.redis;
     let digests =
@@ -72,15 +113,17 @@ async fn submit(session: &mut Session, job: Job) -> Result<Done, Error> {
         Box::pin(redis.hub.flush()).await;
         session.has_published = false;
     }
-    let done = redis.run_job(&client(session), job).await;
+    writes
+}
+
+fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
     session.has_published |= done.as_ref().is_ok_and(|done| !done.published.is_empty());
     if done.as_ref().err().is_none_or(Error::is_unknown) {
-        keys.iter().for_each(|key| session.record_write(key));
-        if may_write_any {
+        writes.keys.iter().for_each(|key| session.record_write(key));
+        if writes.is_any {
             session.written.add_all(&session.namespace);
         }
     }
-    done
 }
 
 /// Returns the replies, or `None` if a watched key has changed.

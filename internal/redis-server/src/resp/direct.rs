@@ -30,8 +30,7 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
     let redis = &session.shared.redis;
     let most_reads =
         (MAX_READ_BYTES / redis.store.settings().max_value_bytes.max(1)).clamp(1, 512) as usize;
-    let is_get = |args: &&Args| args.len() == 2 && args[0].eq_ignore_ascii_case(b"get");
-    let reads = commands.iter().take(most_reads).take_while(is_get).count();
+    let reads = commands.iter().take(most_reads).take_while(|args| is_get(args)).count();
     if reads > 0 {
         return get_all(session, commands.drain(..reads).collect()).await;
     }
@@ -87,17 +86,34 @@ async fn get_all(session: &mut Session, gets: Vec<Args>) -> Vec<Reply> {
     values.map(|outcome: Outcome| outcome.unwrap_or_else(Reply::from)).collect()
 }
 
-/// Whether [`run`] takes this command.
-pub(super) fn takes(args: &Args, now_ms: i64) -> bool {
-    args[0].eq_ignore_ascii_case(b"get") || write_of(args, now_ms).is_some()
+/// The commands that share a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Batch {
+    Reads,
+    Writes,
+}
+
+/// The batch in which [`run`] takes this command, if it does.
+pub(super) fn batch_of(args: &Args, now_ms: i64) -> Option<Batch> {
+    match is_get(args) {
+        true => Some(Batch::Reads),
+        false => (is_plain_set(args) || write_of(args, now_ms).is_some()).then_some(Batch::Writes),
+    }
+}
+
+fn is_get(args: &Args) -> bool {
+    args.len() == 2 && args[0].eq_ignore_ascii_case(b"get")
+}
+
+/// The commonest write needs no lookup and has no options.
+fn is_plain_set(args: &Args) -> bool {
+    args.len() == 3 && args[0].eq_ignore_ascii_case(b"set")
 }
 
 fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
-    // The commonest write needs no lookup and has no options.
-    if let [name, key, value] = &args[..]
-        && name.eq_ignore_ascii_case(b"set")
-    {
-        return Some((Write::Put(key.clone(), value.clone(), Expiry::Default), |_| Reply::ok()));
+    if is_plain_set(args) {
+        let put = Write::Put(args[1].clone(), args[2].clone(), Expiry::Default);
+        return Some((put, |_| Reply::ok()));
     }
     let name = table::find(args).ok()?.name;
     let key = args.get(1)?.clone();

@@ -1,6 +1,7 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
 mod multi;
+mod pipeline;
 mod shedding;
 
 use super::atomic::{self, Blocked};
@@ -31,8 +32,6 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The most commands of a pipeline that share a transaction.
-const MAX_MERGED: usize = 64;
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
 
 pub(super) struct Session {
@@ -68,6 +67,8 @@ pub(super) struct Session {
     queued_bytes: usize,
     /// The number of upcoming commands that failed as a merged transaction and must run one by one.
     unmerged: usize,
+    /// The replies of the upcoming commands, if some shards have run theirs and others have not.
+    merged: VecDeque<Option<Reply>>,
     /// The command that started the last batch. The next often starts with the same.
     last_command: Option<&'static Command>,
     /// The code of the current batch's first error.
@@ -131,6 +132,7 @@ impl Session {
             watched: Watched::new(),
             queued_bytes: 0,
             unmerged: 0,
+            merged: VecDeque::new(),
             last_command: None,
             error_code: None,
             shared,
@@ -159,7 +161,8 @@ impl Session {
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.queued_bytes + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
+        let merged: usize = self.merged.iter().flatten().map(Reply::size).sum();
+        self.queued_bytes + merged + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
     }
 
     pub(super) fn is_watching(&self) -> bool {
@@ -269,54 +272,20 @@ impl Session {
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
             // A replica checks each command for a redirect.
-            let may_batch = self.shared.replica_of().is_none();
-            let mut replies =
-                if may_batch { direct::run(self, commands).await } else { Vec::new() };
-            if may_batch && replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
-                replies = Box::pin(self.run_merged(commands)).await;
-            }
+            let may_batch = self.shared.replica_of().is_none() || !self.merged.is_empty();
+            let replies = if may_batch { self.run_together(commands).await } else { Vec::new() };
             if !replies.is_empty() {
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
         }
         if let Some(args) = commands.pop_front() {
             self.unmerged = self.unmerged.saturating_sub(1);
+            self.merged.pop_front();
             let outcome = Box::pin(self.dispatch(args)).await;
             if self.blocked.is_none() {
                 self.send(outcome.unwrap_or_else(Reply::from));
             }
         }
-    }
-
-    /// Tries neighbouring data commands and scripts as one transaction. Returns no replies if they must run one by one.
-    async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
-        let now_ms = self.shared.redis.store.unix_ms();
-        let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
-            let command = table::find(args).ok()?;
-            let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
-            (is_data
-                && !pubsub::has(command)
-                && !may_name_database(command, args)
-                && !direct::takes(args, now_ms))
-            .then(|| (command, args.clone()))
-        });
-        let job = Job { is_optional: true, ..Job::of(merged.collect()) };
-        let count = job.commands.len();
-        if count < 2 {
-            return Vec::new();
-        }
-        let replies = match atomic::run(self, job).await {
-            Ok(Some(replies)) => replies,
-            Err(Failure::Api(error)) if error.is_unknown() => {
-                vec![Failure::Api(error).into(); count]
-            }
-            _ => {
-                self.unmerged = count;
-                return Vec::new();
-            }
-        };
-        commands.drain(..count);
-        replies
     }
 
     async fn dispatch(&mut self, args: Args) -> Outcome {

@@ -229,7 +229,12 @@ impl Routing for MapStore {
         self
     }
     fn namespace(&self, _: &ShardRef) -> Option<Namespace> {
-        Some(Namespace { id: 1, atomics: Atomics::Reject, is_sharded: false })
+        Some(Namespace {
+            id: 1,
+            atomics: Atomics::Reject,
+            is_sharded: false,
+            has_rate_quota: false,
+        })
     }
     fn is_eventual(&self, _: &ShardRef) -> bool {
         false

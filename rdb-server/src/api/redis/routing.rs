@@ -23,7 +23,12 @@ impl Routing for RedisStore {
     fn namespace(&self, shard: &ShardRef) -> Option<Namespace> {
         let tables = self.namespaces.tables();
         let row = shard.row(&tables)?;
-        Some(Namespace { id: row.id, atomics: row.atomics(), is_sharded: row.shard.is_some() })
+        Some(Namespace {
+            id: row.id,
+            atomics: row.atomics(),
+            is_sharded: row.shard.is_some(),
+            has_rate_quota: row.quota.is_some_and(|it| it.max_rate > 0),
+        })
     }
 
     fn is_eventual(&self, shard: &ShardRef) -> bool {

@@ -13,6 +13,7 @@ use rdb_proto::kv::{self, TxnOp, TxnRequest};
 use rdb_proto::raft::{CreateNamespaceRequest, ModeChange, SetQuota, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;
 use rdb_types::{Atomics, Mode, Reason};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tonic::Code;
@@ -111,6 +112,21 @@ async fn check_redis(addr: SocketAddr, namespace: &str) {
             ("DEL b {b}2 {b}3 missing", ":3"),
         ])
         .await;
+    // One command fails its shard's job, and the other shards' commands run only once.
+    let too_long = format!("SET e{} 1", "k".repeat(5000));
+    let pipeline = [
+        ("INCR b", ":1"),
+        ("INCR e", ":1"),
+        ("HSET y f v", ":1"),
+        (&too_long, "-ERR"),
+        ("INCR b", ":2"),
+        ("INCR e", ":2"),
+        ("MSET n 1 z 2", "-CROSSSLOT"),
+        ("GET b", r#""2""#),
+        ("HLEN y", ":1"),
+        ("DEL b e y", ":3"),
+    ];
+    redis.pipeline(&pipeline).await;
     let error = redis.run("EVAL return(redis.call('dbsize')) 1 n").await;
     assert!(error.contains("send that command by itself"), "{error}");
     let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
@@ -121,6 +137,48 @@ async fn check_redis(addr: SocketAddr, namespace: &str) {
         found.extend(parts);
     }
     assert_eq!(found, ["a", "d", "h", "n", "z", "{a}1", "{b}1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_applies_each_command_once_through_splits_and_switches() {
+    let mut cluster = prepare(4, &["--resp-db", "1=shop"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let admin = enable(&cluster, true).await;
+    create(&admin, "shop", Mode::Strong, 3).await;
+    admin.set_atomics("shop", Atomics::Local).await.unwrap();
+    let store = outsider(&cluster, &regions(&admin, "shop", 1).await[0]) as usize - 1;
+    let (mut redis, is_done) = (select(ports[store].addr(), "shop").await, Cell::new(false));
+    let changes = async {
+        split(&admin, "shop", "m").await;
+        switch(&admin, "shop", Mode::Eventual).await;
+        split(&admin, "shop", "d").await;
+        switch(&admin, "shop", Mode::Strong).await;
+        split(&admin, "shop", "t").await;
+        is_done.set(true);
+    };
+    let keys = ["z", "a", "n", "e", "y", "b"];
+    let pipelines = async {
+        // The least and the most that each key can have counted.
+        let mut counts = [(0, 0); 6];
+        while !is_done.get() {
+            let commands = keys.map(|key| resp::encode(&["HINCRBY", key, "n", "1"]));
+            redis.write(&commands.concat().repeat(2)).await;
+            for at in (0..6).chain(0..6) {
+                let reply = redis.reply().await;
+                counts[at].0 += u64::from(reply.starts_with(':'));
+                counts[at].1 +=
+                    u64::from(reply.starts_with(':') || reply.starts_with("-OUTCOMEUNKNOWN"));
+                assert!(!reply.starts_with("-ERR") && !reply.starts_with("-CROSS"), "{reply}");
+            }
+        }
+        counts
+    };
+    let ((), counts) = tokio::join!(changes, pipelines);
+    for (key, (least, most)) in keys.into_iter().zip(counts) {
+        let count = redis.run(&format!("HGET {key} n")).await.trim_matches('"').parse().unwrap();
+        assert!(least > 0 && (least..=most).contains(&count), "{key}: {count}, {counts:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,199 @@
+//! Merges neighbouring commands of a pipeline, so that they share a commit or a read barrier.
+//!
+//! Merged commands run as one job, or in a sharded namespace as one for each shard. A job that fails has applied nothing,
+//! unless its outcome is unknown. Its commands then run one by one, so each gets its own result.
+//!
+//! # Invariants
+//!
+//! - The commands of one shard run in order.
+//! - A write to a queue follows the earlier commands in all shards, because its consumer expects to find their writes.
+
+use super::super::atomic;
+use super::{Failure, Job, Reply, Session, direct, is_blocking, may_name_database};
+use crate::store::{Namespace, Support};
+use bytes::Bytes;
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::parse::{self, Args};
+use rdb_redis::{pubsub, table};
+use rdb_request::shard::ShardRef;
+use rdb_types::group;
+use std::collections::{BTreeMap, VecDeque};
+
+const MAX_COMMANDS: usize = 512;
+/// The most bytes of arguments, unless the last command exceeds it.
+const MAX_BYTES: usize = 256 << 10;
+/// This many plain reads or writes in a row are worth a batch of their own, which is cheaper and cannot conflict.
+const LONG_DIRECT_RUN: usize = 128;
+
+type Commands = Vec<(&'static Command, Args)>;
+
+impl Session {
+    /// Runs some commands together, and returns the replies that are next in order. Any later ones go to
+    /// [`Session::merged`]. Returns none if the first command must run by itself.
+    pub(super) async fn run_together(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        if !self.merged.is_empty() {
+            let ready = self.merged.iter().take_while(|it| it.is_some()).count();
+            commands.drain(..ready);
+            return self.merged.drain(..ready).flatten().collect();
+        }
+        if commands.len() > 1 && self.unmerged == 0 {
+            let whole = ShardRef::whole(&self.namespace);
+            let namespace = self.shared.redis.store.namespace(&whole);
+            let merged = self.mergeable(commands, namespace);
+            if merged.len() > 1 {
+                let jobs = match namespace.is_some_and(|it| it.is_sharded) {
+                    true => {
+                        divide(merged, |key| self.shared.redis.store.map().shard_for(&whole, key))
+                    }
+                    false => vec![(None, merged.into_iter().enumerate().unzip())],
+                };
+                let replies = Box::pin(self.run_merged(jobs, commands)).await;
+                if !replies.is_empty() || !self.merged.is_empty() {
+                    return replies;
+                }
+            }
+        }
+        let replies = direct::run(self, commands).await;
+        self.unmerged = self.unmerged.saturating_sub(replies.len());
+        replies
+    }
+
+    /// The leading commands that can be one job. There are none if [`direct`] serves them better.
+    fn mergeable(&self, commands: &VecDeque<Args>, namespace: Option<Namespace>) -> Commands {
+        let store = &self.shared.redis.store;
+        let now_ms = store.unix_ms();
+        let first = commands.front().and_then(|args| direct::batch_of(args, now_ms));
+        let is_like_first =
+            |args: &&Args| first.is_some() && direct::batch_of(args, now_ms) == first;
+        let direct_run = commands.iter().take(LONG_DIRECT_RUN).take_while(is_like_first).count();
+        if direct_run == LONG_DIRECT_RUN.min(commands.len()) {
+            return Vec::new();
+        }
+        // A rate quota counts each plain command, but a job only once.
+        let merges_direct =
+            namespace.is_some_and(|it| !it.has_rate_quota) && store.support() == Support::Batches;
+        let mut bytes = 0;
+        let found = commands.iter().take(MAX_COMMANDS).map_while(|args| {
+            let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;
+            bytes += parse::size(args);
+            let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
+            (is_data
+                && !pubsub::has(command)
+                && !may_name_database(command, args)
+                && (merges_direct || direct::batch_of(args, now_ms).is_none()))
+            .then(|| (command, args.clone()))
+        });
+        Some(Vec::from_iter(found)).filter(|it| it.len() > direct_run).unwrap_or_default()
+    }
+
+    async fn run_merged(&mut self, jobs: Vec<Part>, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        let count = jobs.iter().map(|(_, (positions, _))| positions.len()).sum();
+        if count < 2 {
+            return Vec::new();
+        }
+        let split = |(shard, (positions, commands)): Part| {
+            (positions, (shard, Job { is_optional: true, ..Job::of(commands) }))
+        };
+        let (positions, jobs): (Vec<_>, Vec<_>) = jobs.into_iter().map(split).unzip();
+        let mut all = vec![None; count];
+        for (positions, result) in positions.into_iter().zip(atomic::submit_all(self, jobs).await) {
+            let replies = match result {
+                Ok(done) => done.replies.unwrap_or_default(),
+                Err(error) if error.is_unknown() => {
+                    vec![Failure::Api(error).into(); positions.len()]
+                }
+                Err(_) => Vec::new(),
+            };
+            positions.into_iter().zip(replies).for_each(|(at, reply)| all[at] = Some(reply));
+        }
+        let ready = all.iter().take_while(|it| it.is_some()).count();
+        let later = all.split_off(ready);
+        match later.iter().any(Option::is_some) {
+            true => self.merged = later.into(),
+            false => self.unmerged = later.len(),
+        }
+        commands.drain(..ready);
+        all.into_iter().flatten().collect()
+    }
+}
+
+/// The commands of one job, with their positions in the pipeline, and its shard if its keys may be in several groups.
+type Part = (Option<ShardRef>, (Vec<usize>, Commands));
+
+/// Divides the leading commands of a sharded namespace into jobs.
+fn divide(mut commands: Commands, shard_of: impl Fn(&Bytes) -> ShardRef) -> Vec<Part> {
+    let is_queue_write =
+        |command: &Command| command.name.contains("push") || command.name == "xadd";
+    // The shards of the commands that a write to a queue must follow.
+    let (mut shards, mut prerequisites) = (Vec::new(), Vec::new());
+    for (command, args) in &commands {
+        let keys = command.keys_of(args);
+        // Only a job of one group can check the keys that a command finds as it runs.
+        let Some(first) = keys.first().filter(|_| command.keys[0] != 0 && !command.is_script())
+        else {
+            break;
+        };
+        let shard = shard_of(first);
+        if keys.iter().any(|key| group::of(key) != group::of(first))
+            || (is_queue_write(command) && prerequisites.iter().any(|it| *it != shard))
+        {
+            break;
+        }
+        if !is_queue_write(command) && !prerequisites.contains(&shard) {
+            prerequisites.push(shard.clone());
+        }
+        shards.push(shard);
+    }
+    let first = commands.iter().find_map(|(command, args)| command.first_key(args)).cloned();
+    let is_in_group = |(command, args): &&(&Command, Args)| {
+        let is_like_first =
+            |key: &Bytes| first.as_ref().is_some_and(|it| group::of(it) == group::of(key));
+        let keys = command.keys_of(args);
+        !keys.is_empty() && keys.iter().all(is_like_first)
+    };
+    let in_group = commands.iter().take_while(is_in_group).count();
+    if in_group >= shards.len() {
+        commands.truncate(in_group);
+        return vec![(None, commands.into_iter().enumerate().unzip())];
+    }
+    let mut parts = BTreeMap::<_, (Vec<_>, Commands)>::new();
+    for (shard, command) in shards.into_iter().zip(commands.into_iter().enumerate()) {
+        parts.entry(Some(shard)).or_default().extend([command]);
+    }
+    parts.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The positions in each job. Keys that start with `a` are in shard 1, and the others in shard 2.
+    fn divided(pipeline: &str) -> Vec<(bool, Vec<usize>)> {
+        let commands = pipeline.split("; ").map(|line| {
+            let args = Args::from_iter(line.split(' ').map(|it| Bytes::from(it.to_owned())));
+            (table::find(&args).unwrap(), args)
+        });
+        let shard_of =
+            |key: &Bytes| ShardRef::from_wire(if key[0] == b'a' { "n#1" } else { "n#2" });
+        let parts = divide(commands.collect(), shard_of).into_iter();
+        parts.map(|(shard, (positions, _))| (shard.is_some(), positions)).collect()
+    }
+
+    #[test]
+    fn commands_are_divided_by_shard_until_one_must_wait() {
+        let both = [(true, vec![0, 2]), (true, vec![1])];
+        let after =
+            ["MSET a1 1 a2 2", "EVAL script 1 a1", "RANDOMKEY", "LPUSH a1 x", "XADD b1 * f v"];
+        for last in after {
+            assert_eq!(divided(&format!("HSET a1 f v; GET b1; INCR a2; {last}")), both, "{last}");
+        }
+        assert_eq!(divided("LPUSH a1 x; LPUSH b1 x; LPUSH a2 x"), both);
+        assert_eq!(divided("HSET a1 f v; LPUSH a2 x"), [(true, vec![0, 1])]);
+    }
+
+    #[test]
+    fn scripts_merge_within_one_group() {
+        assert_eq!(divided("GET a{1}x; EVAL s 1 a{1}y; GET a2"), [(false, vec![0, 1])]);
+        assert_eq!(divided("GET a1; EVAL s 0"), [(false, vec![0])]);
+    }
+}
