@@ -53,6 +53,7 @@ use rdb_region::eventual::tail::TailBudget;
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
+use rdb_region::row_index::RowIndexes;
 use rdb_request::{admission, claims};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_space::DiskLevels;
@@ -124,6 +125,8 @@ pub struct PeerContext {
     pub(crate) births: Arc<tokio::sync::Notify>,
     /// The corruption that earlier processes found, in the regions that have not been opened yet.
     pub(crate) known_corruption: Mutex<BTreeMap<u64, String>>,
+    /// The indexes of collections.
+    pub row_indexes: Arc<RowIndexes>,
     /// The cluster's event log.
     pub(crate) events: Arc<EventLog>,
 }
@@ -136,6 +139,7 @@ pub struct Peer {
     raft: Replica,
     cell: Arc<SummaryCell>,
     engine: Arc<dyn Engine>,
+    row_indexes: Arc<RowIndexes>,
     log: RaftLogStore,
     inbound: Inbound,
     queue: StrongQueue,
@@ -247,6 +251,7 @@ impl Peer {
             raft,
             cell,
             engine: context.engine.clone(),
+            row_indexes: context.row_indexes.clone(),
             queue,
             held_writes: admission::AdmissionLimiter::within(
                 context.max_inflight,
@@ -371,6 +376,10 @@ impl Peer {
     /// A point-in-time view of the store's data, without its Raft and origin logs.
     pub fn snapshot(&self) -> Arc<dyn View> {
         self.engine.snapshot_without_logs()
+    }
+
+    pub(crate) fn row_indexes(&self) -> &RowIndexes {
+        &self.row_indexes
     }
 
     /// The number of queued operations.

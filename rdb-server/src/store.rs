@@ -23,6 +23,7 @@ mod quarantine;
 pub mod recovery;
 mod removals;
 mod replicas;
+mod row_indexes;
 #[doc(hidden)]
 pub mod salvage;
 mod security;
@@ -51,6 +52,7 @@ use rdb_proto::raft::Member;
 use rdb_raft::contacts::{ContactTracker, Contacts};
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::{RaftSettings, SnapshotSpool};
+use rdb_region::row_index::RowIndexes;
 use rdb_request::admission::QueueBudgets;
 use rdb_runtime::clock::{PhysicalClock, StoreClock};
 use rdb_runtime::error::{Ending, Error};
@@ -294,6 +296,7 @@ impl StoreCore {
             request_id_retention: config.consistency.request_id_retention,
             tail_budget: Default::default(),
             queue_budgets: QueueBudgets::new(rdb_runtime::host::memory_limit_bytes()),
+            row_indexes: Arc::new(RowIndexes::new(rdb_runtime::host::memory_limit_bytes())),
             births: Arc::default(),
             known_corruption: data_dir
                 .as_ref()
@@ -470,6 +473,7 @@ impl StoreCore {
         let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn_vital(scrub);
         self.tasks.spawn_vital(self.manager.clone().enforce_budgets());
+        self.tasks.spawn_vital(row_indexes::build(self.manager.context()));
         self.tasks.spawn_vital(self.manager.clone().send_heartbeats());
         let registered = async {
             self.register(&bootstrap).await?;

@@ -66,6 +66,7 @@ impl InlineWriter {
 
 /// Writes the batch, and passes what remains to be done to the committer's threads. An error is fatal.
 fn write(shared: &Shared, engine: &dyn Engine, submission: Submission) -> Result<(), StorageError> {
+    shared.before_write(&submission.batch);
     let is_written = match engine.write_without_waiting(&submission.batch) {
         Ok(is_written) => is_written,
         Err(error) if error.is_no_space() => false,

@@ -222,6 +222,10 @@ pub struct Group {
 }
 
 impl Group {
+    pub(crate) fn batch(&self) -> &WriteBatch {
+        &self.batch
+    }
+
     /// The number of submissions in the group.
     pub fn submissions(&self) -> usize {
         self.submissions

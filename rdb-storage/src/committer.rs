@@ -29,7 +29,7 @@ use std::{
 
 // parking_lot for a condition variable whose `notify` costs one load when nobody sleeps, and for
 // locks without poisoning: a panic on the committer's thread is reported through `on_fatal`.
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::{Notify, oneshot};
 
 use crate::{
@@ -49,6 +49,9 @@ const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called once when the engine can no longer be trusted. The process should end soon.
 pub type OnFatal = Box<dyn Fn(&StorageError) + Send + Sync>;
+
+/// See [`Committer::observe`].
+pub type Observer = Box<dyn Fn(&WriteBatch) + Send + Sync>;
 
 /// Cumulative committer counters.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -76,9 +79,15 @@ pub(crate) struct Shared {
     pub(crate) groups: AtomicU64,
     /// Whether the next group is blocked by a full disk.
     stalled: AtomicBool,
+    observer: RwLock<Option<Observer>>,
 }
 
 impl Shared {
+    /// Must precede each attempt to write a batch.
+    pub(crate) fn before_write(&self, batch: &WriteBatch) {
+        self.observer.read().iter().for_each(|observe| observe(batch));
+    }
+
     fn close(&self) {
         self.work_state.lock().queue.close();
         self.waiting.notify_all();
@@ -123,6 +132,7 @@ impl Shared {
             self.refuse(group, &error);
             return Err((error, None));
         }
+        self.before_write(group.batch());
         let result = group.try_write(engine);
         let stalls = matches!(result, Err((_, Some(_))));
         self.stalled.store(stalls, Ordering::Relaxed);
@@ -256,6 +266,12 @@ impl Committer {
         if let Some(submission) = remaining {
             self.submit_submission(submission);
         }
+    }
+
+    /// Sets the function that sees each batch just before it is written, in order and on the writing thread. It sees a
+    /// batch again if the write has to be repeated, possibly together with later ones.
+    pub fn observe(&self, observer: Observer) {
+        *self.handle.shared.observer.write() = Some(observer);
     }
 
     /// Whether writes are blocked by a full disk.

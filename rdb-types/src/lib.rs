@@ -13,6 +13,7 @@ pub mod grant;
 pub mod group;
 pub mod ids;
 pub mod key;
+pub mod key_set;
 pub mod merge;
 pub mod namespace;
 pub mod reason;

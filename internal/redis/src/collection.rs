@@ -9,6 +9,7 @@ use crate::reply::{Abort, Outcome};
 use crate::storage::{MAX_COMMIT_BYTES, Value};
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind, MEMBER_AT, member_subkey};
+use rdb_types::key_set::KeySet;
 use rdb_types::{Expiry, Timestamp};
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -144,7 +145,23 @@ impl Db<'_> {
         Ok(stored.filter(|row| row.timestamp > of.cleared_at).map(|row| row.value))
     }
 
-    /// Reads a range lazily. Deleted rows slow it down until they are compacted, so the range should be tight. A caller
+    /// The subkeys with a tag, if the store has an index of them and few have been written since.
+    pub(crate) fn subkeys(&self, of: &Collection, tag: u8) -> Option<KeySet> {
+        let mut subkeys = self.storage.subkeys(&of.key, tag)?;
+        let Some(rows) = self.changes.rows.get(&of.key) else {
+            return Some(subkeys);
+        };
+        // A change of the index costs as much as scanning several rows.
+        if rows.is_new || !rows.discarded.is_empty() || rows.writes.len() > 16 + subkeys.len() / 8 {
+            return None;
+        }
+        for (subkey, value) in rows.writes.range(tag::all(tag)) {
+            subkeys.set(subkey, value.is_some());
+        }
+        Some(subkeys)
+    }
+
+    /// Reads a range lazily. Deleted rows slow it down until the store has an index, so the range should be tight. A caller
     /// that keeps the rows counts them with [`Db::check_size`].
     pub(crate) fn rows(
         &self,

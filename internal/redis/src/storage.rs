@@ -5,6 +5,7 @@ use crate::reply::Abort;
 use crate::script_cache::Scripts;
 use bytes::Bytes;
 use rdb_types::collection::Kind;
+use rdb_types::key_set::KeySet;
 use rdb_types::{Expiry, Record};
 use std::ops::Range;
 use std::time::Duration;
@@ -55,6 +56,12 @@ pub trait Storage {
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort>;
     /// Like [`Storage::row`], for a range of subkeys that is not empty. It yields subkeys.
     fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_>;
+    /// The subkeys of a collection's visible rows with a tag, if the store has an index of them.
+    fn subkeys(&self, _owner: &[u8], _tag: u8) -> Option<KeySet> {
+        None
+    }
+    /// Reports rows that were read only to count them, because there was no index.
+    fn report_counted(&self, _owner: &[u8], _tag: u8, _rows: u64) {}
     /// Checks the grant and the sizes of a write without making it. `None` is a delete.
     fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort>;
 }

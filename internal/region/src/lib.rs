@@ -18,6 +18,7 @@
 //! | | [`history`], [`change`] | recent changes, for watches |
 //! | | [`switching`], [`sharding`] | the rules of a mode switch and of a split |
 //! | | [`session`] | what a read with a session token must wait for |
+//! | | [`row_index`] | in-memory indexes of the rows of collections |
 //! | | [`scrub`] | reading all rows to find corruption |
 //! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
 //! | | [`state`], the rest of [`eventual`] | a region's replicated and local metadata |
@@ -56,6 +57,7 @@ pub mod recovery;
 pub mod removals;
 pub mod replicas;
 pub mod request_ids;
+pub mod row_index;
 pub mod scrub;
 pub mod session;
 pub mod sharding;

@@ -1,5 +1,7 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
+mod indexed;
+
 use super::scan::{Part, take_view};
 use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
@@ -22,6 +24,7 @@ use rdb_types::collection::{Kind, row_key};
 use rdb_types::key::prefix_end;
 use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// An immutable view of a range of a namespace.
 pub(crate) struct Snapshot {
@@ -30,6 +33,10 @@ pub(crate) struct Snapshot {
     /// In key order, and never empty.
     parts: Vec<Part>,
     budget: ReadBudget,
+    /// See [`rdb_region::row_index::RowIndexes::generation`].
+    index_generation: Option<u64>,
+    /// The deleted and expired records that scans have passed.
+    dead_records: AtomicU64,
 }
 
 impl AsRef<ReadBudget> for Snapshot {
@@ -44,20 +51,21 @@ pub(crate) type KeyMark = rdb_proto::raft::job::Mark;
 impl Snapshot {
     /// Takes a snapshot of `parts`, which are in key order.
     pub(crate) fn take(namespace: NamespaceId, mut parts: Vec<Part>) -> Result<Snapshot, Error> {
+        let index_generation = parts.first().and_then(|it| it.peer.row_indexes().generation());
         let view = take_view(parts.iter_mut())?;
-        Ok(Snapshot { namespace, view, parts, budget: ReadBudget::default() })
+        Ok(Snapshot { index_generation, ..Snapshot::of(namespace, view, parts) })
     }
 
     /// Takes one snapshot of several namespaces.
     pub(crate) fn take_all(mut all: Vec<(NamespaceId, Vec<Part>)>) -> Result<Vec<Snapshot>, Error> {
         let view = take_view(all.iter_mut().flat_map(|(_, parts)| parts))?;
-        let snapshot = |(namespace, parts)| Snapshot {
-            namespace,
-            view: view.clone(),
-            parts,
-            budget: ReadBudget::default(),
-        };
+        let snapshot = |(namespace, parts)| Snapshot::of(namespace, view.clone(), parts);
         Ok(all.into_iter().map(snapshot).collect())
+    }
+
+    fn of(namespace: NamespaceId, view: Arc<dyn View>, parts: Vec<Part>) -> Snapshot {
+        let (budget, dead_records) = Default::default();
+        Snapshot { namespace, view, parts, budget, index_generation: None, dead_records }
     }
 
     /// The receipt of a read of `key`.
@@ -179,11 +187,11 @@ impl Snapshot {
                     self.budget.spend(key.len() + value.len())?;
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    Ok(self
-                        .part(&key)
-                        .1
-                        .decode_live(ReadKind::Scan, value)?
-                        .map(|record| (key, record)))
+                    let record = self.part(&key).1.decode_live(ReadKind::Scan, value)?;
+                    if record.is_none() {
+                        self.dead_records.fetch_add(1, Relaxed);
+                    }
+                    Ok(record.map(|record| (key, record)))
                 },
             );
             entry.transpose()

@@ -236,6 +236,10 @@ impl SimStore {
                 tasks: tasks.clone(),
             },
         );
+        // The workloads' collections are mostly too small to get an index otherwise.
+        if self.seed.wrapping_add(self.incarnation).is_multiple_of(2) {
+            core.manager().context().row_indexes.index_eagerly();
+        }
         core.start();
         let file = self.config.clone();
         core.reloader().reads(Box::new(move || {

@@ -9,6 +9,7 @@ use crate::table;
 use bytes::Bytes;
 use rdb_types::Record;
 use rdb_types::collection::{Kind, row_key};
+use rdb_types::key_set::KeySet;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,6 +32,7 @@ struct Counting {
     tombstones: BTreeSet<Bytes>,
     cost: Cell<Cost>,
     is_eventual: bool,
+    is_indexed: bool,
 }
 
 impl Storage for Counting {
@@ -87,6 +89,14 @@ impl Storage for Counting {
             at = next;
             row
         }))
+    }
+
+    fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {
+        let mut keys = self.is_indexed.then(KeySet::default)?;
+        for row in self.memory.rows(owner, &crate::collection::tag::all(tag), false) {
+            keys.set(&row.unwrap().0, true);
+        }
+        Some(keys)
     }
 
     fn check_write(&self, _: &Bytes, _: Option<&Value>) -> Result<(), Abort> {
@@ -316,4 +326,41 @@ fn a_result_that_exceeds_a_commit_is_refused_without_reading_all_of_it() {
         assert!(store.cost.take().reads <= most_reads && changes.writes.is_empty(), "{command}");
     }
     assert_eq!(store.reply(&format!("ZRANGESTORE {to} k 0 118")), Reply::Integer(119));
+}
+
+#[test]
+fn with_an_index_ranks_counts_and_offsets_read_only_their_results() {
+    let mut store = Counting::filled("ZADD", 400);
+    let commands = [
+        "ZRANK k 200",
+        "ZREVRANK k 150",
+        "ZCOUNT k 100 (300",
+        "ZCOUNT k 300 100",
+        "ZRANGE k 190 192",
+        "ZREVRANGE k 250 252",
+        "ZRANGEBYSCORE k 50 350 LIMIT 200 3",
+        "ZRANGEBYSCORE k 50 350 LIMIT 299 3",
+        "ZRANGEBYSCORE k 50 100 LIMIT 200 3",
+        "ZRANGEBYSCORE k 300 +inf LIMIT 200 3",
+        "ZREVRANGEBYSCORE k 350 50 LIMIT 200 3",
+        "ZREVRANGEBYSCORE k +inf -inf LIMIT 398 3",
+        "ZREVRANGEBYSCORE k 100 50 LIMIT 80 3",
+        "ZREVRANGEBYSCORE k 100 -inf LIMIT 200 3",
+    ];
+    // Writes that are not committed yet must count too.
+    for before in ["PING", "ZADD k 120.5 new 260.5 7", "ZREM k 0 120 121 399"] {
+        for command in commands {
+            let [scanned, indexed] = [false, true].map(|is_indexed| {
+                store.is_indexed = is_indexed;
+                let mut changes = Changes::default();
+                let mut db = Db::new(&store.memory, &store, &store.memory, &mut changes);
+                let mut run = |args: &[Bytes]| table::find(args).unwrap().run(&mut db, args);
+                run(&words(before)).unwrap();
+                store.cost.take();
+                (run(&words(command)).unwrap(), store.cost.take().reads)
+            });
+            assert_eq!(indexed.0, scanned.0, "{before}; {command}");
+            assert!(indexed.1 <= 6, "{command} read {} rows", indexed.1);
+        }
+    }
 }

@@ -205,15 +205,14 @@ impl Snapshot {
             .map_or(Ok(None), |records| records.get_stored(&row_key(owner, subkey)))
     }
 
-    /// Like [`Snapshot::row`], for a range of subkeys.
+    /// Like [`Snapshot::row`], for the subkeys and values in a range.
     pub(crate) fn rows(
         &self,
         owner: &[u8],
         subkeys: &Range<Bytes>,
         is_reverse: bool,
     ) -> Entries<'_, Error> {
-        let subkeys = KeyRange::new(subkeys.start.clone(), subkeys.end.clone());
-        let rows = self.records.as_ref().map(|records| records.rows(owner, &subkeys, is_reverse));
+        let rows = self.records.as_ref().map(|it| it.visible_rows(owner, subkeys, is_reverse));
         Box::new(rows.into_iter().flatten())
     }
 

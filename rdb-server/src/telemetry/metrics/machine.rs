@@ -120,7 +120,7 @@ fn encode_sizes(
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
-    let rows: [Row; 18] = [
+    let rows: [Row; 19] = [
         ("storage_disk_bytes", "Bytes of the database on disk", Some(engine.disk_bytes)),
         (
             "storage_free_bytes",
@@ -153,6 +153,11 @@ fn encode_sizes(
             "storage_record_cache_bytes",
             "Bytes of the record cache in use",
             Some(engine.record_cache_bytes),
+        ),
+        (
+            "storage_collection_index_bytes",
+            "Bytes of the in-memory indexes of collections",
+            Some(manager.context().row_indexes.bytes() as u64),
         ),
         (
             "storage_table_reader_bytes",

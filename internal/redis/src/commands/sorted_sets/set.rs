@@ -9,7 +9,9 @@
 
 use super::format::{Bounds, Entry, bound, decode_score, entry_of, index_key};
 use crate::changes::Intent;
-use crate::collection::{Collection, RowIter, corrupt, tag, tag::SORTED_MEMBER};
+use crate::collection::{
+    Collection, RowIter, corrupt, tag, tag::SORTED_BY_SCORE, tag::SORTED_MEMBER,
+};
 use crate::commands::ordered::End;
 use crate::db::Db;
 use crate::reply::{Abort, Outcome};
@@ -31,9 +33,8 @@ pub(super) struct SortedSet {
 
 impl SortedSet {
     pub(super) fn of(db: &Db, collection: Collection) -> Result<SortedSet, Abort> {
-        let seek = |is_reverse| {
-            first_bound(db.rows(&collection, tag::all(tag::SORTED_BY_SCORE), is_reverse))
-        };
+        let seek =
+            |is_reverse| first_bound(db.rows(&collection, tag::all(SORTED_BY_SCORE), is_reverse));
         let bounds = match collection.count {
             0 => Bounds::default(),
             _ if collection.fields.is_empty() => Bounds { first: seek(false)?, last: seek(true)? },
@@ -180,6 +181,7 @@ impl SortedSet {
         if positions.is_empty() || positions.start >= self.len() {
             return Ok(entries);
         }
+        let (range, positions) = self.skip(db, range, from, positions);
         for (position, row) in (0..positions.end).zip(self.index(db, range, from)) {
             let (key, _) = row?;
             if position >= positions.start {
@@ -189,6 +191,33 @@ impl SortedSet {
             }
         }
         Ok(entries)
+    }
+
+    /// Narrows a range so that `positions` start at its end `from`, if the store can find that point without counting.
+    fn skip(
+        &self,
+        db: &Db,
+        range: Range<Bytes>,
+        from: End,
+        positions: Range<u64>,
+    ) -> (Range<Bytes>, Range<u64>) {
+        if positions.start == 0 {
+            return (range, positions);
+        }
+        let Some(keys) = db.subkeys(&self.collection, SORTED_BY_SCORE) else {
+            db.storage.report_counted(&self.collection.key, SORTED_BY_SCORE, positions.start);
+            return (range, positions);
+        };
+        let key_at = |rank| keys.get(rank).map(Bytes::copy_from_slice);
+        let skipped = positions.start as usize;
+        let rest = match from {
+            End::Front => key_at(keys.rank(&range.start) + skipped).map(|start| start..range.end),
+            End::Back => {
+                let end = keys.rank(&range.end).checked_sub(skipped).and_then(key_at);
+                end.map(|end| range.start..end)
+            }
+        };
+        (rest.unwrap_or_default(), 0..positions.end - positions.start)
     }
 
     /// The entries with these ranks, counted from `from`. They are read from the nearer end.
@@ -214,13 +243,24 @@ impl SortedSet {
         [whole.start..range.start.clone(), range.end.clone()..whole.end]
     }
 
-    /// Counts the members in a range. It reads the rows inside and outside by turns, until either side ends.
+    /// Counts the members in a range.
     pub(super) fn count(&self, db: &Db, range: Range<Bytes>) -> Result<u64, Abort> {
-        let outside = self.outside(&range);
-        if outside.iter().all(Range::is_empty) {
+        if self.outside(&range).iter().all(Range::is_empty) {
             return Ok(self.len());
         }
-        let mut outside = outside.into_iter().flat_map(|range| self.index(db, range, End::Front));
+        if let Some(keys) = db.subkeys(&self.collection, SORTED_BY_SCORE) {
+            return Ok(keys.rank(&range.end).saturating_sub(keys.rank(&range.start)) as u64);
+        }
+        let count = self.count_rows(db, range)?;
+        let rows = 2 * count.min(self.len().saturating_sub(count));
+        db.storage.report_counted(&self.collection.key, SORTED_BY_SCORE, rows);
+        Ok(count)
+    }
+
+    /// Reads the rows inside and outside a range by turns, until either side ends.
+    fn count_rows(&self, db: &Db, range: Range<Bytes>) -> Result<u64, Abort> {
+        let mut outside =
+            self.outside(&range).into_iter().flat_map(|range| self.index(db, range, End::Front));
         let (mut inside_count, mut outside_count) = (0, 0);
         for row in self.index(db, range, End::Front) {
             row?;

@@ -9,7 +9,6 @@ use rdb_redis::elements::{Element, StreamId, read_page};
 use rdb_redis::reply::Abort;
 use rdb_redis_server::from_abort;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
 use rdb_types::{Reason, Record};
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,8 +25,7 @@ pub(super) fn read(
     let header =
         record.header().ok_or_else(|| corrupt("the stored header is corrupt".to_owned()))?;
     let rows = |subkeys: Range<Bytes>| {
-        let subkeys = KeyRange::new(subkeys.start, subkeys.end);
-        let rows = (!subkeys.is_empty()).then(|| snapshot.rows(key, &subkeys, false));
+        let rows = (!subkeys.is_empty()).then(|| snapshot.visible_rows(key, &subkeys, false));
         rows.into_iter().flatten().filter_map(|found| match found {
             Ok((subkey, row)) => {
                 (row.timestamp > header.cleared_at).then_some(Ok((subkey, row.value)))

@@ -11,6 +11,7 @@ use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
+use rdb_types::key_set::KeySet;
 use rdb_types::{Atomics, Record};
 use std::ops::Range;
 
@@ -98,6 +99,14 @@ impl Storage for Snapshot {
 
     fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
         Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
+    }
+
+    fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {
+        self.records.as_ref()?.subkeys(owner, tag)
+    }
+
+    fn report_counted(&self, owner: &[u8], tag: u8, rows: u64) {
+        self.records.iter().for_each(|it| it.report_passed(owner, tag, rows, 0));
     }
 
     fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {

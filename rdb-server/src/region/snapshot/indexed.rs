@@ -1,0 +1,116 @@
+//! Reads the rows of a collection through its [index](rdb_region::row_index), or reports what the lack of one costs.
+
+use super::Snapshot;
+use bytes::Bytes;
+use rdb_region::row_index::{RowIndexes, Target};
+use rdb_region::txn::{Entries, Records};
+use rdb_runtime::error::Error;
+use rdb_storage::{Family, KeyRange};
+use rdb_types::collection::{Kind, SET_MEMBER, SORTED_BY_SCORE, row_key};
+use rdb_types::key_set::KeySet;
+use rdb_types::{Record, Timestamp};
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+
+impl Snapshot {
+    fn indexes(&self) -> &RowIndexes {
+        self.parts[0].peer.row_indexes()
+    }
+
+    /// The visible subkeys with a tag, if they are indexed.
+    pub(crate) fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {
+        let (generation, target) =
+            (self.index_generation?, Target::new(self.namespace, owner, tag));
+        let header = || self.view.get(Family::Data, target.header()).ok()?;
+        self.indexes().find(&target, generation, header)
+    }
+
+    /// Reports that a read went through `passed` rows with a tag, which it did not need, to get `returned` others.
+    pub(crate) fn report_passed(&self, owner: &[u8], tag: u8, passed: u64, returned: u64) {
+        if self.indexes().is_wasteful(passed, returned)
+            && let Some(header) = self.get(owner).ok().flatten().and_then(|it| it.header())
+        {
+            let target = Target::new(self.namespace, owner, tag);
+            self.indexes().record_waste(target, passed, header.count);
+        }
+    }
+
+    /// Like [`Snapshot::rows`], for a caller that needs only the subkeys and values of the visible rows.
+    pub(crate) fn visible_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        is_reverse: bool,
+    ) -> Entries<'_, Error> {
+        let scan = || {
+            self.rows(owner, &KeyRange::new(subkeys.start.clone(), subkeys.end.clone()), is_reverse)
+        };
+        let has_one_tag = |tag: &u8| subkeys.end[..] <= [tag.saturating_add(1)][..];
+        let Some(tag) = subkeys.start.first().copied().filter(has_one_tag) else {
+            return scan();
+        };
+        let (index, owner) = (self.subkeys(owner, tag), Bytes::copy_from_slice(owner));
+        let Some(index) = index else {
+            let rows = scan();
+            return Box::new(MeasuredScan {
+                snapshot: self,
+                owner,
+                tag,
+                rows,
+                passed: 0,
+                returned: 0,
+            });
+        };
+        let mut ranks = index.rank(&subkeys.start)..index.rank(&subkeys.end);
+        let ranks =
+            std::iter::from_fn(move || if is_reverse { ranks.next_back() } else { ranks.next() });
+        Box::new(ranks.take_while(|_| !self.budget.is_exceeded()).filter_map(move |rank| {
+            let subkey = Bytes::copy_from_slice(index.get(rank)?);
+            let row = match tag {
+                // These rows have no values.
+                SET_MEMBER | SORTED_BY_SCORE => self.budget.spend(subkey.len()).map(|()| {
+                    Some(Record {
+                        kind: Kind::Row,
+                        timestamp: Timestamp(u64::MAX),
+                        ..Record::default()
+                    })
+                }),
+                _ => self.get_stored(&row_key(&owner, &subkey)),
+            };
+            Some(row.transpose()?.map(|row| (subkey, row)))
+        }))
+    }
+
+    /// A running total of the deleted rows that scans on this thread have passed.
+    fn deleted_rows(&self) -> u64 {
+        rdb_storage::rocks::skipped_on_thread().wrapping_add(self.dead_records.load(Relaxed))
+    }
+}
+
+/// A scan that reports the deleted rows that it has passed, when it is dropped.
+struct MeasuredScan<'a> {
+    snapshot: &'a Snapshot,
+    owner: Bytes,
+    tag: u8,
+    rows: Entries<'a, Error>,
+    passed: u64,
+    returned: u64,
+}
+
+impl Iterator for MeasuredScan<'_> {
+    type Item = Result<(Bytes, Record), Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let before = self.snapshot.deleted_rows();
+        let row = self.rows.next();
+        self.passed += self.snapshot.deleted_rows().saturating_sub(before);
+        self.returned += 1;
+        row
+    }
+}
+
+impl Drop for MeasuredScan<'_> {
+    fn drop(&mut self) {
+        self.snapshot.report_passed(&self.owner, self.tag, self.passed, self.returned);
+    }
+}
