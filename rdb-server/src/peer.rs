@@ -571,8 +571,8 @@ impl Peer {
                     .receive_salvaged(from, writes, deadline)
                     .await
                     .map(peer_response::Body::Salvaged),
-                peer_request::Body::ReadIndex(_) => {
-                    let index = peer.reads.barrier(true, deadline).await?;
+                peer_request::Body::ReadIndex(request) => {
+                    let index = peer.reads.serve(&peer.raft, from, request, deadline).await?;
                     Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
                 }
                 peer_request::Body::Write(write) => {

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A response counts only for the round in which its heartbeat was sent.
-//! - Each follower has at most one of these heartbeats in flight across all rounds, so they cannot
+//! - Each follower has at most one heartbeat of a [`Followers`] in flight across all rounds, so they cannot
 //!   pile up ahead of entries on a follower with a slow disk.
 
 use crate::network::{RegionNetwork, RpcError};
@@ -109,7 +109,8 @@ impl Followers {
     }
 }
 
-fn is_quorum(acknowledged: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
+/// Whether `acknowledged` has a majority of each set of voters.
+pub fn is_quorum(acknowledged: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
     let has_majority = |voter_set: &BTreeSet<u64>| {
         2 * voter_set.intersection(acknowledged).count() > voter_set.len()
     };

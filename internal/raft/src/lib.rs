@@ -49,7 +49,7 @@ pub mod transport;
 pub mod wire;
 
 pub use adapter::Adapter;
-pub use followers::Followers;
+pub use followers::{Followers, is_quorum};
 pub use inbound::Inbound;
 pub use log_retention::{LogRetention, Purge, RetentionInputs};
 pub use log_store::{LogStoreOptions, RaftLogStore};

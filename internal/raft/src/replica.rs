@@ -4,7 +4,7 @@ use crate::sleep::Sleep;
 use crate::{
     Adapter, Command, EntryPayload, Followers, Inbound, LogId, Membership, Outcome, Raft,
     RaftLogStore, RaftSettings, RaftStatus, RegionNetwork, Snapshot, SnapshotSpool, StoreNode,
-    TypeConfig, deferred, raft_config,
+    TypeConfig, Vote, deferred, is_quorum, raft_config,
 };
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
@@ -188,6 +188,27 @@ impl Replica {
         let leads = vote.committed && vote.leader_id.voted_for == me;
         let confirmed = leads && followers.confirm_leadership(me, vote, &voters, timeout).await;
         confirmed.then_some(index)
+    }
+
+    /// This replica's vote, as of now. Its published status may lag.
+    pub async fn vote(&self) -> Option<Vote> {
+        self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()
+    }
+
+    /// An index that covers everything committed before `follower` read its `vote`. `None` unless that vote is this
+    /// leader's, and the two are a quorum. No later term can then have had a leader.
+    pub async fn read_index_confirmed_by(&self, follower: StoreId, vote: Vote) -> Option<u64> {
+        let me = self.status.0.borrow().id;
+        let both = [me, follower.get().into()].into();
+        let confirmed = self.raft.with_raft_state(move |state| {
+            let voters = state.membership_state.effective().membership().get_joint_config();
+            *state.vote_ref() == vote && is_quorum(&both, voters)
+        });
+        if !(vote.committed && vote.leader_id.voted_for == me && confirmed.await.ok()?) {
+            return None;
+        }
+        let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
+        Some(linearizer.ok()?.read_log_id().index())
     }
 
     /// Commits a membership change. Fails unless this replica leads, and the last change is the committed entry

@@ -5,7 +5,10 @@
 //! before the round began. Leases are not used, because they need bounded clock drift.
 //!
 //! The leader confirms its leadership directly with its [`Followers`]. The network credits a late response to a later
-//! heartbeat, so openraft's ReadIndex would let a paused leader serve a stale read.
+//! heartbeat, so openraft's ReadIndex would let a paused leader serve a stale read. A follower's request carries its
+//! vote. If it and the leader are a quorum, that replaces the heartbeats.
+//!
+//! Between distant stores, several rounds are in flight at even intervals, so that a read hardly waits for its own to begin.
 //!
 //! A lagging replica fails fast. If it has not applied what was committed [`TIMEOUT`] ago, it rejects reads with
 //! `STALE_REPLICA` so that another store can serve them. After [`BEHIND_AFTER`] the store reports itself not ready. Both
@@ -14,11 +17,13 @@
 //! Invariant: a read is answered only by a round that began after the read arrived.
 
 use super::quorum::{QuorumWatch, Route};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rdb_proto::raft::{ReadIndexRequest, peer_request, peer_response};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
-use rdb_raft::{Followers, RegionNetwork, Replica};
+use rdb_raft::{Followers, RegionNetwork, Replica, wire};
 use rdb_region::machine::SummaryCell;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
@@ -29,6 +34,10 @@ use tokio::time::Instant;
 
 /// The maximum number of reads in one round. The rest wait for the next.
 const READS_PER_ROUND: usize = 4096;
+/// The most rounds in flight.
+const OVERLAPPING_ROUNDS: u32 = 4;
+/// On a faster network, one round runs at a time: more would cost CPU time and save little.
+const MIN_OVERLAPPED_ROUND_TRIP: Duration = Duration::from_millis(4);
 /// The initial timeout of a round's attempt. Longer than most healthy round trips.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum timeout of an attempt. Each timeout doubles the next, because stores may be far apart and disks slow.
@@ -68,6 +77,14 @@ struct RoundState {
     fresh_as_of: Option<Instant>,
     /// The oldest read index that was still unapplied when last checked.
     pending: Option<PendingIndex>,
+    /// The shortest recent time to obtain a read index. A busy store takes longer, but that is no reason for more rounds.
+    round_trip: Option<Duration>,
+}
+
+/// What a round needs for itself. Later rounds use it again.
+struct RoundSlot {
+    followers: Followers,
+    wait_limit: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -77,6 +94,12 @@ struct PendingIndex {
 }
 
 impl RoundState {
+    fn record_round_trip(&mut self, took: Duration) {
+        self.round_trip = Some(self.round_trip.map_or(took, |known| {
+            took.min(known + took.saturating_sub(known).min(MIN_OVERLAPPED_ROUND_TRIP) / 32)
+        }));
+    }
+
     /// Records that a round needs `index`, while the replica has applied up to `applied`.
     fn record_read_index(&mut self, index: u64, applied: u64, now: Instant) {
         self.clear_if_applied(applied);
@@ -178,6 +201,27 @@ impl Reads {
         }
     }
 
+    /// Returns the read index for a follower's round.
+    pub(super) async fn serve(
+        &self,
+        raft: &Replica,
+        from: StoreId,
+        request: ReadIndexRequest,
+        deadline: Instant,
+    ) -> Result<u64, Error> {
+        let confirmed = async {
+            let index = raft.read_index_confirmed_by(from, wire::vote(&request.vote?)).await?;
+            // A new leader's index may be uncommitted, and then be lost.
+            self.cell.wait_applied(index).await;
+            Some(index)
+        };
+        match tokio::time::timeout_at(deadline.min(Instant::now() + POLL_INTERVAL), confirmed).await
+        {
+            Ok(Some(index)) => Ok(index),
+            _ => self.barrier(true, deadline).await,
+        }
+    }
+
     fn pending_for(&self, min_age: Duration) -> Option<PendingIndex> {
         let applied = self.cell.applied_index();
         self.round_state.lock().pending_for(min_age, applied, Instant::now())
@@ -251,42 +295,73 @@ impl Reads {
 
 impl ReadCore {
     async fn run(self, mut receiver: mpsc::Receiver<Waiter>, round_state: Arc<Mutex<RoundState>>) {
-        let mut waiters = Vec::new();
-        let mut followers = Followers::new(self.network.clone());
-        let mut wait_limit = MIN_ATTEMPT_TIMEOUT;
+        let (mut waiters, mut idle, mut rounds) = (Vec::new(), Vec::new(), FuturesUnordered::new());
+        let mut began = Instant::now();
         loop {
-            if waiters.is_empty() {
-                if receiver.recv_many(&mut waiters, READS_PER_ROUND).await == 0 {
-                    return;
+            let round_trip = round_state.lock().round_trip.unwrap_or_default();
+            let (is_first, due) = (rounds.is_empty(), began + round_trip / OVERLAPPING_ROUNDS);
+            let may_overlap = round_trip >= MIN_OVERLAPPED_ROUND_TRIP
+                && rounds.len() < OVERLAPPING_ROUNDS as usize;
+            let collect = async {
+                if !is_first {
+                    tokio::time::sleep_until(due).await;
                 }
-            } else {
-                while waiters.len() < READS_PER_ROUND
+                while !waiters.is_empty()
+                    && waiters.len() < READS_PER_ROUND
                     && let Ok(waiter) = receiver.try_recv()
                 {
                     waiters.push(waiter);
                 }
-            }
-            let began = Instant::now();
-            let round = self.round(&mut waiters, &round_state, &mut followers, &mut wait_limit);
-            match self.until_quorum_lost(round).await {
-                Ok(index) => {
-                    round_state.lock().fresh_as_of = Some(began);
-                    for waiter in waiters.drain(..) {
-                        let _ = waiter.reply.send(Ok(index));
-                    }
+                !waiters.is_empty() || receiver.recv_many(&mut waiters, READS_PER_ROUND).await > 0
+            };
+            tokio::select! {
+                biased;
+                Some((slot, retries)) = rounds.next() => {
+                    idle.push(slot);
+                    waiters.extend::<Vec<Waiter>>(retries);
                 }
-                Err(Some(error)) => {
-                    for waiter in waiters.drain(..) {
-                        let _ = waiter.reply.send(Err(error.clone()));
+                is_open = collect, if is_first || may_overlap => {
+                    if !is_open {
+                        return;
                     }
-                }
-                // Retries. New reads join the next round, and cancelled ones leave.
-                Err(None) => {
-                    waiters.retain(|waiter| !waiter.reply.is_closed());
-                    tokio::time::sleep(Duration::from_millis(5)).await;
+                    let slot = idle.pop().unwrap_or_else(|| RoundSlot {
+                        followers: Followers::new(self.network.clone()),
+                        wait_limit: MIN_ATTEMPT_TIMEOUT,
+                    });
+                    began = Instant::now();
+                    rounds.push(self.answer(std::mem::take(&mut waiters), slot, &round_state));
                 }
             }
         }
+    }
+
+    /// Runs a round for reads that have arrived. Returns those that must join another.
+    async fn answer(
+        &self,
+        mut waiters: Vec<Waiter>,
+        mut slot: RoundSlot,
+        round_state: &Mutex<RoundState>,
+    ) -> (RoundSlot, Vec<Waiter>) {
+        let began = Instant::now();
+        let round =
+            self.round(&mut waiters, round_state, &mut slot.followers, &mut slot.wait_limit);
+        let result = match self.until_quorum_lost(round).await {
+            Ok(index) => {
+                let mut round_state = round_state.lock();
+                round_state.fresh_as_of = round_state.fresh_as_of.max(Some(began));
+                Ok(index)
+            }
+            Err(Some(error)) => Err(error),
+            Err(None) => {
+                waiters.retain(|waiter| !waiter.reply.is_closed());
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                return (slot, waiters);
+            }
+        };
+        for waiter in waiters {
+            let _ = waiter.reply.send(result.clone());
+        }
+        (slot, Vec::new())
     }
 
     /// Runs a round, and fails as soon as the quorum is lost.
@@ -325,6 +400,7 @@ impl ReadCore {
         }
         let index = index?;
         let applied = self.cell.applied_index();
+        round_state.lock().record_round_trip(took);
         round_state.lock().record_read_index(index, applied, Instant::now());
         // Applying is local and needs no quorum, so a committed index will be applied. A leader's read index may be
         // uncommitted, and is lost with its leadership.
@@ -366,7 +442,8 @@ impl ReadCore {
         let Some(leader) = leader.filter(|_| !waiters.is_empty()) else {
             return Err(None);
         };
-        let request = peer_request::Body::ReadIndex(ReadIndexRequest {});
+        let vote = self.raft.vote().await.map(|vote| wire::vote_to_wire(&vote));
+        let request = peer_request::Body::ReadIndex(ReadIndexRequest { vote });
         let call = self.transport.call(leader, Lane::Control, self.region, request, wait_limit);
         tokio::select! {
             biased;

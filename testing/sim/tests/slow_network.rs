@@ -181,6 +181,32 @@ async fn a_distant_cluster_keeps_its_leaders_and_fails_no_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_linearizable_read_takes_one_round_trip_at_any_store_even_among_others() {
+    const ROUND_TRIP_MS: u64 = 40;
+    let cluster = Cluster::start(1, 3, ROUND_TRIP_MS).await;
+    cluster.put(0, "default", "key").await.unwrap();
+    for (readers, most) in [(1, 1.1), (24, 1.3)] {
+        let reader = async |number: u64| {
+            let mut waited = Duration::ZERO;
+            for read in 0..20 {
+                sleep(Duration::from_millis((number * 7 + read * 11) % 30)).await;
+                let began = Instant::now();
+                assert!(cluster.finds(number as usize % 3, "default", "key").await);
+                waited += began.elapsed();
+            }
+            waited.as_secs_f64() * 1000.0 / (20 * ROUND_TRIP_MS) as f64
+        };
+        for first in 0..3 {
+            // The first reads may wake the region.
+            reader(first).await;
+            let round_trips = join_all((first..first + readers).map(reader)).await;
+            println!("{readers} readers: {round_trips:.2?} round trips");
+            assert!(round_trips.iter().all(|it| (0.9..most).contains(it)), "{round_trips:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sudden_delay_or_a_short_pause_causes_no_election() {
     let cluster = Cluster::start(1, 3, 1).await;
     let terms = cluster.terms();

@@ -12,6 +12,7 @@
 //! | `switches.rs`, `joins.rs`, `removals.rs`, `moves.rs` | tests and their bounds |
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
 //! | `closing.rs` | the model of a shard that closes for a merge |
+//! | `reads.rs` | the model of a follower's linearizable read |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
@@ -43,6 +44,7 @@ mod model;
 mod moves;
 mod placement;
 mod properties;
+mod reads;
 mod removals;
 mod replica;
 mod rules;

@@ -169,7 +169,7 @@ async fn invalid_requests_fail_and_the_stream_stays_open() {
         PeerRequest {
             id: 9,
             timeout_ms: u64::MAX,
-            body: Some(peer_request::Body::ReadIndex(ReadIndexRequest {})),
+            body: Some(peer_request::Body::ReadIndex(ReadIndexRequest::default())),
             ..PeerRequest::default()
         },
     ];

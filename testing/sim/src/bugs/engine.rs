@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, MemoryEngine, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::StoreId;
+use rdb_types::collection::parse_row_key;
+use rdb_types::{GlobalKey, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -144,7 +145,7 @@ impl Engine for FaultyEngine {
     fn snapshot(&self) -> Arc<dyn View> {
         let complete = self.real.snapshot();
         match self.bug {
-            Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete => {
+            Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete | Bug::IndexMissesRow => {
                 Arc::new(IncompleteSnapshot { bug: self.bug, complete })
             }
             _ => complete,
@@ -178,5 +179,12 @@ impl View for IncompleteSnapshot {
             }
             _ => all,
         }
+    }
+
+    fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        let start = GlobalKey::from_bytes(range.start.clone()).map(|key| key.user_key());
+        let is_one_tag = start.as_ref().and_then(parse_row_key).is_some_and(|it| it.1.len() == 1);
+        let missed = usize::from(self.bug == Bug::IndexMissesRow && is_one_tag);
+        Box::new(self.scan(family, range, reverse).skip(missed))
     }
 }

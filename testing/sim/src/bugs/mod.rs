@@ -39,6 +39,8 @@ pub enum Bug {
     VoteNotPersisted,
     /// A follower's linearizable read does not ask the leader.
     ReadIndexSkipped,
+    /// A follower's read gets the index of the round before its own.
+    ReadIndexReused,
     /// A conflicting log suffix stays on disk after the new entries.
     TruncationIgnored,
     /// A crash persists half a batch: the data without the applied index, or the reverse.
@@ -125,6 +127,8 @@ pub enum Bug {
     OldRowsVisible,
     /// A sweep also removes rows that are newer than its cutoff.
     SweepIgnoresCutoff,
+    /// The index of a collection is built without one of its rows.
+    IndexMissesRow,
     /// A sweep ends without removing its rows.
     SweepSkipsRows,
     /// An increment replicates as a put of its result.

@@ -5,7 +5,7 @@ use crate::network::{Answer, Envelope, Tap};
 use parking_lot::Mutex;
 use rdb_proto::raft::{self, append_reply, peer_request, peer_response};
 use rdb_raft::transport::TransportError;
-use rdb_types::{NamespaceId, RegionId};
+use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,6 +18,8 @@ pub(super) struct Forger {
     message_count: AtomicU64,
     /// The newest leader's vote of each region.
     newest: Mutex<BTreeMap<RegionId, raft::Vote>>,
+    /// The last read index that each replica was sent.
+    read_indexes: Mutex<BTreeMap<(RegionId, StoreId), u64>>,
     reported: super::eventual::LastReported,
     seals: super::switching::Reported,
     promises: super::promises::Promises,
@@ -30,6 +32,7 @@ impl Forger {
             bug,
             message_count: AtomicU64::new(0),
             newest: Mutex::default(),
+            read_indexes: Mutex::default(),
             reported: super::eventual::LastReported::default(),
             seals: super::switching::Reported::default(),
             promises: super::promises::Promises::new(disks),
@@ -131,6 +134,11 @@ impl Tap for Forger {
                     let between = (envelope.to, envelope.from);
                     self.reported.trim(envelope.region, namespace, between, report);
                 }
+            }
+            (Bug::ReadIndexReused, Ok(peer_response::Body::ReadIndex(reply))) => {
+                let replica = (envelope.region, envelope.from);
+                let earlier = self.read_indexes.lock().insert(replica, reply.index);
+                reply.index = earlier.unwrap_or(reply.index);
             }
             (Bug::VotesCountedTwice, answer) => self.votes.answer(envelope, answer),
             (Bug::FenceSkipped | Bug::PromiseNotBinding, answer) => {

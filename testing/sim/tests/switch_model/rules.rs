@@ -108,6 +108,12 @@ pub enum Rule {
     CloseAtReportedVector,
     /// A seal that leaves a replica out closes no shard.
     CloseNeedsAllReplicas,
+    /// A follower reads the vote for its request after the read has arrived.
+    VoteReadAfterArrival,
+    /// A leader skips its heartbeats only if the follower has the leader's own vote.
+    ReaderHasLeadersVote,
+    /// It also does so only if the two are a quorum.
+    ReaderCompletesQuorum,
 }
 
 /// The enabled rules: all, or all but one.
