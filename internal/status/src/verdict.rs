@@ -14,6 +14,7 @@
 //! - all stores accept each other's certificates, and none trusts a removed CA;
 //! - no namespace is at or near a quota, and no token or certificate is about to expire.
 
+mod discovery;
 mod members;
 mod namespaces;
 mod placement;
@@ -90,6 +91,7 @@ impl Verdict {
         verdict.check_restores(answer);
         verdict.check_security(answer);
         verdict.check_backup(answer);
+        verdict.check_discovery(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let quotas = rows.clone().map(|row| of_quota(answer, row));
         let modes: Vec<Findings> = rows.map(|row| mode_findings(answer, row)).collect();

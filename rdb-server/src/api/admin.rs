@@ -94,6 +94,11 @@ impl AdminService {
                 member: row.member,
                 non_voting: row.non_voting,
                 zone: row.zone,
+                redis: row.redis.map(|it| admin::DiscoveryPorts {
+                    sentinel: it.sentinel,
+                    sentinel_name: it.sentinel_name,
+                    cluster: it.cluster,
+                }),
                 reachable: status.is_some(),
                 error,
                 status,
@@ -331,6 +336,7 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
             ..Default::default()
         }),
         error: String::new(),
+        redis: None,
         ..store
     };
     let namespace = |row: raft::NamespaceRow| raft::NamespaceRow {

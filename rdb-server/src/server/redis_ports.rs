@@ -69,13 +69,17 @@ pub(super) fn announced(
         data: of(Port::Data, &resp.advertise_addr)?,
         sentinel: of(Port::Sentinel, &resp.sentinel_advertise_addr)?,
         cluster: of(Port::Cluster, &resp.cluster_advertise_addr)?,
+        sentinel_name: bound
+            .get(&Port::Sentinel)
+            .map(|_| resp.sentinel_name.clone())
+            .unwrap_or_default(),
     };
     Ok(Some(addresses).filter(|it| *it != RedisAddresses::default()))
 }
 
 /// Logs the addresses, and warns of those that the certificate lacks.
 pub(super) fn log(addresses: &RedisAddresses, tls: Option<&Tls>) {
-    let RedisAddresses { data, sentinel, cluster } = addresses;
+    let RedisAddresses { data, sentinel, cluster, .. } = addresses;
     tracing::info!(data, sentinel, cluster, "addresses announced to Redis clients");
     for address in [data, sentinel, cluster] {
         if !address.is_empty() && tls.is_some_and(|it| !it.covers(address)) {

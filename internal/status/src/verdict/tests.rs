@@ -1,7 +1,7 @@
 //! Findings about quotas, expiry times and partitions.
 
 use super::*;
-use rdb_proto::admin::TokenExpiry;
+use rdb_proto::admin::{AnnouncedPrimary, DiscoveryPorts, TokenExpiry};
 use rdb_proto::raft::{
     ClockStatus, Member, NamespaceReport, Quota, RegionDescriptor, SecurityStatus, ServedRequests,
 };
@@ -172,4 +172,27 @@ fn stores_that_are_running_are_not_to_be_replaced_or_recovered_from() {
     for running in [&[1, 2][..], &[1, 2, 3]] {
         assert!(!advice(1, running).contains("--recover"));
     }
+}
+
+#[test]
+fn redis_ports_that_differ_between_the_stores_are_reported() {
+    // A store's Sentinel name and Cluster address. Store 1 is the primary.
+    let with = |stores: [(&str, &str); 3]| {
+        let mut answer = cluster(3, |_| {});
+        answer.redis_primary = Some(AnnouncedPrimary { store_id: 1, ..Default::default() });
+        for (store, (name, cluster)) in answer.stores.iter_mut().zip(stores) {
+            let (sentinel, sentinel_name, cluster) = (name.into(), name.into(), cluster.into());
+            store.redis = Some(DiscoveryPorts { sentinel, sentinel_name, cluster });
+        }
+        answer
+    };
+    assert_reports(&with([("a", "c"), ("a", "c"), ("", "")]), "", "");
+    let (lacks, only) =
+        ("store 1 lacks their port: restart it with --resp-cluster-addr", "only store 1");
+    assert_reports(&with([("a", ""), ("", "c"), ("", "")]), lacks, only);
+    assert_reports(
+        &with([("a", ""), ("a", ""), ("b", "")]),
+        r#""a" (stores 1, 2) and "b" (store 3)"#,
+        "",
+    );
 }

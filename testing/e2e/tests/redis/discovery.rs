@@ -258,3 +258,14 @@ async fn a_store_warns_of_an_address_that_another_announces() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_has_the_ports_and_the_name_that_each_store_announces() {
+    let stores = Stores::start(&["--sentinel-name", "mymaster"]).await;
+    for (store, port) in
+        stores.cluster.cluster_status(0).await.unwrap().stores.iter().zip(&stores.nodes)
+    {
+        let redis = store.redis.as_ref().unwrap();
+        assert_eq!((&*redis.sentinel_name, &redis.cluster), ("mymaster", &port.addr().to_string()));
+    }
+}
