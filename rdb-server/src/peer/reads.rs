@@ -442,7 +442,9 @@ impl ReadCore {
         let Some(leader) = leader.filter(|_| !waiters.is_empty()) else {
             return Err(None);
         };
-        let vote = self.raft.vote().await.map(|vote| wire::vote_to_wire(&vote));
+        // Raft may be waiting for the disk, which a read need not.
+        let vote = tokio::time::timeout(RECHECK_INTERVAL, self.raft.vote()).await;
+        let vote = vote.ok().flatten().map(|vote| wire::vote_to_wire(&vote));
         let request = peer_request::Body::ReadIndex(ReadIndexRequest { vote });
         let call = self.transport.call(leader, Lane::Control, self.region, request, wait_limit);
         tokio::select! {
