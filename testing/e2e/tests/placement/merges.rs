@@ -36,7 +36,10 @@ async fn until_regions(admin: &Client, count: usize, meanwhile: impl AsyncFn()) 
 }
 
 async fn merge_in_use(mode: Mode, other_mode: Mode) {
-    let mut cluster = prepare(4, &[&ARGS[..], &rdb_e2e::cluster::SLOW_ELECTIONS[..]].concat());
+    // The slow election after the restart outlasts the default quorum timeout, and the stores learn of its end one by one.
+    let timeouts = ["--quorum-timeout=10s", "--request-timeout=30s"];
+    let mut cluster =
+        prepare(4, &[&ARGS[..], &rdb_e2e::cluster::SLOW_ELECTIONS, &timeouts].concat());
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, false).await;
