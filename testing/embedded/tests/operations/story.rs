@@ -66,6 +66,8 @@ const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_storage_write_stalled", &["0"]),
     ("flaredb_storage_write_stall_seconds_total", &["0.0"]),
     ("flaredb_storage_skipped_tombstones_total", &[]),
+    // redis/indexes.rs covers large collections.
+    ("flaredb_storage_collection_index_bytes", &["0"]),
     // tampered.rs covers diverged replicas.
     ("flaredb_replica_repairs_total", &["0"]),
     ("flaredb_connections_refused_total", &["0"]),
