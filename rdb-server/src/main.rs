@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -30,6 +31,9 @@ use tokio::sync::watch;
 const EXIT_PERMANENT: u8 = 1;
 /// The exit code when a restart alone may help.
 const EXIT_RESTARTABLE: u8 = 3;
+
+/// Set by SIGTERM or SIGINT. The process must then end, even if it finds corruption meanwhile.
+static IS_SIGNALLED: AtomicBool = AtomicBool::new(false);
 
 rdb_commit::rebuild_on_commit!();
 
@@ -246,12 +250,16 @@ fn exit_code(is_restartable: bool) -> ExitCode {
     }
 }
 
-/// Replaces this process with one that rebuilds the store. Returns only if that is turned off or fails.
+/// Replaces this process with one that rebuilds the store, or exits if it was told to stop. Returns only if that is turned off or fails.
 fn restart_for(cause: &Cause, config: &Config) {
     let mut args = std::env::args_os();
     if let Ok(program) = std::env::current_exe()
         && cause.save(config)
     {
+        if IS_SIGNALLED.load(Relaxed) {
+            fail_with(&format!("{}; the next start rebuilds this store", cause.error), true);
+            rdb_storage::exit_immediately(EXIT_RESTARTABLE);
+        }
         tracing::error!(error = cause.error, "restarting to rebuild this store");
         logging::end(None);
         let error = Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec();
@@ -315,6 +323,11 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
         return fail("cannot listen for signals");
     };
+    for mut signal in
+        [SignalKind::terminate(), SignalKind::interrupt()].into_iter().flat_map(signal)
+    {
+        tokio::spawn(async move { IS_SIGNALLED.fetch_or(signal.recv().await.is_some(), Relaxed) });
+    }
     let (sender, mut progress) = watch::channel(Progress::default());
     let report_waiting = async {
         // Only a store that waits for its id or for a rebuild sends progress. Its ports are served meanwhile.

@@ -217,3 +217,33 @@ async fn known_corruption_survives_a_restart_and_is_repaired_once_the_quorum_all
     rebuilt_as(&mut cluster, 4).await;
     assert!(Plain::on(&cluster, 2).await.get("k3").await.unwrap().value == values[3]);
 }
+
+/// Regression: the store replaced its process to rebuild itself, and the new one knew nothing of the signal.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_meets_corruption_after_sigterm_exits_and_rebuilds_at_its_next_start() {
+    let mut cluster = Cluster::start(3, &[&ARGS[..], &["--shutdown-delay", "60s"]].concat()).await;
+    let (client, mut rng) = (client_of(&cluster, 0), Rng::new(1));
+    let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
+    for (key, value) in values.iter().enumerate() {
+        client.put("default", format!("k{key}"), value.clone(), Default::default()).await.unwrap();
+    }
+    cluster.node(2).signal("TERM").unwrap();
+    cluster.says(2, "SIGTERM").await;
+    flip_bit(cluster.node(2).data_dir(), &values[3][300..316]).await.unwrap();
+    // The garbage starts a compaction, which meets the corruption and fails the next write.
+    for key in 10..24 {
+        client.put("default", format!("k{key}"), "new", Default::default()).await.unwrap();
+    }
+    let status = eventually(REBUILD, "it exits", async || {
+        client
+            .put("default", "k9", "new", Default::default())
+            .await
+            .map_err(|it| it.to_string())?;
+        cluster.node_mut(2).ended().unwrap().ok_or("it runs".to_owned())
+    })
+    .await;
+    assert_eq!(status.code(), Some(3), "{}", cluster.log(2));
+    cluster.launch(2);
+    rebuilt_as(&mut cluster, 4).await;
+    assert_eq!(read(&cluster, "default", "k9").await.unwrap(), "new");
+}
