@@ -13,7 +13,7 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_writes() {
-    let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
+    let mut cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
     let id = create(&cluster, Policies::default()).await;
     let [one, two, three] = [at(&cluster, 0).await, at(&cluster, 1).await, at(&cluster, 2).await];
     three.put("shared", "old").await.unwrap();
@@ -44,8 +44,11 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     })
     .await;
     tokio::time::sleep(Duration::from_millis(600)).await;
+    // Otherwise the pushes that wait in the blocked connections could arrive, and make the sync needless.
+    cluster.kill(2);
     cluster.mesh().heal();
-    let reports = converge(&cluster, id).await;
+    cluster.restart(2).await;
+    let (reports, three) = (converge(&cluster, id).await, at(&cluster, 2).await);
     assert_eq!(reports[2].keys, 212);
     assert_eq!(value(&three, "shared").await.as_deref(), Some("new"));
     assert_eq!(value(&three, "deleted meanwhile").await, None);
