@@ -5,13 +5,14 @@ use super::forwarding::select;
 use super::shards::{create, regions, split};
 use super::*;
 use rdb_client::{ClientError, ReadOptions};
+use rdb_e2e::calls::refused;
 use rdb_e2e::cluster::META;
-use rdb_e2e::{http, resp};
+use rdb_e2e::{http, modes, resp};
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::kv;
 use rdb_proto::raft::{MemberState, State, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;
-use rdb_types::{Mode, Reason};
+use rdb_types::Mode;
 use tokio::time::Instant;
 
 pub(super) const NAME: &str = "cart";
@@ -78,11 +79,9 @@ async fn a_shard_that_is_down_is_reported_and_does_not_affect_the_others() {
         assert!(body.contains(r#""missing_regions":1"#), "{body}");
     }
 
-    let error = update(&client, to(kv::Mode::Eventual)).await.unwrap_err();
-    assert_eq!(
-        (error.reason, &*error.metadata["outcome"]),
-        (Some(Reason::NoQuorum), "not_applied")
-    );
+    // A client would retry until its deadline, and not know the outcome of an attempt that the deadline cuts off.
+    let error = refused(modes::update(&cluster, 0, to(kv::Mode::Eventual)).await.1);
+    error.is(tonic::Code::Unavailable, "NO_QUORUM").outcome("not_applied");
     assert_eq!(client.describe_namespace(NAME).await.unwrap().state(), State::Stable);
 
     cluster.kill(1);
