@@ -11,12 +11,14 @@ pub use classify::{of_read, of_txn, of_write};
 use parking_lot::Mutex;
 use rdb_proto::raft::{StoreUsage, store_usage};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::Instant;
 
 pub use rdb_proto::raft::store_usage::Kind;
 
 const BUCKET_MS: u64 = 10 * 60 * 1000;
 const PAST_BUCKETS: u64 = 6;
+const MAX_STRIPES: usize = 16;
 /// The most namespaces in a bucket.
 const MAX_NAMESPACES: usize = 4096;
 /// The most pairs of namespace and token in a bucket.
@@ -78,14 +80,26 @@ impl Bucket {
 /// The recent operations of one store.
 pub struct Usage {
     started: Instant,
-    /// By the number of bucket periods since the start.
-    buckets: Mutex<BTreeMap<u64, Bucket>>,
+    /// Each thread counts in one, so that requests share no lock.
+    stripes: Vec<Stripe>,
 }
+
+/// Buckets by the number of periods since the start, in a cache line of their own.
+#[derive(Default)]
+#[repr(align(128))]
+struct Stripe(Mutex<BTreeMap<u64, Bucket>>);
 
 impl Usage {
     /// Starts counting at `started`.
     pub fn new(started: Instant) -> Usage {
-        Usage { started, buckets: Mutex::default() }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Usage { started, stripes: (0..cores.min(MAX_STRIPES)).map(|_| Stripe::default()).collect() }
+    }
+
+    fn buckets(&self) -> &Mutex<BTreeMap<u64, Bucket>> {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Ordering::Relaxed));
+        &self.stripes[THREAD.with(|it| it % self.stripes.len())].0
     }
 
     fn uptime_ms(&self, now: Instant) -> u64 {
@@ -95,7 +109,7 @@ impl Usage {
     /// Counts operations of one caller.
     pub fn add(&self, namespace: u32, token: Option<&str>, counts: &Counts, now: Instant) {
         let current = self.uptime_ms(now) / BUCKET_MS;
-        let mut buckets = self.buckets.lock();
+        let mut buckets = self.buckets().lock();
         while buckets.first_key_value().is_some_and(|(at, _)| at + PAST_BUCKETS < current) {
             buckets.pop_first();
         }
@@ -109,7 +123,8 @@ impl Usage {
         let mut report =
             StoreUsage { window_ms: uptime_ms - first * BUCKET_MS, ..StoreUsage::default() };
         let mut sums: BTreeMap<String, Counts> = BTreeMap::new();
-        for (_, bucket) in self.buckets.lock().range(first..) {
+        let stripes = Vec::from_iter(self.stripes.iter().map(|it| it.0.lock()));
+        for (_, bucket) in stripes.iter().flat_map(|it| it.range(first..)) {
             let Some(Namespace { unnamed, tokens }) = bucket.namespaces.get(&namespace) else {
                 report.is_incomplete |= bucket.has_dropped_namespaces;
                 continue;
@@ -157,7 +172,7 @@ mod tests {
         assert!(usage.report(7, at(100)).counts.is_empty());
 
         (100..300).for_each(|minute| usage.add(7, None, &counts, at(minute)));
-        assert_eq!(usage.buckets.lock().len() as u64, PAST_BUCKETS + 1);
+        assert_eq!(usage.buckets().lock().len() as u64, PAST_BUCKETS + 1);
     }
 
     #[test]
