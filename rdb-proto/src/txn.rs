@@ -240,9 +240,19 @@ impl crate::raft::WriteOp {
 
     /// Decodes the transaction's writes of collections. Returns `None` if they are malformed.
     pub fn collections(&self) -> Option<Vec<CollectionWrite>> {
+        self.collection_writes().map(|all| all.writes)
+    }
+
+    /// Like [`Self::collections`], with the edits and listings.
+    pub fn collection_writes(&self) -> Option<CollectionWrites> {
         if self.kind() != Kind::Collections {
-            return Some(Vec::new());
+            return Some(CollectionWrites::default());
         }
-        prost::Message::decode(self.value.clone()).ok().map(|all: CollectionWrites| all.writes)
+        prost::Message::decode(self.value.clone()).ok()
+    }
+
+    /// Decodes the value of an upload. Returns `None` if it is malformed.
+    pub fn upload(&self) -> Option<crate::raft::Upload> {
+        prost::Message::decode(self.value.clone()).ok()
     }
 }

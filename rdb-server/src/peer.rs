@@ -26,6 +26,7 @@ mod sleep;
 mod snapshot_server;
 pub mod strong;
 pub mod switch;
+mod uploads;
 
 use crate::cluster::Cluster;
 use crate::config::LiveConfig;
@@ -72,6 +73,8 @@ use switch::driver::{self, DriverCore, Progress};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+const LAST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// State shared by all peers of a store.
 pub struct PeerContext {
@@ -398,7 +401,10 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        self.write_strong(ops, false, deadline).await
+        match ops.iter().any(uploads::is_large) {
+            true => Box::pin(self.write_large(ops, deadline)).await,
+            false => self.write_strong(ops, false, deadline).await,
+        }
     }
 
     /// Writes the operations that were not already answered during an eventual period of their namespace. If a follower
@@ -676,5 +682,7 @@ impl Peer {
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.raft.shutdown().await;
+        // The committer stops next, and would fail the batch that is being applied.
+        let _ = tokio::time::timeout(LAST_BATCH_TIMEOUT, self.cell.stopped()).await;
     }
 }

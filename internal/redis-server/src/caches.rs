@@ -11,10 +11,11 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rand::RngExt;
+
+use crate::jobs::Job;
 use rdb_proto::raft::{CacheEntries, ScanCursor, ShareCaches};
+use rdb_redis::cursors::{MAX_OPEN, recognize};
 use rdb_redis::script_cache::Scripts;
-use rdb_runtime::tasks;
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -141,9 +142,8 @@ impl Redis {
         Some(store)
     }
 
-    /// Returns a cursor for a key. It is random, so that stores need not agree on it, and below 2^53 for JavaScript.
-    pub(crate) fn save_cursor(&self, previous: u64, namespace: &str, key: Bytes) -> u64 {
-        let id = tasks::random().random_range(1..1 << 53);
+    /// Stores the key at which a cursor continues.
+    pub(crate) fn save_cursor(&self, (id, key): (u64, Bytes), previous: u64, namespace: &str) {
         let cursor = Some(ScanCursor { id, namespace: namespace.to_owned(), key, previous });
         let (entries, mut others) =
             (CacheEntries { scripts: Vec::new(), cursor }, self.store.other_stores());
@@ -153,15 +153,34 @@ impl Redis {
             self.tasks.spawn(self.store.share_caches(store, request, TIMEOUT));
         }
         self.adopt(entries);
-        id
     }
 
     /// The key at which a cursor of any store continues.
     pub(crate) async fn resume_cursor(&self, id: u64, namespace: &str) -> Option<Bytes> {
-        let get = || self.caches.cursors.lock().get(id, Instant::now());
-        if get().is_none() {
+        if self.known_cursor(id, namespace).is_none() {
             self.fetch(ShareCaches { wanted_cursor: id, ..Default::default() }).await;
         }
-        get().filter(|it| it.namespace == namespace).map(|it| it.key)
+        self.known_cursor(id, namespace)
+    }
+
+    pub(crate) fn known_cursor(&self, id: u64, namespace: &str) -> Option<Bytes> {
+        self.caches
+            .cursors
+            .lock()
+            .get(id, Instant::now())
+            .filter(|it| it.namespace == namespace)
+            .map(|it| it.key)
+    }
+
+    /// Fetches the cursors among a job's arguments. It cannot wait for another store while it runs.
+    pub(crate) async fn fetch_cursors(&self, job: &Job, namespace: &str) {
+        let scans = job.commands.iter().filter(|(it, _)| it.is_script() || it.name == "scan");
+        let ids = BTreeSet::from_iter(
+            scans.flat_map(|(_, args)| args).filter_map(|it| recognize(it)).take(MAX_OPEN),
+        );
+        if !ids.is_empty() {
+            futures::future::join_all(ids.into_iter().map(|id| self.resume_cursor(id, namespace)))
+                .await;
+        }
     }
 }

@@ -14,7 +14,7 @@
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`executor`], [`batch`], [`evaluation`], [`limits`], [`overlap`], [`steps`] | the leader, or the client's store | queues jobs, and runs them in batches |
 //! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
 //!
@@ -38,9 +38,11 @@ mod load;
 mod local;
 mod messages;
 mod outbox;
+mod overlap;
 mod queues;
 mod remote;
 mod reservation;
+mod steps;
 mod storage;
 mod turns;
 mod usage;
@@ -230,6 +232,7 @@ impl Redis {
     }
 
     async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Job) -> Result<Done, Error> {
+        let job = Arc::new(job);
         match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await,
             None => self.run_alone(client, job, None).await,

@@ -21,13 +21,13 @@ use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
-    CacheEntries, ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, ShareCaches,
+    self, CacheEntries, ClientFilter, JobRecord, JobResult, RunJobsReply, ShareCaches,
     peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
+use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::Operation;
@@ -54,6 +54,15 @@ pub type Pending<'a, T> = BoxFuture<'a, Result<T, Error>>;
 /// Serves a request to the leader, if that is this store.
 pub type Handler<'a> =
     dyn Fn(peer_request::Body) -> Pending<'static, peer_response::Body> + Sync + 'a;
+
+/// The metadata key that marks [`unread`].
+pub(crate) const UNREAD: &str = "unread";
+
+/// The error for a key that must be read in another call. The store does not retry it.
+pub fn unread() -> Error {
+    Error::new(rdb_types::Reason::Refused, "the values are too large to read at once")
+        .with(UNREAD, true)
+}
 
 /// The store's configuration and clock.
 pub trait Environment {
@@ -118,7 +127,7 @@ pub trait Admission {
 
 /// Whole operations, which the store admits, routes, retries and counts. A missing namespace reads as empty.
 pub trait Keys {
-    /// Reads keys with one barrier.
+    /// Reads keys with one barrier. If the values are too large together, some keys get [`unread`].
     fn get_all<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -149,6 +158,13 @@ pub trait Keys {
         context: &'a RequestContext,
         namespace: &'a str,
     ) -> Pending<'a, u64>;
+
+    /// Empties the large strong shards at once, where that is possible. The caller must delete what is left.
+    fn clear_large<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()>;
 
     /// Estimates the number of keys without a quorum, if the caller may list them.
     fn visible_keys<'a>(
@@ -226,7 +242,7 @@ pub trait Replica {
     ) -> BoxFuture<'a, ()>;
 
     /// Holds back other writes of these keys, except for commits of jobs.
-    fn fence(&self, shard: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error>;
+    fn fence(&self, shard: &ShardRef, id: u32, keys: Scope) -> Result<Claim, Error>;
 
     /// Follows the changes of a namespace, which need not exist.
     fn watch(&self, shard: &ShardRef) -> Box<dyn Watch>;
@@ -263,7 +279,15 @@ pub trait Routing {
         timeout: Duration,
     ) -> BoxFuture<'static, Option<CacheEntries>>;
 
-    /// Whether this store leads the namespace's region.
+    /// Returns the error for a job in flight, once this store has lost its leadership or quorum, or at the deadline.
+    fn until_deposed<'a>(
+        &'a self,
+        shard: &'a ShardRef,
+        deadline: Instant,
+        interval: Duration,
+    ) -> BoxFuture<'a, Error>;
+
+    /// Whether this store leads the namespace's region, and has a quorum.
     fn is_leader(&self, shard: &ShardRef) -> bool;
 
     /// Fails, with a hint for the sender, unless this store leads the namespace's region.
@@ -279,12 +303,13 @@ pub trait Routing {
         here: &'a Handler<'a>,
     ) -> Pending<'a, peer_response::Body>;
 
-    /// Sends jobs to the replica that serves an eventual namespace, or returns them if that is this store's.
+    /// Sends a job to the replica that serves an eventual namespace. Returns `None` if that is this store's.
     fn forward_eventual(
         &self,
-        jobs: RunJobs,
+        shard: &ShardRef,
+        job: &(dyn Fn() -> raft::Job + Sync),
         timeout: Duration,
-    ) -> Result<Pending<'_, RunJobsReply>, RunJobs>;
+    ) -> Option<Pending<'_, RunJobsReply>>;
 
     /// Runs a job by itself on another store's replica. The inner future fetches the result of a job that has run.
     fn forward_job<'a>(

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - If [`Changes::reads`] and [`Changes::counts`] still hold, every read would give the same result. Rows need no
+//! - If the `reads`, `listings` and `counts` of [`Changes`] still hold, every read would give the same result. Rows need no
 //!   entry there, because each write of a row rewrites its header.
 //! - An entry of [`Changes::rows`] counts only if its key is in [`Changes::writes`].
 
@@ -14,6 +14,7 @@ pub use intent::{Edit, Needs};
 
 use crate::storage::Value;
 use bytes::Bytes;
+use rdb_types::listing::Listing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -78,7 +79,15 @@ impl Message {
 pub struct Changes {
     /// The keys that were read from the snapshot.
     pub reads: BTreeMap<Bytes, Read>,
-    /// The number of keys under each prefix that was listed.
+    /// The ranges whose keys were listed, by start and end.
+    pub listings: BTreeMap<(Bytes, Option<Bytes>), Listing>,
+    /// The prefixes of those ranges.
+    pub prefixes: BTreeSet<Bytes>,
+    /// A key that expires by this Unix time may be gone at the commit, if it is only listed or deleted. Usually 0.
+    pub horizon_ms: u64,
+    /// The keys among `reads` that expire by then.
+    pub expiring: BTreeSet<Bytes>,
+    /// In a cluster that cannot check listings: the number of keys under each prefix. Those keys are in `reads`.
     pub counts: BTreeMap<Bytes, u64>,
     /// `None` deletes the key. A delete or a string also removes the rows of a stored collection.
     pub writes: BTreeMap<Bytes, Option<Value>>,
@@ -86,6 +95,8 @@ pub struct Changes {
     pub rows: BTreeMap<Bytes, Rows>,
     /// The keys among `writes` that were only incremented or given an expiry, and the collections that were given one.
     pub edits: BTreeMap<Bytes, Edit>,
+    /// Whether an eventual namespace may commit the writes in several steps.
+    pub may_divide: bool,
     /// The highest level that the latest transaction has asked for, in either mode.
     pub needs: Needs,
     /// A key that was read although its expiry time has passed on this store's clock.

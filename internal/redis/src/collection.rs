@@ -4,9 +4,9 @@
 //! first write, because they undo nothing.
 
 use crate::changes::{Intent, Needs, WRITE_OVERHEAD_BYTES};
-use crate::db::{Db, commit_too_large};
+use crate::db::Db;
 use crate::reply::{Abort, Outcome};
-use crate::storage::{MAX_COMMIT_BYTES, Value};
+use crate::storage::Value;
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind, MEMBER_AT, member_subkey};
 use rdb_types::key_set::KeySet;
@@ -65,11 +65,14 @@ pub(crate) fn commit_bytes(key: &[u8], kind: Kind, count: u64, bytes: usize) -> 
 }
 
 /// Fails if one commit cannot write the elements. A command that stores its result calls this before and while it reads.
-pub(crate) fn check_result(key: &[u8], kind: Kind, count: u64, bytes: usize) -> Result<(), Abort> {
-    match commit_bytes(key, kind, count, bytes) <= MAX_COMMIT_BYTES {
-        true => Ok(()),
-        false => Err(commit_too_large()),
-    }
+pub(crate) fn check_result(
+    db: &Db,
+    key: &[u8],
+    kind: Kind,
+    count: u64,
+    bytes: usize,
+) -> Result<(), Abort> {
+    db.check_commit(commit_bytes(key, kind, count, bytes))
 }
 
 impl Collection {
@@ -229,9 +232,9 @@ impl Db<'_> {
         let (bytes, limit) = (element.len(), self.server.max_value_bytes());
         match bytes as u64 <= limit {
             true => Ok(()),
-            false => {
-                Err(Abort::Rejected(format!("an element has {bytes} bytes; the limit is {limit}")))
-            }
+            false => Err(Abort::Rejected(format!(
+                "an element has {bytes} bytes; the limit is {limit} (limits.max_value)"
+            ))),
         }
     }
 

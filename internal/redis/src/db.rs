@@ -1,6 +1,9 @@
 //! A running transaction: a snapshot, and the changes made on top of it.
 
+mod listing;
+
 use crate::changes::{Changes, Intent, Needs, Read};
+use crate::cursors::Cursors;
 use crate::pubsub::Channels;
 use crate::reply::{Abort, Outcome, wrong_type};
 use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
@@ -9,7 +12,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
 use std::time::Duration;
 
 /// The state of a blocking command that found nothing to return.
@@ -38,6 +41,13 @@ pub struct Db<'a> {
     pub wait: Option<Wait>,
     /// The namespace's channels, as the caller may see them. Without them, `PUBLISH` and `PUBSUB` fail.
     pub channels: Option<&'a dyn Channels>,
+    /// The cursors of `SCAN`.
+    pub cursors: Cursors<'a>,
+    /// Whether no commit will follow, so that nothing has to check the reads.
+    pub is_read_only: bool,
+    has_large_commits: OnceCell<bool>,
+    /// See [`listing`].
+    listed_units: usize,
     /// The size of the changes that earlier transactions made.
     inherited_bytes: usize,
     held_bytes: usize,
@@ -62,6 +72,10 @@ impl<'a> Db<'a> {
             changes,
             wait: None,
             channels: None,
+            cursors: Cursors::default(),
+            is_read_only: false,
+            has_large_commits: OnceCell::new(),
+            listed_units: 0,
             held_bytes: 0,
         }
     }
@@ -79,20 +93,45 @@ impl<'a> Db<'a> {
         let is_one_commit =
             || self.changes.needs > Needs::Nothing || self.storage.require(Needs::Atomics).is_ok();
         if written > MAX_COMMIT_BYTES && is_one_commit() {
-            return Err(commit_too_large());
+            self.check_commit(written)?;
         }
-        let bytes = bytes + self.held_bytes + written.saturating_sub(self.inherited_bytes);
-        if bytes > MAX_BYTES
-            || self.changes.reads.len() + self.changes.counts.len() > MAX_KEYS
-            || self.changes.writes.len() > MAX_KEYS
-        {
-            let text = format!(
-                "the command or transaction uses more than {MAX_KEYS} keys or {} MiB: split it",
+        let written = written.saturating_sub(self.inherited_bytes);
+        let bytes = bytes + self.held_bytes + written;
+        let Changes { reads, counts, listings, writes, .. } = &*self.changes;
+        if writes.len().max(reads.len() + counts.len() + listings.len()) > MAX_KEYS {
+            return Err(Abort::Rejected(format!(
+                "the command or transaction uses more than {MAX_KEYS} keys, which is a fixed limit"
+            )));
+        }
+        if bytes > MAX_BYTES {
+            return Err(Abort::Rejected(format!(
+                "the command or transaction reads, moves or returns more than {} MiB, which is a fixed limit",
                 MAX_BYTES >> 20
-            );
-            return Err(Abort::Rejected(text));
+            )));
         }
-        self.budget.reserve(bytes)
+        // Many small writes take several times their size, and are copied on their way to the log.
+        self.budget.reserve(bytes + 3 * written.saturating_sub(1 << 20))
+    }
+
+    fn has_large_commits(&self) -> bool {
+        *self.has_large_commits.get_or_init(|| self.storage.has_large_commits())
+    }
+
+    /// The most bytes that one commit can write.
+    pub(crate) fn max_commit_bytes(&self) -> usize {
+        let is_large =
+            if self.merges() { self.changes.may_divide } else { self.has_large_commits() };
+        if is_large { MAX_BYTES } else { MAX_COMMIT_BYTES }
+    }
+
+    pub(crate) fn check_commit(&self, bytes: usize) -> Result<(), Abort> {
+        match self.max_commit_bytes() {
+            limit if bytes <= limit => Ok(()),
+            limit => Err(Abort::Rejected(format!(
+                "the command or transaction writes more than {} MiB: split it",
+                limit >> 20
+            ))),
+        }
     }
 
     /// Fails unless the namespace offers this level. A command calls it even if it will change nothing.
@@ -109,9 +148,18 @@ impl<'a> Db<'a> {
         !self.storage.is_strong()
     }
 
-    fn note(&mut self, key: &Bytes, record: Option<&Record>, read: Read) -> Result<(), Abort> {
-        if record.is_some_and(|it| (1..=self.now_ms.unsigned_abs()).contains(&it.expires_at_ms)) {
+    fn note_expiry(&mut self, key: &Bytes, record: &Record) {
+        if (1..=self.now_ms.unsigned_abs()).contains(&record.expires_at_ms) {
             self.changes.overdue = Some(key.clone());
+        }
+    }
+
+    fn note(&mut self, key: &Bytes, record: Option<&Record>, read: Read) -> Result<(), Abort> {
+        if let Some(record) = record {
+            self.note_expiry(key, record);
+        }
+        if record.is_some_and(|it| (1..=self.changes.horizon_ms).contains(&it.expires_at_ms)) {
+            self.changes.expiring.insert(key.clone());
         }
         match self.changes.reads.get_mut(key) {
             Some(Read::Version(_)) => {}
@@ -173,29 +221,6 @@ impl<'a> Db<'a> {
         let record = self.storage.get(key)?;
         self.note(key, record.as_ref(), Read::Exists(record.is_some()))?;
         Ok(record.is_some())
-    }
-
-    /// The keys with a prefix, in order.
-    pub(crate) fn keys(&mut self, prefix: Bytes) -> Result<BTreeSet<Bytes>, Abort> {
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for found in self.storage.scan(&prefix)?.take(MAX_KEYS + 1) {
-            let (key, _) = found?;
-            bytes += key.len();
-            self.check_size(bytes)?;
-            keys.insert(key);
-        }
-        self.changes.counts.insert(prefix.clone(), keys.len() as u64);
-        for key in &keys {
-            let record = self.storage.get(key)?;
-            self.note(key, record.as_ref(), Read::Exists(true))?;
-        }
-        for (key, value) in self.changes.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
-            match value {
-                Some(_) => keys.insert(key.clone()),
-                None => keys.remove(key),
-            };
-        }
-        Ok(keys)
     }
 
     /// Stores a string, or deletes the key if it has already expired.
@@ -275,9 +300,4 @@ impl<'a> Db<'a> {
 /// A string with the expiry of `old`.
 fn successor(old: Option<&Value>, bytes: Bytes) -> Value {
     Value { kind: Kind::String, bytes, expiry: old.map_or(Expiry::Default, |old| old.expiry) }
-}
-
-pub(crate) fn commit_too_large() -> Abort {
-    let limit = MAX_COMMIT_BYTES >> 20;
-    Abort::Rejected(format!("the command or transaction writes more than {limit} MiB: split it"))
 }

@@ -23,6 +23,7 @@ pub mod changes;
 mod collection;
 pub mod command;
 pub mod commands;
+pub mod cursors;
 pub mod db;
 pub mod elements;
 pub mod float;

@@ -6,6 +6,7 @@ use crate::args::{integer, word};
 use crate::collection::{Collection, tag};
 use crate::db::Db;
 use crate::glob::Glob;
+use crate::reply::strings::{Shape, Strings};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use crate::storage::MAX_BYTES;
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rdb_types::collection::MEMBER_AT;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
 const HASH_BYTES: usize = MEMBER_AT - 1;
@@ -39,6 +41,39 @@ pub(crate) fn all(db: &Db, of: &Collection, tag: u8) -> Result<Vec<Member>, Abor
     let mut members: Vec<Member> = rows.into_iter().map(member_of).collect();
     members.sort_unstable();
     Ok(members)
+}
+
+/// Like [`all`], as the reply for a large collection. `parts` selects from each member and its value.
+pub(crate) fn reply_with_all(
+    db: &Db,
+    (of, tag): (&Collection, u8),
+    shape: Shape,
+    parts: Range<usize>,
+) -> Result<Reply, Abort> {
+    // Each member has the offsets of its name, its value and its end.
+    let (mut data, mut members) = (Vec::new(), Vec::<[u32; 3]>::new());
+    let (count, framing) = (of.count as usize, parts.len() * "$1\r\n\r\n".len());
+    db.check_size(count.saturating_mul(framing))?;
+    for row in db.rows(of, tag::all(tag), false).take(count) {
+        let ((name, value), start) = (member_of(row?), data.len());
+        data.extend_from_slice(&name);
+        data.extend_from_slice(if parts.contains(&1) { &value } else { &[] });
+        members.push([start, start + name.len(), data.len()].map(|at| at as u32));
+        db.check_size(data.len() + count * framing)?;
+        // The reply is a second copy. Reserving it early saves work that would have to be repeated.
+        if members.len().is_multiple_of(256) {
+            db.budget.reserve(
+                count * (2 * data.len() / members.len() + framing + size_of::<[u32; 3]>()),
+            )?;
+        }
+    }
+    let part =
+        |offsets: &[u32; 3], at: usize| &data[offsets[at] as usize..offsets[at + 1] as usize];
+    members.sort_unstable_by_key(|offsets| part(offsets, 0));
+    Ok(Strings::reply(
+        shape,
+        members.iter().flat_map(|offsets| parts.clone().map(move |at| part(offsets, at))),
+    ))
 }
 
 /// `count` random members, which are distinct unless `may_repeat`.

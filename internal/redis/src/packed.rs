@@ -4,6 +4,7 @@
 //! different releases exchange it, so a tag never changes its meaning.
 
 use crate::reply::Reply;
+use crate::reply::strings::{MANY, Shape, Strings};
 use bytes::{Buf, BufMut, Bytes};
 
 /// Deeper than any reply that a command or script returns.
@@ -34,6 +35,10 @@ fn put(out: &mut Vec<u8>, reply: &Reply) {
         Reply::Boolean(is_true) => put_head(out, b'#', u64::from(*is_true)),
         Reply::Nil => put_head(out, b'_', 0),
         Reply::NilArray => put_head(out, b'_', 1),
+        Reply::Strings(strings) => {
+            put_head(out, strings.shape as u8, strings.length() as u64);
+            strings.iter().for_each(|it| put_bytes(out, b'$', &it));
+        }
         Reply::Array(items) => put_items(out, b'*', items),
         Reply::Set(items) => put_items(out, b'~', items),
         Reply::Push(items) => put_items(out, b'>', items),
@@ -80,9 +85,33 @@ fn take_number(packed: &mut Bytes) -> Option<u64> {
     None
 }
 
+/// Takes the items of a set or map, if all are bulk strings. An array may hold the replies of a job, which stay separate.
+fn take_strings(packed: &mut Bytes, tag: u8, number: u64) -> Option<Reply> {
+    let (shape, mut missing) = match tag {
+        b'~' => (Shape::Set, number),
+        b'%' => (Shape::Map, number.checked_mul(2)?),
+        _ => return None,
+    };
+    let mut rest = packed.clone();
+    let strings = std::iter::from_fn(|| {
+        (missing > 0 && rest.try_get_u8().ok()? == b'$').then_some(())?;
+        let length = take_number(&mut rest).filter(|it| *it <= rest.len() as u64)?;
+        missing -= 1;
+        Some(rest.split_to(length as usize))
+    });
+    let reply = Strings::reply(shape, strings);
+    *packed = (missing == 0).then_some(rest)?;
+    Some(reply)
+}
+
 fn take(packed: &mut Bytes, depth: usize) -> Option<Reply> {
     let tag = packed.try_get_u8().ok().filter(|_| depth <= MAX_DEPTH)?;
     let number = take_number(packed)?;
+    if number > MANY
+        && let Some(strings) = take_strings(packed, tag, number)
+    {
+        return Some(strings);
+    }
     let bytes = |packed: &mut Bytes| {
         (number <= packed.len() as u64).then(|| packed.split_to(number as usize))
     };

@@ -67,7 +67,10 @@ impl Parser {
             input.advance(header);
             self.missing = usize::try_from(count).unwrap_or(0);
             if self.missing > max_bytes / ARGUMENT_BYTES {
-                return invalid("invalid multibulk length");
+                return invalid(format!(
+                    "invalid multibulk length: a command may have {} arguments here (limits.max_request)",
+                    max_bytes / ARGUMENT_BYTES
+                ));
             }
         }
         while self.missing > 0 {
@@ -87,7 +90,7 @@ impl Parser {
             let bytes = (self.bytes + ARGUMENT_BYTES).saturating_add(length);
             if bytes > max_bytes {
                 return invalid(format!(
-                    "invalid bulk length: a command may have {max_bytes} bytes here"
+                    "invalid bulk length: a command may have {max_bytes} bytes here (limits.max_request)"
                 ));
             }
             match input.get(header + length..header + length + 2) {

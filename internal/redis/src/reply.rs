@@ -1,5 +1,7 @@
 //! Replies and errors, and their encoding in RESP2 and RESP3.
 
+pub(crate) mod strings;
+
 use crate::float;
 use crate::output::Output;
 use bytes::Bytes;
@@ -46,6 +48,8 @@ pub enum Reply {
     Pairs(Vec<(Reply, Reply)>),
     /// A map in RESP3, and an array of pairs in RESP2.
     NestedMap(Vec<(Reply, Reply)>),
+    /// An array, set or map of many bulk strings.
+    Strings(Box<strings::Strings>),
 }
 
 /// Why a command failed.
@@ -199,6 +203,7 @@ impl Reply {
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
                 pairs.iter().flat_map(|(a, b)| [a, b]).try_fold(left, Reply::count_down)
             }
+            Reply::Strings(_) => None,
             _ => Some(left),
         }
     }
@@ -212,6 +217,7 @@ impl Reply {
                 | Reply::Verbatim(text)
                 | Reply::BigNumber(text) => text.len(),
                 Reply::Bulk(value) => value.len(),
+                Reply::Strings(strings) => strings.bytes(),
                 Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
                     items.iter().map(Reply::size).sum()
                 }
@@ -228,7 +234,10 @@ impl Reply {
 
     /// Appends the reply to `output`.
     pub fn encode(self, is_resp3: bool, output: &mut Output) {
-        match self.for_protocol(is_resp3) {
+        let reply =
+            if matches!(self, Reply::Strings(_)) { self } else { self.for_protocol(is_resp3) };
+        match reply {
+            Reply::Strings(strings) => strings.encode(is_resp3, output),
             Reply::Status(text) => line(output, '+', one_line(text)),
             Reply::Error(text) => line(output, '-', one_line(text)),
             Reply::Integer(number) => line(output, ':', number),
@@ -250,7 +259,7 @@ impl Reply {
         }
     }
 
-    /// Replaces the outermost type with one that the protocol version has. `Pairs` and `NestedMap` never remain.
+    /// Replaces the outermost type with one that the protocol version has. `Pairs`, `NestedMap` and `Strings` never remain.
     pub fn for_protocol(self, is_resp3: bool) -> Reply {
         let nested = |pairs: Vec<(Reply, Reply)>| {
             Reply::Array(pairs.into_iter().map(|(a, b)| Reply::Array(vec![a, b])).collect())
@@ -265,6 +274,7 @@ impl Reply {
             (Reply::Verbatim(text) | Reply::BigNumber(text), false) => Reply::Bulk(text.into()),
             (Reply::Double(number), false) => Reply::Bulk(float::format(number).into()),
             (Reply::Boolean(is_true), false) => is_true.into(),
+            (Reply::Strings(strings), _) => strings.expand().for_protocol(is_resp3),
             (reply, _) => reply,
         }
     }

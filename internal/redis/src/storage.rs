@@ -13,9 +13,9 @@ use std::time::Duration;
 /// The most bytes that a command or transaction holds in writes and replies.
 pub const MAX_BYTES: usize = 64 << 20;
 /// The most keys that a command or transaction reads, and the most that it writes.
-pub const MAX_KEYS: usize = 1 << 16;
+pub const MAX_KEYS: usize = 1 << 18;
 
-/// The most bytes of keys, values and rows that a transaction writes in one commit.
+/// The most bytes of keys, values and rows that a transaction writes without [`Storage::has_large_commits`].
 pub const MAX_COMMIT_BYTES: usize = 15 << 20;
 
 /// Records in key order.
@@ -47,6 +47,22 @@ pub trait Storage {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort>;
     /// The live records whose keys start with `prefix`, if the caller may list them. Rows are left out.
     fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort>;
+    /// Like [`Storage::scan`], from a key that has the prefix.
+    fn scan_from(&self, prefix: &[u8], from: &Bytes) -> Result<Records<'_>, Abort> {
+        let from = from.clone();
+        Ok(Box::new(
+            self.scan(prefix)?
+                .skip_while(move |found| found.as_ref().is_ok_and(|(key, _)| *key < from)),
+        ))
+    }
+    /// The number of keys, if the caller may list them. It may include expired ones that are about to be removed.
+    fn count(&self) -> Result<u64, Abort> {
+        self.scan(&[])?.map(|found| found.map(|_| 1)).sum()
+    }
+    /// Whether a commit may have [`MAX_BYTES`] of rows, and can check listings.
+    fn has_large_commits(&self) -> bool {
+        false
+    }
     /// The first live key that is at least `from`, if the caller may list all keys.
     fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
         let mut keys = self.scan(&[])?.map(|found| found.map(|(key, _)| key));

@@ -49,6 +49,10 @@ pub struct Applier<'a> {
     fresh: HashMap<GlobalKey, Option<Record>>,
     /// Like `fresh`, for the keys under the prefix of the rows. They are sorted, because sweeps read ranges of them.
     fresh_rows: BTreeMap<Bytes, Option<Record>>,
+    /// Like `fresh`, for the chunks of deferred rows.
+    fresh_chunks: BTreeMap<Bytes, Option<Bytes>>,
+    /// The global keys that this batch has deleted as ranges.
+    cleared: Vec<KeyRange>,
     /// The work that the current entry may still spend on removing rows.
     sweep_budget: usize,
     /// While an entry's writes are applied: a range of global keys in which the view has no record.
@@ -79,6 +83,8 @@ impl<'a> Applier<'a> {
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
             fresh_rows: BTreeMap::new(),
+            fresh_chunks: BTreeMap::new(),
+            cleared: Vec::new(),
             sweep_budget: 0,
             vacant: None,
             fresh_ids: FreshIds::default(),
@@ -306,7 +312,9 @@ impl<'a> Applier<'a> {
             return Ok(fresh.clone());
         }
         let vacant = self.vacant.as_ref();
-        if vacant.is_some_and(|range| range.contains(global.as_bytes())) {
+        if vacant.is_some_and(|range| range.contains(global.as_bytes()))
+            || self.is_cleared(global.as_bytes())
+        {
             return Ok(None);
         }
         let stored = self.view.get(Family::Data, global.as_bytes())?;
@@ -426,7 +434,7 @@ impl<'a> Applier<'a> {
                 _ => self.batch.delete(Family::Expiry, stored),
             }
         }
-        Ok(done())
+        self.tick_deferred(now).map(|()| done())
     }
 
     fn install_namespace(&mut self, install: &raft::InstallNamespace) -> Answer {
@@ -570,6 +578,8 @@ mod quarantine;
 
 pub mod restore;
 
+mod clear;
+mod deferred;
 mod jobs;
 
 mod txn;

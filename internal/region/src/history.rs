@@ -180,12 +180,15 @@ impl History {
         states: impl Iterator<Item = (NamespaceId, &'s NamespaceState)>,
         changes: Vec<(NamespaceId, Change)>,
     ) {
-        let grew = !changes.is_empty();
+        let mut grew = !changes.is_empty();
         let mut period_changed = false;
         {
             let inner = &mut *self.inner.write();
-            inner.head = head;
+            let (before, mut cleared) = (std::mem::replace(&mut inner.head, head), Vec::new());
             for (namespace, state) in states {
+                cleared.extend(
+                    (state.cleared_revision > before.revision).then_some((namespace, state)),
+                );
                 let (time, begin) = (period_of(state), || initial_progress(state));
                 let ring = inner.rings.entry(namespace);
                 let ring = ring.or_insert_with(|| Ring::new(time, state.epoch, begin(), None));
@@ -193,6 +196,8 @@ impl History {
                 ring.set_period(time, state.epoch, head.revision, begin);
             }
             inner.push(changes, self.changes.load(Ordering::Relaxed));
+            grew |= !cleared.is_empty();
+            cleared.into_iter().for_each(|(namespace, state)| inner.interrupt(namespace, state));
         }
         if grew || period_changed {
             self.notify();
@@ -201,18 +206,7 @@ impl History {
 
     /// Evicts all changes of a strong namespace and ends its watches, because a restore began.
     pub fn interrupt(&self, namespace: NamespaceId, state: &NamespaceState) {
-        {
-            let inner = &mut *self.inner.write();
-            if let Some(ring) = inner.rings.get_mut(&namespace) {
-                inner.bytes -= ring.bytes();
-                ring.replace(
-                    period_of(state),
-                    state.epoch,
-                    EventualProgress::default(),
-                    all_evicted(state, None, inner.head),
-                );
-            }
-        }
+        self.inner.write().interrupt(namespace, state);
         self.notify();
     }
 
@@ -424,6 +418,18 @@ impl History {
 }
 
 impl Inner {
+    fn interrupt(&mut self, namespace: NamespaceId, state: &NamespaceState) {
+        if let Some(ring) = self.rings.get_mut(&namespace) {
+            self.bytes -= ring.bytes();
+            ring.replace(
+                period_of(state),
+                state.epoch,
+                EventualProgress::default(),
+                all_evicted(state, None, self.head),
+            );
+        }
+    }
+
     fn take(&mut self, namespace: NamespaceId) -> Option<Ring> {
         let ring = self.rings.remove(&namespace);
         self.bytes -= ring.as_ref().map_or(0, Ring::bytes);

@@ -8,10 +8,11 @@
 //! expiry       region u64, namespace u32, 0, expires_at_ms u64, global key    -> nothing
 //!              region u64, namespace u32, 1, origin u16, sequence u64         -> global key
 //!              region u64, namespace u32, 2, global key                       -> epoch u64, timestamp u64
+//!              region u64, namespace u32, 3, upload u64, last subkey          -> RowChunk
 //! ```
 //! Integers are big-endian, so keys sort by their components. Kind 1 of `expiry` indexes the dead records of a
 //! namespace that is or was eventual: tombstones and expired records still in `data`. Kind 2 holds removal markers
-//! ([`crate::removals`]).
+//! ([`crate::removals`]), and kind 3 [deferred rows](crate::deferred).
 //!
 //! Like `data`, all kinds are grouped by namespace, so a mode switch transfers ownership without rewriting them.
 //! So does a split: only the `region` family uses a region's own id, and the others use its [`home`].
@@ -90,6 +91,7 @@ pub(crate) fn parse_request_id(key: &[u8]) -> Option<(RegionId, u64, &[u8])> {
 const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;
+const DEFERRED: u8 = 3;
 
 fn index_prefix(
     region: RegionId,
@@ -177,6 +179,14 @@ pub fn removed(region: RegionId, global: &GlobalKey) -> Bytes {
 /// All of a namespace's removal markers.
 pub(crate) fn all_removed(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&index_prefix(region, namespace, REMOVED, 0))
+}
+
+/// The key of the chunk of deferred rows that ends with `subkey`.
+pub(crate) fn chunk(region: RegionId, namespace: NamespaceId, upload: u64, subkey: &[u8]) -> Bytes {
+    let mut key = index_prefix(region, namespace, DEFERRED, 8 + subkey.len());
+    key.put_u64(upload);
+    key.put_slice(subkey);
+    key.freeze()
 }
 
 /// The end of the global key space. The last namespace id is never assigned.

@@ -19,6 +19,7 @@
 //! | | [`switching`], [`sharding`] | the rules of a mode switch and of a split |
 //! | | [`session`] | what a read with a session token must wait for |
 //! | | [`row_index`] | in-memory indexes of the rows of collections |
+//! | | [`deferred`] | the rows of large writes, until they are in place |
 //! | | [`scrub`] | reading all rows to find corruption |
 //! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
 //! | | [`state`], the rest of [`eventual`] | a region's replicated and local metadata |
@@ -38,6 +39,7 @@ pub mod apply;
 mod cell;
 pub mod change;
 pub mod checkpoint;
+pub mod deferred;
 mod dropping;
 pub mod eventual;
 pub mod expiring;

@@ -415,6 +415,7 @@ impl StateMachine for RegionMachine {
                 staged = Some(finished.await.map_err(io::Error::other)?.ok_or_else(closed)?);
             }
             let mut answers = Vec::new();
+            let may_place_rows = self.state.has_deferred_rows();
             let (batch, touched, changes) = {
                 let mut applier = Applier::new(self.me, &mut self.state, self.engine.as_ref());
                 applier.staged = staged;
@@ -434,7 +435,7 @@ impl StateMachine for RegionMachine {
                                 kind: Some(command::Kind::SplitOff(_))
                             })
                         );
-                    let is_costly = crate::txn::is_costly(decoded.writes());
+                    let is_costly = may_place_rows || crate::txn::is_costly(decoded.writes());
                     let outcome = in_place(is_costly, || Self::apply_one(&mut applier, decoded));
                     let outcome = outcome.map_err(io::Error::other)?;
                     if let (Some(before), Some(after)) = (&before, applier.tables())

@@ -65,6 +65,7 @@ struct Recount {
 }
 
 /// The state that holds a namespace's digest in its current mode.
+#[expect(clippy::large_enum_variant, reason = "a scrub has only one")]
 enum StoredState {
     Strong(NamespaceState),
     Eventual(EventualState),

@@ -189,7 +189,13 @@ pub(crate) fn split_by(state: &RegionState, command: &raft::Command) -> Option<(
     match command.kind.as_ref()? {
         command::Kind::CommitSplit(commit) => {
             let (parent, split) = pending(commit.namespace_id)?;
-            (parent.mode == Mode::Strong && split.child_region_id == commit.child_region_id)
+            let is_placing = parent
+                .deferred
+                .iter()
+                .any(|it| crate::deferred::is_committed(it) && it.key >= split.key);
+            (parent.mode == Mode::Strong
+                && split.child_region_id == commit.child_region_id
+                && !is_placing)
                 .then_some((NamespaceId(commit.namespace_id), parent.expired_through_ms))
         }
         command::Kind::SwitchStep(step) => {

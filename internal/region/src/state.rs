@@ -78,6 +78,10 @@ pub struct NamespaceState {
     pub closing: Option<Box<raft::CloseShard>>,
     /// Set once the shard has closed for a merge. It then ends at its start.
     pub closed: Option<Box<raft::ClosedShard>>,
+    /// The uploads of large writes; see [`crate::deferred`].
+    pub deferred: Vec<raft::DeferredRows>,
+    /// The revision that last deleted all keys at once, or 0.
+    pub cleared_revision: u64,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -142,6 +146,8 @@ impl NamespaceState {
             cancelled_child: 0,
             closing: None,
             closed: None,
+            deferred: Vec::new(),
+            cleared_revision: 0,
         }
     }
 
@@ -239,6 +245,8 @@ impl NamespaceState {
             cancelled_child: self.cancelled_child,
             closing: self.closing.as_deref().cloned(),
             closed: self.closed.as_deref().cloned(),
+            deferred: self.deferred.clone(),
+            cleared_revision: self.cleared_revision,
         }
     }
 
@@ -280,6 +288,8 @@ impl NamespaceState {
             cancelled_child: row.cancelled_child,
             closing: row.closing.clone().map(Box::new),
             closed: row.closed.clone().map(Box::new),
+            deferred: row.deferred.clone(),
+            cleared_revision: row.cleared_revision,
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,
@@ -324,19 +334,35 @@ pub struct RegionState {
 /// Checkpoints of a region's strong namespaces, by the epochs in which they were taken.
 pub type StrongCheckpoints = Arc<BTreeMap<(NamespaceId, Epoch), Checkpoint>>;
 
-/// A region's time (the largest timestamp applied) and its revision, as of a view.
-///
-/// # Errors
-/// Reading failed, or the region's row is corrupt.
-pub fn time_and_revision(
+fn read_row<T: Message + Default>(
     region: RegionId,
+    key: &[u8],
     view: &dyn View,
-) -> Result<(Timestamp, u64), StorageError> {
-    let stored = view.get(Family::Region, &layout::region(region))?;
-    let row = raft::RegionRow::decode(stored.unwrap_or_default());
-    row.map(|row| (Timestamp(row.last_timestamp), row.revision)).map_err(|error| {
+) -> Result<T, StorageError> {
+    let row = T::decode(view.get(Family::Region, key)?.unwrap_or_default());
+    row.map_err(|error| {
         StorageError::corruption(format!("state of region {region}"), error.to_string())
     })
+}
+
+/// A region's own state, as of a view.
+///
+/// # Errors
+/// The row is unreadable or corrupt.
+pub fn region_row(region: RegionId, view: &dyn View) -> Result<raft::RegionRow, StorageError> {
+    read_row(region, &layout::region(region), view)
+}
+
+/// A namespace's replicated state, as of a view.
+///
+/// # Errors
+/// The row is unreadable or corrupt.
+pub fn namespace_row(
+    region: RegionId,
+    namespace: NamespaceId,
+    view: &dyn View,
+) -> Result<raft::RegionNamespaceRow, StorageError> {
+    read_row(region, &layout::region_namespace(region, namespace), view)
 }
 
 /// The number of a namespace's collections in a view of a region. In an eventual namespace it is an upper bound.
@@ -348,12 +374,7 @@ pub fn collections(
     namespace: NamespaceId,
     view: &dyn View,
 ) -> Result<u64, StorageError> {
-    let region = RegionId(descriptor.id);
-    let stored = view.get(Family::Region, &layout::region_namespace(region, namespace))?;
-    let row = raft::RegionNamespaceRow::decode(stored.unwrap_or_default());
-    let row = row.map_err(|error| {
-        StorageError::corruption(format!("state of region {region}"), error.to_string())
-    })?;
+    let row = namespace_row(RegionId(descriptor.id), namespace, view)?;
     let count = row.collections.unwrap_or(0);
     Ok(match convert::mode(row.mode) {
         Some(Mode::Eventual) => {
@@ -429,6 +450,10 @@ impl RegionState {
     pub fn is_strong(&self, namespace: NamespaceId) -> bool {
         let state = self.namespaces.get(&namespace);
         state.is_some_and(|state| state.mode == Mode::Strong)
+    }
+
+    pub(crate) fn has_deferred_rows(&self) -> bool {
+        self.namespaces.values().any(|state| !state.deferred.is_empty())
     }
 
     /// Loads the state from disk.
@@ -522,6 +547,7 @@ impl RegionState {
             id_generation_count: self.ids.count,
             ids_evicted_through_ms: self.ids.evicted_through_ms,
             retired: stores_to_wire(&self.retired),
+            has_deferred_rows: self.has_deferred_rows(),
         };
         batch.put(Family::Region, layout::region(self.id()), row.encode_to_vec());
     }

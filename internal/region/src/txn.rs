@@ -14,10 +14,12 @@ use rdb_proto::convert::key_value;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{Compare, KeyValue, TxnRequest, TxnResponse, TxnResult};
+use rdb_proto::raft;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{KeyRange, StorageError};
 use rdb_types::collection::Kind;
 use rdb_types::counter::parse_integer;
+use rdb_types::listing::Listing;
 use rdb_types::{Epoch, Record, Timestamp};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -36,8 +38,8 @@ pub const COSTLY_BYTES: usize = 128 << 10;
 
 /// Whether the transactions among these writes exceed [`COSTLY_BYTES`].
 pub fn is_costly(writes: &[rdb_proto::raft::WriteOp]) -> bool {
-    use rdb_proto::raft::write_op::Kind::{Collections, Txn};
-    let txns = writes.iter().filter(|op| matches!(op.kind(), Txn | Collections));
+    use rdb_proto::raft::write_op::Kind::{Collections, Txn, Upload};
+    let txns = writes.iter().filter(|op| matches!(op.kind(), Txn | Collections | Upload));
     txns.map(prost::Message::encoded_len).sum::<usize>() > COSTLY_BYTES
 }
 
@@ -105,6 +107,8 @@ pub struct Commit {
     pub default_ttl_ms: i64,
     /// The longest value that an append may produce.
     pub max_value_bytes: u64,
+    /// Replaces the usual limit. The compares and the operations may each read this much.
+    pub max_read_bytes: Option<usize>,
 }
 
 /// `stored` with `newer` applied. Both are in key order.
@@ -166,11 +170,14 @@ pub fn evaluate<R: Records>(
     request: &TxnRequest,
     commit: Commit,
 ) -> Result<(TxnResponse, Writes), R::Error> {
-    let mut txn =
-        Evaluation { records, commit, writes: Writes::new(), used: ResourceUsage::default() };
+    let used = ResourceUsage { max_read_bytes: commit.max_read_bytes, ..ResourceUsage::default() };
+    let mut txn = Evaluation { records, commit, writes: Writes::new(), used };
     let mut succeeded = true;
     for compare in &request.compare {
         succeeded = succeeded && txn.holds(compare)?;
+    }
+    if commit.max_read_bytes.is_some() {
+        txn.used.read_bytes = 0;
     }
     let ops = if succeeded { &request.success } else { &request.failure };
     let results = ops.iter().flat_map(|op| &op.op).map(|op| txn.run(op));
@@ -184,6 +191,26 @@ pub fn evaluate<R: Records>(
     Ok((TxnResponse { succeeded, results, ..Default::default() }, txn.writes))
 }
 
+/// Whether each range still has the keys that a job found in it.
+pub(crate) fn listings_hold<R: Records>(
+    records: &R,
+    listings: &[raft::Listing],
+) -> Result<bool, R::Error> {
+    let check = || {
+        for raft::Listing { start, end, count, hash, horizon_ms, newest } in
+            listings.iter().cloned()
+        {
+            if !(Listing { count, hash, horizon_ms, newest })
+                .holds(records.scan(&KeyRange { start, end }))?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    rdb_runtime::tasks::in_place(!listings.is_empty(), check)
+}
+
 struct Evaluation<'a, R> {
     records: &'a R,
     commit: Commit,
@@ -193,6 +220,7 @@ struct Evaluation<'a, R> {
 
 #[derive(Clone, Copy, Default)]
 struct ResourceUsage {
+    max_read_bytes: Option<usize>,
     read_bytes: usize,
     result_bytes: usize,
     range_keys: usize,
@@ -203,7 +231,7 @@ struct ResourceUsage {
 impl ResourceUsage {
     fn check(&self) -> Result<(), Error> {
         let limits = [
-            (self.read_bytes, "bytes read", MAX_READ_BYTES),
+            (self.read_bytes, "bytes read", self.max_read_bytes.unwrap_or(MAX_READ_BYTES)),
             (self.result_bytes, "bytes of results", MAX_RESULT_BYTES),
             (self.range_keys, "keys in ranges", MAX_ITEMS),
             (self.range_key_bytes, "bytes of keys in ranges", MAX_WRITTEN_BYTES),

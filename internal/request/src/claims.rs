@@ -6,7 +6,46 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+
+/// What a claim covers.
+#[derive(Clone, Debug, Default)]
+pub struct Scope {
+    /// Single keys.
+    pub keys: BTreeSet<Bytes>,
+    /// All keys with one of these prefixes.
+    pub prefixes: Vec<Bytes>,
+    /// The longest that [`Claims::pass`] waits for it.
+    pub max_delay: Duration,
+}
+
+impl Scope {
+    /// Only these keys.
+    pub fn of(keys: BTreeSet<Bytes>) -> Scope {
+        Scope { keys, ..Scope::default() }
+    }
+
+    /// Whether it covers a key.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    fn has_any_under(&self, prefix: &Bytes) -> bool {
+        self.keys
+            .range::<Bytes, _>(prefix..)
+            .take(1)
+            .chain(&self.prefixes)
+            .any(|it| it.starts_with(prefix))
+    }
+
+    fn overlaps(&self, other: &Scope) -> bool {
+        !self.keys.is_disjoint(&other.keys)
+            || self.prefixes.iter().any(|it| other.has_any_under(it))
+            || other.prefixes.iter().any(|it| self.has_any_under(it))
+    }
+}
 
 /// The claims that are held or awaited.
 #[derive(Clone, Default)]
@@ -21,7 +60,7 @@ struct Table {
 
 struct Entry {
     namespace: u32,
-    keys: BTreeSet<Bytes>,
+    keys: Scope,
     released: CancellationToken,
 }
 
@@ -35,11 +74,11 @@ pub struct Claim {
 
 impl Claims {
     /// Requests a claim. Shared claims conflict only with exclusive ones.
-    pub fn add(&self, namespace: u32, keys: BTreeSet<Bytes>, is_exclusive: bool) -> Claim {
+    pub fn add(&self, namespace: u32, keys: Scope, is_exclusive: bool) -> Claim {
         let table = &mut *self.0.lock();
         let rivals =
             table.exclusive.values().chain(table.shared.values().take_while(|_| is_exclusive));
-        let earlier = rivals.filter(|it| it.namespace == namespace && !it.keys.is_disjoint(&keys));
+        let earlier = rivals.filter(|it| it.namespace == namespace && it.keys.overlaps(&keys));
         let earlier = earlier.map(|entry| entry.released.clone()).collect();
         table.last_id += 1;
         let entries = if is_exclusive { &mut table.exclusive } else { &mut table.shared };
@@ -59,14 +98,16 @@ impl Claims {
     }
 
     /// Waits for the exclusive claims that exist now and whose namespace and keys `overlaps` accepts.
-    pub async fn pass(&self, overlaps: impl Fn(u32, &BTreeSet<Bytes>) -> bool) {
+    pub async fn pass(&self, overlaps: impl Fn(u32, &Scope) -> bool) {
         let earlier: Vec<_> = {
             let table = self.0.lock();
             let entries = table.exclusive.values().filter(|it| overlaps(it.namespace, &it.keys));
-            entries.map(|entry| entry.released.clone()).collect()
+            entries
+                .map(|entry| (entry.released.clone(), Instant::now() + entry.keys.max_delay))
+                .collect()
         };
-        for released in earlier {
-            released.cancelled().await;
+        for (released, until) in earlier {
+            let _ = timeout_at(until, released.cancelled()).await; // its holder then has a conflict
         }
     }
 }
@@ -104,7 +145,7 @@ mod tests {
     fn claims_on_a_key_are_granted_in_order_and_leave_other_keys_alone() {
         let claims = Claims::default();
         let add = |namespace, key: &'static str, is_exclusive| {
-            claims.add(namespace, [key.into()].into(), is_exclusive)
+            claims.add(namespace, Scope::of([key.into()].into()), is_exclusive)
         };
         let readers = [add(1, "k", false), add(1, "k", false)];
         let (writer, late_reader) = (add(1, "k", true), add(1, "k", false));
@@ -114,5 +155,11 @@ mod tests {
         assert!(writer.is_granted() && !late_reader.is_granted());
         drop(writer);
         assert!(late_reader.is_granted() && !claims.has_exclusive());
+        let prefix = claims.add(1, Scope { prefixes: vec!["k".into()], ..Scope::default() }, true);
+        assert!(
+            !prefix.is_granted()
+                && !add(1, "key", false).is_granted()
+                && add(1, "l", false).is_granted()
+        );
     }
 }

@@ -36,12 +36,15 @@ const MIN_BUDGET_BYTES: u64 = 64 << 20;
 const MAX_BUDGET_BYTES: u64 = 256 << 20;
 /// A response up to this size is always admitted, and a connection that holds no more is never closed.
 pub const SMALL_BYTES: usize = 16 << 10;
-/// A connection is stalled if it has not drained as much as it holds in this time.
+/// A connection is stalled if it has not drained a quarter of what it holds in this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two searches for stalled connections. A search visits every account.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The search interval at twice the budget, where memory grows until the next search.
 const URGENT_SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+/// See [`ClientBuffers::is_draining`].
+const DRAINING_FOR: Duration = Duration::from_secs(2);
+
 /// How often a response that waits for the budget tries again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -59,6 +62,8 @@ pub struct ClientBuffers {
     registry: Mutex<Registry>,
     /// Held between the check and the charge of a reservation.
     reserving: Mutex<()>,
+    /// When a client last read a part of a large reply.
+    drained_at: Mutex<Option<Instant>>,
     /// The separate budget for requests that are still arriving.
     pub receiving: ReceiveBudget,
 }
@@ -78,6 +83,7 @@ impl ClientBuffers {
             total: AtomicUsize::new(0),
             registry: Mutex::default(),
             reserving: Mutex::default(),
+            drained_at: Mutex::default(),
             receiving: ReceiveBudget::new(budget),
         })
     }
@@ -99,6 +105,11 @@ impl ClientBuffers {
         });
         registry.accounts.insert(account.id, Arc::downgrade(&account));
         account
+    }
+
+    /// Whether clients are reading large replies, so that the budget is about to have space.
+    pub fn is_draining(&self) -> bool {
+        self.drained_at.lock().is_some_and(|at| at.elapsed() < DRAINING_FOR)
     }
 
     /// The error of a response that is not admitted.
@@ -232,6 +243,13 @@ impl Charge {
         self.bytes
     }
 
+    /// Records that the client has read some of these bytes.
+    pub fn note_drained(&self) {
+        if self.bytes > 64 * SMALL_BYTES {
+            *self.account.buffers.drained_at.lock() = Some(Instant::now());
+        }
+    }
+
     /// Grows to `bytes` if they fit in the budget.
     ///
     /// Any size fits while half of the budget is free, so the total stays below one and a half budgets.
@@ -285,7 +303,7 @@ impl Charge {
             let mut usage = self.account.usage.lock();
             usage.held = usage.held - before + bytes;
             usage.drained += before.saturating_sub(bytes);
-            if usage.since.is_none() || usage.held <= SMALL_BYTES.max(usage.drained) {
+            if usage.since.is_none() || usage.held <= SMALL_BYTES.max(4 * usage.drained) {
                 usage.since = (usage.held > SMALL_BYTES).then(Instant::now);
                 usage.drained = 0;
             }

@@ -289,7 +289,14 @@ impl NoSpace {
 fn grows(op: &WriteOp) -> bool {
     match op.kind() {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
-        write_op::Kind::Delete | write_op::Kind::CasDelete => false,
+        write_op::Kind::Delete | write_op::Kind::CasDelete | write_op::Kind::Clear => false,
+        write_op::Kind::Upload => op
+            .upload()
+            .unwrap_or_default()
+            .chunks
+            .iter()
+            .flat_map(|it| &it.rows)
+            .any(|row| row.value.is_some()),
         // A transaction's reads are stored with its request id.
         write_op::Kind::Txn | write_op::Kind::Collections => {
             let (txn, collections) =

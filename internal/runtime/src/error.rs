@@ -206,7 +206,8 @@ impl Error {
 
     /// Like [`Error::invalid`], for a field that exceeds its size limit.
     pub fn over_limit(field: &str, limit: u64, got: u64) -> Error {
-        Error::invalid(field, format!("{field} has {got} bytes; the limit is {limit}"))
+        let setting = if field == "value" { " (limits.max_value)" } else { "" };
+        Error::invalid(field, format!("{field} has {got} bytes; the limit is {limit}{setting}"))
             .with("limit", limit)
     }
 

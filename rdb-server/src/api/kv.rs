@@ -13,6 +13,7 @@ mod group;
 mod held;
 mod inspect;
 mod jobs;
+mod large;
 mod quota;
 mod retrying;
 mod snapshot;
@@ -77,6 +78,7 @@ pub struct KeyService {
     combiner: Combiner,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
+    defers_eagerly: std::sync::atomic::AtomicBool,
 }
 
 impl KeyService {
@@ -99,6 +101,7 @@ impl KeyService {
             access: handles.access.clone(),
             quotas: Quotas::default(),
             combiner: Combiner::default(),
+            defers_eagerly: false.into(),
             next_request: AtomicU64::new(rand::random()),
         })
     }

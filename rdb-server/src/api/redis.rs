@@ -37,7 +37,7 @@ use rdb_redis_server::store::{
 };
 use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
+use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
@@ -233,6 +233,14 @@ impl Keys for RedisStore {
         Box::pin(self.keys.count_keys(context, namespace))
     }
 
+    fn clear_large<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.keys.clear_large(context, namespace))
+    }
+
     fn visible_keys<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -320,7 +328,7 @@ impl Replica for RedisStore {
         Box::pin(self.keys.flush_writes(shard, key, is_strong, deadline))
     }
 
-    fn fence(&self, shard: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+    fn fence(&self, shard: &ShardRef, id: u32, keys: Scope) -> Result<Claim, Error> {
         Ok(self.job_region(shard)?.fence(id, keys))
     }
 

@@ -83,6 +83,12 @@ fn check_timing(builder: &mut Builder) {
 }
 
 fn check_sizes(builder: &mut Builder) {
+    if builder.origin("limits.max_value") == Origin::Default {
+        let limits = &mut builder.config.limits;
+        let share = ByteSize::from_bytes(limits.max_request.as_bytes() / 4 * 3);
+        limits.max_value = share.max(ByteSize::from_mib(1)).min(limits.max_value);
+    }
+
     let limits = builder.config.limits.clone();
     let request = ("limits.max_request", limits.max_request);
     let key = ("limits.max_key", limits.max_key);

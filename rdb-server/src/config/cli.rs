@@ -184,10 +184,10 @@ pub struct Cli {
     /// Maximum key size of new writes [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_key: Option<String>,
-    /// Maximum value size of new writes [default: 1MiB]
+    /// Maximum value size of new writes [default: 12MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_value: Option<String>,
-    /// Maximum message size, including batches [default: 4MiB]
+    /// Maximum message size, including batches [default: 16MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_request: Option<String>,
     /// Maximum concurrent requests [default: 4096]

@@ -491,8 +491,8 @@ impl Default for LimitsConfig {
     fn default() -> Self {
         Self {
             max_key: ByteSize::from_kib(4),
-            max_value: ByteSize::from_mib(1),
-            max_request: ByteSize::from_mib(4),
+            max_value: ByteSize::from_mib(12),
+            max_request: ByteSize::from_mib(16),
             max_inflight: 4096,
             max_connections: 1024,
             origin_log: ByteSize::from_mib(1024),

@@ -4,19 +4,15 @@ use super::Peer;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
-use rdb_proto::raft::WriteOp;
-use rdb_request::claims::Claim;
-use std::collections::BTreeSet;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_request::claims::{Claim, Scope};
 
-/// The longest that a write is held back, because unrelated writes that were forwarded with it wait too.
-pub(super) const MAX_DELAY: Duration = Duration::from_millis(250);
+use tokio::time::{Instant, timeout_at};
 
 impl Peer {
     /// Delays new writes to these keys on this replica, other than commits of jobs, until the result is dropped. In an
     /// eventual namespace, it also delays all pushes from other stores.
-    pub(crate) fn fence(&self, namespace: u32, keys: BTreeSet<Bytes>) -> Claim {
+    pub(crate) fn fence(&self, namespace: u32, keys: Scope) -> Claim {
         self.fences.add(namespace, keys, true)
     }
 
@@ -24,14 +20,14 @@ impl Peer {
         if !self.fences.has_exclusive() {
             return;
         }
-        let direct = ops.iter().filter(|op| op.jobs.is_empty());
+        let direct = ops.iter().filter(|op| op.jobs.is_empty() && op.kind() != Kind::Upload);
         let written: Vec<_> = direct.map(|op| (op.namespace_id, written_keys(op))).collect();
-        let overlaps = |namespace, fenced: &BTreeSet<Bytes>| {
+        let overlaps = |namespace, fenced: &Scope| {
             let mut of_namespace = written.iter().filter(|(id, _)| *id == namespace);
             of_namespace.any(|(_, keys)| keys.iter().any(|key| fenced.contains(key)))
         };
         let now = Instant::now();
-        let until = now + MAX_DELAY.min(deadline.saturating_duration_since(now) / 2);
+        let until = now + deadline.saturating_duration_since(now) / 2;
         // After that, the write goes ahead and the batch conflicts again.
         let _ = timeout_at(until, self.fences.pass(overlaps)).during(Phase::Queue).await;
     }

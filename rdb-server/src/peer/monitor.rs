@@ -26,14 +26,18 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Peer {
-    /// The earliest Unix expiry time in the strong namespaces.
+    /// The earliest Unix expiry time in the strong namespaces. Committed deferred rows are due at once.
     fn next_expiry_ms(&self) -> Option<u64> {
         let first_owned =
             |from| self.cell.with(|it| it.namespaces.range(from..).next().map(|(id, _)| *id));
+        let deferred = self.cell.with(|it| {
+            it.namespaces.values().flat_map(|it| &it.deferred).map(|it| it.expires_at_ms).min()
+        });
         expiring::earliest_per_namespace(self.engine.as_ref(), self.home(), first_owned)
             .map_while(|first| self.corruption.check(ReadKind::Expiry, first).ok())
             .filter(|(namespace, _)| self.is_strong(*namespace))
             .map(|(_, at_ms)| at_ms)
+            .chain(deferred)
             .min()
     }
 

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - A write is reported as `not_applied` only if it certainly never entered a log.
-//! - A write that may be in a log is proposed again only if it has a request id.
+//! - A write that may be in a log is proposed again only if it has a request id, or is idempotent.
 //! - Nothing waits past its deadline, or longer than `quorum_timeout` without a leader that has a quorum.
 //! - Queued operations and bytes are bounded. Excess is rejected with `OVERLOADED`.
 
@@ -21,7 +21,7 @@ use super::quorum::{QuorumWatch, Route};
 use bytes::Bytes;
 use hold::Holds;
 use rdb_diagnostics::timeline::{self, Phase, Progress, Responder, Response};
-use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
+use rdb_proto::raft::{WriteOp, WriteResult, command_outcome, write_op};
 use rdb_raft::Replica;
 use rdb_raft::transport::SharedTransport;
 use rdb_region::machine::SummaryCell;
@@ -47,7 +47,7 @@ const PROPOSAL_SPACING: Duration = Duration::from_millis(5);
 const MAX_IN_FLIGHT: usize = 64;
 /// The size limit of one work item, which becomes one entry. Stores accept messages of up to 16 MiB, and an entry that
 /// no follower accepts would block the log forever.
-const MAX_WORK_BYTES: usize = 15 << 20;
+pub(super) const MAX_WORK_BYTES: usize = 15 << 20;
 /// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 /// The same if that leader is still responsive and a write cannot be repeated. It answers once its successor has committed
@@ -162,7 +162,9 @@ impl QueuedWork {
     /// Whether a retry is safe from applying the work twice.
     fn repeatable(&self) -> bool {
         match &self.work {
-            Work::Writes { ops, .. } => ops.iter().all(|op| !op.request_id.is_empty()),
+            Work::Writes { ops, .. } => ops
+                .iter()
+                .all(|op| !op.request_id.is_empty() || op.kind() == write_op::Kind::Upload),
             Work::Command { once, .. } => !once,
         }
     }
@@ -281,7 +283,8 @@ impl StrongQueue {
         let demand = work.demand();
         let Demand { namespace, ops, bytes, .. } = demand;
         if bytes > MAX_WORK_BYTES {
-            let error = Error::over_limit("request", MAX_WORK_BYTES as u64, bytes as u64);
+            let mut error = Error::over_limit("request", MAX_WORK_BYTES as u64, bytes as u64);
+            error.message += ", which is fixed for one atomic write: write fewer keys at a time";
             return Err(error.outcome(Outcome::NotApplied));
         }
         let permit = self.limiter.take_for(namespace, ops, bytes)?;

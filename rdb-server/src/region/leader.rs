@@ -8,12 +8,12 @@ use rdb_proto::raft::{NamespaceRow, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_region::history::Begin;
 use rdb_region::history::ring::{Cursor, Keys};
-use rdb_request::claims::Claim;
+use rdb_request::claims::{Claim, Scope};
 use rdb_request::retry::no_answer;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, Reason, StoreId};
-use std::collections::BTreeSet;
+
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -71,7 +71,12 @@ impl Region {
         }
     }
 
-    async fn until_replaced(
+    pub(crate) fn leads_quorum(&self) -> bool {
+        matches!(self.peer.quorum().route(), Route::Lead)
+    }
+
+    /// Returns the error for a request to `leader`, once waiting for it is useless.
+    pub(crate) async fn until_replaced(
         &self,
         leader: StoreId,
         deadline: Instant,
@@ -92,7 +97,7 @@ impl Region {
     }
 
     /// See [`crate::peer::Peer::fence`].
-    pub(crate) fn fence(&self, namespace: u32, keys: BTreeSet<Bytes>) -> Claim {
+    pub(crate) fn fence(&self, namespace: u32, keys: Scope) -> Claim {
         self.peer.fence(namespace, keys)
     }
 

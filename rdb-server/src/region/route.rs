@@ -241,6 +241,7 @@ pub(crate) fn strong_only(op: &WriteOp, atomics: Atomics) -> Option<&'static str
     let what = match op.kind() {
         write_op::Kind::CasPut | write_op::Kind::CasDelete => "compare-and-swap",
         write_op::Kind::Txn => "a transaction",
+        write_op::Kind::Upload | write_op::Kind::Clear => return Some("this write"),
         write_op::Kind::Put | write_op::Kind::Delete | write_op::Kind::Collections => return None,
     };
     (atomics == Atomics::Reject || op.only_strong).then_some(what)

@@ -13,11 +13,12 @@ use crate::peer::corruption::ReadKind;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
+use rdb_proto::raft::DeferredRows;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::layout::user_ranges;
 use rdb_region::session::SessionToken;
 use rdb_region::sharding::check_range_end;
-use rdb_region::state::time_and_revision;
+use rdb_region::state::{namespace_row, region_row};
 use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
@@ -71,6 +72,7 @@ impl Region {
         };
         let visibility = capture_visibility(&route, namespace, readable.token.as_ref());
         Ok(Part {
+            deferred: Vec::new(),
             namespace,
             has_rows: route.peer.has_rows(namespace),
             range,
@@ -107,7 +109,12 @@ pub(super) fn take_view<'p>(
         }
         // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
+            let region = region_row(part.peer.id(), view.as_ref())?;
+            (part.now, part.revision) = (Timestamp(region.last_timestamp), region.revision);
+            if region.has_deferred_rows {
+                part.deferred =
+                    namespace_row(part.peer.id(), part.namespace, view.as_ref())?.deferred;
+            }
         }
     }
     Ok(view)
@@ -132,6 +139,8 @@ pub(crate) struct Part {
     pub(super) now: Timestamp,
     /// The region's revision in the snapshot; 0 in an eventual namespace.
     pub(super) revision: u64,
+    /// The uploads of large writes in the snapshot.
+    pub(super) deferred: Vec<DeferredRows>,
     /// The response metadata for this region.
     pub(super) receipt: Receipt,
     /// The session token for a reader of this part.

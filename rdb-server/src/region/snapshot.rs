@@ -1,6 +1,7 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
 mod indexed;
+mod rows;
 
 use super::scan::{Part, take_view};
 use super::write::check_reserved;
@@ -20,8 +21,7 @@ use rdb_region::txn::{self, Commit, Entries, Records};
 use rdb_request::read_budget::ReadBudget;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
-use rdb_types::collection::{Kind, row_key};
-use rdb_types::key::prefix_end;
+use rdb_types::collection::Kind;
 use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -98,21 +98,6 @@ impl Snapshot {
         self.parts[0].peer.corruption().check(ReadKind::Scan, pending)
     }
 
-    /// Like [`Snapshot::scan_stored`], for a range of a collection's subkeys. It yields subkeys.
-    pub(crate) fn rows(
-        &self,
-        owner: &[u8],
-        subkeys: &KeyRange,
-        is_reverse: bool,
-    ) -> Entries<'_, Error> {
-        let prefix = row_key(owner, &[]);
-        let end =
-            subkeys.end.as_ref().map(|end| row_key(owner, end)).or_else(|| prefix_end(&prefix));
-        let rows =
-            self.scan_stored(&KeyRange { start: row_key(owner, &subkeys.start), end }, is_reverse);
-        Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(prefix.len()..), row))))
-    }
-
     /// Evaluates a transaction that writes nothing. Its keys must be in one region.
     pub(crate) fn evaluate(&self, request: &kv::TxnRequest) -> Result<kv::TxnResponse, Error> {
         if self.parts.len() > 1 {
@@ -143,17 +128,23 @@ impl Snapshot {
         check_reserved(op, self.part(&op.key).1.has_rows, |key| Ok(self.get(key)?.is_some()))
     }
 
-    /// The number of keys that have not expired, if the namespace is eventual.
-    pub(crate) fn count_eventual(&self) -> Result<u64, Error> {
+    /// The number of keys. In a strong namespace, it includes expired ones that are about to be removed.
+    pub(crate) fn count(&self) -> Result<u64, Error> {
         let counts = self.parts.iter().map(|part| {
-            let count = live_keys(self.view.as_ref(), part.peer.home(), self.namespace, part.now);
+            let count = match part.receipt.mode() {
+                kv::Mode::Strong => {
+                    state::namespace_row(part.peer.id(), self.namespace, self.view.as_ref())
+                        .map(|row| row.keys)
+                }
+                _ => live_keys(self.view.as_ref(), part.peer.home(), self.namespace, part.now),
+            };
             part.peer.corruption().check(ReadKind::Scan, count)
         });
         counts.sum()
     }
 
     /// A live record, which may be the row of a collection.
-    pub(crate) fn get_stored(&self, key: &[u8]) -> Result<Option<Record>, Error> {
+    fn get_stored(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         let (global, part) = self.part(key);
         match self.read_row(part, &global)? {
             Some(stored) => part.decode_live(ReadKind::Record, stored),
@@ -168,7 +159,7 @@ impl Snapshot {
     }
 
     /// The live records of a range, including the rows of collections.
-    pub(crate) fn scan_stored(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
+    fn scan_stored(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
         self.scan_global(&global_range(self.namespace, range), is_reverse)
     }
 

@@ -18,7 +18,7 @@ pub(super) fn stores(op: &WriteOp, rules: WriteRules) -> bool {
     match op.kind() {
         Kind::Put => true,
         Kind::CasPut => is_allowed && op.expected_version == 0,
-        Kind::Delete | Kind::CasDelete => false,
+        Kind::Delete | Kind::CasDelete | Kind::Upload | Kind::Clear => false,
         Kind::Txn | Kind::Collections => {
             is_allowed && evaluate(op).is_ok_and(|(_, writes)| writes.values().any(Option::is_some))
         }

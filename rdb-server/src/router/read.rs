@@ -31,12 +31,23 @@ impl Router {
         reads: &[Read],
         policy: Policy,
     ) -> Results<Found> {
+        self.read_within(shard, reads, policy, true).await
+    }
+
+    /// Like [`Router::read`]. Unless `is_limited`, the size limit applies only to each attempt.
+    pub(crate) async fn read_within(
+        &self,
+        shard: &ShardRef,
+        reads: &[Read],
+        policy: Policy,
+        is_limited: bool,
+    ) -> Results<Found> {
         let (_permit, row) =
             match policy.retry(|| self.start_reads(shard, reads, policy.deadline)).await {
                 Ok(started) => started,
                 Err(error) => return vec![Err(error); reads.len()],
             };
-        let reads = Reads { router: self, reads, policy, bytes: AtomicUsize::new(0) };
+        let reads = Reads { router: self, reads, policy, is_limited, bytes: AtomicUsize::new(0) };
         self.call(shard, &row, &reads, policy).await
     }
 
@@ -96,14 +107,21 @@ struct Reads<'a> {
     router: &'a Router,
     reads: &'a [Read],
     policy: Policy,
+    is_limited: bool,
     /// The size of the values so far, over all shards.
     bytes: AtomicUsize,
 }
 
 impl Reads<'_> {
-    /// A persistent call is limited only in each attempt, because its client cannot request the rest.
-    fn is_full(&self) -> bool {
-        !self.policy.is_persistent && self.bytes.load(Ordering::Relaxed) >= MAX_RESPONSE_VALUE_BYTES
+    fn check_size(&self) -> Result<(), Error> {
+        if !self.is_limited || self.bytes.load(Ordering::Relaxed) < MAX_RESPONSE_VALUE_BYTES {
+            return Ok(());
+        }
+        Err(if self.policy.is_persistent {
+            rdb_redis_server::store::unread()
+        } else {
+            response_too_large()
+        })
     }
 
     fn counted(&self, results: Results<Found>) -> Results<Found> {
@@ -131,17 +149,15 @@ impl Operation for Reads<'_> {
     fn here<'a>(&'a self, row: &'a NamespaceRow, items: &'a [Item]) -> Option<Local<'a, Found>> {
         let reads = Vec::from_iter(items.iter().map(|item| &self.reads[item.at]));
         Some(Box::pin(async move {
-            if self.is_full() {
-                return (vec![Err(response_too_large()); reads.len()], None);
+            if let Err(error) = self.check_size() {
+                return (vec![Err(error); reads.len()], None);
             }
             (self.counted(self.router.read_here(row, &reads, self.policy.deadline).await), None)
         }))
     }
 
     fn encode(&self, _: &NamespaceRow, items: &[Item]) -> Result<(Request, usize), Error> {
-        if self.is_full() {
-            return Err(response_too_large());
-        }
+        self.check_size()?;
         let get = |item: &Item| {
             let Read { key, options } = self.reads[item.at].clone();
             GetRequest { key, read: Some(options), ..Default::default() }

@@ -72,6 +72,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         }
     }
 
+    /// Runs a command with more arguments for each number, and returns its reply.
+    pub async fn run_with(
+        &mut self,
+        command: &str,
+        numbers: std::ops::Range<usize>,
+        more: impl Fn(usize) -> String,
+    ) -> String {
+        self.run(&numbers.fold(command.to_owned(), |text, number| text + " " + &more(number))).await
+    }
+
     /// Like [`Resp::expect`], but sends all commands at once.
     pub async fn pipeline(&mut self, steps: &[(&str, &str)]) {
         let encoded = steps.iter().map(|(command, _)| encode(&Vec::from_iter(command.split(' '))));

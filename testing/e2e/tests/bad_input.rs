@@ -17,7 +17,7 @@ const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 async fn one() -> (Cluster, Plain) {
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = Cluster::start(1, &["--max-value", "1MiB", "--max-request", "4MiB"]).await;
     let store = Plain::on(&cluster, 0).await;
     (cluster, store)
 }

@@ -8,6 +8,8 @@ mod differential;
 mod discovery;
 mod indexes;
 mod jobs;
+mod large;
+mod listings;
 mod merging;
 mod modes;
 mod one_server;

@@ -43,7 +43,7 @@ async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
         (vec![TxnOp::default()], "empty or unknown"),
         (vec![TxnOp::get("")], "the key is empty"),
         (vec![TxnOp::delete_prefix("", 0)], "needs a prefix"),
-        (vec![TxnOp::put("b", vec![0; (1 << 20) + 1], None)], "the limit is 1048576"),
+        (vec![TxnOp::put("b", vec![0; (12 << 20) + 1], None)], "the limit is 12582912"),
         (vec![TxnOp::get("b"); 1 << 16], "more than 65536 items"),
         (vec![TxnOp::get("z")], "one region"),
     ] {

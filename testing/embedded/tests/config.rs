@@ -159,8 +159,8 @@ fn empty_config_is_a_single_store_with_the_documented_defaults() {
     assert_eq!(config.storage.scrub_interval.as_secs(), 24 * 3600);
     assert_eq!(config.storage.scrub_rate.as_bytes(), 16 << 20);
     assert_eq!(config.limits.max_key.as_bytes(), 4 << 10);
-    assert_eq!(config.limits.max_value.as_bytes(), 1 << 20);
-    assert_eq!(config.limits.max_request.as_bytes(), 4 << 20);
+    assert_eq!(config.limits.max_value.as_bytes(), 12 << 20);
+    assert_eq!(config.limits.max_request.as_bytes(), 16 << 20);
     assert_eq!(config.limits.max_inflight, 4096);
     assert_eq!(config.limits.max_connections, 1024);
     assert_eq!(config.limits.origin_log.as_bytes(), 1 << 30);

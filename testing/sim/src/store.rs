@@ -45,6 +45,8 @@ pub struct SimStore {
     pub clock: Arc<MachineClock>,
     /// Whether the store switches to the journal, if the planted bug allows it.
     pub(crate) uses_journal: bool,
+    /// Whether it treats some small Redis writes like large ones.
+    pub defers_rows: bool,
     /// Whether it calls other stores over gRPC. It always serves gRPC.
     pub(crate) uses_grpc: bool,
     /// Its identity in partitions. It differs from the id only for candidates and copies.
@@ -82,6 +84,7 @@ impl SimStore {
             disk: Disk::new(seed ^ 0xd15c),
             clock,
             uses_journal: true,
+            defers_rows: !seed.is_multiple_of(3),
             uses_grpc: false,
             node: id,
             address: sockets::address(id.get()),
@@ -239,6 +242,9 @@ impl SimStore {
         // The workloads' collections are mostly too small to get an index otherwise.
         if self.seed.wrapping_add(self.incarnation).is_multiple_of(2) {
             core.manager().context().row_indexes.index_eagerly();
+        }
+        if self.defers_rows {
+            api.keys.defer_rows_eagerly();
         }
         core.start();
         let file = self.config.clone();

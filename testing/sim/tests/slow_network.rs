@@ -56,12 +56,13 @@ impl Cluster {
         let peers = (1..=size).map(|id| (id, rdb_sim::network::sockets::address(id))).collect();
         for id in 1..=u64::from(size) {
             let (store, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
-            let store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
+            let mut store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
                 let eventual =
                     NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
                 config.namespaces.insert(CART.0.to_owned(), eventual);
                 configure(config);
             });
+            store.defers_rows = false;
             cluster.stores.push(store);
             cluster.launch(cluster.stores.len() - 1);
         }
@@ -204,6 +205,32 @@ async fn a_linearizable_read_takes_one_round_trip_at_any_store_even_among_others
             assert!(round_trips.iter().all(|it| (0.9..most).contains(it)), "{round_trips:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redis_write_does_not_wait_for_the_commits_of_other_keys() {
+    const ROUND_TRIP_MS: u64 = 40;
+    let cluster = Cluster::start(1, 3, ROUND_TRIP_MS).await;
+    cluster.put(0, "default", "key").await.unwrap();
+    let process = cluster.stores[cluster.leader().await].process().unwrap();
+    let writer = async |number: u64| {
+        let mut waited = Duration::ZERO;
+        for write in 1..=20 {
+            sleep(Duration::from_millis((number * 7 + write * 11) % 30)).await;
+            let (began, context) = (Instant::now(), RequestContext::new(Caller::Local, None));
+            let command =
+                vec!["HINCRBY".into(), number.to_string().into(), "count".into(), "1".into()];
+            let replies = process.api.redis.run_commands(&context, "default", vec![command]);
+            assert_eq!(process.tasks.enter(replies).await.unwrap(), [write.into()]);
+            waited += began.elapsed();
+        }
+        waited.as_secs_f64() * 1000.0 / (20 * ROUND_TRIP_MS) as f64
+    };
+    let (alone, together) = (writer(99).await, join_all((0..24).map(writer)).await);
+    assert!(
+        together.iter().all(|it| *it < alone + 0.3),
+        "{alone} round trips alone, and {together:.2?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

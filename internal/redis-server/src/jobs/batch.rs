@@ -12,27 +12,30 @@
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
-use super::limits::{BATCH_CONFLICTS, JOB_TIME};
+use super::limits::{BATCH_CONFLICTS, FENCE_DELAY, JOB_TIME, is_starving};
 use super::local::{commit_succeeded, panicked, too_contended};
-use super::storage::{Form, compares_of, writes_of};
-use super::{Host, Reservation, from_abort};
+use super::storage::{Form, commit_of};
+use super::{Host, Reservation, from_abort, steps};
 use crate::Redis;
 use crate::store::Snapshot;
-use bytes::Bytes;
+use rdb_proto::kv::TxnResponse;
+use rdb_redis::storage::MAX_COMMIT_BYTES;
+use rdb_request::write::Write;
+
 use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::kv::TxnRequest;
+
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
-use rdb_request::claims::Claim;
+use rdb_request::claims::{Claim, Scope};
 use rdb_request::shard::ShardRef;
-use rdb_request::write::Write;
+
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason};
-use std::collections::BTreeSet;
+
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -49,6 +52,7 @@ pub(super) struct Batch {
     turn: Option<tokio::sync::OwnedMutexGuard<()>>,
     reservation: Arc<Reservation>,
     conflicts: u32,
+    is_starving: bool,
     needs_barrier: bool,
     has_advanced_time: bool,
     /// The mode and epoch of the current attempt's snapshot.
@@ -72,6 +76,7 @@ impl Batch {
             turn: None,
             reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
+            is_starving: false,
             needs_barrier,
             has_advanced_time: false,
             mode: Mode::Strong,
@@ -192,11 +197,20 @@ impl Batch {
             false => None,
         };
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
+        let mut changes = Changes::default();
+        changes.may_divide = is_alone
+            && self.mode == Mode::Eventual
+            && self.jobs.iter().all(|it| it.work.job.only(steps::COMMANDS).is_some());
+        if self.is_starving {
+            let left = deadline.saturating_duration_since(Instant::now());
+            changes.horizon_ms =
+                self.redis.store.unix_ms().unsigned_abs() + left.as_millis() as u64;
+        }
         let evaluation = Evaluation {
             host: Host { redis: self.redis.clone(), script_timeout },
             snapshot,
             reservation: self.reservation.clone(),
-            changes: Changes::default(),
+            changes,
             is_alone,
             has_conflicted: self.conflicts > 0,
         };
@@ -229,15 +243,23 @@ impl Batch {
         let bytes =
             changes.written_bytes() + records.iter().map(|it| it.result.len()).sum::<usize>();
         let _charge = self.reservation.account.charge(bytes);
-        let keys: BTreeSet<Bytes> = changes.reads.keys().cloned().collect();
-        let write = match changes.writes.is_empty() {
-            true => Some(Write::Txn(TxnRequest::when(compares_of(&changes), []))),
-            false if self.mode == Mode::Strong => writes_of(changes, Form::Strong).pop(),
-            false => writes_of(changes, Form::Merging).pop(),
+        let keys = Scope {
+            keys: changes.reads.keys().cloned().collect(),
+            prefixes: changes.prefixes.iter().cloned().collect(),
+            max_delay: FENCE_DELAY,
         };
-        let write = write.ok_or_else(super::unexpected)?;
+        let used_keys = changes.reads.len()
+            + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
+        let is_divided = changes.may_divide && changes.written_bytes() > MAX_COMMIT_BYTES;
+        let write = commit_of(
+            changes,
+            if self.mode == Mode::Strong { Form::Strong } else { Form::Merging },
+        );
         let commit = (self.epoch, self.redis.store.new_request_id());
-        let committed = self.redis.store.commit_jobs(shard, write, records, commit, deadline).await;
+        let committed = match is_divided {
+            true => Box::pin(self.commit_in_steps(shard, write, deadline)).await,
+            false => self.redis.store.commit_jobs(shard, write, records, commit, deadline).await,
+        };
         self.fence = None;
         let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
         if commit_succeeded(vec![committed])? {
@@ -248,7 +270,38 @@ impl Batch {
             return Ok(false);
         }
         self.turn = None;
+        self.is_starving |= self.claim.is_some() && is_starving(self.conflicts + 1, used_keys);
         self.protect(shard, keys, deadline).await.map(|()| false)
+    }
+
+    /// The job must not run again once a step has been applied.
+    async fn commit_in_steps(
+        &self,
+        shard: &ShardRef,
+        write: Write,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Error> {
+        for (done, step) in tasks::in_place(true, || steps::divide(write)).into_iter().enumerate() {
+            let commit = (self.epoch, self.redis.store.new_request_id());
+            match self
+                .redis
+                .store
+                .commit_jobs(shard, step, vec![JobRecord::default()], commit, deadline)
+                .await
+            {
+                Ok(response) if response.succeeded => {}
+                failed if done == 0 => return failed,
+                failed => {
+                    let why = failed.map_or_else(
+                        |error| error.reason.to_string(),
+                        |_| "its source has changed".to_owned(),
+                    );
+                    let text = format!("this large command has been applied in part ({why})");
+                    return Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown));
+                }
+            }
+        }
+        Ok(TxnResponse { succeeded: true, ..TxnResponse::default() })
     }
 
     /// The records that the commit carries. There are none if no commit is needed.
@@ -272,11 +325,15 @@ impl Batch {
     async fn protect(
         &mut self,
         shard: &ShardRef,
-        keys: BTreeSet<Bytes>,
+        mut keys: Scope,
         deadline: Instant,
     ) -> Result<(), Error> {
         let (redis, id) = (&self.redis, self.redis.namespace_id(shard));
         (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
+        redis.jobs.executor.note_conflict(shard);
+        if self.is_starving {
+            keys.max_delay = deadline.saturating_duration_since(Instant::now());
+        }
         let last_start = redis.last_start(deadline);
         if Instant::now() >= last_start
             || (self.claim.is_none() && self.conflicts >= BATCH_CONFLICTS)
@@ -288,7 +345,9 @@ impl Batch {
             *claim = redis.jobs.executor.claims.add(id, keys.clone(), true);
             timeout_at(last_start, claim.granted()).await.map_err(|_| too_contended())?;
         }
-        let Some(first) = keys.first().cloned() else {
+        // Only a listing of an unsharded namespace reads no key.
+        let any = (!keys.prefixes.is_empty()).then(|| "*".into());
+        let Some(first) = keys.keys.first().cloned().or(any) else {
             return Ok(());
         };
         self.fence = Some(redis.store.fence(shard, id, keys)?);
@@ -312,5 +371,5 @@ fn reads_hold(changes: &Changes, now: &dyn Snapshot) -> Result<bool, Error> {
             _ => return Ok(false),
         }
     }
-    Ok(changes.counts.is_empty() && now.exists() && now.is_strong())
+    Ok(changes.prefixes.is_empty() && now.exists() && now.is_strong())
 }

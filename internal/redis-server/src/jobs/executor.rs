@@ -5,16 +5,20 @@
 //! # Invariants
 //!
 //! - A job in a shared message never waits for a claim or for a turn, because the message has one reply.
-//! - A namespace has one batch at a time.
+//! - The jobs that name a key run in order, in one batch at a time.
 
 use super::Job;
 use super::batch::Batch;
+use super::forward::LeaderForm;
 use super::limits::BATCH_JOBS;
 use super::local::too_contended;
+use super::overlap::{self, BusyKeys};
 use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases, Responder, Timing};
@@ -22,9 +26,9 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::{Moved, Outcome as Answer};
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
 use rdb_request::access::Principal;
-use rdb_request::admission::AdmissionLimiter;
-use rdb_request::claims::Claims;
-use rdb_request::client_buffers::SMALL_BYTES;
+use rdb_request::admission::{AdmissionLimiter, AdmissionPermit};
+use rdb_request::claims::{Claims, Scope};
+use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::MAX_TIMEOUT;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -40,9 +44,15 @@ const MAX_JOBS: usize = 1 << 16;
 
 pub(super) struct Executor {
     /// A task serves each.
-    queues: Mutex<BTreeMap<ShardRef, VecDeque<Queued>>>,
+    queues: Mutex<BTreeMap<ShardRef, Queue>>,
     pub(super) claims: Claims,
     load: AdmissionLimiter,
+}
+
+struct Queue {
+    jobs: VecDeque<Queued>,
+    /// The earliest time for a batch to start beside others.
+    overlaps_from: Instant,
 }
 
 impl Default for Executor {
@@ -54,7 +64,7 @@ impl Default for Executor {
 
 /// A job that has been accepted.
 pub(super) struct Work {
-    pub(super) job: Job,
+    pub(super) job: Arc<Job>,
     pub(super) shard: ShardRef,
     /// The mode for which it was sent to this store. It does not run in the other.
     pub(super) mode: Mode,
@@ -93,6 +103,14 @@ pub(super) fn moved(placement: Placement, result_bytes: usize) -> Answer {
     Answer::Moved(Moved { placement: placement.into(), result_bytes: result_bytes as u64 })
 }
 
+fn outcome_of((answer, phases): (Answer, Phases)) -> JobOutcome {
+    JobOutcome {
+        outcome: Some(answer),
+        queue_us: phases.micros(Phase::Queue),
+        execution_us: phases.micros(Phase::Execution),
+    }
+}
+
 impl Work {
     fn decode(shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
         let placement = sent.placement();
@@ -100,10 +118,11 @@ impl Work {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
             may_block: sent.may_block,
             waiter: sent.waiter,
+            is_transaction: !sent.is_single,
             ..Job::parse(sent.commands.into_iter().map(|it| it.arguments).collect())?
         };
         Ok(Work {
-            job,
+            job: Arc::new(job),
             shard: shard.clone(),
             mode,
             id: sent.id,
@@ -124,42 +143,81 @@ impl Redis {
         request: RunJobs,
     ) -> Pending<'a, RunJobsReply> {
         Box::pin(async move {
-            let bytes = request.encoded_len();
             let shard = &ShardRef::from_wire(&request.namespace);
-            let id = NamespaceId(self.namespace_id(shard));
-            let _permit = self.jobs.executor.load.take_for(id, request.jobs.len(), bytes)?;
-            let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
-            if let Some(charge) = &mut charge {
-                charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
-            }
+            let namespace = self.namespace_id(shard);
+            let _admitted =
+                self.admit_jobs(namespace, request.jobs.len(), request.encoded_len())?;
             let run = |job| async move {
-                let (answer, phases) = match Work::decode(shard, mode, job) {
-                    Ok(work) => self.run_work(from, work).await,
+                outcome_of(match Work::decode(shard, mode, job) {
+                    Ok(work) => self.run_work((from, namespace), work).await,
                     // A newer store may know more commands.
                     Err(_) => (moved(Placement::Local, 0), Phases::default()),
-                };
-                JobOutcome {
-                    outcome: Some(answer),
-                    queue_us: phases.micros(Phase::Queue),
-                    execution_us: phases.micros(Phase::Execution),
-                }
+                })
             };
             let outcomes = join_all(request.jobs.into_iter().map(run)).await;
-            if outcomes
-                .iter()
-                .any(|it| matches!(&it.outcome, Some(Answer::Result(it)) if it.sent_messages > 0))
-            {
-                self.hub.flush().await;
-            }
+            self.await_messages(&outcomes).await;
             Ok(RunJobsReply { outcomes })
         })
     }
 
-    async fn run_work(self: &Arc<Self>, from: StoreId, work: Work) -> (Answer, Phases) {
+    /// Like [`Redis::receive_jobs`], for a job of this store, which is parsed already.
+    pub(super) async fn run_own_job(
+        self: &Arc<Self>,
+        shard: &ShardRef,
+        mode: Mode,
+        form: &LeaderForm,
+    ) -> Result<JobOutcome, Error> {
+        let namespace = self.namespace_id(shard);
+        let _admitted = self.admit_jobs(namespace, 1, form.bytes())?;
+        let work = Work {
+            job: form.parsed.clone(),
+            shard: shard.clone(),
+            mode,
+            id: form.job.id.clone(),
+            caller: form.caller.clone(),
+            is_resent: form.job.is_resent,
+            placement: form.job.placement(),
+            deadline: Instant::now() + Duration::from_millis(form.job.timeout_ms),
+        };
+        let outcome = outcome_of(self.run_work((self.store_id, namespace), work).await);
+        self.await_messages(std::slice::from_ref(&outcome)).await;
+        Ok(outcome)
+    }
+
+    fn admit_jobs(
+        &self,
+        namespace: u32,
+        count: usize,
+        bytes: usize,
+    ) -> Result<(AdmissionPermit, Option<Charge>), Error> {
+        let permit = self.jobs.executor.load.take_for(NamespaceId(namespace), count, bytes)?;
+        let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
+        if let Some(charge) = &mut charge {
+            charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
+        }
+        Ok((permit, charge))
+    }
+
+    /// Waits until the other stores have the messages that these jobs have published.
+    async fn await_messages(&self, outcomes: &[JobOutcome]) {
+        if outcomes
+            .iter()
+            .any(|it| matches!(&it.outcome, Some(Answer::Result(it)) if it.sent_messages > 0))
+        {
+            Box::pin(self.hub.flush()).await;
+        }
+    }
+
+    async fn run_work(
+        self: &Arc<Self>,
+        (from, namespace): (StoreId, u32),
+        work: Work,
+    ) -> (Answer, Phases) {
+        self.fetch_cursors(&work.job, work.shard.name()).await;
         let (answer, answered) = timeline::channel();
         let (is_alone, waiter) = (work.placement == Placement::Alone, work.job.waiter);
-        let namespace = self.namespace_id(&work.shard);
-        let claim = self.jobs.executor.claims.add(namespace, work.job.keys(), is_alone);
+
+        let claim = self.jobs.executor.claims.add(namespace, Scope::of(work.job.keys()), is_alone);
         if !claim.is_granted() {
             if work.placement == Placement::Shared {
                 return (moved(Placement::Separate, 0), Phases::default());
@@ -176,7 +234,7 @@ impl Redis {
         let work = Arc::new(work);
         let queued = Queued { work: work.clone(), answer };
         if is_alone {
-            Batch::new(self, vec![queued], Some(claim)).run().await;
+            self.tasks.enter(Box::pin(Batch::new(self, vec![queued], Some(claim)).run())).await;
         } else if waiter == 0 {
             self.enqueue(queued);
         } else {
@@ -198,43 +256,79 @@ impl Redis {
     pub(super) fn enqueue(self: &Arc<Self>, queued: Queued) {
         let mut queues = self.jobs.executor.queues.lock();
         match queues.entry(queued.work.shard.clone()) {
-            Entry::Occupied(queue) => queue.into_mut().push_back(queued),
+            Entry::Occupied(queue) => queue.into_mut().jobs.push_back(queued),
             Entry::Vacant(queue) => {
                 self.tasks.spawn(self.clone().run_batches(queue.key().clone()));
-                queue.insert([queued].into());
+                queue.insert(Queue { jobs: [queued].into(), overlaps_from: Instant::now() });
             }
         }
     }
 
     async fn run_batches(self: Arc<Self>, shard: ShardRef) {
-        let mut unreached = Vec::new();
-        loop {
+        let (mut batches, mut running, mut unreached) =
+            (FuturesUnordered::new(), BTreeMap::new(), Vec::new());
+        for number in 0_u64.. {
             // A commit costs as much as many jobs. Let those that have already arrived join this one.
             tokio::task::yield_now().await;
-            let Some(jobs) = self.jobs.executor.next_batch(&shard, unreached) else {
+            let Some((jobs, next_at)) =
+                self.jobs.executor.next_batch(&shard, std::mem::take(&mut unreached), &running)
+            else {
                 return;
             };
-            unreached = Batch::new(&self, jobs, None).run().await;
+            if !jobs.is_empty() {
+                running.insert(number, Vec::from_iter(jobs.iter().map(|it| it.work.clone())));
+                batches.push(Batch::new(&self, jobs, None).run().map(move |rest| (number, rest)));
+            }
+            if let Ok(Some((number, rest))) = timeout_at(next_at, batches.next()).await {
+                running.remove(&number);
+                unreached = rest;
+            }
         }
     }
 }
 
 impl Executor {
-    /// Extends `jobs` from the queue, or removes the queue if there are none.
-    fn next_batch(&self, shard: &ShardRef, mut jobs: Vec<Queued>) -> Option<Vec<Queued>> {
-        let mut queues = self.queues.lock();
+    /// Takes the jobs that may start beside the running ones, and says when to ask again. Removes the queue if it is idle.
+    fn next_batch(
+        &self,
+        shard: &ShardRef,
+        unreached: Vec<Queued>,
+        running: &BTreeMap<u64, Vec<Arc<Work>>>,
+    ) -> Option<(Vec<Queued>, Instant)> {
+        let (mut queues, now) = (self.queues.lock(), Instant::now());
         let queue = queues.get_mut(shard)?;
-        // Two attempts of one job must not share a commit.
-        let mut ids: BTreeSet<Bytes> = jobs.iter().map(|queued| queued.work.id.clone()).collect();
-        while jobs.len() < BATCH_JOBS
-            && queue.front().is_some_and(|next| ids.insert(next.work.id.clone()))
-        {
-            jobs.extend(queue.pop_front());
-        }
-        if jobs.is_empty() {
+        unreached.into_iter().rev().for_each(|queued| queue.jobs.push_front(queued));
+        if queue.jobs.is_empty() && running.is_empty() {
             queues.remove(shard);
             return None;
         }
-        Some(jobs)
+        if !running.is_empty() && now < queue.overlaps_from {
+            return Some((Vec::new(), queue.overlaps_from));
+        }
+        queue.overlaps_from = queue.overlaps_from.max(now + overlap::SPACING);
+        if queue.jobs.is_empty() || running.len() >= overlap::MAX_BATCHES {
+            return Some((Vec::new(), queue.overlaps_from));
+        }
+        let (mut busy, mut ids) = (BusyKeys::default(), BTreeSet::new());
+        running.values().flatten().for_each(|work| busy.add(work.job.keys()));
+        // Two attempts of one job must not share a commit.
+        let count = queue
+            .jobs
+            .iter()
+            .take(BATCH_JOBS)
+            .take_while(|it| ids.insert(it.work.id.clone()))
+            .count();
+        let (jobs, passed): (Vec<_>, Vec<_>) = queue
+            .jobs
+            .drain(..count)
+            .partition(|it| running.is_empty() || busy.admit(it.work.job.keys()));
+        passed.into_iter().rev().for_each(|queued| queue.jobs.push_front(queued));
+        Some((jobs, queue.overlaps_from))
+    }
+
+    pub(super) fn note_conflict(&self, shard: &ShardRef) {
+        if let Some(queue) = self.queues.lock().get_mut(shard) {
+            queue.overlaps_from = Instant::now() + overlap::PAUSE;
+        }
     }
 }

@@ -11,12 +11,12 @@ use super::{Client, Done, Job};
 use crate::Redis;
 use crate::store::Support;
 use bytes::Bytes;
-use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase};
 use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
+use rdb_request::access::Principal;
 use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
 use rdb_request::retry::Backoff;
@@ -33,7 +33,10 @@ pub(super) const ANSWER_GRACE: Duration = Duration::from_millis(500);
 /// A job as the leader gets it.
 pub(super) struct LeaderForm {
     /// Each script is called by its digest.
-    job: raft::Job,
+    pub(super) parsed: Arc<Job>,
+    /// The fields that change between attempts.
+    pub(super) job: raft::Job,
+    pub(super) caller: Principal,
     /// The source of each script, by the position of its command.
     sources: Vec<(usize, Bytes)>,
     /// Decides the shard.
@@ -62,45 +65,77 @@ fn is_blind(command: &Command) -> bool {
         )
 }
 
+/// Makes a command name its script by digest, or by source.
+fn set_script(job: &mut Arc<Job>, at: usize, (from, to): (&str, &str), script: Bytes) {
+    let (command, args) = &mut Arc::make_mut(job).commands[at];
+    *command =
+        rdb_redis::table::named(command.name.replace(from, to).as_bytes()).unwrap_or(command);
+    (args[0], args[1]) = (command.name.into(), script);
+}
+
 impl LeaderForm {
     /// Returns `None` if a script is unknown or invalid. Running the job locally then gives the error.
-    fn of(client: &Client, job: &Job) -> Option<LeaderForm> {
-        let (mut commands, mut sources) = (Vec::new(), Vec::new());
+    fn of(client: &Client, job: &Arc<Job>) -> Option<LeaderForm> {
+        let (mut parsed, mut sources) = (job.clone(), Vec::new());
         for (at, (command, args)) in job.commands.iter().enumerate() {
-            let mut arguments = args.clone();
             if command.name.starts_with("evalsha") {
                 sources.push((at, client.server.scripts().find(&args[1])?));
             } else if command.is_script() {
-                arguments[0] = command.name.replace("eval", "evalsha").into();
-                arguments[1] = client.load_script(&args[1])?.into();
+                set_script(
+                    &mut parsed,
+                    at,
+                    ("eval", "evalsha"),
+                    client.load_script(&args[1])?.into(),
+                );
                 sources.push((at, args[1].clone()));
             }
-            commands.push(Arguments { arguments });
         }
-        let (watched, key) = (job.watched.iter(), job.first_key().unwrap_or_default());
-        let turn_in = job.turn_in.clone();
-        let is_bound_to_shard = job.is_optional && !client.shard.is_whole();
-        let job = raft::Job {
-            commands,
-            watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
-            may_block: job.may_block,
-            waiter: job.waiter,
-            ..raft::Job::default()
-        };
-        Some(LeaderForm { job, sources, key, turn_in, is_bound_to_shard })
+        Some(LeaderForm {
+            parsed,
+            job: raft::Job { waiter: job.waiter, ..raft::Job::default() },
+            caller: Principal::Unrestricted,
+            sources,
+            key: job.first_key().unwrap_or_default(),
+            turn_in: job.turn_in.clone(),
+            is_bound_to_shard: job.is_optional && !client.shard.is_whole(),
+        })
     }
 
     fn attach_sources(&mut self) {
         for (at, source) in self.sources.drain(..) {
-            let arguments = &mut self.job.commands[at].arguments;
-            let name = String::from_utf8_lossy(&arguments[0]).to_ascii_lowercase();
-            (arguments[0], arguments[1]) = (name.replace("evalsha", "eval").into(), source);
+            set_script(&mut self.parsed, at, ("evalsha", "eval"), source);
         }
+    }
+
+    /// The job for another store.
+    pub(super) fn to_wire(&self) -> raft::Job {
+        let Job { commands, watched, may_block, .. } = &*self.parsed;
+        raft::Job {
+            commands: commands
+                .iter()
+                .map(|(_, args)| Arguments { arguments: args.clone() })
+                .collect(),
+            watched: watched
+                .iter()
+                .map(|(key, mark)| Watched { key: key.clone(), mark: *mark })
+                .collect(),
+            may_block: *may_block,
+            is_single: !self.parsed.is_transaction,
+            caller: self.caller.to_wire(),
+            ..self.job.clone()
+        }
+    }
+
+    /// An upper bound on the size of the commands and watched keys in a message.
+    pub(super) fn bytes(&self) -> usize {
+        let arguments =
+            self.parsed.commands.iter().flat_map(|(_, args)| args).map(|it| it.len() + 8);
+        arguments.chain(self.parsed.watched.keys().map(|it| it.len() + 64)).sum()
     }
 
     /// Moves a job that would delay the others in its message.
     fn place(&mut self) {
-        let least = match self.job.encoded_len() {
+        let least = match self.bytes() {
             bytes if bytes > MAX_JOB_BYTES => Placement::Local,
             bytes if bytes > SHARED_BYTES || self.job.waiter != 0 => Placement::Separate,
             _ => Placement::Shared,
@@ -111,7 +146,7 @@ impl LeaderForm {
 
 impl Redis {
     /// Returns `None` if the job runs by itself on this store.
-    pub(super) fn leader_form(&self, client: &Client, job: &Job) -> Option<LeaderForm> {
+    pub(super) fn leader_form(&self, client: &Client, job: &Arc<Job>) -> Option<LeaderForm> {
         let commands = || job.commands.iter().map(|(command, _)| *command);
         if !commands().any(|command| command.writes) || !commands().all(is_portable) {
             return None;
@@ -127,7 +162,7 @@ impl Redis {
     pub(super) async fn forward(
         self: &Arc<Self>,
         client: &Client,
-        job: Job,
+        job: Arc<Job>,
         mut form: LeaderForm,
     ) -> Result<Done, Error> {
         form.job.id = self.store.new_request_id();
@@ -144,7 +179,7 @@ impl Redis {
                     client.context.deadline = None;
                 }
                 let sent_as = form.job.is_resent.then_some(form.job.id);
-                self.run_alone(&client, job, sent_as).await
+                Box::pin(self.run_alone(&client, job, sent_as)).await
             }
         };
         result.map_err(|error| match form.job.is_resent {
@@ -163,7 +198,7 @@ impl Redis {
         let Client { context, shard, reservation, .. } = client;
         let (caller, mut deadline) = self.store.admit_retrying(context, shard.name()).await?;
         self.store.check_rate(shard.name())?;
-        form.job.caller = caller.to_wire();
+        form.caller = caller.clone();
         let mut backoff = Backoff::until(deadline);
         loop {
             // In another shard, a waiter would pass those that are queued there.
@@ -183,8 +218,8 @@ impl Redis {
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
-                true => self.run_eventual_job(shard, form.job.clone(), timeout).await,
-                false => self.send_job(shard, form.job.clone(), timeout).await,
+                true => self.run_eventual_job(shard, form, timeout).await,
+                false => self.send_job(shard, form, timeout).await,
             };
             let error = match answer {
                 Ok(Answer::Result(result)) => return Done::from_wire(result).map(Some),

@@ -11,6 +11,7 @@ use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_region::sharding::cross_group;
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::group;
@@ -18,6 +19,8 @@ use std::sync::Arc;
 
 /// The keys of one command that are handled at a time.
 const CONCURRENT_KEYS: usize = 64;
+/// The same for a longer `DEL`, which needs no jobs.
+const DELETED_KEYS: usize = 1024;
 
 impl Job {
     /// The key that decides the job's shard.
@@ -71,9 +74,29 @@ impl Redis {
         }
         let Some((one, other)) = crossing else { return Ok(None) };
         match job.separable() {
+            Some((command, args)) if command.writes && args.len() > CONCURRENT_KEYS => {
+                self.delete_many(client, &args[1..]).await.map(Some)
+            }
             Some((command, args)) => self.run_separately(client, command, args).await.map(Some),
             None => Err(cross_group("a command, MULTI or script", &one, &other)),
         }
+    }
+
+    async fn delete_many(&self, client: &Client, keys: &[Bytes]) -> Result<Done, Error> {
+        let (mut context, mut deleted) = (client.context.clone(), 0);
+        for keys in keys.chunks(DELETED_KEYS) {
+            let deletes = keys.iter().map(|key| (Write::Delete(key.clone()), 0)).collect();
+            for result in self.store.write_in_epochs(&context, &client.shard, deletes).await {
+                deleted += result
+                    .map_err(|error| error.outcome(Outcome::Unknown))?
+                    .results
+                    .iter()
+                    .filter(|it| it.existed)
+                    .count();
+            }
+            context.deadline = Some(self.default_deadline());
+        }
+        Ok(Done { replies: Some(vec![deleted.into()]), has_written: true, ..Done::default() })
     }
 
     async fn run_separately(
@@ -83,8 +106,7 @@ impl Redis {
         args: &Args,
     ) -> Result<Done, Error> {
         let job_of = |key: &Bytes| Job::of(vec![(command, vec![args[0].clone(), key.clone()])]);
-        let runs =
-            Vec::from_iter(args[1..].iter().map(|key| self.run_in_shard(client, job_of(key))));
+        let runs = (1..args.len()).map(|at| self.run_in_shard(client, job_of(&args[at])));
         let (mut runs, mut all) = (stream::iter(runs).buffered(CONCURRENT_KEYS), Done::default());
         let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
         while let Some(done) = keeping_label(runs.next()).await {
@@ -113,7 +135,7 @@ impl Redis {
         let mut done = Done::default();
         for shard in shards {
             done = match self
-                .run_alone(&Client { shard, ..client.clone() }, job.clone(), None)
+                .run_alone(&Client { shard, ..client.clone() }, Arc::new(job.clone()), None)
                 .await
             {
                 // It was empty, and has been merged.

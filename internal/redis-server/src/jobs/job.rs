@@ -92,6 +92,10 @@ impl Job {
         Job { commands, ..Job::default() }
     }
 
+    pub(super) fn may_write(&self) -> bool {
+        self.commands.iter().any(|(command, _)| command.writes)
+    }
+
     /// The keys that the arguments name. A script may use others too.
     pub(super) fn keys(&self) -> BTreeSet<Bytes> {
         let named = self.commands.iter().map(|(command, args)| command.keys_of(args));
@@ -117,7 +121,10 @@ impl Job {
         let (context, caller, namespace) = snapshot.caller();
         let channels =
             Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
+        let earlier = |id| redis.known_cursor(id, namespace);
         let mut db = Db::new(server, snapshot, budget, changes);
+        db.cursors.earlier = Some(&earlier);
+        db.is_read_only = !self.may_write();
         db.channels = Some(&channels);
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
@@ -136,9 +143,10 @@ impl Job {
             db.hold(reply.size()).map(|()| reply).map_err(from_abort)
         });
         let replies = Some(replies.collect::<Result<_, _>>()?);
+        db.cursors.open().for_each(|cursor| redis.save_cursor(cursor, 0, namespace));
         let wait = db.wait.take().filter(|_| self.may_block);
         // A missing grant must show now, and not when the first element arrives.
-        if wait.is_some() && self.commands.iter().any(|(command, _)| command.writes) {
+        if wait.is_some() && self.may_write() {
             self.keys()
                 .iter()
                 .try_for_each(|key| snapshot.check_write(key, None))

@@ -10,7 +10,10 @@ pub(super) const MESSAGE_BYTES: usize = 1 << 20;
 /// The largest job, and the largest result, in a message with others.
 pub(super) const SHARED_BYTES: usize = 64 << 10;
 /// The largest job, and the largest result, that travels between stores.
-pub(super) const MAX_JOB_BYTES: usize = 8 << 20;
+pub(super) const MAX_JOB_BYTES: usize = 13 << 20;
+
+/// A commit of any size can record a result of this size.
+const SMALL_RESULT_BYTES: usize = 1 << 10;
 
 pub(super) const BATCH_JOBS: usize = 1024;
 /// A batch ends once its writes and results have this size. A job with more of its own runs alone.
@@ -22,6 +25,17 @@ const BATCH_TIME: Duration = Duration::from_millis(25);
 pub(super) const JOB_TIME: Duration = Duration::from_millis(50);
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
+
+/// The longest that a batch holds back a write, because unrelated writes that travel with it wait too.
+pub(super) const FENCE_DELAY: Duration = Duration::from_millis(250);
+
+/// A job with more keys than this is [starving](is_starving) once a fence has not helped.
+const MANY_KEYS: usize = 1024;
+
+/// Whether a job that runs alone needs a fence for as long as it takes, and must not conflict with the expiry of its keys.
+pub(super) fn is_starving(conflicts: u32, keys: usize) -> bool {
+    conflicts >= 2 && keys > MANY_KEYS
+}
 
 /// The number of leading items within both limits, and at least one if there is any.
 pub(super) fn prefix_within(
@@ -51,7 +65,9 @@ pub(super) fn is_full(bytes: usize, keys: usize, elapsed: Duration) -> bool {
 pub(super) fn placement_for(result_bytes: usize, written_bytes: usize) -> Placement {
     let bytes = result_bytes + written_bytes;
     // Recording the result must not make a commit too large that would fit without it.
-    if result_bytes > MAX_JOB_BYTES || bytes > MAX_COMMIT_BYTES - BATCH_BYTES {
+    if result_bytes > MAX_JOB_BYTES
+        || (result_bytes > SMALL_RESULT_BYTES && bytes > MAX_COMMIT_BYTES - BATCH_BYTES)
+    {
         Placement::Local
     } else if bytes > BATCH_BYTES {
         Placement::Alone
@@ -86,6 +102,7 @@ mod tests {
         assert_eq!(placement_for(SHARED_BYTES + 1, 0), Placement::Separate);
         assert_eq!(placement_for(10, BATCH_BYTES), Placement::Alone);
         assert_eq!(placement_for(MAX_JOB_BYTES + 1, 0), Placement::Local);
-        assert_eq!(placement_for(10, MAX_COMMIT_BYTES), Placement::Local);
+        assert_eq!(placement_for(10, MAX_COMMIT_BYTES), Placement::Alone);
+        assert_eq!(placement_for(SHARED_BYTES, MAX_COMMIT_BYTES), Placement::Local);
     }
 }

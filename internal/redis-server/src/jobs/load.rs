@@ -48,7 +48,7 @@ impl Redis {
             });
             let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
             let job = Job { request_id: id.clone(), ..job };
-            let loaded = self.run_alone(&client, job, id).await;
+            let loaded = self.run_alone(&client, Arc::new(job), id).await;
             loaded.and_then(|done| match done.into_reply() {
                 Reply::Error(_) => {
                     let text = format!("the key holds another type than {}", request.r#type);

@@ -23,6 +23,7 @@ use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::Reason;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -37,6 +38,9 @@ const BACKOFF_STEP: Duration = Duration::from_millis(2);
 const INLINE_ARGUMENTS: usize = 256;
 /// So does a scan of a collection with a longer pattern. Matching can take its length times that of the members.
 const INLINE_PATTERN_BYTES: usize = 16;
+/// How long after its deadline a read may still wait for other clients to take their replies.
+const MAX_READ_WAIT: Duration = Duration::from_secs(60);
+
 /// The metadata key that marks [`too_contended`].
 const CONTENDED: &str = "contended";
 
@@ -110,7 +114,9 @@ impl Redis {
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let Client { context, shard, reservation, .. } = client;
-        let deadline = self.deadline_of(client);
+        let (mut context, mut deadline) = (Cow::Borrowed(context), self.deadline_of(client));
+        let read_limit = deadline + MAX_READ_WAIT;
+        self.fetch_cursors(job, shard.name()).await;
         let _guards = timeout_at(deadline, self.jobs.locks.lock(shard, job))
             .during(Phase::Queue)
             .await
@@ -118,7 +124,7 @@ impl Redis {
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
         loop {
-            let snapshot = self.store.snapshot(context, shard, rejection.is_some()).await;
+            let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
             let snapshot = snapshot.map_err(|error| {
                 rejection.clone().filter(|_| error.reason == Reason::WrongMode).unwrap_or(error)
@@ -142,6 +148,20 @@ impl Redis {
                     rejection = Some(error);
                     continue;
                 }
+                Err(error)
+                    if !job.is_optional
+                        && !job.may_write()
+                        && !context.is_forwarded
+                        && Instant::now() < read_limit =>
+                {
+                    drop(snapshot);
+                    reservation
+                        .recover_within(error, self.last_start(deadline), read_limit)
+                        .await?;
+                    deadline = deadline.max(self.default_deadline());
+                    context.to_mut().deadline = Some(deadline);
+                    continue;
+                }
                 Err(error) if !job.is_optional => {
                     drop(snapshot);
                     reservation.recover(error, self.last_start(deadline)).await?;
@@ -155,7 +175,9 @@ impl Redis {
                 has_advanced_time = true;
                 // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances
                 // its time. If this fails, the key expires a little later.
-                self.store.write_in_epochs(context, shard, vec![(Write::Txn(no_op(key)), 0)]).await;
+                self.store
+                    .write_in_epochs(&context, shard, vec![(Write::Txn(no_op(key)), 0)])
+                    .await;
                 continue;
             }
             let request_id = job.request_id.clone().filter(|_| !is_strong);
@@ -179,7 +201,7 @@ impl Redis {
                     let writes =
                         writes.into_iter().map(|write| in_epoch_of(&*snapshot, write)).collect();
                     drop(snapshot);
-                    self.store.write_in_epochs(context, shard, writes).await
+                    self.store.write_in_epochs(&context, shard, writes).await
                 }
             };
             let mut errors = results.iter().filter_map(|result| result.as_ref().err());

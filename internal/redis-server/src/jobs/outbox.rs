@@ -2,7 +2,8 @@
 //!
 //! The queues are bounded by the number of clients, because each has one job at a time.
 
-use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within};
+use super::forward::LeaderForm;
+use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within, recheck_interval};
 use crate::Redis;
 use parking_lot::Mutex;
 use prost::Message;
@@ -63,12 +64,29 @@ impl Redis {
     pub(super) async fn send_job(
         self: &Arc<Self>,
         shard: &ShardRef,
-        job: raft::Job,
+        form: &LeaderForm,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if job.placement() != Placement::Shared || self.store.is_leader(shard) {
-            let mut outcomes =
-                self.send_jobs(shard, vec![job], timeout).during(Phase::Unanswered).await?;
+        if self.store.is_leader(shard) {
+            let (in_flight, deadline) = (self.jobs.requests.clone(), Instant::now() + timeout);
+            let interval = recheck_interval(Arc::strong_count(&in_flight));
+            let deposed = async {
+                tokio::time::sleep(interval.min(timeout)).await;
+                self.store.until_deposed(shard, deadline, interval).await
+            };
+            return tokio::select! {
+                biased;
+                outcome = self.run_own_job(shard, Mode::Strong, form).during(Phase::Unanswered) => {
+                    answer_of(Some(outcome?), Phase::Replication)
+                }
+                error = deposed => Err(error),
+            };
+        }
+        let job = form.to_wire();
+        if job.placement() != Placement::Shared {
+            let mut outcomes = Box::pin(self.send_jobs(shard, vec![job], timeout))
+                .during(Phase::Unanswered)
+                .await?;
             return answer_of(outcomes.pop(), Phase::Replication);
         }
         let (answer, answered) = oneshot::channel();
@@ -91,21 +109,18 @@ impl Redis {
     pub(super) async fn run_eventual_job(
         self: &Arc<Self>,
         shard: &ShardRef,
-        job: raft::Job,
+        form: &LeaderForm,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        let request = RunJobs { namespace: shard.to_wire(), jobs: vec![job] };
-        let request = match self.store.forward_eventual(request, timeout) {
-            Ok(reply) => return answer_of(reply.await?.outcomes.pop(), Phase::Disk),
-            Err(request) => request,
-        };
+        if let Some(reply) = self.store.forward_eventual(shard, &|| form.to_wire(), timeout) {
+            return answer_of(reply.await?.outcomes.pop(), Phase::Disk);
+        }
         // A batch runs until the latest deadline of its jobs.
-        let running =
-            self.receive_jobs(self.store_id, Mode::Eventual, request).during(Phase::Unanswered);
-        let mut reply = tokio::time::timeout(timeout, running)
+        let running = self.run_own_job(shard, Mode::Eventual, form).during(Phase::Unanswered);
+        let outcome = tokio::time::timeout(timeout, running)
             .await
             .map_err(|_| rdb_request::retry::timed_out())??;
-        answer_of(reply.outcomes.pop(), Phase::Disk)
+        answer_of(Some(outcome), Phase::Disk)
     }
 
     async fn send_queued(self: Arc<Self>, shard: ShardRef) {

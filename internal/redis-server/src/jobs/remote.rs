@@ -53,10 +53,10 @@ impl Redis {
     pub(super) async fn run_alone(
         self: &Arc<Self>,
         client: &Client,
-        job: Job,
+        job: Arc<Job>,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &Arc::new(job), &sent_as);
+        let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &job, &sent_as);
         let run = |at: ShardRef| async move {
             if at == client.shard {
                 return self.run_at_replica(client, job, sent_as).await;

@@ -13,6 +13,9 @@ use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// The steps in which a wait is extended.
+const EXTENSION: std::time::Duration = std::time::Duration::from_millis(200);
+
 /// The memory of one running command.
 pub struct Reservation {
     buffers: Arc<ClientBuffers>,
@@ -73,12 +76,27 @@ impl Reservation {
 
     /// Takes the error of a command. If that was for lack of memory, waits for more until `deadline`.
     pub(crate) async fn recover(&self, error: Error, deadline: Instant) -> Result<(), Error> {
+        self.recover_within(error, deadline, deadline).await
+    }
+
+    /// Like [`Reservation::recover`], but waits until `limit` as long as other clients keep reading their replies.
+    pub(crate) async fn recover_within(
+        &self,
+        error: Error,
+        mut deadline: Instant,
+        limit: Instant,
+    ) -> Result<(), Error> {
         let Some(wanted) = self.state.lock().wanted.take() else {
             return Err(error);
         };
         self.state.lock().charge.resize(0);
         let mut charge = self.account.charge(0);
-        charge.reserve_by(wanted, deadline).await?;
+        while let Err(error) = charge.reserve_by(wanted, deadline).await {
+            deadline = Instant::now() + EXTENSION;
+            if deadline > limit || !self.buffers.is_draining() {
+                return Err(error);
+            }
+        }
         self.state.lock().charge = charge;
         Ok(())
     }

@@ -7,7 +7,7 @@ use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
-use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, collection_write};
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, Listing, collection_write};
 use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
@@ -15,10 +15,14 @@ use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Value};
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::in_place;
 use rdb_types::Expiry;
 use rdb_types::collection::{Kind, SORTED_BY_SCORE};
 use std::ops::Range;
 use std::sync::Arc;
+
+/// A larger commit is not built on an async worker.
+const INLINE_BYTES: usize = 1 << 20;
 
 /// Wraps an error so that it passes through the commands unchanged.
 pub fn to_abort(error: Error) -> Abort {
@@ -66,11 +70,18 @@ impl Budget for JobBudget<'_> {
 }
 
 /// The conditions under which every read would give the same result.
-pub(super) fn compares_of(changes: &Changes) -> Vec<Compare> {
-    let reads = changes.reads.iter().map(|(key, read)| match *read {
-        Read::Version(version) => Compare::version(key.clone(), version),
-        Read::Exists(exists) => Compare::exists(key.clone(), exists),
-    });
+fn compares_of(changes: &Changes) -> Vec<Compare> {
+    let may_expire = |key: &Bytes, read: &Read| {
+        changes.expiring.contains(key)
+            && matches!((read, changes.writes.get(key)), (Read::Exists(_), Some(None)))
+    };
+    let reads =
+        changes.reads.iter().filter(|(key, read)| !may_expire(key, read)).map(|(key, read)| {
+            match *read {
+                Read::Version(version) => Compare::version(key.clone(), version),
+                Read::Exists(exists) => Compare::exists(key.clone(), exists),
+            }
+        });
     let counts =
         changes.counts.iter().map(|(prefix, count)| Compare::count(prefix.clone(), *count));
     reads.chain(counts).collect()
@@ -112,11 +123,30 @@ impl Form {
 }
 
 /// The writes to make. There is at most one, unless the form is `Separate`.
-pub(super) fn writes_of(mut changes: Changes, form: Form) -> Vec<Write> {
+pub(super) fn writes_of(changes: Changes, form: Form) -> Vec<Write> {
     if form == Form::Separate || changes.writes.is_empty() {
         return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
     }
+    vec![commit_of(changes, form)]
+}
+
+/// One transaction with all reads and writes.
+pub(super) fn commit_of(changes: Changes, form: Form) -> Write {
+    in_place(changes.written_bytes() > INLINE_BYTES, || build_commit(changes, form))
+}
+
+fn build_commit(mut changes: Changes, form: Form) -> Write {
     let compares = compares_of(&changes);
+    let listings = Vec::from_iter(std::mem::take(&mut changes.listings).into_iter().map(
+        |((start, end), it)| Listing {
+            start,
+            end,
+            count: it.count,
+            hash: it.hash,
+            horizon_ms: it.horizon_ms,
+            newest: it.newest,
+        },
+    ));
     let mut edits = Vec::new();
     if form != Form::Strong {
         changes.prepare_to_merge();
@@ -133,10 +163,10 @@ pub(super) fn writes_of(mut changes: Changes, form: Form) -> Vec<Write> {
     let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
-    vec![match writes.is_empty() && form == Form::Strong {
+    match writes.is_empty() && listings.is_empty() && form == Form::Strong {
         true => Write::Txn(txn),
-        false => Write::Collections(txn, CollectionWrites { writes, edits }),
-    }]
+        false => Write::Collections(txn, CollectionWrites { writes, edits, listings }),
+    }
 }
 
 fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
@@ -163,6 +193,7 @@ fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<Colle
             .into_iter()
             .map(|(subkey, value)| collection_write::Row { subkey, value })
             .collect(),
+        ..CollectionWrite::default()
     })
 }
 

@@ -206,6 +206,7 @@ impl<W: AsyncWrite + Unpin> Sender<'_, W> {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 count => self.gauges.sent_bytes.add(count),
             }
+            self.charge.note_drained();
             self.recharge();
         }
         self.writer.flush().await?;

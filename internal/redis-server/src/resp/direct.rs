@@ -9,6 +9,7 @@ use super::atomic;
 use super::failure::{Failure, Outcome};
 use super::session::Session;
 use crate::jobs::Job;
+use crate::store::UNREAD;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;
@@ -20,19 +21,16 @@ use rdb_types::Expiry;
 use std::collections::VecDeque;
 
 const MAX_WRITES: usize = 512;
-/// The total size of the values in a batch of reads, assuming the largest allowed value. The router allows no more.
-const MAX_READ_BYTES: u64 = 32 << 20;
+const MAX_READS: usize = 32;
 
 type ToReply = fn(&TxnResult) -> Reply;
 
 /// Runs a batch from the front of `commands`. Returns no replies if the first command is of another kind.
 pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) -> Vec<Reply> {
     let redis = &session.shared.redis;
-    let most_reads =
-        (MAX_READ_BYTES / redis.store.settings().max_value_bytes.max(1)).clamp(1, 512) as usize;
-    let reads = commands.iter().take(most_reads).take_while(|args| is_get(args)).count();
+    let reads = commands.iter().take(MAX_READS).take_while(|args| is_get(args)).count();
     if reads > 0 {
-        return get_all(session, commands.drain(..reads).collect()).await;
+        return get_all(session, commands, reads).await;
     }
     let now_ms = redis.store.unix_ms();
     let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
@@ -54,11 +52,22 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
     replies.collect()
 }
 
-async fn get_all(session: &mut Session, gets: Vec<Args>) -> Vec<Reply> {
+/// Runs up to `count` commands, and fewer if their values are large.
+async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: usize) -> Vec<Reply> {
     let redis = &session.shared.redis;
-    let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
+    let mut keys: Vec<_> = commands.iter().take(count).map(|args| args[1].clone()).collect();
     let records = loop {
-        let records = redis.store.get_all(&session.context(), &session.namespace, &keys).await;
+        let mut records = redis.store.get_all(&session.context(), &session.namespace, &keys).await;
+        if let Some(read) = records
+            .iter()
+            .position(|it| it.as_ref().is_err_and(|it| it.metadata.contains_key(UNREAD)))
+        {
+            keys.truncate(read.max(1));
+            records.truncate(read);
+            if read == 0 {
+                continue;
+            }
+        }
         let found = records.iter().flatten().flatten();
         let bytes = found.map(|record| record.value.len()).sum();
         let Err(error) = session.reservation.cover(bytes) else {
@@ -67,9 +76,11 @@ async fn get_all(session: &mut Session, gets: Vec<Args>) -> Vec<Reply> {
         drop(records);
         let recovery = session.reservation.recover(error, redis.default_deadline());
         if let Err(error) = Box::pin(recovery).await {
+            commands.drain(..keys.len());
             return vec![Failure::Api(error).into(); keys.len()];
         }
     };
+    let gets = Vec::from_iter(commands.drain(..keys.len()));
     let now_ms = redis.store.unix_ms().unsigned_abs();
     if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
     {

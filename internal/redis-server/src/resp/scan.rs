@@ -83,7 +83,11 @@ impl Session {
         };
         let (keys, next) =
             self.page(&self.namespace, &scan.pattern.prefix(), from, scan.count).await?;
-        let cursor = next.map_or(0, |key| redis.save_cursor(scan.cursor, &self.namespace, key));
+        let cursor = next.map_or(0, |key| {
+            let id = rdb_redis::cursors::new_id(&mut tasks::random());
+            redis.save_cursor((id, key), scan.cursor, &self.namespace);
+            id
+        });
         let is_costly = scan.pattern.is_costly(keys.iter().map(|(key, _)| key.len()).sum());
         let reply = move || {
             let keys = keys.into_iter().filter(|(_, kind)| scan.kind.is_none_or(|it| it == *kind));
@@ -109,6 +113,7 @@ impl Session {
     }
 
     async fn flush(&self, namespace: &str) -> Outcome<()> {
+        self.shared.redis.store.clear_large(&self.context(), namespace).await?;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let keys;

@@ -14,7 +14,7 @@ use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+    ClientFilter, JobRecord, JobResult, RunJobsReply, peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
@@ -146,6 +146,10 @@ impl Keys for MapStore {
     fn count_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, u64> {
         unreachable!()
     }
+    fn clear_large<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
+        unreachable!()
+    }
+
     fn visible_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> BoxFuture<'a, Option<u64>> {
         unreachable!()
     }
@@ -216,7 +220,12 @@ impl Replica for MapStore {
     ) -> BoxFuture<'a, ()> {
         ready(())
     }
-    fn fence(&self, _: &ShardRef, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+    fn fence(
+        &self,
+        _: &ShardRef,
+        id: u32,
+        keys: rdb_request::claims::Scope,
+    ) -> Result<Claim, Error> {
         Ok(Claims::default().add(id, keys, true))
     }
     fn watch(&self, _: &ShardRef) -> Box<dyn Watch> {
@@ -260,7 +269,7 @@ impl Routing for MapStore {
         Support::Batches
     }
     fn is_leader(&self, _: &ShardRef) -> bool {
-        true
+        !self.loses_reply.load(Relaxed)
     }
     fn check_leader(&self, _: &ShardRef) -> Result<(), Error> {
         Ok(())
@@ -280,11 +289,22 @@ impl Routing for MapStore {
     }
     fn forward_eventual(
         &self,
-        jobs: RunJobs,
+        _: &ShardRef,
+        _: &(dyn Fn() -> rdb_proto::raft::Job + Sync),
         _: Duration,
-    ) -> Result<Pending<'_, RunJobsReply>, RunJobs> {
-        Err(jobs)
+    ) -> Option<Pending<'_, RunJobsReply>> {
+        None
     }
+
+    fn until_deposed<'a>(
+        &'a self,
+        _: &'a ShardRef,
+        _: Instant,
+        _: Duration,
+    ) -> BoxFuture<'a, Error> {
+        Box::pin(std::future::pending())
+    }
+
     fn forward_job<'a>(
         &'a self,
         _: &'a ShardRef,

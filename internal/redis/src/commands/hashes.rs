@@ -7,6 +7,7 @@ use crate::collection::{Collection, tag::HASH_FIELD};
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
 use crate::members::{self, Scan};
+use crate::reply::strings::{MANY, Shape};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
 use rdb_types::collection::{Kind, member_subkey};
@@ -77,6 +78,14 @@ fn bulk_pair((field, value): members::Member) -> (Reply, Reply) {
 
 fn hgetall(db: &mut Db, args: &[Bytes]) -> Outcome {
     let hash = db.open(&args[1], Kind::Hash)?;
+    if let Some(hash) = hash.as_ref().filter(|it| it.count > MANY) {
+        let (shape, parts) = match &*word(&args[0]) {
+            "hkeys" => (Shape::Array, 0..1),
+            "hvals" => (Shape::Array, 1..2),
+            _ => (Shape::Map, 0..2),
+        };
+        return Ok(members::reply_with_all(db, (hash, HASH_FIELD), shape, parts)?);
+    }
     let all = hash.map_or(Ok(Vec::new()), |hash| members::all(db, &hash, HASH_FIELD))?.into_iter();
     Ok(match &*word(&args[0]) {
         "hkeys" => Reply::bulks(all.map(|(field, _)| field)),

@@ -10,7 +10,7 @@ use crate::changes::{Intent, Needs, WRITE_OVERHEAD_BYTES};
 use crate::collection::{Collection, commit_bytes, tag};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
-use crate::storage::{MAX_COMMIT_BYTES, Value};
+use crate::storage::Value;
 use bytes::Bytes;
 use rdb_types::collection::Kind;
 use std::ops::Range;
@@ -55,12 +55,12 @@ fn live_ranges(of: &Collection) -> Result<Vec<Range<Bytes>>, Abort> {
 
 /// Reads a collection's rows, unless one commit could not write them under the key `to`.
 fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Abort> {
-    let check = |bytes: usize| match bytes <= MAX_COMMIT_BYTES {
+    let check = |bytes: usize| match bytes <= db.max_commit_bytes() {
         true => db.check_size(bytes),
         false => Err(Abort::Rejected(format!(
             "the {} is too large to copy or rename: the limit is {} MiB",
             of.kind.as_str(),
-            MAX_COMMIT_BYTES >> 20
+            db.max_commit_bytes() >> 20
         ))),
     };
     check(commit_bytes(to, of.kind, of.count, 0))?;

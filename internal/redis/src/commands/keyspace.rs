@@ -67,33 +67,35 @@ pub fn check_flush_options(args: &[Bytes]) -> Outcome<()> {
     }
 }
 
-/// In a transaction, the first page holds all keys.
 pub(crate) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
     let scan = Scan::parse(args)?;
-    if scan.cursor != 0 {
-        return unknown_cursor();
-    }
-    let mut keys = Vec::new();
-    for key in db.keys(scan.pattern.prefix())? {
+    let from = match scan.cursor {
+        0 => Bytes::new(),
+        cursor => db.cursors.resume(cursor).map_or_else(unknown_cursor, Ok)?,
+    };
+    let (page, next) = db.page(&scan.pattern.prefix(), from, scan.count as usize, |_| true)?;
+    db.hold(next.as_ref().map_or(0, |key| key.len() + 2 * size_of::<Bytes>()))?;
+    let (cursor, mut keys) = (next.map_or(0, |key| db.cursors.add(key, &mut db.rng)), Vec::new());
+    for key in page {
         if scan.kind.is_none() || db.get_any(&key)?.map(|value| value.kind) == scan.kind {
             keys.push(key);
         }
     }
-    Ok(scan.reply(0, keys))
+    Ok(scan.reply(cursor, keys))
 }
 
 pub(crate) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {
     let pattern = Glob::new(&args[1])?;
-    Ok(Reply::bulks(db.keys(pattern.prefix())?.into_iter().filter(|key| pattern.matches(key))))
+    Ok(Reply::bulks(db.keys(&pattern.prefix(), |key| pattern.matches(key))?))
 }
 
 pub(crate) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
-    Ok(db.keys(Bytes::new())?.len().into())
+    Ok(db.count_keys()?.into())
 }
 
 pub(crate) fn flushdb(db: &mut Db, args: &[Bytes]) -> Outcome {
     check_flush_options(args)?;
-    for key in db.keys(Bytes::new())? {
+    for key in db.keys(&Bytes::new(), |_| true)? {
         db.delete(&key)?;
     }
     Ok(Reply::ok())

@@ -6,6 +6,7 @@ use crate::collection::{Collection, check_result, tag, tag::SET_MEMBER};
 use crate::command::{ALL, Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
 use crate::members::{self, Member, Scan};
+use crate::reply::strings::{MANY, Shape};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use bytes::Bytes;
 use rdb_types::collection::{Kind, MEMBER_AT, member_subkey};
@@ -15,7 +16,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("scard", 2, ONE, scard),
     read("sismember", 3, ONE, sismember),
     read("smismember", -3, ONE, smismember),
-    read("smembers", 2, ONE, |db, args| reply(db, args, union)),
+    read("smembers", 2, ONE, smembers),
     read("srandmember", -2, ONE, srandmember),
     read("sscan", -3, ONE, sscan),
     read("sunion", -2, ALL, |db, args| reply(db, args, union)),
@@ -90,6 +91,16 @@ pub(super) fn remove(
 
 fn scard(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(db.open(&args[1], Kind::Set)?.map_or(0, |set| set.count).into())
+}
+
+fn smembers(db: &mut Db, args: &[Bytes]) -> Outcome {
+    Ok(match db.open(&args[1], Kind::Set)? {
+        Some(set) if set.count > MANY => {
+            members::reply_with_all(db, (&set, SET_MEMBER), Shape::Set, 0..1)?
+        }
+        Some(set) => set_reply(names(members::all(db, &set, SET_MEMBER)?)),
+        None => Reply::Set(Vec::new()),
+    })
 }
 
 fn sismember(db: &mut Db, args: &[Bytes]) -> Outcome {
@@ -232,8 +243,9 @@ fn compute(
         if result.insert(subkey) {
             bytes += size;
             db.check_size(bytes + result.len() * (MEMBER_AT + size_of::<Bytes>()))?;
-            destination
-                .map_or(Ok(()), |key| check_result(key, Kind::Set, result.len() as u64, bytes))?;
+            destination.map_or(Ok(()), |key| {
+                check_result(db, key, Kind::Set, result.len() as u64, bytes)
+            })?;
         }
     }
     Ok(result)
@@ -264,7 +276,7 @@ fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
 fn sunionstore(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require(Needs::Atomics)?;
     for set in open_all(db, &args[2..])?.into_iter().flatten() {
-        check_result(&args[1], Kind::Set, set.count, 0)?;
+        check_result(db, &args[1], Kind::Set, set.count, 0)?;
     }
     store(db, args, union)
 }

@@ -243,7 +243,9 @@ pub(super) fn check_length(db: &Db, bytes: usize) -> Result<(), Abort> {
     let limit = db.server.max_value_bytes();
     match bytes as u64 <= limit {
         true => Ok(()),
-        false => Err(Abort::Rejected(format!("value has {bytes} bytes; the limit is {limit}"))),
+        false => Err(Abort::Rejected(format!(
+            "value has {bytes} bytes; the limit is {limit} (limits.max_value)"
+        ))),
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) fn argument(value: &Value) -> Option<Bytes> {
 pub(super) fn to_lua(lua: &Lua, reply: Reply, is_resp3: bool) -> mlua::Result<Value> {
     let convert = |reply| to_lua(lua, reply, is_resp3);
     match reply.for_protocol(is_resp3) {
+        Reply::Strings(_) => unreachable!("no protocol has this type"),
         Reply::Status(text) => tagged(lua, "ok", text),
         Reply::Error(text) => tagged(lua, "err", text),
         Reply::Integer(number) => Ok(Value::Number(number as f64)),

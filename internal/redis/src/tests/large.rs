@@ -136,3 +136,45 @@ fn a_copy_leaves_out_trimmed_items() {
     assert_eq!(run(memory, "RENAME l m"), Reply::ok());
     assert_eq!(strings(run(memory, "LRANGE m 0 -1")), ["last"]);
 }
+
+#[test]
+fn a_million_ids_fit_in_a_reply() {
+    let memory = &mut Memory::default();
+    for first in (0..1_000_000).step_by(100_000) {
+        run(
+            memory,
+            &format!(
+                "SADD s{}",
+                String::from_iter((first..first + 100_000).map(|id| format!(" {id:036}")))
+            ),
+        );
+    }
+    let members = strings(run(memory, "SMEMBERS s"));
+    assert!(members.len() == 1_000_000 && members.is_sorted());
+}
+
+#[test]
+fn a_scan_in_a_script_has_pages_and_sees_its_writes() {
+    let memory = &mut Memory::default();
+    run(memory, "MSET a 1 k1 1 k2 1 k3 1 k5 1 k6 1 k7 1 z 1");
+    let script = "redis.call('DEL', 'k2') redis.call('MSET', 'k4', 1, 'k6', 2, 'k8', 1)
+        local pages, page = {}, {'0'}
+        repeat page = redis.call('SCAN', page[1], 'MATCH', 'k*', 'COUNT', 2) pages[#pages + 1] = table.concat(page[2])
+        until page[1] == '0' return pages";
+    assert_eq!(
+        strings(memory.execute(&["EVAL", script, "0"].map(Bytes::from))),
+        ["k1k3k4", "k5k6", "k7k8"]
+    );
+}
+
+/// The order of `pairs` follows the hashes. If these keys all had the same, it would not depend on the letter.
+#[test]
+fn lua_hashes_every_byte_of_a_long_string() {
+    let script = "local keys, order = {}, {}
+        for i = 10, 99 do keys[string.rep('x', 994) .. ARGV[1] .. i .. 'xxx'] = i end
+        for _, i in pairs(keys) do order[#order + 1] = i end return table.concat(order)";
+    let order = |letter| {
+        strings(Memory::default().execute(&["EVAL", script, "0", letter].map(Bytes::from)))
+    };
+    assert!(order("a") == order("a") && order("a") != order("b"));
+}

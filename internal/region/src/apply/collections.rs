@@ -7,6 +7,7 @@
 //! - A namespace has either rows or users' keys under the rows' prefix, never both.
 
 use super::Applier;
+use crate::deferred::is_committed;
 use crate::layout;
 use crate::sweep::{self, Sweep};
 use crate::txn::{self, Commit, Entries, Records, Writes};
@@ -119,6 +120,9 @@ impl Applier<'_> {
         if let Some((old, header)) = old.as_ref().and_then(|old| Some((old, old.header()?))) {
             let budget = if header.count > AT_ONCE as u64 { 0 } else { AT_ONCE };
             let now_ms = self.state.last_timestamp.unix_ms();
+            self.drop_deferred(global.namespace(), |it| {
+                is_committed(it) && it.key == global.user_key()
+            });
             self.remove_rows(Sweep::of_header(global, old), budget, now_ms)?;
         }
         self.replace(global, old, new);
@@ -142,6 +146,7 @@ impl Applier<'_> {
             true => self.replace(global, old, new),
             false => self.replace_whole(global, old, new)?,
         }
+        self.settle_deferred(global.namespace(), &written, commit)?;
         let Commit { timestamp, revision, epoch, .. } = commit;
         for range in &written.discarded {
             let subkeys = &range.start[..]..&range.end[..];
@@ -209,7 +214,8 @@ impl Applier<'_> {
         let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.fresh_rows.range((Bound::Included(range.start.clone()), end));
         let rows = rows.map(|(key, row)| (key.slice(rdb_types::key::PREFIX_BYTES..), row.clone()));
-        let stored = txn::overlay(Box::new(sweep::stored(self.view, range)), rows);
+        let stored = (!self.is_cleared(&range.start)).then(|| sweep::stored(self.view, range));
+        let stored = txn::overlay(Box::new(stored.into_iter().flatten()), rows);
         let is_row = |key: &Bytes| layout::is_row(key);
         if is_row(&range.start) && range.end.as_ref().is_some_and(is_row) {
             return stored;

@@ -155,6 +155,7 @@ impl Applier<'_> {
             state.changed = Some((index, 1));
             self.state.revision = begin.min_revision.max(self.state.revision + 1);
         }
+        self.drop_deferred(namespace, |_| true);
         let cleared_through = self.clear(namespace, cleared_through.unwrap_or_default())?;
         if let Some(state) = self.state.namespaces.get_mut(&namespace) {
             let (phase, cleared_through) = match holds_records(state) {

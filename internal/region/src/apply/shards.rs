@@ -141,6 +141,7 @@ impl Applier<'_> {
             removed_in: parent.epoch,
             removals_noted: parent.removals_noted.map(|_| 0),
             quarantined: Quarantine::default(),
+            deferred: Vec::new(),
             shard: Some(Shard { start: split.key.clone(), ..shard.clone() }),
             ..parent.clone()
         };

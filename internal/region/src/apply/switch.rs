@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - The cost of a step does not depend on the number of records, which stay in place.
+//! - The cost of a step does not depend on the number of records, which stay in place. It only has to finish the
+//!   large writes whose rows are still [deferred](crate::deferred).
 //! - A replica applies a seal only if it passes [`switching::check_can_seal`]. Otherwise it first resyncs from a
 //!   snapshot.
 
@@ -87,6 +88,7 @@ impl Applier<'_> {
 
     /// Transfers a namespace's records to the local eventual writer. All replicas start from the same state.
     fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
+        self.finish_deferred(namespace)?;
         let local_state = self.local_state_of(namespace)?.clone();
         if let Some(state) = self.state.namespaces.get(&namespace) {
             self.local_states.insert(namespace, self.opened(namespace, state, local_state)?);

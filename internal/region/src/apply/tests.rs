@@ -379,6 +379,7 @@ proptest! {
 }
 
 mod collections;
+mod deferred;
 mod restore;
 mod split;
 mod switch;

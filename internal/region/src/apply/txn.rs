@@ -4,11 +4,12 @@
 
 use super::collections::{self, Collections};
 use super::{Applier, ChangeKind, unknown_to_this_build};
+use crate::deferred::is_committed;
 use crate::layout;
 use crate::txn::{self, Commit, Entries, Failure, Records, Writes};
 use prost::Message;
 use rdb_proto::kv::{TxnRequest, TxnResponse};
-use rdb_proto::raft::{WriteOp, write_result::Applied};
+use rdb_proto::raft::{CollectionWrites, Listing, WriteOp, write_result::Applied};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{KeyRange, StorageError};
 use rdb_types::collection::{Kind, PREFIX};
@@ -17,6 +18,10 @@ use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
 /// The results of a log entry travel in one message between stores, so its large ones share this budget.
 const ENTRY_RESULT_BYTES: usize = 8 << 20;
 const SMALL_RESULT_BYTES: usize = 64;
+/// The read limit with `WriteOp.reads_more`.
+const MAX_JOB_READ_BYTES: usize = 512 << 20;
+/// Replaced values beyond this size are read again instead of being kept in memory.
+const KEPT_BYTES: usize = 16 << 20;
 
 /// A namespace's records, including the changes of earlier entries in the batch.
 struct Current<'a> {
@@ -29,9 +34,15 @@ impl Current<'_> {
     fn evaluate(
         &self,
         request: &TxnRequest,
-        collections: &Collections,
+        (collections, listings): (&Collections, &[Listing]),
         commit: Commit,
     ) -> Result<(TxnResponse, Writes), Failure> {
+        let mut uploaded = collections.values().filter(|it| it.uploaded_chunks > 0);
+        if uploaded.any(|it| self.applier.upload_of(self.namespace, it).is_none())
+            || !txn::listings_hold(self, listings)?
+        {
+            return Ok(Default::default());
+        }
         let (response, mut writes) = txn::evaluate(self, request, commit)?;
         let had_rows = self.applier.has_rows(self.namespace);
         if !had_rows && (collections.is_empty() || writes.is_empty()) {
@@ -80,8 +91,8 @@ impl Applier<'_> {
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| unknown_to_this_build("transaction"))?;
-        let collections =
-            op.collections().ok_or_else(|| unknown_to_this_build("write of collections"))?;
+        let CollectionWrites { writes: collections, listings, .. } =
+            op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let namespace = NamespaceId(op.namespace_id);
@@ -99,17 +110,25 @@ impl Applier<'_> {
             epoch: Epoch(op.epoch),
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
+            max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let current = Current { applier: self, namespace, time };
-        let (mut response, writes) = match current.evaluate(&request, &collections, commit) {
-            Ok(evaluated) => evaluated,
-            Err(Failure::Rejected(error)) => return Ok(Err(error)),
-            Err(Failure::Storage(error)) => return Err(error),
-        };
+        let (mut response, writes) =
+            match current.evaluate(&request, (&collections, &listings), commit) {
+                Ok(evaluated) => evaluated,
+                Err(Failure::Rejected(error)) => return Ok(Err(error)),
+                Err(Failure::Storage(error)) => return Err(error),
+            };
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
-        let mut rows = Vec::with_capacity(writes.len());
+        if !response.succeeded {
+            self.drop_deferred(namespace, |it| {
+                !is_committed(it)
+                    && collections.get(&it.key).is_some_and(|written| written.upload_id == it.id)
+            });
+        }
+        let (mut rows, mut old_bytes) = (Vec::with_capacity(writes.len()), 0);
         for (key, new) in writes {
             let global = GlobalKey::new(namespace, &key);
             let old = self.record(&global)?;
@@ -118,7 +137,8 @@ impl Applier<'_> {
             if let Some(expired) = expired.filter(|_| new.is_none()) {
                 self.changed(ChangeKind::Expire, &global, expired);
             }
-            rows.push((global, old, new, is_visible));
+            old_bytes += old.as_ref().map_or(0, |old| old.value.len());
+            rows.push((global, (old_bytes <= KEPT_BYTES).then_some(old), new, is_visible));
         }
         if rows.iter().any(|(.., is_visible)| *is_visible) {
             self.state.revision = commit.revision;
@@ -132,6 +152,7 @@ impl Applier<'_> {
                 None if is_visible => self.changed(ChangeKind::Delete, &global, &deletion),
                 None => {}
             }
+            let old = old.map_or_else(|| self.record(&global), Ok)?;
             let written = collections.remove(&global.user_key()).unwrap_or_default();
             self.replace_with_rows(&global, (old, new), written, commit)?;
         }

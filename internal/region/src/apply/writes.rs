@@ -98,6 +98,8 @@ impl Applier<'_> {
                 self.txn_of_jobs(op, (timestamp, time))?
             }
             Kind::Txn | Kind::Collections => self.txn(op, (timestamp, time))?,
+            Kind::Upload => Ok(self.upload(op, timestamp).map(|()| Applied::default())?),
+            Kind::Clear => self.clear_all(op, timestamp),
             Kind::Put if op.restored_kind != 0 => {
                 self.restore_collection(op, &global, (timestamp, time))?
             }
@@ -208,7 +210,7 @@ impl Applier<'_> {
             .with("epoch", state.epoch)
             .with("state", state.mode));
         }
-        let is_plain = !op.is_txn() && op.restored_kind == 0;
+        let is_plain = !op.is_txn() && op.kind() != Kind::Clear && op.restored_kind == 0;
         if state.collections.is_some() && is_plain && layout::is_row(global.as_bytes()) {
             return Err(collections::reserved_key());
         }

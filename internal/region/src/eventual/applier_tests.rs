@@ -447,7 +447,7 @@ fn restoring_an_element_to_another_type_is_rejected_and_can_be_repeated() {
         rows: vec![Row { subkey: member_subkey(HASH_FIELD, b"f"), value: Some("lost".into()) }],
         ..CollectionWrite::default()
     };
-    let writes = CollectionWrites { writes: vec![write], edits: Vec::new() };
+    let writes = CollectionWrites { writes: vec![write], ..Default::default() };
     let txn = TxnRequest::when([], vec![header]);
     let restore = WriteOp {
         kind: Kind::Collections as i32,

@@ -241,9 +241,9 @@ impl Group {
             Group::Writes { ops, .. } => ops
                 .iter()
                 .map(|(op, _)| match Kind::try_from(op.kind) {
-                    Ok(Kind::Delete) => Operation::Delete,
+                    Ok(Kind::Delete | Kind::Clear) => Operation::Delete,
                     Ok(Kind::CasPut | Kind::CasDelete) => Operation::CompareAndSwap,
-                    Ok(Kind::Txn | Kind::Collections) => Operation::Txn,
+                    Ok(Kind::Txn | Kind::Collections | Kind::Upload) => Operation::Txn,
                     Ok(Kind::Put) | Err(_) => Operation::Put,
                 })
                 .collect(),
@@ -276,7 +276,9 @@ fn write_response(kind: Kind, written: Written) -> batch_response::Result {
             version: applied.version,
             receipt,
         }),
-        Kind::Txn | Kind::Collections => unreachable!("a batch carries no transactions"),
+        Kind::Txn | Kind::Collections | Kind::Upload | Kind::Clear => {
+            unreachable!("a batch carries only writes of one key")
+        }
         Kind::CasPut | Kind::CasDelete => {
             let new_version =
                 if applied.swapped && kind == Kind::CasPut { applied.version } else { 0 };

@@ -265,7 +265,12 @@ impl KeyService {
                     .map(|(_, put)| Read { key: put.key.clone(), options: Default::default() });
                 let found = self
                     .router
-                    .read(&ShardRef::whole(&row.name), &Vec::from_iter(reads), policy)
+                    .read_within(
+                        &ShardRef::whole(&row.name),
+                        &Vec::from_iter(reads),
+                        policy,
+                        !policy.is_persistent,
+                    )
                     .await;
                 for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
                     match found.map(|found| found.record) {
@@ -378,7 +383,7 @@ fn freed_by(write: &WriteOp, stored: &Snapshot, enough_bytes: u64) -> Result<Siz
         let mut rows: Entries<'_, Error> = match edits.get(key) {
             None => stored.rows(key, &KeyRange::all(), false),
             Some(rows) => Box::new(rows.iter().filter_map(|row| {
-                let found = stored.get_stored(&row_key(key, &row.subkey)).transpose()?;
+                let found = stored.row(key, &row.subkey).transpose()?;
                 Some(found.map(|found| (row.subkey.clone(), found)))
             })),
         };
@@ -414,7 +419,7 @@ fn planned_puts(write: &WriteOp) -> Vec<PlannedPut> {
     };
     match write.kind() {
         Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
-        Kind::Delete | Kind::CasDelete => Vec::new(),
+        Kind::Delete | Kind::CasDelete | Kind::Upload | Kind::Clear => Vec::new(),
         Kind::Txn | Kind::Collections => {
             write.txn().unwrap_or_default().ops().filter_map(put_of_op).collect()
         }

@@ -148,13 +148,10 @@ impl KeyService {
     ) -> Result<WriteOp, Error> {
         let (operation, kind, key, value, expiry) = match write {
             Write::Txn(request) => {
-                return self
-                    .check_txn(context, caller, namespace, &request)
-                    .map(|()| self.txn_op(request));
+                return self.checked_commit(context, caller, namespace, request, None);
             }
             Write::Collections(request, collections) => {
-                self.check_txn(context, caller, namespace, &request)?;
-                return Ok(self.collections_op(request, &collections));
+                return self.checked_commit(context, caller, namespace, request, Some(collections));
             }
             Write::Put(key, value, expiry) => (Operation::Put, Kind::Put, key, value, expiry),
             Write::Delete(key) => {

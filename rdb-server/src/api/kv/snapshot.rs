@@ -24,7 +24,7 @@ use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
-use rdb_types::collection::row_key;
+
 use rdb_types::{Mode, Reason, Record, group};
 use std::ops::Range;
 use std::sync::Arc;
@@ -200,9 +200,7 @@ impl Snapshot {
 
     /// A row of a collection. The caller's grant was checked when it read the header.
     pub(crate) fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Error> {
-        self.records
-            .as_ref()
-            .map_or(Ok(None), |records| records.get_stored(&row_key(owner, subkey)))
+        self.records.as_ref().map_or(Ok(None), |records| records.row(owner, subkey))
     }
 
     /// Like [`Snapshot::row`], for the subkeys and values in a range.
@@ -216,10 +214,12 @@ impl Snapshot {
         Box::new(rows.into_iter().flatten())
     }
 
-    /// The records whose keys start with `prefix`.
-    pub(crate) fn scan(&self, prefix: &[u8]) -> Result<Entries<'_, Error>, Error> {
+    /// The records whose keys start with `prefix`, from a key that has it too.
+    pub(crate) fn scan(&self, prefix: &[u8], from: &Bytes) -> Result<Entries<'_, Error>, Error> {
         Ok(match self.check(Operation::Scan, prefix)? {
-            Some(records) => records.scan(&KeyRange::prefix(prefix)),
+            Some(records) => {
+                records.scan(&KeyRange { start: from.clone(), ..KeyRange::prefix(prefix) })
+            }
             None => Box::new(std::iter::empty()),
         })
     }
@@ -233,11 +233,7 @@ impl Snapshot {
 
     /// The number of keys. In a strong namespace, it includes expired ones that are about to be removed.
     pub(crate) fn count(&self) -> Result<u64, Error> {
-        if let Some(records) = self.check(Operation::Scan, &[])?.filter(|it| !it.is_strong()) {
-            return records.count_eventual();
-        }
-        let tables = self.service.namespaces.tables();
-        Ok(self.shard.row(&tables).map_or(0, |row| self.service.stored_size(row)[0]))
+        self.check(Operation::Scan, &[])?.map_or(Ok(0), region::Snapshot::count)
     }
 
     /// Records the state of a key for `WATCH`. `None` if the namespace does not exist.

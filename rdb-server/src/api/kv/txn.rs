@@ -73,6 +73,7 @@ impl KeyService {
         (mut request, crossing): (TxnRequest, Option<(Bytes, Bytes)>),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
+        check_lengths(&request)?;
         self.check_txn(context, caller, &request.namespace, &request)?;
         if let Some((one, other)) = crossing.filter(|_| self.catalog.is_sharded(&request.namespace))
         {
@@ -178,16 +179,6 @@ impl KeyService {
 
     fn validate_txn(&self, request: &TxnRequest) -> Result<(), Error> {
         check_len("request_id", &request.request_id, request_id::MAX_BYTES as u64)?;
-        for (field, count) in [
-            ("compare", request.compare.len()),
-            ("success", request.success.len()),
-            ("failure", request.failure.len()),
-        ] {
-            if count > MAX_ITEMS {
-                let text = format!("{field} has {count} items; the limit is {MAX_ITEMS}");
-                return Err(Error::invalid(field, text).with("limit", MAX_ITEMS));
-            }
-        }
         request.compare.iter().try_for_each(validate_compare)?;
         request
             .success
@@ -223,6 +214,23 @@ impl KeyService {
             Op::SetExpiry(set) => any_key(&set.key).and(check_ttl(set.ttl_ms)),
         }
     }
+}
+
+/// The commits of Redis jobs have limits of their own.
+fn check_lengths(request: &TxnRequest) -> Result<(), Error> {
+    for (field, count) in [
+        ("compare", request.compare.len()),
+        ("success", request.success.len()),
+        ("failure", request.failure.len()),
+    ] {
+        if count > MAX_ITEMS {
+            let text = format!("{field} has {count} items; the limit is {MAX_ITEMS}");
+            return Err(Error::invalid(field, text)
+                .with("limit", MAX_ITEMS)
+                .outcome(Outcome::NotApplied));
+        }
+    }
+    Ok(())
 }
 
 fn validate_compare(compare: &Compare) -> Result<(), Error> {

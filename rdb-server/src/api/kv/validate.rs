@@ -96,7 +96,7 @@ impl KeyService {
     ) -> Result<WriteOp, Error> {
         let max_key = match kind {
             Kind::Put | Kind::CasPut => self.config.load().limits.max_key,
-            Kind::Delete | Kind::CasDelete | Kind::Txn | Kind::Collections => LARGEST_KEY,
+            _ => LARGEST_KEY,
         };
         let checked = check_key(&key, max_key.as_bytes()).and_then(|()| {
             check_len("value", &value, self.max_value_bytes())?;

@@ -1,11 +1,12 @@
 //! Routes Redis jobs to leaders and replicas.
 
 use super::RedisStore;
+use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::forward::{LocalJob, Request};
 use rdb_proto::raft::{
-    CacheEntries, JobResult, RunJobs, RunJobsReply, ShareCaches, peer_request, peer_response,
+    self, CacheEntries, JobResult, RunJobs, RunJobsReply, ShareCaches, peer_request, peer_response,
 };
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_request::locate::{Locate, is_moved};
@@ -72,7 +73,7 @@ impl Routing for RedisStore {
         store: rdb_types::StoreId,
         request: ShareCaches,
         timeout: Duration,
-    ) -> futures::future::BoxFuture<'static, Option<CacheEntries>> {
+    ) -> BoxFuture<'static, Option<CacheEntries>> {
         let reply = self.stores.send(
             store,
             rdb_raft::transport::Lane::Forward,
@@ -86,7 +87,7 @@ impl Routing for RedisStore {
     }
 
     fn is_leader(&self, shard: &ShardRef) -> bool {
-        self.job_region(shard).is_ok_and(|it| it.is_leader())
+        self.job_region(shard).is_ok_and(|it| it.leads_quorum())
     }
 
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error> {
@@ -112,18 +113,31 @@ impl Routing for RedisStore {
 
     fn forward_eventual(
         &self,
-        jobs: RunJobs,
+        shard: &ShardRef,
+        job: &(dyn Fn() -> raft::Job + Sync),
         timeout: Duration,
-    ) -> Result<Pending<'_, RunJobsReply>, RunJobs> {
-        let tables = self.namespaces.tables();
-        let row = ShardRef::from_wire(&jobs.namespace)
-            .row(&tables)
-            .filter(|row| !self.router.is_local(row));
-        let Some(row) = row.cloned() else { return Err(jobs) };
+    ) -> Option<Pending<'_, RunJobsReply>> {
+        let row =
+            shard.row(&self.namespaces.tables()).filter(|row| !self.router.is_local(row))?.clone();
+        let jobs = RunJobs { namespace: shard.to_wire(), jobs: vec![job()] };
         let (request, deadline) = (Request::EventualJobs(jobs), Instant::now() + timeout);
-        Ok(Box::pin(
+        Some(Box::pin(
             async move { self.router.forward(&row, request, deadline).await?.only().await },
         ))
+    }
+
+    fn until_deposed<'a>(
+        &'a self,
+        shard: &'a ShardRef,
+        deadline: Instant,
+        interval: Duration,
+    ) -> BoxFuture<'a, Error> {
+        Box::pin(async move {
+            match self.job_region(shard) {
+                Ok(region) => region.until_replaced(self.store_id, deadline, interval).await,
+                Err(_) => rdb_request::retry::no_answer(),
+            }
+        })
     }
 
     fn forward_job<'a>(

@@ -4,7 +4,7 @@
 
 use super::writer::Job;
 use super::{Shared, overloaded};
-use crate::peer::fences::MAX_DELAY;
+
 use parking_lot::Mutex;
 use rdb_request::claims::Claims;
 use rdb_runtime::tasks;
@@ -31,9 +31,7 @@ impl Shared {
     }
 
     async fn release_pushes(self: Arc<Self>, namespaces: Vec<u32>) {
-        let passed = self.pushes.fences.pass(|namespace, _| namespaces.contains(&namespace));
-        // After that, the pushes go ahead and the batch conflicts again.
-        let _ = tokio::time::timeout(MAX_DELAY, passed).await;
+        self.pushes.fences.pass(|namespace, _| namespaces.contains(&namespace)).await;
         self.pushes.waiting.lock().drain(..).for_each(|job| self.send_push(job));
     }
 

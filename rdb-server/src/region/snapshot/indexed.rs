@@ -19,8 +19,10 @@ impl Snapshot {
 
     /// The visible subkeys with a tag, if they are indexed.
     pub(crate) fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {
-        let (generation, target) =
-            (self.index_generation?, Target::new(self.namespace, owner, tag));
+        let (generation, target) = (
+            self.index_generation.filter(|_| self.deferred(owner).is_none())?,
+            Target::new(self.namespace, owner, tag),
+        );
         let header = || self.view.get(Family::Data, target.header()).ok()?;
         self.indexes().find(&target, generation, header)
     }
@@ -28,6 +30,7 @@ impl Snapshot {
     /// Reports that a read went through `passed` rows with a tag, which it did not need, to get `returned` others.
     pub(crate) fn report_passed(&self, owner: &[u8], tag: u8, passed: u64, returned: u64) {
         if self.indexes().is_wasteful(passed, returned)
+            && self.deferred(owner).is_none()
             && let Some(header) = self.get(owner).ok().flatten().and_then(|it| it.header())
         {
             let target = Target::new(self.namespace, owner, tag);

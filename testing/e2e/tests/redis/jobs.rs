@@ -60,9 +60,11 @@ async fn jobs_share_commits_without_affecting_each_other() {
     assert_eq!(connections[0].run("GET n").await, format!("\"{total}\""));
 
     // Each reply is too large for one more placement.
-    for (connection, bytes) in connections.iter_mut().zip([100_000, 2_000_000, 9_000_000]) {
-        let script = format!("redis.call('rpush', 'large', 1) return string.rep('x', {bytes})");
-        assert_eq!(connection.call(&["EVAL", &script, "0"]).await.len(), bytes + 2);
+    for (connection, bytes) in connections.iter_mut().zip([50_000, 1_000_000, 7_000_000]) {
+        let script = format!(
+            "redis.call('rpush', 'large', 1) local x = string.rep('x', {bytes}) return {{x, x}}"
+        );
+        assert_eq!(connection.call(&["EVAL", &script, "0"]).await.len(), 2 * bytes + 8);
     }
     connections[0].expect(&[("LLEN large", ":3")]).await;
 }

@@ -81,7 +81,7 @@ async fn bad_input_gets_a_protocol_error_and_http_gets_nothing() {
     let mut connection = redis.connect(0).await;
     assert!(
         connection
-            .call(&["SET", "big", &"x".repeat((1 << 20) + 1)])
+            .call(&["SET", "big", &"x".repeat((12 << 20) + 1)])
             .await
             .starts_with("-ERR value has")
     );

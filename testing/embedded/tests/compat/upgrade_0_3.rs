@@ -5,10 +5,10 @@ use crate::compat::fixture::{all_read, converged_listing};
 use crate::compat::upgrade::released_cli;
 use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
 use futures::future::join_all;
-use rdb_e2e::cluster::Cluster;
+use rdb_e2e::cluster::{Cluster, DATA};
 use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_e2e::process::server;
-use rdb_e2e::resp::add_ports;
+use rdb_e2e::resp::{Resp, add_ports};
 use rdb_e2e::wait::eventually;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
@@ -92,4 +92,45 @@ async fn a_placed_cluster_rolls_back_and_then_upgrades_under_load() {
         assert_eq!(read(ports[store].addr()).await, before, "step {count}");
     }
     strong.stop().await.check(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrade() {
+    let mut cluster = Cluster::prepare(3, &LONG_TIMEOUTS);
+    cluster.node_mut(2).set_program(&released("rdb-server"));
+    let ports = add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    cluster.move_leader(DATA, 0).await;
+    let (mut new, large) = (Resp::connect(ports[0].addr()).await, "x".repeat(8_000_000));
+    assert_eq!(new.call(&["SET", "large", &large]).await, "+OK");
+    for field in ["a", "b"] {
+        assert_eq!(new.call(&["HSET", "hash", field, &large]).await, ":1");
+    }
+    assert!(new.run("RENAME hash renamed").await.contains("the limit is 15 MiB"));
+    new.expect(&[
+        ("MSET k1 v k2 v", "+OK"),
+        (
+            "EVAL return(redis.call('DEL',redis.call('SCAN',0,'MATCH','k*','COUNT',1)[2][1])) 0",
+            ":1",
+        ),
+    ])
+    .await;
+    let (status, output) = released_cli(&cluster, "get large").await;
+    assert!(status == Some(0) && output.contains(&large), "{status:?}");
+    eventually(TIMEOUT, "the old store has the keys", async || {
+        let keys = Resp::connect(ports[2].addr()).await.run("KEYS *").await;
+        ensure(keys == r#"["hash", "k2", "large"]"#, keys)
+    })
+    .await;
+
+    cluster.kill(2);
+    cluster.node_mut(2).set_program(server());
+    cluster.launch(2);
+    eventually(TIMEOUT, "the rename works", async || {
+        let reply = Resp::connect(ports[0].addr()).await.run("RENAME hash renamed").await;
+        ensure(reply == "+OK", reply)
+    })
+    .await;
+    new.expect(&[("HSTRLEN renamed b", ":8000000")]).await;
 }

@@ -84,8 +84,10 @@ fn drop_compares(op: &mut WriteOp) {
         && !writes.is_empty()
     {
         txn.compare.clear();
-        let parts =
-            [txn.encode_to_vec(), CollectionWrites { writes, edits: Vec::new() }.encode_to_vec()];
+        let parts = [
+            txn.encode_to_vec(),
+            CollectionWrites { writes, ..Default::default() }.encode_to_vec(),
+        ];
         op.value = parts.concat().into();
     }
 }

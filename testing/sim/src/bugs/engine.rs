@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, MemoryEngine, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::collection::parse_row_key;
+use rdb_types::collection::{PREFIX, parse_row_key};
+use rdb_types::key::PREFIX_BYTES;
 use rdb_types::{GlobalKey, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// `RecordNotWritten` drops one in this many record writes.
 const DROP_ONE_IN: u64 = 300;
+
+type RowCache = Arc<Mutex<BTreeMap<Vec<u8>, Bytes>>>;
 
 /// Wraps a store's engine for the lifetime of one process.
 pub(super) struct FaultyEngine {
@@ -24,6 +27,7 @@ pub(super) struct FaultyEngine {
     /// Votes that are kept in memory instead of being persisted.
     votes: Mutex<BTreeMap<Bytes, Bytes>>,
     records: AtomicU64,
+    cache: RowCache,
 }
 
 impl FaultyEngine {
@@ -40,6 +44,7 @@ impl FaultyEngine {
             unsynced,
             votes: Mutex::default(),
             records: AtomicU64::new(0),
+            cache: RowCache::default(),
         }
     }
 
@@ -145,8 +150,12 @@ impl Engine for FaultyEngine {
     fn snapshot(&self) -> Arc<dyn View> {
         let complete = self.real.snapshot();
         match self.bug {
-            Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete | Bug::IndexMissesRow => {
-                Arc::new(IncompleteSnapshot { bug: self.bug, complete })
+            Bug::RequestIdsNotInSnapshot
+            | Bug::SnapshotIncomplete
+            | Bug::IndexMissesRow
+            | Bug::DeferredRowsUnread
+            | Bug::StaleCachedRow => {
+                Arc::new(IncompleteSnapshot { bug: self.bug, complete, cache: self.cache.clone() })
             }
             _ => complete,
         }
@@ -161,17 +170,28 @@ impl Engine for FaultyEngine {
 struct IncompleteSnapshot {
     bug: Bug,
     complete: Arc<dyn View>,
+    cache: RowCache,
 }
 
 impl View for IncompleteSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.complete.get(family, key)
+        let stored = self.complete.get(family, key)?;
+        let is_cached = self.bug == Bug::StaleCachedRow
+            && key.get(PREFIX_BYTES..).is_some_and(|it| it.starts_with(PREFIX));
+        Ok(stored.map(|row| {
+            if is_cached {
+                self.cache.lock().entry(key.to_vec()).or_insert(row).clone()
+            } else {
+                row
+            }
+        }))
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
         let all = self.complete.scan(family, range, reverse);
         match (self.bug, family) {
-            (Bug::RequestIdsNotInSnapshot, Family::RequestIds) => Box::new(std::iter::empty()),
+            (Bug::RequestIdsNotInSnapshot, Family::RequestIds)
+            | (Bug::DeferredRowsUnread, Family::Expiry) => Box::new(std::iter::empty()),
             (Bug::SnapshotIncomplete, Family::Data) => {
                 let filtered =
                     all.filter(|item| !matches!(item, Ok((key, _)) if key.last() == Some(&b'7')));

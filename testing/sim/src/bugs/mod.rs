@@ -129,6 +129,10 @@ pub enum Bug {
     SweepIgnoresCutoff,
     /// The index of a collection is built without one of its rows.
     IndexMissesRow,
+    /// A reader overlooks the committed rows that are not in place yet.
+    DeferredRowsUnread,
+    /// A snapshot takes a row from a cache that has missed later writes.
+    StaleCachedRow,
     /// A sweep ends without removing its rows.
     SweepSkipsRows,
     /// An increment replicates as a put of its result.

@@ -64,7 +64,13 @@ impl World {
                 let is_eventual = peer
                     .cell()
                     .with(|it| it.namespaces.get(&id).is_some_and(|it| it.mode == Mode::Eventual));
-                if (is_eventual && peer.eventual().state(id).unswept_rows > 0)
+                let is_placing = peer.cell().with(|it| {
+                    it.namespaces.get(&id).is_some_and(|it| {
+                        it.deferred.iter().any(rdb_region::deferred::is_committed)
+                    })
+                });
+                if is_placing
+                    || (is_eventual && peer.eventual().state(id).unswept_rows > 0)
                     || records.iter().any(|(key, it)| no_leaked_rows::is_marker(key, it))
                 {
                     return Err(place("a sweep never ends".to_owned()));

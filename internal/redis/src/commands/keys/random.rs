@@ -64,7 +64,7 @@ fn randomkey(db: &mut Db, _: &[Bytes]) -> Outcome {
     // The reply depends on that key's existence, or on the absence of all.
     match &key {
         Some(key) => drop(db.exists(key)?),
-        None => drop(db.keys(Bytes::new())?),
+        None => drop(db.keys(&Bytes::new(), |_| false)?),
     }
     Ok(key.into())
 }

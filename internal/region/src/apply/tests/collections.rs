@@ -11,7 +11,7 @@ use rdb_types::collection::{Header, PREFIX, parse_row_key, row_key};
 use std::ops::Range;
 use std::time::Duration;
 
-fn subkey(number: u32) -> Bytes {
+pub(super) fn subkey(number: u32) -> Bytes {
     number.to_be_bytes().to_vec().into()
 }
 
@@ -27,7 +27,7 @@ pub(super) fn hash(key: &'static str, is_new: bool, numbers: Range<u32>) -> Coll
     }
 }
 
-fn discarding(numbers: Range<u32>, write: CollectionWrite) -> CollectionWrite {
+pub(super) fn discarding(numbers: Range<u32>, write: CollectionWrite) -> CollectionWrite {
     let range = collection_write::Range { start: subkey(numbers.start), end: subkey(numbers.end) };
     CollectionWrite { discarded: vec![range], ..write }
 }
@@ -47,7 +47,7 @@ pub(super) fn commit(write: CollectionWrite, count: u64, ttl_ms: Option<u64>) ->
     }]));
     let value = [
         &op.value[..],
-        &CollectionWrites { writes: vec![write], edits: Vec::new() }.encode_to_vec(),
+        &CollectionWrites { writes: vec![write], ..Default::default() }.encode_to_vec(),
     ]
     .concat();
     WriteOp { kind: Kind::Collections.into(), value: value.into(), ..op }
@@ -58,7 +58,7 @@ pub(super) fn create(key: &'static str, count: u32) -> WriteOp {
 }
 
 impl Region {
-    fn namespace(&self) -> &NamespaceState {
+    pub(super) fn namespace(&self) -> &NamespaceState {
         &self.state.namespaces[&NamespaceId::DEFAULT]
     }
 
@@ -73,7 +73,7 @@ impl Region {
         (rows, markers)
     }
 
-    fn assert_counts(&self) {
+    pub(super) fn assert_counts(&self) {
         let state = self.namespace();
         assert_eq!((state.keys, state.bytes, state.digest), self.recount());
     }

@@ -27,11 +27,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry must fit in a message between stores.
 const MAX_ENTRY_BYTES: usize = 15 << 20;
+/// The read limit with `WriteOp.reads_more`. The replaced records are all in memory at once.
+const MAX_JOB_READ_BYTES: usize = 128 << 20;
 
 /// The most origin log entries that a write appends.
 pub fn max_entries(op: &WriteOp) -> u64 {
     let of = |op: &Op| if matches!(op, Op::DeleteRange(_)) { txn::MAX_ITEMS as u64 } else { 1 };
-    op.txn().map_or(1, |txn| txn.ops().map(of).sum::<u64>().min(2 * txn::MAX_ITEMS as u64))
+    op.txn().map_or(1, |txn| {
+        txn.ops().map(of).sum::<u64>().min((txn.ops().count() + txn::MAX_ITEMS) as u64)
+    })
 }
 
 /// The live keys of a namespace, including the changes of this batch.
@@ -142,16 +146,18 @@ impl EventualApplier<'_> {
             epoch,
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
+            max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
-        let (mut response, writes) = txn::evaluate(&records, &request, commit)?;
-        let CollectionWrites { writes: collections, edits } = match is_job {
-            true => CollectionWrites::decode(op.value.clone()).map_err(|_| malformed())?,
-            false => {
-                let ops = if response.succeeded { &request.success } else { &request.failure };
-                CollectionWrites { writes: Vec::new(), edits: edits_of(ops) }
-            }
+        let CollectionWrites { writes: collections, mut edits, listings } =
+            op.collection_writes().ok_or_else(malformed)?;
+        let (mut response, writes) = match txn::listings_hold(&records, &listings)? {
+            true => txn::evaluate(&records, &request, commit)?,
+            false => Default::default(),
         };
+        if !is_job {
+            edits = edits_of(if response.succeeded { &request.success } else { &request.failure });
+        }
         if restored_by(&op.request_id).is_some() {
             collections.iter().try_for_each(|write| check_type(&records, write))?;
         }

@@ -113,7 +113,7 @@ fn header_write(
 }
 
 fn op(key: &Bytes, txn: TxnRequest, writes: Vec<CollectionWrite>) -> WriteOp {
-    let collections = CollectionWrites { writes, edits: Vec::new() };
+    let collections = CollectionWrites { writes, ..Default::default() };
     WriteOp {
         kind: write_op::Kind::Collections.into(),
         key: key.clone(),

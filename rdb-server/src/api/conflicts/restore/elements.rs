@@ -88,7 +88,7 @@ impl Restore<'_> {
                 continue;
             }
             let owner = snapshot.get(&element.owner)?;
-            let stored = snapshot.get_stored(&row.key)?;
+            let stored = snapshot.row(&element.owner, &element.subkey)?;
             let stored = stored
                 .filter(|it| owner.as_ref().is_some_and(|owner| is_visible(it, &element, owner)));
             let kind = owner.as_ref().map(|it| it.kind).or(kinds.get(&element.owner).copied());

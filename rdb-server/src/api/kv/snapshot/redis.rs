@@ -86,7 +86,21 @@ impl Storage for Snapshot {
     }
 
     fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
-        Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
+        self.scan_from(prefix, &Bytes::copy_from_slice(prefix))
+    }
+
+    fn count(&self) -> Result<u64, Abort> {
+        self.count().map_err(to_abort)
+    }
+
+    fn has_large_commits(&self) -> bool {
+        self.service.has_large_commits()
+    }
+
+    fn scan_from(&self, prefix: &[u8], from: &Bytes) -> Result<Records<'_>, Abort> {
+        Ok(Box::new(
+            self.scan(prefix, from).map_err(to_abort)?.map(|found| found.map_err(to_abort)),
+        ))
     }
 
     fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {

@@ -147,7 +147,7 @@ fn write_elements(
         ..CollectionWrite::default()
     };
     let op = commit(write, elements.len() as u64, None);
-    let edits = CollectionWrites { writes: Vec::new(), edits: vec![edit] }.encode_to_vec();
+    let edits = CollectionWrites { edits: vec![edit], ..Default::default() }.encode_to_vec();
     Some(WriteOp { value: [&op.value[..], &edits[..]].concat().into(), ..op })
 }
 

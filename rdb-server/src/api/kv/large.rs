@@ -1,0 +1,95 @@
+//! Redis writes that exceed the limits of a transaction: large commits, and deleting all keys at once.
+
+use super::KeyService;
+use super::group::Validated;
+use rdb_proto::WIRE_MINOR_LARGE_COMMITS;
+use rdb_proto::kv::TxnRequest;
+use rdb_proto::raft::forward::inspect::Subject;
+use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
+use rdb_region::deferred;
+use rdb_request::access::Principal;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks::in_place;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A commit with more compares, operations and rows than this is not encoded on an async worker.
+const INLINE_ITEMS: usize = 4096;
+
+impl KeyService {
+    /// Whether every store can apply them, and no namespace spans several regions.
+    pub(super) fn has_large_commits(&self) -> bool {
+        let tables = self.namespaces.tables();
+        tables.cluster.as_ref().is_some_and(|it| it.regions.len() <= 2)
+            && tables.require_wire_minor(WIRE_MINOR_LARGE_COMMITS, "").is_ok()
+    }
+
+    /// Defers the rows of some commits of any size. For the simulator.
+    pub fn defer_rows_eagerly(&self) {
+        self.defers_eagerly.store(true, Relaxed);
+    }
+
+    /// Checks the commit of Redis commands, and returns its form in the log.
+    pub(super) fn checked_commit(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        namespace: &str,
+        request: TxnRequest,
+        collections: Option<CollectionWrites>,
+    ) -> Result<WriteOp, Error> {
+        let rows: usize =
+            collections.iter().flat_map(|it| &it.writes).map(|it| it.rows.len()).sum();
+        let items = request.compare.len() + request.success.len() + rows;
+        let reads_more = items > 1 && self.has_large_commits();
+        in_place(items > INLINE_ITEMS, move || {
+            self.check_txn(context, caller, namespace, &request)?;
+            let Some(collections) = collections else {
+                return Ok(WriteOp { reads_more, ..self.txn_op(request) });
+            };
+            let op = self.collections_op(request, &collections);
+            let is_eager = self.defers_eagerly.load(Relaxed) && op.value.len().is_multiple_of(3);
+            let rows_per_chunk = match reads_more {
+                true if is_eager => 3,
+                true => deferred::rows_per_chunk(&collections, op.value.len()),
+                false => 0,
+            };
+            Ok(WriteOp { reads_more, rows_per_chunk, ..op })
+        })
+    }
+
+    /// Empties the strong shards that have more keys than a watch could follow. The caller must delete what is left.
+    pub(in crate::api) async fn clear_large(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Result<(), Error> {
+        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+        if !self.has_large_commits() || !caller.may(&Operation::Delete.on(namespace)) {
+            return Ok(());
+        }
+        let most_keys = self.config.load().limits.watch_history;
+        let shards = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
+        let large = shards
+            .into_iter()
+            .filter(|(replica, row)| replica.keys > most_keys && self.router.is_strong(row));
+        let writes = Vec::from_iter(large.map(|(_, row)| {
+            let key = row.shard.map(|it| it.start).unwrap_or_default();
+            let op = WriteOp {
+                kind: Kind::Clear.into(),
+                key,
+                request_id: self.new_request_id(),
+                ..WriteOp::default()
+            };
+            Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
+        }));
+        let results = self
+            .execute_checked(context, &caller, &ShardRef::whole(namespace), writes, deadline)
+            .await;
+        // One that is still in flight would delete the client's next writes.
+        results.into_iter().filter_map(Result::err).find(Error::is_unknown).map_or(Ok(()), Err)
+    }
+}

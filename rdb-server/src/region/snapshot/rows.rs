@@ -1,0 +1,60 @@
+//! Reads the rows of a collection, including the [deferred](rdb_region::deferred) ones.
+
+use super::Snapshot;
+use crate::peer::corruption::ReadKind;
+use prost::Message;
+use rdb_proto::raft::collection_write::Row;
+use rdb_region::deferred::{self, Deferred};
+use rdb_region::txn::Entries;
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::Record;
+use rdb_types::collection::row_key;
+use rdb_types::key::prefix_end;
+
+/// The cost of looking for one deferred row, in bytes of the read budget.
+const LOOKUP_BYTES: usize = 4 << 10;
+
+impl Snapshot {
+    pub(super) fn deferred(&self, owner: &[u8]) -> Option<Deferred<'_>> {
+        self.parts.iter().find_map(|part| {
+            let rows = deferred::of_key(&part.deferred, owner)?;
+            Some(Deferred { region: part.peer.home(), namespace: self.namespace, rows })
+        })
+    }
+
+    /// A live row, even if its header hides it.
+    pub(crate) fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Error> {
+        if let Some(deferred) = self.deferred(owner) {
+            self.budget.spend(LOOKUP_BYTES)?;
+            let written = deferred.get(self.view.as_ref(), subkey);
+            if let Some(written) =
+                self.parts[0].peer.corruption().check(ReadKind::Record, written)?
+            {
+                return Ok(written);
+            }
+        }
+        self.get_stored(&row_key(owner, subkey))
+    }
+
+    /// Like [`Snapshot::row`], for a range. It yields subkeys.
+    pub(crate) fn rows(
+        &self,
+        owner: &[u8],
+        subkeys: &KeyRange,
+        is_reverse: bool,
+    ) -> Entries<'_, Error> {
+        let prefix = row_key(owner, &[]);
+        let end =
+            subkeys.end.as_ref().map(|end| row_key(owner, end)).or_else(|| prefix_end(&prefix));
+        let rows =
+            self.scan_stored(&KeyRange { start: row_key(owner, &subkeys.start), end }, is_reverse);
+        let stored =
+            Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(prefix.len()..), row))));
+        let Some(deferred) = self.deferred(owner) else { return stored };
+        deferred.overlay(self.view.as_ref(), (subkeys.clone(), is_reverse), stored, |chunk| {
+            let rows: Vec<Row> = self.parts[0].peer.corruption().check(ReadKind::Scan, chunk)?;
+            rows.iter().try_for_each(|row| self.budget.spend(row.encoded_len())).map(|()| rows)
+        })
+    }
+}
