@@ -57,6 +57,8 @@ impl Server {
 pub(crate) struct Setup {
     /// The round trip between stores. Clients are not delayed.
     pub(crate) apart: Duration,
+    /// Whether there is one store instead of three.
+    pub(crate) is_alone: bool,
     /// Whether the stores serve the Redis protocol.
     pub(crate) resp: bool,
     /// Replaces [`NAMESPACE`] as database 0. Needs `resp`.
@@ -84,7 +86,8 @@ impl FlareDb {
     }
 
     pub(crate) async fn start_with(server: &Server, setup: Setup) -> Result<FlareDb, Error> {
-        let mut cluster = Cluster::prepare(&server.program()?, NODES.len(), &server.args())?;
+        let nodes = if setup.is_alone { &NODES[..1] } else { &NODES[..] };
+        let mut cluster = Cluster::prepare(&server.program()?, nodes.len(), &server.args())?;
         let mesh = match setup.apart {
             Duration::ZERO => None,
             apart => Some(Mesh::between(&mut cluster.nodes, apart / 2).await?),
@@ -112,7 +115,7 @@ impl FlareDb {
             let put = client.put(NAMESPACE, "ready", "yes", options).await;
             put.map_err(|error| error.to_string())
         };
-        cluster.wait_for(&NODES, "FlareDB is ready", probe).await?;
+        cluster.wait_for(nodes, "FlareDB is ready", probe).await?;
         let mut stores = client.cluster_status().await?.stores.into_iter();
         let version = stores.find_map(|it| it.status).unwrap_or_default().version;
         Ok(FlareDb {

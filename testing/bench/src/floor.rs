@@ -77,6 +77,18 @@ impl Floor {
     }
 }
 
+/// Divides one line's median by another's. Each is given by its workload and system.
+pub(crate) fn quotient(
+    samples: &[Sample],
+    lines: [(&str, &str); 2],
+    median: fn(&summary::Line) -> Option<f64>,
+) -> Option<f64> {
+    let all = summary::lines(samples);
+    let [above, below] = lines
+        .map(|line| all.iter().find(|it| (&*it.workload, &*it.system) == line).and_then(median));
+    Some(above? / below?)
+}
+
 impl fmt::Display for Floor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Floor { name, value, unit, .. } = self;

@@ -35,6 +35,13 @@ pub(crate) const KVROCKS: Flavor = Flavor {
     version: "kvrocks_version:",
 };
 
+pub(crate) const SINGLE_KVROCKS: Flavor = Flavor {
+    name: "Kvrocks, 1 node",
+    replicas: 0,
+    durability: "no replica; the WAL is not synced",
+    ..KVROCKS
+};
+
 pub(crate) const VALKEY: Flavor = Flavor {
     name: "Valkey",
     program: "valkey-server",

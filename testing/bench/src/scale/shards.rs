@@ -103,9 +103,14 @@ pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
     let stores = Stores::start(&server, 2 * ZONES).await?;
     stores.create_sharded(Mode::Strong).await?;
     let (began, client, written) = (Instant::now(), &stores.client, Cell::new(0));
-    let put = |number: u64| {
+    let slowest = Cell::new(std::time::Duration::ZERO);
+    let put = async |number: u64| {
+        let sent = Instant::now();
         let options = PutOptions { timeout: Some(super::TIMEOUT), ..PutOptions::default() };
-        client.put(NAME, key_of(number), format!("{number:016}"), options)
+        client
+            .put(NAME, key_of(number), format!("{number:016}"), options)
+            .await
+            .map(|_| slowest.set(slowest.get().max(sent.elapsed())))
     };
     let load = stream::iter(0..args.keys).map(put).buffer_unordered(LOADERS).map_err(Error::from);
     let load = load.try_for_each(|_| {
@@ -129,7 +134,12 @@ pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
         Ok(())
     };
     tokio::try_join!(load, switches)?;
-    println!("loaded {} keys in {} s", args.keys, began.elapsed().as_secs());
+    println!(
+        "loaded {} keys in {} s; the slowest write took {} ms",
+        args.keys,
+        began.elapsed().as_secs(),
+        slowest.get().as_millis()
+    );
     read_back(&stores, args.keys).await?;
     report_shares(&stores, args).await
 }

@@ -2,9 +2,11 @@
 //!
 //! Each part starts its own servers, so that one part's compactions do not slow the next.
 
+mod bulk;
 mod bullmq;
 mod commands;
 mod connections;
+mod costs;
 mod data;
 mod merging;
 mod removal;
@@ -14,11 +16,11 @@ use crate::flaredb::{FlareDb, Setup};
 use crate::host;
 use crate::record::{Record, Servers};
 use crate::resp::Driver;
-use crate::valkey::{KVROCKS, Primary, SYNCED_VALKEY};
+use crate::valkey::{KVROCKS, Primary, SINGLE_KVROCKS, SYNCED_VALKEY};
 use clap::{ValueEnum, value_parser};
 use rdb_testkit::Error;
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The flags of the section.
 #[derive(clap::Args, Debug)]
@@ -54,6 +56,16 @@ enum Part {
     Memory,
     /// HSET and INCR in an eventual namespace through all three stores, against SET there, Valkey and Kvrocks
     Merging,
+    /// Mixed and sharded pipelines, against MULTI, Valkey and Kvrocks
+    Pipelines,
+    /// Ranks, counts and reads after deletes on --elements, against a hundredth of that, Valkey and Kvrocks
+    Ranks,
+    /// Single large commands and the wait of another writer, against Valkey and Kvrocks
+    Bulk,
+    /// The CPU time of commands on one store, against one Valkey and one Kvrocks
+    Cpu,
+    /// Reads, writes and a pipeline with 20 ms between the stores
+    Distance,
 }
 
 /// The servers and the driver of one part.
@@ -106,10 +118,12 @@ async fn measure_part(
     peers: bool,
     record: &mut Record,
 ) -> Result<(), Error> {
-    let peers =
-        peers && matches!(part, Part::Commands | Part::Bullmq | Part::Pubsub | Part::Merging);
-    let database_0 = (part == Part::Merging).then_some(merging::NAMESPACE);
-    let testbed = Testbed::start(suite, driver.clone(), peers, database_0).await?;
+    let peers = peers
+        && !matches!(
+            part,
+            Part::Hot | Part::Size | Part::Queue | Part::Delete | Part::Memory | Part::Distance
+        );
+    let testbed = Testbed::start(suite, driver.clone(), peers, part).await?;
     match part {
         Part::Commands => commands::against_peers(&testbed, record).await,
         Part::Bullmq => bullmq::measure(&testbed, record).await,
@@ -119,11 +133,16 @@ async fn measure_part(
         Part::Queue => removal::aged_queue(&testbed, record).await,
         Part::Delete => removal::large_delete(&testbed, record).await,
         Part::Merging => merging::measure(&testbed, record).await,
+        Part::Pipelines => costs::pipelines(&testbed, record).await,
+        Part::Ranks => costs::ranks(&testbed, record).await,
+        Part::Bulk => bulk::measure(&testbed, record).await,
+        Part::Cpu => costs::one_store(&testbed, record).await,
+        Part::Distance => costs::distance(&testbed, record).await,
         Part::Memory => {
             connections::blocked(&testbed, record).await?;
             // New processes, because an allocator would reuse the memory of the closed connections.
             drop(testbed);
-            connections::subscribed(&Testbed::start(suite, driver, false, None).await?, record)
+            connections::subscribed(&Testbed::start(suite, driver, false, part).await?, record)
                 .await
         }
     }
@@ -134,14 +153,21 @@ impl<'a> Testbed<'a> {
         suite: &'a Suite,
         driver: Driver,
         peers: bool,
-        database_0: Option<&'static str>,
+        part: Part,
     ) -> Result<Testbed<'a>, Error> {
         let max_connections = Some(suite.types.waiters + 2 * driver.connections as u32 + 100);
-        let setup = Setup { resp: true, database_0, max_connections, ..Setup::default() };
+        let (is_alone, database_0) =
+            (part == Part::Cpu, (part == Part::Merging).then_some(merging::NAMESPACE));
+        let apart = if part == Part::Distance { costs::APART } else { Duration::ZERO };
+        let setup =
+            Setup { resp: true, database_0, is_alone, apart, max_connections, ..Setup::default() };
         let stores = FlareDb::start_with(&suite.server, setup).await?;
         let ours = System { servers: stores.servers("FlareDB"), addrs: stores.resp_addrs().await? };
         let mut primaries = Vec::new();
-        for flavor in [SYNCED_VALKEY, KVROCKS].iter().filter(|_| peers) {
+        for flavor in [SYNCED_VALKEY, if is_alone { SINGLE_KVROCKS } else { KVROCKS }]
+            .iter()
+            .filter(|_| peers)
+        {
             primaries.extend(flavor.start().await?);
         }
         let system = |it: &Primary| System { servers: it.servers.clone(), addrs: vec![it.addr()] };

@@ -41,7 +41,7 @@ const STREAM_COMMANDS: [(&str, &str); 2] = [
 ];
 
 /// A script that reads and writes one hash. It has no spaces, which separate arguments.
-const HOT_SCRIPT: &str = "-- EVAL redis.call('HSET',KEYS[1],'last',ARGV[1]);return(redis.call('HINCRBY',KEYS[1],'calls',1)) 1 hot-hash __data__";
+pub(super) const HOT_SCRIPT: &str = "-- EVAL redis.call('HSET',KEYS[1],'last',ARGV[1]);return(redis.call('HINCRBY',KEYS[1],'calls',1)) 1 hot-hash __data__";
 
 pub(super) async fn against_peers(testbed: &Testbed<'_>, record: &mut Record) -> Result<(), Error> {
     for system in testbed.systems() {

@@ -1,11 +1,12 @@
 //! Builds collections with bulk commands. Members have the 12 digits that `valkey-benchmark` generates.
 
+use rdb_load::Measurement;
 use rdb_testkit::Error;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue};
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The longest wait for a reply, or for a state that a part needs.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,6 +46,47 @@ impl Loader {
         reply.map_err(|error| Error::because(line, error))
     }
 
+    /// Sends a pipeline again and again, at least once. Each counts as one operation.
+    pub(super) async fn repeat(
+        &self,
+        lines: &[impl AsRef<str>],
+        duration: Duration,
+    ) -> Result<Measurement, Error> {
+        let mut pipeline = redis::pipe();
+        for line in lines {
+            pipeline.add_command(Cmd::new()).arg(Vec::from_iter(line.as_ref().split(' ')));
+        }
+        let (began, mut times_us) = (Instant::now(), Vec::new());
+        while times_us.is_empty() || began.elapsed() < duration {
+            let sent = Instant::now();
+            pipeline
+                .exec_async(&mut self.connection.clone())
+                .await
+                .map_err(|error| Error::because("a command failed", error))?;
+            times_us.push(sent.elapsed().as_micros() as u64);
+        }
+        let (operations, per_second) =
+            (times_us.len() as u64, times_us.len() as f64 / began.elapsed().as_secs_f64());
+        times_us.sort_unstable();
+        let [p50_us, p99_us, max_us] =
+            [50, 99, 100].map(|percent| times_us[(times_us.len() - 1) * percent / 100]);
+        Ok(Measurement { operations, per_second, p50_us, p99_us, max_us, ..Measurement::default() })
+    }
+
+    /// Runs a command on the members with these numbers, a thousand at a time.
+    pub(super) async fn call_each(
+        &self,
+        command: &str,
+        numbers: Range<u64>,
+        suffix: &str,
+    ) -> Result<(), Error> {
+        for first in numbers.clone().step_by(1000) {
+            self.call::<()>(&with_members(command, first..numbers.end.min(first + 1000), suffix))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Adds the elements with these numbers. A sorted set's score is the number.
     pub(super) async fn fill(
         &self,
@@ -76,4 +118,9 @@ impl Loader {
         }
         Ok(())
     }
+}
+
+/// Appends the members with these numbers to a command, each followed by `suffix`.
+pub(super) fn with_members(command: &str, numbers: Range<u64>, suffix: &str) -> String {
+    numbers.fold(command.to_owned(), |line, number| line + &format!(" {number:012}{suffix}"))
 }

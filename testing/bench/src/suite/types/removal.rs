@@ -53,7 +53,8 @@ pub(super) async fn large_delete(testbed: &Testbed<'_>, record: &mut Record) -> 
     let loader = Loader::connect(ours.addrs[0], suite.value_bytes).await?;
     let writer = Loader::connect(ours.addrs[0], suite.value_bytes).await?;
     writer.call::<()>("SET other value").await?;
-    let empty = bytes().await?;
+    // A follower may report the size from before that write.
+    let empty = bytes().await? + "other value".len() as u64;
     println!("FlareDB: writing a hash of {elements} fields");
     loader.fill(Kind::Hash, "large", 0..elements).await?;
     host::wait_idle(&ours.servers.pids, SETTLE_AFTER_PRELOAD).await;
@@ -82,7 +83,7 @@ pub(super) async fn large_delete(testbed: &Testbed<'_>, record: &mut Record) -> 
 }
 
 /// Writes one key in a closed loop until `work` ends.
-async fn longest_write_ms(
+pub(super) async fn longest_write_ms(
     writer: &Loader,
     work: impl Future<Output = Result<(), Error>>,
 ) -> Result<f64, Error> {
