@@ -244,7 +244,7 @@ impl SimStore {
             core.manager().context().row_indexes.index_eagerly();
         }
         if self.defers_rows {
-            api.keys.defer_rows_eagerly();
+            api.keys.defer_rows_eagerly(self.seed ^ (self.incarnation << 32));
         }
         core.start();
         let file = self.config.clone();

@@ -27,8 +27,10 @@ impl KeyService {
             && tables.require_wire_minor(WIRE_MINOR_LARGE_COMMITS, "").is_ok()
     }
 
-    /// Defers the rows of some commits of any size. For the simulator.
-    pub fn defer_rows_eagerly(&self) {
+    /// Defers the rows of some commits of any size. For the simulator, which also needs repeatable request ids then, because
+    /// they name the uploads.
+    pub fn defer_rows_eagerly(&self, first_request: u64) {
+        self.next_request.store(first_request, Relaxed);
         self.defers_eagerly.store(true, Relaxed);
     }
 
