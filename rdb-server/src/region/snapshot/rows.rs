@@ -1,4 +1,4 @@
-//! Reads the rows of a collection, including the [deferred](rdb_region::deferred) ones.
+//! Reads the rows of a collection, including the [deferred] ones.
 
 use super::Snapshot;
 use crate::peer::corruption::ReadKind;
