@@ -64,8 +64,7 @@ impl Namespaces {
 
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
-        let metadata = self.regions.get(RegionId::META).and_then(|meta| meta.metadata());
-        metadata.map(|(tables, _)| tables).unwrap_or_default()
+        self.regions.tables()
     }
 
     /// Whether any store is being removed.
@@ -194,7 +193,7 @@ impl Namespaces {
         if let Some(row) = self.local_row(&name) {
             return Ok(row);
         }
-        let tables = self.refresh(deadline).await?;
+        let tables = Box::pin(self.refresh(deadline)).await?;
         if tables.cluster.is_none() {
             return Err(meta::not_initialised());
         }

@@ -12,8 +12,9 @@ use crate::peer::{Peer, PeerContext};
 use crate::reload::Reloader;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
+use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard};
 use rdb_diagnostics::slow_log::SlowLog;
 use rdb_diagnostics::usage::Usage;
 use rdb_proto::raft::{self, peer_request, peer_response};
@@ -55,7 +56,7 @@ type Answer = BoxFuture<'static, Result<peer_response::Body, Error>>;
 pub struct PeerManager {
     context: PeerContext,
     this: Weak<PeerManager>,
-    peers: RwLock<BTreeMap<RegionId, Arc<Peer>>>,
+    peers: ArcSwap<BTreeMap<RegionId, Arc<Peer>>>,
     /// Counts the changes of `peers`.
     changes: watch::Sender<u64>,
     opening: Mutex<BTreeSet<RegionId>>,
@@ -96,7 +97,7 @@ impl PeerManager {
             changes: watch::channel(0).0,
             opening: Mutex::default(),
             sources: Arc::new(Sources::new(this.clone())),
-            peers: RwLock::default(),
+            peers: ArcSwap::default(),
             hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes))),
             clients: Arc::default(),
             slow_log: SlowLog::default(),
@@ -325,7 +326,7 @@ impl PeerManager {
         // Stop them concurrently, so that a peer blocked on the disk does not delay the others.
         let peers = self.peers();
         futures::future::join_all(peers.iter().map(|peer| peer.shutdown())).await;
-        self.peers.write().clear();
+        self.peers.store(Arc::default());
     }
 }
 

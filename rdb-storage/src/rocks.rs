@@ -2,7 +2,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `view` | reads, scans and snapshots |
+//! | `view`, `shared_snapshot` | reads, scans and snapshots |
 //! | `base`, `flush_hook` | writes without the write-ahead log, beneath a [journal](crate::journal) |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
@@ -33,6 +33,7 @@ pub mod options;
 mod process_exit;
 mod record_cache;
 mod scaling;
+mod shared_snapshot;
 mod view;
 pub mod wal_check;
 mod wal_format;
@@ -63,6 +64,7 @@ use self::{
     process_exit::{DropBeforeExit, before_exit},
     record_cache::RecordCache,
     scaling::Scaler,
+    shared_snapshot::SharedSnapshot,
     view::{PointReads, RocksSnapshot},
 };
 use crate::{
@@ -77,7 +79,8 @@ pub struct RocksEngine {
     reads: PointReads,
     records: Arc<RecordCache>,
     ids: IdFilters,
-    /// Keeps `records` and `ids` in step with the database.
+    snapshot: SharedSnapshot<RocksSnapshot>,
+    /// Keeps `records`, `ids` and `snapshot` in step with the database.
     writer: parking_lot::Mutex<()>,
     writes: AtomicU64,
     syncs: AtomicU64,
@@ -232,6 +235,7 @@ impl RocksEngine {
             reads: PointReads::new(None),
             records,
             ids,
+            snapshot: SharedSnapshot::new(),
             writer: parking_lot::Mutex::new(()),
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
@@ -293,7 +297,7 @@ impl RocksEngine {
         options.set_no_slowdown(!may_stall);
         options.disable_wal(position.is_some());
         let write = || self.database.db.write_opt(rocks, &options);
-        let written = self.records.write(ops_of(Family::Data), write);
+        let written = self.snapshot.write(|| self.records.write(ops_of(Family::Data), write));
         drop(writer);
         if !may_stall && written.as_ref().is_err_and(|error| error.kind() == ErrorKind::Incomplete)
         {
@@ -401,7 +405,8 @@ impl Engine for RocksEngine {
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        Arc::new(RocksSnapshot::new(Arc::clone(&self.database), Arc::clone(&self.records)))
+        self.snapshot
+            .get_or_take(|| RocksSnapshot::new(self.database.clone(), self.records.clone()))
     }
 
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {

@@ -4,8 +4,10 @@ use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::{Head, Ring};
 use crate::layout::ranges::Runs;
+use crate::meta::MetaState;
 use crate::sharding::staging::{Changed, Locked, Staging};
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
+use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
 use rdb_proto::raft::{PendingSplit, RegionDescriptor};
 use rdb_runtime::watch;
@@ -19,6 +21,8 @@ use tokio::time::Instant;
 pub struct SummaryCell {
     descriptor: Arc<RegionDescriptor>,
     summary: RwLock<Summary>,
+    /// `summary.meta`, which every request of the store reads. It changes only while `summary` is locked.
+    tables: ArcSwapOption<MetaState>,
     applied: watch::Sender<u64>,
     owner: tokio::sync::Mutex<()>,
     history: History,
@@ -42,6 +46,7 @@ impl SummaryCell {
         let (applied, _) = watch::channel(summary.applied_index);
         SummaryCell {
             descriptor: state.descriptor.clone(),
+            tables: ArcSwapOption::new(summary.meta.clone()),
             summary: RwLock::new(summary),
             applied,
             owner: tokio::sync::Mutex::new(()),
@@ -160,6 +165,11 @@ impl SummaryCell {
         read(&self.summary.read())
     }
 
+    /// The cluster metadata, without a lock. Only the meta region has it.
+    pub fn tables(&self) -> Option<Arc<MetaState>> {
+        self.tables.load_full()
+    }
+
     /// Index of the last entry applied.
     pub fn applied_index(&self) -> u64 {
         *self.applied.borrow()
@@ -222,7 +232,10 @@ impl SummaryCell {
                     summary.namespaces.insert(*namespace, namespace_state.clone());
                 }
             }
-            summary.meta.clone_from(&state.meta);
+            if state.meta.is_some() {
+                summary.meta.clone_from(&state.meta);
+                self.tables.store(state.meta.clone());
+            }
             summary.checkpoints.clone_from(&state.checkpoints);
         }
         // Do this last, so that a watch that started before now is ended too.
@@ -255,6 +268,7 @@ impl SummaryCell {
         let is_closed = summary.is_closed;
         let resync_reason = summary.resync_reason.take().filter(|_| is_closed);
         *summary = Summary { installs, pauses, is_closed, resync_reason, ..state.summary() };
+        self.tables.store(summary.meta.clone());
         for (namespace, namespace_state) in &state.namespaces {
             track_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
         }

@@ -50,18 +50,28 @@ impl PeerManager {
         self.opening.lock().insert(region);
         let peer = Peer::start(&self.context, ClusterTag::of(&bootstrap.cluster_id), opening).await;
         self.opening.lock().remove(&region);
-        self.peers.write().insert(region, peer.clone()?);
+        self.set_peer(region, Some(&peer.clone()?));
         self.announce();
         peer
     }
 
     /// Stops a region's peer, if it runs, so that its data can be deleted.
     pub(crate) async fn close(&self, region: RegionId) {
-        let peer = self.peers.write().remove(&region);
-        if let Some(peer) = peer {
+        if let Some(peer) = self.set_peer(region, None) {
             self.announce();
             peer.close().await;
         }
+    }
+
+    /// Returns the region's previous peer. The table is copied, so that requests read it without a lock.
+    fn set_peer(&self, region: RegionId, peer: Option<&Arc<Peer>>) -> Option<Arc<Peer>> {
+        let before = self.peers.rcu(|peers| {
+            let mut peers = Peers::clone(peers);
+            peers.remove(&region);
+            peers.extend(peer.map(|peer| (region, peer.clone())));
+            peers
+        });
+        before.get(&region).cloned()
     }
 
     /// Whether a replica has just opened, and not because this store has started.
@@ -85,22 +95,22 @@ impl PeerManager {
 
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
-        tables(&self.peers.read()).unwrap_or_default()
+        tables(&self.peers.load()).unwrap_or_default()
     }
 
     /// The peer of a region.
     pub fn peer(&self, region: RegionId) -> Option<Arc<Peer>> {
-        self.peers.read().get(&region).cloned()
+        self.peers.load().get(&region).cloned()
     }
 
     /// Every peer, in the order of their ids.
     pub fn peers(&self) -> Vec<Arc<Peer>> {
-        self.peers.read().values().cloned().collect()
+        self.peers.load().values().cloned().collect()
     }
 
     /// Whether a local replica of the namespace's region has dropped it.
     pub fn has_dropped(&self, row: &NamespaceRow) -> bool {
-        let (peers, id) = (self.peers.read(), NamespaceId(row.id));
+        let (peers, id) = (self.peers.load(), NamespaceId(row.id));
         let has_dropped = |peer: &Arc<Peer>| peer.cell().with(|it| it.dropped.contains_key(&id));
         match row.region_id {
             0 => first_peers(&peers).any(has_dropped),
@@ -110,12 +120,12 @@ impl PeerManager {
 
     /// The local peers of data regions. Those of the bootstrap config come first, in the order of their ranges.
     pub fn data_peers(&self) -> Vec<Arc<Peer>> {
-        self.peers.read().values().filter(|peer| peer.id() != RegionId::META).cloned().collect()
+        self.peers.load().values().filter(|peer| peer.id() != RegionId::META).cloned().collect()
     }
 
     /// The region of a namespace's first key. It follows a split that the local parent has applied.
     pub(crate) fn region_of(&self, row: &NamespaceRow) -> RegionId {
-        let (peers, namespace) = (self.peers.read(), NamespaceId(row.id));
+        let (peers, namespace) = (self.peers.load(), NamespaceId(row.id));
         let first = rdb_types::GlobalKey::namespace_start(namespace);
         let mapped = match row.region_id {
             0 => first_peers(&peers).find(|peer| peer.covers(&first)),
@@ -129,7 +139,7 @@ impl PeerManager {
     /// The peers that hold a range of one namespace's global keys, in key order, each with its part of the range. Returns
     /// `None` if this store serves none or only some, as after a restart.
     pub(crate) fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
-        let peers = self.peers.read();
+        let peers = self.peers.load();
         if let Some(placed) = placed_peer(&peers, &range.start) {
             return Some(vec![(placed?, range.clone())]);
         }
@@ -159,7 +169,7 @@ impl PeerManager {
 
     /// The peer that serves a global key.
     pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
-        let peers = self.peers.read();
+        let peers = self.peers.load();
         let first = || peers.values().find(|peer| peer.covers(global)).cloned();
         placed_peer(&peers, global).unwrap_or_else(first)
     }
@@ -196,7 +206,7 @@ impl PeerManager {
 }
 
 fn tables(peers: &Peers) -> Option<Arc<MetaState>> {
-    peers.get(&RegionId::META)?.cell().with(|summary| summary.meta.clone())
+    peers.get(&RegionId::META)?.cell().tables()
 }
 
 /// The data peers that are in the bootstrap config, whose ids follow the order of their ranges.
@@ -212,11 +222,8 @@ fn child_of(peer: &Peer, namespace: NamespaceId) -> Option<RegionId> {
 /// `None` without placement. Otherwise the peer that serves the namespace of a global key, if this store has one.
 fn placed_peer(peers: &Peers, global: &[u8]) -> Option<Option<Arc<Peer>>> {
     let namespace = NamespaceId(u32::from_be_bytes(*global.first_chunk()?));
-    let mapped = peers.get(&RegionId::META)?.cell().with(|summary| {
-        let tables = summary.meta.as_ref().filter(|tables| tables.placement().is_some())?;
-        Some(tables.row(namespace).map(|row| row.region_id))
-    })?;
-    let mapped = mapped.and_then(|region| match region {
+    let tables = tables(peers).filter(|tables| tables.placement().is_some())?;
+    let mapped = tables.row(namespace).and_then(|row| match row.region_id {
         0 => first_peers(peers).next(),
         region => peers.get(&RegionId(region)),
     });

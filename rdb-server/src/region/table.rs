@@ -5,6 +5,7 @@ use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
 use crate::peer_manager::watches::Watches;
 use rdb_proto::raft::NamespaceRow;
+use rdb_region::meta::MetaState;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, RegionId};
@@ -30,6 +31,11 @@ impl Regions {
         self.get(id).ok_or_else(|| {
             Error::new(Reason::NotReady, format!("region {id} is not open here yet; try again"))
         })
+    }
+
+    /// The cluster metadata as applied on this store.
+    pub(crate) fn tables(&self) -> Arc<MetaState> {
+        self.manager.tables()
     }
 
     /// All regions, in the order of their ids.

@@ -4,6 +4,7 @@
 //! [`machine`], [`limits`]). [`catalog`] lists all metrics. Labels never contain keys, and name only namespaces that exist.
 
 pub mod catalog;
+mod latency;
 mod limits;
 mod machine;
 mod placement;
@@ -11,9 +12,9 @@ mod regions;
 mod series;
 mod served;
 
-use crate::namespace::Namespaces;
 use crate::peer::eventual::Counters;
 use crate::peer_manager::PeerManager;
+use latency::Latency;
 use limits::Limits;
 use machine::Machine;
 use prometheus_client::encoding::{EncodeLabelSet, text};
@@ -27,7 +28,8 @@ use rdb_runtime::permits::Permits;
 use rdb_types::{Mode, NamespaceId, NamespaceName, Reason, StoreId};
 use regions::Regions;
 use series::Series;
-use served::{Latency, Served};
+use served::Served;
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -41,7 +43,7 @@ const UNKNOWN: &str = "unknown";
 struct RequestLabels {
     method: &'static str,
     namespace: String,
-    code: String,
+    code: Cow<'static, str>,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -80,8 +82,7 @@ pub struct Metrics {
     registry: OnceLock<Registry>,
     requests: Series<RequestLabels, Counter>,
     served: Served,
-    latency: Latency,
-    seconds: Series<LatencyLabels, Histogram>,
+    seconds: Series<LatencyLabels, Latency>,
     quorum_rejections: Series<NamespaceLabel, Counter>,
     no_space_rejections: Series<NamespaceLabel, Counter>,
     quota_rejections: Series<QuotaLabels, Counter>,
@@ -103,7 +104,7 @@ impl Counters for Metrics {
     }
 
     fn latency(&self) -> Vec<LatencyBucket> {
-        self.latency.buckets()
+        Latency::total(self.seconds.all().values())
     }
 
     fn converged(&self, namespace: NamespaceId, after: &[Duration]) {
@@ -152,8 +153,7 @@ impl Metrics {
             registry: OnceLock::new(),
             requests: Series::new(Counter::default),
             served: Served::default(),
-            latency: Latency::default(),
-            seconds: Series::new(latency_histogram),
+            seconds: Series::new(Latency::default),
             quorum_rejections: Series::new(Counter::default),
             no_space_rejections: Series::new(Counter::default),
             quota_rejections: Series::new(Counter::default),
@@ -247,7 +247,8 @@ impl Metrics {
         outcome: &'static str,
         write_pause: Option<Duration>,
     ) {
-        let labels = SwitchLabels { namespace: self.label(namespace), from, to, outcome };
+        let labels =
+            SwitchLabels { namespace: self.labels(namespace).0.to_owned(), from, to, outcome };
         self.switches.get_or_create(labels.clone()).inc();
         if let Some(pause) = write_pause {
             let histogram = self.write_pauses.get_or_create(labels);
@@ -257,7 +258,7 @@ impl Metrics {
 
     /// The number of times since startup that this store found two replicas with the same writes but different data.
     pub fn repairs(&self) -> u64 {
-        self.repairs.all().iter().map(Counter::get).sum()
+        self.repairs.all().values().map(Counter::get).sum()
     }
 
     /// The response body of `/metrics`.
@@ -320,8 +321,7 @@ impl Metrics {
     }
 
     fn tables(&self) -> Option<Arc<MetaState>> {
-        let manager = self.manager.get()?.upgrade()?;
-        Some(Namespaces::new(manager).tables())
+        Some(self.manager.get()?.upgrade()?.tables())
     }
 
     fn label_of_id(&self, namespace: NamespaceId) -> NamespaceLabel {
@@ -331,19 +331,11 @@ impl Metrics {
         NamespaceLabel { namespace: row.map_or_else(|| UNKNOWN.to_owned(), |row| row.name.clone()) }
     }
 
-    /// The mode of a namespace, by its label.
-    fn mode_of(&self, label: &str) -> &'static str {
-        let tables = self.tables();
-        let row = tables.as_ref().and_then(|tables| tables.namespace(label));
-        mode_label(row.map_or(0, |row| row.mode))
-    }
-
-    /// A namespace's label: its name if it exists, and otherwise `UNKNOWN`. This bounds the cardinality.
-    fn label(&self, namespace: &str) -> String {
+    /// A namespace's label: its name if it exists, and otherwise `UNKNOWN`. This bounds the cardinality. Also returns its mode.
+    fn labels<'a>(&self, namespace: &'a str) -> (&'a str, &'static str) {
         let name = if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace };
-        let tables = self.tables();
-        let known = tables.is_some_and(|tables| tables.namespace(name).is_some());
-        if known { name.to_owned() } else { UNKNOWN.to_owned() }
+        let mode = self.tables().and_then(|tables| Some(tables.namespace(name)?.mode));
+        mode.map_or((UNKNOWN, mode_label(0)), |mode| (name, mode_label(mode)))
     }
 
     /// Records the latency of each request, and the results of all their operations.
@@ -355,7 +347,7 @@ impl Metrics {
         errors: impl Iterator<Item = Option<&'e Error>>,
     ) {
         // Looked up now: the request itself may have created the namespace.
-        let namespace = self.label(namespace);
+        let (namespace, mode) = self.labels(namespace);
         let (mut ok, mut refused) = (0, 0);
         for error in errors {
             match error {
@@ -369,27 +361,23 @@ impl Metrics {
                         _ => None,
                     };
                     if let Some(counter) = counter {
-                        let label = NamespaceLabel { namespace: namespace.clone() };
+                        let label = NamespaceLabel { namespace: namespace.to_owned() };
                         counter.get_or_create(label).inc();
                     }
                     if let Some(quota) = error.metadata.get("quota") {
-                        self.rejected_by_quota(&namespace, quota);
+                        self.rejected_by_quota(namespace, quota);
                     }
-                    self.count(method, &namespace, code_label(error.code()), 1);
+                    self.count(method, namespace, code_label(error.code()).into(), 1);
                 }
             }
         }
         if ok > 0 {
-            self.count(method, &namespace, code_label(Code::Ok), ok);
+            self.count(method, namespace, "OK".into(), ok);
         }
         if ok + refused > 0 {
-            self.served.count(&namespace, method, ok + refused, refused);
-            let labels = LatencyLabels { method, mode: self.mode_of(&namespace) };
-            let seconds = self.seconds.get_or_create(labels);
-            for took in latencies {
-                self.latency.observe(took);
-                seconds.observe(took.as_secs_f64());
-            }
+            self.served.count(namespace, method, ok + refused, refused);
+            let seconds = self.seconds.get_or_create(LatencyLabels { method, mode });
+            latencies.into_iter().for_each(|took| seconds.observe(took));
         }
     }
 
@@ -401,7 +389,7 @@ impl Metrics {
         }
     }
 
-    fn count(&self, method: &'static str, namespace: &str, code: String, by: u64) {
+    fn count(&self, method: &'static str, namespace: &str, code: Cow<'static, str>, by: u64) {
         let labels = RequestLabels { method, namespace: namespace.to_owned(), code };
         self.requests.get_or_create(labels).inc_by(by);
     }

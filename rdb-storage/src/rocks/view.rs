@@ -13,12 +13,13 @@
 //! - A snapshot keeps its database open and is released before the database closes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::{Arc, OnceLock, atomic::Ordering};
 
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Database, RecordCache};
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
@@ -40,6 +41,9 @@ const MAX_BYTES_ON_RUNTIME: usize = 4 << 20;
 
 /// A scan that skips this many tombstones in a row reports them for compaction.
 const TOMBSTONE_RUN: u64 = 32;
+
+/// The most rows of [`Family::Region`] that a snapshot remembers.
+const REGION_ROWS: usize = 8;
 
 /// One of the counters that RocksDB keeps for each thread by default.
 fn count_on_thread(metric: PerfMetric) -> u64 {
@@ -339,6 +343,8 @@ pub(super) struct RocksSnapshot {
     records: Arc<RecordCache>,
     /// A version of `records` whose writes are all in the snapshot.
     version: u64,
+    /// By the hash of their key. Each of the readers that share a snapshot begins with its region's row.
+    region_rows: [OnceLock<(Bytes, Option<Bytes>)>; REGION_ROWS],
 }
 
 impl RocksSnapshot {
@@ -355,7 +361,7 @@ impl RocksSnapshot {
         // the snapshot because it is declared after it. The `'static` never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(borrowed) };
         let options = PointReads::new(Some(&snapshot));
-        Self { options, snapshot, database, records, version }
+        Self { options, snapshot, database, records, version, region_rows: Default::default() }
     }
 }
 
@@ -364,6 +370,15 @@ impl View for RocksSnapshot {
         let read = || self.database.get(family, key, &self.options);
         match family {
             Family::Data => self.records.get_or_read_as_of(self.version, key, read),
+            Family::Region => {
+                let slot = &self.region_rows[xxh3_64(key) as usize % REGION_ROWS];
+                match slot.get() {
+                    Some((known, row)) if known == key => Ok(row.clone()),
+                    _ => read().inspect(|row| {
+                        slot.get_or_init(|| (Bytes::copy_from_slice(key), row.clone()));
+                    }),
+                }
+            }
             _ => read(),
         }
     }

@@ -1,18 +1,20 @@
 //! A labelled metric family whose series can be removed.
 //!
 //! The library's own family cannot enumerate its series, so it cannot drop those of a deleted namespace.
+//! Adding or removing a series copies the table, so that requests find theirs without a lock.
 
-use parking_lot::RwLock;
+use arc_swap::ArcSwap;
+use foldhash::HashMap;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::{MetricType, TypedMetric};
-use std::collections::HashMap;
+use std::borrow::Borrow;
 use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
 
 /// A metric family. Clones share its series.
 pub(super) struct Series<L, M> {
-    all: Arc<RwLock<HashMap<L, M>>>,
+    all: Arc<ArcSwap<HashMap<L, M>>>,
     new: fn() -> M,
 }
 
@@ -28,7 +30,7 @@ impl<L, M> fmt::Debug for Series<L, M> {
     }
 }
 
-impl<L: Eq + Hash, M: Clone> Series<L, M> {
+impl<L: Clone + Eq + Hash, M: Clone> Series<L, M> {
     /// Creates an empty family. `new` constructs each series.
     pub(super) fn new(new: fn() -> M) -> Series<L, M> {
         Series { all: Arc::default(), new }
@@ -36,22 +38,38 @@ impl<L: Eq + Hash, M: Clone> Series<L, M> {
 
     /// The series with these labels, created on first use.
     pub(super) fn get_or_create(&self, labels: L) -> M {
-        if let Some(metric) = self.all.read().get(&labels) {
-            return metric.clone();
-        }
-        self.all.write().entry(labels).or_insert_with(self.new).clone()
+        self.get(&labels).unwrap_or_else(|| {
+            let new = (self.new)();
+            let before = self.all.rcu(|all| {
+                let mut all = HashMap::clone(all);
+                all.entry(labels.clone()).or_insert_with(|| new.clone());
+                all
+            });
+            before.get(&labels).cloned().unwrap_or(new)
+        })
     }
 
-    /// All series.
-    pub(super) fn all(&self) -> Vec<M> {
-        self.all.read().values().cloned().collect()
+    /// The series with these labels, if it exists.
+    pub(super) fn get<Q: Eq + Hash + ?Sized>(&self, labels: &Q) -> Option<M>
+    where
+        L: Borrow<Q>,
+    {
+        self.all.load().get(labels).cloned()
+    }
+
+    /// All series, by their labels.
+    pub(super) fn all(&self) -> Arc<HashMap<L, M>> {
+        self.all.load_full()
     }
 
     /// Removes the series for which `should_keep` is false.
     pub(super) fn retain(&self, should_keep: impl Fn(&L) -> bool) {
-        // Usually nothing is removed, so avoid the write lock, which would block updates.
-        if !self.all.read().keys().all(&should_keep) {
-            self.all.write().retain(|labels, _| should_keep(labels));
+        if !self.all().keys().all(&should_keep) {
+            self.all.rcu(|all| {
+                let mut all = HashMap::clone(all);
+                all.retain(|labels, _| should_keep(labels));
+                all
+            });
         }
     }
 }
@@ -62,7 +80,7 @@ where
     M: EncodeMetric + TypedMetric,
 {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (labels, metric) in self.all.read().iter() {
+        for (labels, metric) in self.all.load_full().iter() {
             metric.encode(encoder.encode_family(labels)?)?;
         }
         Ok(())
@@ -73,6 +91,6 @@ where
     }
 
     fn is_empty(&self) -> bool {
-        self.all.read().is_empty()
+        self.all.load().is_empty()
     }
 }
