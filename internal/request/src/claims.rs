@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,14 @@ struct Table {
 struct Entry {
     namespace: u32,
     keys: Scope,
-    released: CancellationToken,
+    /// Created by the first waiter. Most claims have none.
+    released: OnceCell<CancellationToken>,
+}
+
+impl Entry {
+    fn released(&self) -> CancellationToken {
+        self.released.get_or_init(CancellationToken::new).clone()
+    }
 }
 
 /// A claim, which is released when it is dropped.
@@ -79,11 +87,10 @@ impl Claims {
         let rivals =
             table.exclusive.values().chain(table.shared.values().take_while(|_| is_exclusive));
         let earlier = rivals.filter(|it| it.namespace == namespace && it.keys.overlaps(&keys));
-        let earlier = earlier.map(|entry| entry.released.clone()).collect();
+        let earlier = earlier.map(Entry::released).collect();
         table.last_id += 1;
         let entries = if is_exclusive { &mut table.exclusive } else { &mut table.shared };
-        entries
-            .insert(table.last_id, Entry { namespace, keys, released: CancellationToken::new() });
+        entries.insert(table.last_id, Entry { namespace, keys, released: OnceCell::new() });
         Claim { claims: self.clone(), id: table.last_id, earlier }
     }
 
@@ -102,9 +109,7 @@ impl Claims {
         let earlier: Vec<_> = {
             let table = self.0.lock();
             let entries = table.exclusive.values().filter(|it| overlaps(it.namespace, &it.keys));
-            entries
-                .map(|entry| (entry.released.clone(), Instant::now() + entry.keys.max_delay))
-                .collect()
+            entries.map(|entry| (entry.released(), Instant::now() + entry.keys.max_delay)).collect()
         };
         for (released, until) in earlier {
             let _ = timeout_at(until, released.cancelled()).await; // its holder then has a conflict
@@ -129,10 +134,9 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let table = &mut *self.claims.0.lock();
-        if let Some(entry) =
-            table.shared.remove(&self.id).or_else(|| table.exclusive.remove(&self.id))
-        {
-            entry.released.cancel();
+        let entry = table.shared.remove(&self.id).or_else(|| table.exclusive.remove(&self.id));
+        if let Some(released) = entry.and_then(|entry| entry.released.into_inner()) {
+            released.cancel();
         }
     }
 }

@@ -40,15 +40,15 @@ pub async fn at_key<T, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
-pub async fn try_here<T>(
+pub async fn try_here<T, F: Future<Output = Result<T, Error>>>(
     map: &dyn Locate,
     shard: &ShardRef,
-    here: impl Future<Output = Result<T, Error>>,
+    here: impl FnOnce() -> F,
 ) -> Option<Result<T, Error>> {
     if map.is_remote(shard) {
         return None;
     }
-    Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
+    Some(here().await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
 }
 
 /// Whether the error says that another store or region may serve the request.

@@ -98,7 +98,7 @@ impl ConflictService {
                 Some(_) => {
                     shards::list(self.router.clone(), row, request.clone(), deadline).await?
                 }
-                None => match try_here(&self.router, at, here).await {
+                None => match try_here(&self.router, at, || here).await {
                     Some(listed) => listed?,
                     None => list_remotely(&self.router, &row, request, deadline)
                         .await
@@ -166,7 +166,7 @@ impl ConflictService {
             let (at, cursor) = (&ShardRef::whole(&request.namespace), cursor.map(str::to_owned));
             let restore = Restore { request: Some(request.clone()), cursor };
             let here = self.restore_conflicts_here(at, &restore, deadline);
-            let restored = match try_here(&self.router, at, here).await {
+            let restored = match try_here(&self.router, at, || here).await {
                 Some(restored) => restored?,
                 None => {
                     let restore = Request::RestoreConflicts(restore);

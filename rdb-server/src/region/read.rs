@@ -108,7 +108,7 @@ impl Region {
         for _ in 0..MAX_SWITCHES_PER_READ {
             let readable = self.wait_in_mode(&route, row, options, waits).await;
             if readable.as_ref().is_err_and(|error| error.reason == Reason::ModeSwitching)
-                && hold(&route, row, 0, waits.hold_limit).await == Hold::QuorumLost
+                && Box::pin(hold(&route, row, 0, waits.hold_limit)).await == Hold::QuorumLost
             {
                 return Err(route.peer.quorum().lost(None));
             }
@@ -163,7 +163,7 @@ impl Region {
         if let Some(token) = &token {
             let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
             let until = *waits.catch_up.get_or_insert(until);
-            self.wait_for_session(row, token, until).await?;
+            Box::pin(self.wait_for_session(row, token, until)).await?;
         }
         let has_other_token = !options.session.is_empty()
             && token.as_ref().is_none_or(|it| it.namespace() != namespace);

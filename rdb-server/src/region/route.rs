@@ -145,7 +145,7 @@ pub(super) async fn await_route(
     if !resolved.as_ref().is_err_and(is_behind) {
         return resolved;
     }
-    match peer.barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
+    match Box::pin(peer.barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT))).await {
         Ok(_) => {
             resolve_route(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true))
         }

@@ -127,7 +127,9 @@ impl Router {
             region.check_serving(row.region_id != 0).map_err(Error::without_outcome)?;
             match region.scan(row, range, &spec.options, waits).await {
                 Ok(part) => parts.push(part),
-                Err(error) => return Err(self.map_recreated_error(row, error, deadline).await),
+                Err(error) => {
+                    return Err(Box::pin(self.map_recreated_error(row, error, deadline)).await);
+                }
             }
         }
         if spec.reverse {

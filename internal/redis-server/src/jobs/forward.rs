@@ -230,7 +230,7 @@ impl Redis {
                 Ok(Answer::Moved(moved)) if moved.placement() > form.job.placement() => {
                     form.job.placement = moved.placement;
                     if let Err(error) = reservation.cover(moved.result_bytes as usize) {
-                        reservation.recover(error, self.last_start(deadline)).await?;
+                        Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     }
                     continue;
                 }

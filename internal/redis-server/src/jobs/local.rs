@@ -155,16 +155,19 @@ impl Redis {
                         && Instant::now() < read_limit =>
                 {
                     drop(snapshot);
-                    reservation
-                        .recover_within(error, self.last_start(deadline), read_limit)
-                        .await?;
+                    Box::pin(reservation.recover_within(
+                        error,
+                        self.last_start(deadline),
+                        read_limit,
+                    ))
+                    .await?;
                     deadline = deadline.max(self.default_deadline());
                     context.to_mut().deadline = Some(deadline);
                     continue;
                 }
                 Err(error) if !job.is_optional => {
                     drop(snapshot);
-                    reservation.recover(error, self.last_start(deadline)).await?;
+                    Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     continue;
                 }
                 evaluated => evaluated?,

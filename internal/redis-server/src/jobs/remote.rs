@@ -74,7 +74,7 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = try_here(self.store.map(), &client.shard, here()).await {
+        if let Some(result) = try_here(self.store.map(), &client.shard, &here).await {
             return result;
         }
         let started = Instant::now();

@@ -288,9 +288,10 @@ impl Session {
         }
     }
 
+    /// This future is copied for every command, so the rare branches box theirs.
     async fn dispatch(&mut self, args: Args) -> Outcome {
         if self.shared.kind == Port::Sentinel
-            && let Some(reply) = self.run_as_sentinel(&args).await?
+            && let Some(reply) = Box::pin(self.run_as_sentinel(&args)).await?
         {
             return Ok(reply);
         }
@@ -306,7 +307,7 @@ impl Session {
         })?;
         let is_subscriber_mode = self.is_in_subscriber_mode();
         match (command.handler, &mut self.multi) {
-            (Handler::Control, _) => self.control(command.name, &args).await,
+            (Handler::Control, _) => Box::pin(self.control(command.name, &args)).await,
             (_, Some(multi)) => {
                 self.queued_bytes += parse::size(&args);
                 multi.push(command, args);
@@ -314,10 +315,12 @@ impl Session {
             }
             (_, None) if pubsub::has(command) => {
                 self.is_described = false;
-                self.run_pubsub(command.name, &args).await
+                Box::pin(self.run_pubsub(command.name, &args)).await
             }
-            (Handler::Session, None) => self.run_on_session(command, &args, true).await,
-            (_, None) if command.name == "info" => self.run_on_session(command, &args, true).await,
+            (Handler::Session, None) => Box::pin(self.run_on_session(command, &args, true)).await,
+            (_, None) if command.name == "info" => {
+                Box::pin(self.run_on_session(command, &args, true)).await
+            }
             (Handler::Plain(_), None) if is_subscriber_mode && args.len() <= 2 => {
                 Ok(Reply::bulks(["pong".into(), args.get(1).cloned().unwrap_or_default()]))
             }
@@ -334,9 +337,11 @@ impl Session {
                 if command.writes {
                     self.written.add_all(&self.namespace);
                 }
-                self.run_on_all_keys(command.name, &args).await
+                Box::pin(self.run_on_all_keys(command.name, &args)).await
             }
-            (_, None) if may_name_database(command, &args) => self.copy(command, args).await,
+            (_, None) if may_name_database(command, &args) => {
+                Box::pin(self.copy(command, args)).await
+            }
             (Handler::Data(_), None) => atomic::run_one(self, command, args).await,
         }
     }

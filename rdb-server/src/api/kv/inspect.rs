@@ -61,7 +61,7 @@ impl KeyService {
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let here = self.mark_here(context, shard, keys);
-        if let Some(marks) = try_here(&self.router, shard, here).await {
+        if let Some(marks) = try_here(&self.router, shard, || here).await {
             return marks;
         }
         let check = |caller: &Principal| {
@@ -176,7 +176,7 @@ impl KeyService {
         subject: Subject,
     ) -> Result<Replica, Error> {
         let here = self.inspect(context, shard, subject);
-        if let Some(replica) = try_here(&self.router, shard, here).await {
+        if let Some(replica) = try_here(&self.router, shard, || here).await {
             return replica;
         }
         let check = |caller: &Principal| match subject {
