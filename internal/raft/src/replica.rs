@@ -8,9 +8,9 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
-use openraft::LinearizerOption;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
+use openraft::{LinearizerOption, RaftState};
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
@@ -192,7 +192,17 @@ impl Replica {
 
     /// This replica's vote, as of now. Its published status may lag.
     pub async fn vote(&self) -> Option<Vote> {
-        self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()
+        self.read_state(|state| *state.vote_ref()).await
+    }
+
+    /// Like openraft's `with_raft_state`, which logs an error if its caller has stopped waiting. `None` if Raft has stopped.
+    async fn read_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        self.raft.external_request(|state| drop(sender.send(read(state)))).await.ok()?;
+        answer.await.ok()
     }
 
     /// An index that covers everything committed before `follower` read its `vote`. `None` unless that vote is this
@@ -200,11 +210,11 @@ impl Replica {
     pub async fn read_index_confirmed_by(&self, follower: StoreId, vote: Vote) -> Option<u64> {
         let me = self.status.0.borrow().id;
         let both = [me, follower.get().into()].into();
-        let confirmed = self.raft.with_raft_state(move |state| {
+        let confirmed = self.read_state(move |state| {
             let voters = state.membership_state.effective().membership().get_joint_config();
             *state.vote_ref() == vote && is_quorum(&both, voters)
         });
-        if !(vote.committed && vote.leader_id.voted_for == me && confirmed.await.ok()?) {
+        if !(vote.committed && vote.leader_id.voted_for == me && confirmed.await?) {
             return None;
         }
         let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
