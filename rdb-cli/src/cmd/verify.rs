@@ -23,8 +23,8 @@ use tonic::Code;
 /// Arguments of `verify`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Verify {
-    /// The namespace
-    name: String,
+    /// The namespace, unless --namespace gives it
+    name: Option<String>,
     /// First have every store that holds the namespace read it from disk, verify checksums and recompute digests.
     /// Exits with code 1 on corruption. This may take longer than --timeout
     #[arg(long)]
@@ -39,10 +39,15 @@ const REPLICA: &[&str] =
 
 impl Verify {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        let Some(name) = self.name.as_deref().or(shared.given_namespace()) else {
+            return Err(Error::Usage(
+                "name the namespace, as in `flaredb verify default`".to_owned(),
+            ));
+        };
         let client = shared.client()?;
         let scrubs = match self.deep {
             false => None,
-            true => match Scrubs::run(&client, &self.name, shared.timeout).await {
+            true => match Scrubs::run(&client, name, shared.timeout).await {
                 Err(Error::Client(error)) if error.code == Code::Unimplemented => {
                     exit::note(
                         "flaredb: the store that answered runs a release without `verify --deep`; \
@@ -53,7 +58,7 @@ impl Verify {
                 scrubs => Some(scrubs?),
             },
         };
-        let comparison = poll(&client, &self.name, shared.timeout).await?;
+        let comparison = poll(&client, name, shared.timeout).await?;
         let columns = REPLICA.len() - usize::from(!self.deep);
         let mut out = Output::list(shared.output, &REPLICA[..columns]);
         for region in &comparison.regions {
@@ -95,12 +100,12 @@ impl Verify {
             }
         }
         out.end()?;
-        let verdict = match scrubs.map(|scrubs| scrubs.report(&self.name)) {
+        let verdict = match scrubs.map(|scrubs| scrubs.report(name)) {
             Some(exit::ERROR) => return Ok(ExitCode::from(exit::ERROR)),
             Some(exit::UNAVAILABLE) if comparison.outcome == Outcome::Equal => {
                 ExitCode::from(exit::UNAVAILABLE)
             }
-            _ => report(&self.name, &comparison, shared.timeout),
+            _ => report(name, &comparison, shared.timeout),
         };
         let status = client.cluster_status().await;
         let corrupt = status.map_or_else(|_| Vec::new(), |status| corrupt(&status, &comparison));

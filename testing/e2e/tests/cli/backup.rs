@@ -98,7 +98,7 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
         for field in ["mode", "policies", "keys", "state", "restoring"] {
             assert_eq!(before[field], after[field], "{field} of {namespace}");
         }
-        assert_eq!(run(&to, &["verify", namespace]).code, 0);
+        assert_eq!(run(&to, &["verify", "-n", namespace]).code, 0);
     }
     let listed = conflicts(&new);
     assert_eq!(listed, conflicts(&old));
