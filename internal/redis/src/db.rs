@@ -2,6 +2,8 @@
 
 mod listing;
 
+pub(crate) use listing::PageSize;
+
 use crate::changes::{Changes, Intent, Needs, Read};
 use crate::cursors::Cursors;
 use crate::pubsub::Channels;

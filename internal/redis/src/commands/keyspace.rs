@@ -1,13 +1,16 @@
 //! `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB` in a transaction, within its limits. The server runs them in pages otherwise.
 
 use crate::args::{integer, word};
-use crate::db::Db;
+use crate::db::{Db, PageSize};
 use crate::glob::Glob;
 use crate::reply::{Outcome, Reply, err, quoted, syntax_error};
 use bytes::Bytes;
 use rdb_types::collection::Kind;
 
 const MAX_COUNT: i64 = 10_000;
+const DEFAULT_COUNT: u32 = 10;
+/// The page of a transaction's `SCAN` without `COUNT`. Scripts may rely on getting all matches at once, as far as Lua can `unpack` them.
+const WHOLE_PAGE: PageSize = PageSize { examined: 1 << 16, kept: 7_900 };
 
 /// The arguments of `SCAN`.
 pub struct Scan {
@@ -15,8 +18,7 @@ pub struct Scan {
     pub cursor: u64,
     /// The keys to return.
     pub pattern: Glob,
-    /// The number of keys to examine.
-    pub count: u32,
+    count: Option<u32>,
     /// The only type to return. The caller checks it.
     pub kind: Option<Kind>,
 }
@@ -27,18 +29,23 @@ impl Scan {
         let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
             return err("invalid cursor");
         };
-        let mut scan = Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, kind: None };
+        let mut scan = Scan { cursor, pattern: Glob::new(&"*".into())?, count: None, kind: None };
         for option in args[2..].chunks(2) {
             match (&*word(&option[0]), &option[1..]) {
                 ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
                 ("count", [count]) if integer(count)? > 0 => {
-                    scan.count = integer(count)?.min(MAX_COUNT) as u32
+                    scan.count = Some(integer(count)?.min(MAX_COUNT) as u32)
                 }
                 ("type", [name]) => scan.kind = Some(kind_named(name)?),
                 _ => return syntax_error(),
             }
         }
         Ok(scan)
+    }
+
+    /// The number of keys to examine.
+    pub fn count(&self) -> u32 {
+        self.count.unwrap_or(DEFAULT_COUNT)
     }
 
     /// The reply for a page of keys, of which it keeps those that match.
@@ -73,7 +80,9 @@ pub(crate) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
         0 => Bytes::new(),
         cursor => db.cursors.resume(cursor).map_or_else(unknown_cursor, Ok)?,
     };
-    let (page, next) = db.page(&scan.pattern.prefix(), from, scan.count as usize, |_| true)?;
+    let size = scan.count.map_or(WHOLE_PAGE, |count| PageSize::of(count as usize));
+    let (page, next) =
+        db.page(&scan.pattern.prefix(), from, size, |key| scan.pattern.matches(key))?;
     db.hold(next.as_ref().map_or(0, |key| key.len() + 2 * size_of::<Bytes>()))?;
     let (cursor, mut keys) = (next.map_or(0, |key| db.cursors.add(key, &mut db.rng)), Vec::new());
     for key in page {

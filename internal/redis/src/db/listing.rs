@@ -13,6 +13,19 @@ const BYTES_PER_UNIT: usize = 512;
 /// A transaction that only reads takes a higher number of keys from the store's counter.
 const COUNTED_KEYS: u64 = 10_000;
 
+/// A page ends at either number of stored keys.
+#[derive(Clone, Copy)]
+pub(crate) struct PageSize {
+    pub(crate) examined: usize,
+    pub(crate) kept: usize,
+}
+
+impl PageSize {
+    pub(crate) fn of(keys: usize) -> PageSize {
+        PageSize { examined: keys, kept: keys }
+    }
+}
+
 impl Db<'_> {
     /// The keys with a prefix that `keep` accepts, in order.
     pub(crate) fn keys(
@@ -20,7 +33,7 @@ impl Db<'_> {
         prefix: &Bytes,
         keep: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<Bytes>, Abort> {
-        Ok(self.page(prefix, Bytes::new(), usize::MAX, keep)?.0)
+        Ok(self.page(prefix, Bytes::new(), PageSize::of(usize::MAX), keep)?.0)
     }
 
     pub(crate) fn count_keys(&mut self) -> Result<u64, Abort> {
@@ -37,12 +50,12 @@ impl Db<'_> {
         Ok(count)
     }
 
-    /// Like [`Db::keys`], for `limit` stored keys and the new ones between them. Also returns the start of the next page.
+    /// Like [`Db::keys`], for a page of stored keys and the new ones between them. Also returns the start of the next page.
     pub(crate) fn page(
         &mut self,
         prefix: &Bytes,
         from: Bytes,
-        mut limit: usize,
+        mut size: PageSize,
         mut keep: impl FnMut(&[u8]) -> bool,
     ) -> Result<(Vec<Bytes>, Option<Bytes>), Abort> {
         let (from, mut keys, mut next, mut bytes) = (from.max(prefix.clone()), Vec::new(), None, 0);
@@ -52,14 +65,14 @@ impl Db<'_> {
         let mut listing = Listing { horizon_ms: self.changes.horizon_ms, ..Listing::default() };
         for found in self.storage.scan_from(prefix, &from)? {
             let (key, record) = found?;
-            if limit == 0 {
+            if size.examined == 0 || keys.len() >= size.kept {
                 next = Some(Bytes::copy_from_slice(&key));
                 break;
             }
             listing.add(&key, &record);
             self.note_expiry(&key, &record);
             let written = self.changes.writes.get(&key);
-            limit -= usize::from(written != Some(&None));
+            size.examined -= usize::from(written != Some(&None));
             if written.is_none() && keep(&key) {
                 bytes += key.len() + size_of::<Bytes>();
                 keys.push(Bytes::copy_from_slice(&key));

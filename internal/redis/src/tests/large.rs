@@ -167,6 +167,22 @@ fn a_scan_in_a_script_has_pages_and_sees_its_writes() {
     );
 }
 
+#[test]
+fn a_scan_without_count_returns_all_matches_that_a_script_can_unpack() {
+    let memory = &mut Memory::default();
+    let mut eval =
+        |script: &'static str| strings(memory.execute(&["EVAL", script, "0"].map(Bytes::from)));
+    let script = "for i = 1, 9000 do redis.call('SET', 'k' .. i, 1) end return {}";
+    assert!(eval(script).is_empty());
+    let script =
+        "local page = redis.call('SCAN', 0, 'MATCH', '*7') return {page[1], tostring(#page[2])}";
+    assert_eq!(eval(script), ["0", "900"]);
+    let script = "local counts, page = {}, {'0'}
+        repeat page = redis.call('SCAN', page[1]) counts[#counts + 1] = tostring(redis.call('DEL', unpack(page[2])))
+        until page[1] == '0' return counts";
+    assert_eq!(eval(script), ["7900", "1100"]);
+}
+
 /// The order of `pairs` follows the hashes. If these keys all had the same, it would not depend on the letter.
 #[test]
 fn lua_hashes_every_byte_of_a_long_string() {
