@@ -42,6 +42,12 @@ pub(crate) const SINGLE_KVROCKS: Flavor = Flavor {
     ..KVROCKS
 };
 
+pub(crate) const SMALL_KVROCKS: Flavor = Flavor {
+    name: "Kvrocks, 64 MiB of cache",
+    flags: &[("--log-dir", "stdout"), ("--rocksdb.block_cache_size", "64")],
+    ..SINGLE_KVROCKS
+};
+
 pub(crate) const VALKEY: Flavor = Flavor {
     name: "Valkey",
     program: "valkey-server",

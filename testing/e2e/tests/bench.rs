@@ -139,9 +139,9 @@ fn pipelines_and_large_commands_are_compared_with_their_floors() {
     if find_on_path("valkey-benchmark").is_none() {
         return;
     }
-    let flags = "--sections=types --parts=pipelines,bulk --elements=1000 --target=flaredb";
+    let flags = "--sections=types --parts=pipelines,bulk,cold --elements=1000 --target=flaredb";
     let (out, json, _) = short_run(flags, &std::env::var_os("PATH").unwrap());
-    assert_eq!((rows(&json).len(), json["floors"].as_array().unwrap().len()), (13, 5), "{out}");
+    assert_eq!((rows(&json).len(), json["floors"].as_array().unwrap().len()), (15, 5), "{out}");
 }
 
 #[test]

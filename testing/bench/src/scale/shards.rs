@@ -7,6 +7,7 @@ use rdb_load::Generator;
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
+use rdb_testkit::metrics::scrape;
 use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
@@ -140,8 +141,23 @@ pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
         began.elapsed().as_secs(),
         slowest.get().as_millis()
     );
+    report_stalls(&stores).await?;
     read_back(&stores, args.keys).await?;
     report_shares(&stores, args).await
+}
+
+/// Explains slow writes.
+async fn report_stalls(stores: &Stores) -> Result<(), Error> {
+    let mut stalled_s = 0.0_f64;
+    for store in 0..stores.cluster.nodes.len() {
+        let page = scrape(stores.cluster.http_addr(store)).await;
+        let page = page.map_err(|error| Error::because("cannot read metrics", error))?;
+        let stalls =
+            page.iter().filter(|it| it.name == "flaredb_storage_write_stall_seconds_total");
+        stalled_s = stalled_s.max(stalls.map(|it| it.number).sum());
+    }
+    println!("RocksDB stalled the writes of one store for up to {stalled_s:.1} s in all");
+    Ok(())
 }
 
 /// Distinct keys that each match their value, and are as many as were written, are all of them.

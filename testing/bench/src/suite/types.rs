@@ -4,6 +4,7 @@
 
 mod bulk;
 mod bullmq;
+mod cold;
 mod commands;
 mod connections;
 mod costs;
@@ -16,7 +17,7 @@ use crate::flaredb::{FlareDb, Setup};
 use crate::host;
 use crate::record::{Record, Servers};
 use crate::resp::Driver;
-use crate::valkey::{KVROCKS, Primary, SINGLE_KVROCKS, SYNCED_VALKEY};
+use crate::valkey::{KVROCKS, Primary, SINGLE_KVROCKS, SMALL_KVROCKS, SYNCED_VALKEY};
 use clap::{ValueEnum, value_parser};
 use rdb_testkit::Error;
 use std::net::SocketAddr;
@@ -66,6 +67,8 @@ enum Part {
     Cpu,
     /// Reads, writes and a pipeline with 20 ms between the stores
     Distance,
+    /// GET and SET on one store with ten times more data than cache, against one Valkey and one Kvrocks
+    Cold,
 }
 
 /// The servers and the driver of one part.
@@ -138,6 +141,7 @@ async fn measure_part(
         Part::Bulk => bulk::measure(&testbed, record).await,
         Part::Cpu => costs::one_store(&testbed, record).await,
         Part::Distance => costs::distance(&testbed, record).await,
+        Part::Cold => cold::measure(&testbed, record).await,
         Part::Memory => {
             connections::blocked(&testbed, record).await?;
             // New processes, because an allocator would reuse the memory of the closed connections.
@@ -156,18 +160,25 @@ impl<'a> Testbed<'a> {
         part: Part,
     ) -> Result<Testbed<'a>, Error> {
         let max_connections = Some(suite.types.waiters + 2 * driver.connections as u32 + 100);
-        let (is_alone, database_0) =
-            (part == Part::Cpu, (part == Part::Merging).then_some(merging::NAMESPACE));
+        let (is_alone, database_0) = (
+            matches!(part, Part::Cpu | Part::Cold),
+            (part == Part::Merging).then_some(merging::NAMESPACE),
+        );
         let apart = if part == Part::Distance { costs::APART } else { Duration::ZERO };
         let setup =
             Setup { resp: true, database_0, is_alone, apart, max_connections, ..Setup::default() };
-        let stores = FlareDb::start_with(&suite.server, setup).await?;
+        let server = suite.server.clone();
+        let (server, kvrocks) = match part {
+            Part::Cold => {
+                (server.with_arg(format!("--memory={}MiB", cold::MEMORY_MIB)), SMALL_KVROCKS)
+            }
+            Part::Cpu => (server, SINGLE_KVROCKS),
+            _ => (server, KVROCKS),
+        };
+        let stores = FlareDb::start_with(&server, setup).await?;
         let ours = System { servers: stores.servers("FlareDB"), addrs: stores.resp_addrs().await? };
         let mut primaries = Vec::new();
-        for flavor in [SYNCED_VALKEY, if is_alone { SINGLE_KVROCKS } else { KVROCKS }]
-            .iter()
-            .filter(|_| peers)
-        {
+        for flavor in [SYNCED_VALKEY, kvrocks].iter().filter(|_| peers) {
             primaries.extend(flavor.start().await?);
         }
         let system = |it: &Primary| System { servers: it.servers.clone(), addrs: vec![it.addr()] };
