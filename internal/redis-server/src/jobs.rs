@@ -14,7 +14,7 @@
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`batch`], [`evaluation`], [`limits`], [`overlap`], [`steps`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`executor`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | queues jobs, and runs them in batches |
 //! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
 //!
@@ -42,7 +42,6 @@ mod overlap;
 mod queues;
 mod remote;
 mod reservation;
-mod steps;
 mod storage;
 mod turns;
 mod usage;

@@ -14,6 +14,7 @@ mod caches;
 mod channels;
 pub mod clients;
 mod jobs;
+mod keyspace;
 pub mod pubsub;
 mod resp;
 pub mod store;

@@ -232,6 +232,15 @@ pub trait Replica {
         deadline: Instant,
     ) -> Pending<'a, TxnResponse>;
 
+    /// Commits one collection of an eventual namespace in several steps. A failure after the first has an unknown outcome.
+    fn commit_in_steps<'a>(
+        &'a self,
+        shard: &'a ShardRef,
+        write: Write,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Pending<'a, TxnResponse>;
+
     /// Waits for a write that follows the queued ones, and advances a strong region's time. It may fail unnoticed.
     fn flush_writes<'a>(
         &'a self,

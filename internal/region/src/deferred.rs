@@ -19,13 +19,14 @@ mod upload;
 pub use upload::{Split, rows_per_chunk, runs, split};
 
 use crate::layout;
+use crate::state::NamespaceState;
 use crate::txn::Entries;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::collection_write::Row;
 use rdb_proto::raft::{DeferredRows, RowChunk};
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, row_key};
 use rdb_types::{Epoch, NamespaceId, Record, RegionId, Timestamp};
 use std::cmp::Ordering;
 
@@ -37,6 +38,22 @@ pub fn is_committed(rows: &DeferredRows) -> bool {
 /// The committed upload of a collection.
 pub fn of_key<'a>(all: &'a [DeferredRows], key: &[u8]) -> Option<&'a DeferredRows> {
     all.iter().find(|rows| is_committed(rows) && rows.key == key)
+}
+
+/// The size of the rows that these writes of a collection store.
+pub fn put_bytes(owner: &[u8], rows: &[Row]) -> u64 {
+    let prefix = row_key(owner, &[]).len();
+    let sizes =
+        rows.iter().filter_map(|it| Some(prefix + it.subkey.len() + it.value.as_ref()?.len()));
+    sizes.sum::<usize>() as u64
+}
+
+impl NamespaceState {
+    /// `bytes`, and the committed rows that are not in place yet. A row that they replace counts until then too.
+    pub fn visible_bytes(&self) -> u64 {
+        self.bytes
+            + self.deferred.iter().filter(|it| is_committed(it)).map(|it| it.bytes).sum::<u64>()
+    }
 }
 
 /// The chunks of one upload.

@@ -17,6 +17,7 @@ mod large;
 mod quota;
 mod retrying;
 mod snapshot;
+mod steps;
 mod txn;
 mod validate;
 

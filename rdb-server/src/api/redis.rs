@@ -318,6 +318,16 @@ impl Replica for RedisStore {
         Box::pin(self.keys.commit_jobs(shard, write, jobs, epoch_and_id, deadline))
     }
 
+    fn commit_in_steps<'a>(
+        &'a self,
+        shard: &'a ShardRef,
+        write: Write,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Pending<'a, TxnResponse> {
+        Box::pin(self.keys.commit_in_steps(shard, write, epoch, deadline))
+    }
+
     fn flush_writes<'a>(
         &'a self,
         shard: &'a ShardRef,

@@ -31,7 +31,7 @@ impl Peer {
                     epoch: state.epoch.0,
                     digest: state.digest.to_bytes().to_vec().into(),
                     keys: state.keys,
-                    bytes: state.bytes,
+                    bytes: state.visible_bytes(),
                     collections: state.collections.unwrap_or(0),
                     checkpoint: summary
                         .checkpoints

@@ -89,7 +89,7 @@ impl Region {
     pub(crate) fn usage(&self, namespace: NamespaceId) -> Option<(u64, u64)> {
         let (mode, keys, bytes) = self.peer.cell().with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
-            Some((state.mode, state.keys, state.bytes))
+            Some((state.mode, state.keys, state.visible_bytes()))
         })?;
         if mode == Mode::Strong {
             return Some((keys, bytes));

@@ -5,6 +5,7 @@
 //! | [`strong`] | registers and write-once keys in strong namespaces |
 //! | [`bank`] | transfers in transactions |
 //! | [`collections`] | Redis commands on lists, hashes and sets |
+//! | [`listings`] | Redis jobs that list keys, and `FLUSHDB` |
 //! | [`merging`] | Redis commands that merge in eventual namespaces |
 //! | [`eventual`] | sessions in eventual namespaces |
 //! | [`switched`] | a namespace that switches modes |
@@ -28,6 +29,7 @@ pub mod eventual;
 pub(crate) mod keys;
 pub mod ledger;
 pub(crate) mod library;
+pub(crate) mod listings;
 pub mod merging;
 pub(crate) mod registers;
 pub(crate) mod requests;

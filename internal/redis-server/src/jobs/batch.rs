@@ -12,15 +12,12 @@
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
-use super::limits::{BATCH_CONFLICTS, FENCE_DELAY, JOB_TIME, is_starving};
+use super::limits::{BATCH_CONFLICTS, DIVISIBLE, FENCE_DELAY, JOB_TIME, is_divided, is_starving};
 use super::local::{commit_succeeded, panicked, too_contended};
 use super::storage::{Form, commit_of};
-use super::{Host, Reservation, from_abort, steps};
+use super::{Host, Reservation, from_abort};
 use crate::Redis;
 use crate::store::Snapshot;
-use rdb_proto::kv::TxnResponse;
-use rdb_redis::storage::MAX_COMMIT_BYTES;
-use rdb_request::write::Write;
 
 use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -200,7 +197,7 @@ impl Batch {
         let mut changes = Changes::default();
         changes.may_divide = is_alone
             && self.mode == Mode::Eventual
-            && self.jobs.iter().all(|it| it.work.job.only(steps::COMMANDS).is_some());
+            && self.jobs.iter().all(|it| it.work.job.only(DIVISIBLE).is_some());
         if self.is_starving {
             let left = deadline.saturating_duration_since(Instant::now());
             changes.horizon_ms =
@@ -250,14 +247,14 @@ impl Batch {
         };
         let used_keys = changes.reads.len()
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
-        let is_divided = changes.may_divide && changes.written_bytes() > MAX_COMMIT_BYTES;
+        let is_divided = changes.may_divide && is_divided(&changes);
         let write = commit_of(
             changes,
             if self.mode == Mode::Strong { Form::Strong } else { Form::Merging },
         );
         let commit = (self.epoch, self.redis.store.new_request_id());
         let committed = match is_divided {
-            true => Box::pin(self.commit_in_steps(shard, write, deadline)).await,
+            true => self.redis.store.commit_in_steps(shard, write, self.epoch, deadline).await,
             false => self.redis.store.commit_jobs(shard, write, records, commit, deadline).await,
         };
         self.fence = None;
@@ -272,36 +269,6 @@ impl Batch {
         self.turn = None;
         self.is_starving |= self.claim.is_some() && is_starving(self.conflicts + 1, used_keys);
         self.protect(shard, keys, deadline).await.map(|()| false)
-    }
-
-    /// The job must not run again once a step has been applied.
-    async fn commit_in_steps(
-        &self,
-        shard: &ShardRef,
-        write: Write,
-        deadline: Instant,
-    ) -> Result<TxnResponse, Error> {
-        for (done, step) in tasks::in_place(true, || steps::divide(write)).into_iter().enumerate() {
-            let commit = (self.epoch, self.redis.store.new_request_id());
-            match self
-                .redis
-                .store
-                .commit_jobs(shard, step, vec![JobRecord::default()], commit, deadline)
-                .await
-            {
-                Ok(response) if response.succeeded => {}
-                failed if done == 0 => return failed,
-                failed => {
-                    let why = failed.map_or_else(
-                        |error| error.reason.to_string(),
-                        |_| "its source has changed".to_owned(),
-                    );
-                    let text = format!("this large command has been applied in part ({why})");
-                    return Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown));
-                }
-            }
-        }
-        Ok(TxnResponse { succeeded: true, ..TxnResponse::default() })
     }
 
     /// The records that the commit carries. There are none if no commit is needed.

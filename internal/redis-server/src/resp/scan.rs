@@ -3,22 +3,12 @@
 use super::databases;
 use super::failure::Outcome;
 use super::session::Session;
+use crate::keyspace::Keyspace;
 use bytes::Bytes;
-use rdb_proto::kv::ScanRequest;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
-use rdb_request::write::Write;
 use rdb_runtime::tasks;
-use rdb_types::collection::Kind;
-use rdb_types::key::prefix_end;
-
-const FLUSH_BATCH: u32 = 500;
-
-fn range(namespace: &str, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
-    let (start, end) = (from.max(prefix.clone()), prefix_end(prefix).unwrap_or_default());
-    ScanRequest { namespace: namespace.to_owned(), start, end, limit, ..ScanRequest::default() }
-}
 
 impl Session {
     pub(super) async fn run_on_all_keys(&self, name: &str, args: &[Bytes]) -> Outcome {
@@ -26,9 +16,8 @@ impl Session {
             "scan" => self.scan(Scan::parse(args)?).await,
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
-                let request = range(&self.namespace, &pattern.prefix(), Bytes::new(), 0);
-                let keys = self.list_keys(request, Some(&pattern));
-                Ok(Reply::bulks(keys.await?.into_iter().map(|(key, _)| key)))
+                let keys = self.keyspace(&self.namespace).matching(&pattern).await?;
+                Ok(Reply::bulks(keys.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
                 let keys =
@@ -37,39 +26,14 @@ impl Session {
             }
             _ => {
                 check_flush_options(args)?;
-                self.flush(&self.namespace).await.map(|()| Reply::ok())
+                Ok(self.keyspace(&self.namespace).flush().await.map(|()| Reply::ok())?)
             }
         }
     }
 
-    async fn list_keys(
-        &self,
-        request: ScanRequest,
-        pattern: Option<&Glob>,
-    ) -> Outcome<Vec<(Bytes, Kind)>> {
-        let (redis, context) = (&self.shared.redis, self.context());
-        let deadline = redis.default_deadline();
-        loop {
-            match redis.store.list_keys(&context, request.clone(), pattern, &self.reservation).await
-            {
-                Ok(keys) => return Ok(keys),
-                Err(error) => self.reservation.recover(error, deadline).await?,
-            }
-        }
-    }
-
-    /// Up to `count` keys, and the one after them.
-    async fn page(
-        &self,
-        namespace: &str,
-        prefix: &Bytes,
-        from: Bytes,
-        count: u32,
-    ) -> Outcome<(Vec<(Bytes, Kind)>, Option<Bytes>)> {
-        let request = range(namespace, prefix, from, count + 1);
-        let mut keys = self.list_keys(request, None).await?;
-        let next = if keys.len() > count as usize { keys.pop() } else { None };
-        Ok((keys, next.map(|(key, _)| key)))
+    fn keyspace<'a>(&'a self, namespace: &'a str) -> Keyspace<'a> {
+        let (redis, reservation) = (&*self.shared.redis, &*self.reservation);
+        Keyspace { redis, context: self.context(), namespace, reservation }
     }
 
     async fn scan(&self, scan: Scan) -> Outcome {
@@ -82,7 +46,7 @@ impl Session {
                 .map_or_else(unknown_cursor, Ok)?,
         };
         let (keys, next) =
-            self.page(&self.namespace, &scan.pattern.prefix(), from, scan.count).await?;
+            self.keyspace(&self.namespace).page(&scan.pattern.prefix(), from, scan.count()).await?;
         let cursor = next.map_or(0, |key| {
             let id = rdb_redis::cursors::new_id(&mut tasks::random());
             redis.save_cursor((id, key), scan.cursor, &self.namespace);
@@ -107,24 +71,8 @@ impl Session {
         let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
         for namespace in namespaces {
             self.written.add_all(&namespace);
-            self.flush(&namespace).await?;
+            self.keyspace(&namespace).flush().await?;
         }
         Ok(Reply::ok())
-    }
-
-    async fn flush(&self, namespace: &str) -> Outcome<()> {
-        self.shared.redis.store.clear_large(&self.context(), namespace).await?;
-        let mut next = Some(Bytes::new());
-        while let Some(from) = next {
-            let keys;
-            (keys, next) = self.page(namespace, &Bytes::new(), from, FLUSH_BATCH).await?;
-            let deletes = keys.into_iter().map(|(key, _)| Write::Delete(key)).collect();
-            for result in
-                self.shared.redis.store.write_all(&self.context(), namespace, deletes).await
-            {
-                result?;
-            }
-        }
-        Ok(())
     }
 }

@@ -211,6 +211,15 @@ impl Replica for MapStore {
         }
         ready(self.apply(write, jobs))
     }
+    fn commit_in_steps<'a>(
+        &'a self,
+        _: &'a ShardRef,
+        _: Write,
+        _: u64,
+        _: Instant,
+    ) -> Pending<'a, TxnResponse> {
+        unreachable!()
+    }
     fn flush_writes<'a>(
         &'a self,
         _: &'a ShardRef,

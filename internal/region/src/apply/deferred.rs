@@ -1,7 +1,7 @@
 //! Stores, commits and places [deferred rows](crate::deferred).
 
 use super::{Applier, unknown_to_this_build};
-use crate::deferred::{self, Deferred, is_committed};
+use crate::deferred::{self, Deferred, is_committed, put_bytes};
 use crate::layout;
 use crate::txn::Commit;
 use bytes::Bytes;
@@ -59,6 +59,7 @@ impl Applier<'_> {
             self.batch.put(Family::Expiry, &key, &stored);
             self.fresh_chunks.insert(key, Some(stored.into()));
             rows.chunks += 1;
+            rows.bytes += put_bytes(&op.key, &chunk.rows);
         }
         self.save_deferred(
             namespace,
@@ -186,6 +187,7 @@ impl Applier<'_> {
                 after.start =
                     Bytes::copy_from_slice(&last.subkey[..last.subkey.len().min(START_BYTES)]);
             }
+            after.bytes = after.bytes.saturating_sub(put_bytes(owner, &rows));
             for row in rows {
                 budget = budget.saturating_sub(1 + row.encoded_len() / BYTES_PER_UNIT);
                 let key = GlobalKey::new(namespace, &row_key(owner, &row.subkey));

@@ -27,7 +27,7 @@ impl KeyService {
             && tables.require_wire_minor(WIRE_MINOR_LARGE_COMMITS, "").is_ok()
     }
 
-    /// Defers the rows of some commits of any size. For the simulator, which also needs repeatable request ids then, because
+    /// Treats some small commits and flushes as large. For the simulator, which also needs repeatable request ids then, because
     /// they name the uploads.
     pub fn defer_rows_eagerly(&self, first_request: u64) {
         self.next_request.store(first_request, Relaxed);
@@ -73,7 +73,8 @@ impl KeyService {
         if !self.has_large_commits() || !caller.may(&Operation::Delete.on(namespace)) {
             return Ok(());
         }
-        let most_keys = self.config.load().limits.watch_history;
+        let is_eager = self.defers_eagerly.load(Relaxed);
+        let most_keys = if is_eager { 4 } else { self.config.load().limits.watch_history };
         let shards = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
         let large = shards
             .into_iter()

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, collection_write::Row, write_op::Kind};
+use rdb_region::deferred::put_bytes;
 use rdb_region::txn::{Entries, Records};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::retry::Policy;
@@ -351,14 +352,8 @@ fn copies_of(rows: &[Row]) -> u64 {
 
 /// The size of the rows that a write stores.
 fn row_bytes(write: &WriteOp) -> u64 {
-    let mut bytes = 0;
-    for collection in write.collections().unwrap_or_default() {
-        let prefix = row_key(&collection.key, &[]).len();
-        let rows = collection.rows.iter();
-        let sizes = rows.filter_map(|it| Some(prefix + it.subkey.len() + it.value.as_ref()?.len()));
-        bytes += copies_of(&collection.rows) * sizes.sum::<usize>() as u64;
-    }
-    bytes
+    let collections = write.collections().unwrap_or_default().into_iter();
+    collections.map(|it| copies_of(&it.rows) * put_bytes(&it.key, &it.rows)).sum()
 }
 
 /// A lower bound on the keys that a write of collections deletes, and on the bytes of those keys and of the rows that it

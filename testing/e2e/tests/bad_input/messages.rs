@@ -1,6 +1,6 @@
 //! Oversized, malformed and wrong-version messages, alone and in batches.
 
-use crate::bad_input::{MIB, assert_serves, one, put_request};
+use crate::bad_input::{MIB, assert_invalid, assert_serves, one, put_request};
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_e2e::calls::{CallError, Plain, channel, refused};
 use rdb_e2e::cluster::Cluster;
@@ -73,6 +73,19 @@ fn framed(message: &[u8]) -> Bytes {
     frame.put_u32(message.len() as u32);
     frame.put_slice(message);
     frame.freeze()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_limits_are_12_mib_for_a_value_and_16_mib_for_a_message() {
+    let cluster = Cluster::start(1, &[]).await;
+    let store = Plain::on(&cluster, 0).await;
+    let put =
+        |bytes| store.put_as(kv::PutRequest { value: vec![1; bytes].into(), ..put_request() });
+    put(12 * MIB).await.unwrap();
+    assert_invalid(put(12 * MIB + 1).await, "value", "not_applied");
+    let rejection = refused(put(16 * MIB).await);
+    assert!(rejection.message.contains("max_request"), "{rejection:?}");
+    assert_serves(&cluster, "a message over the default limit").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

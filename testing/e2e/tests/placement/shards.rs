@@ -470,3 +470,29 @@ async fn a_scan_continues_into_a_shard_with_a_lower_epoch() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_del_and_a_large_flush_reach_every_shard_through_any_store() {
+    let mut cluster = prepare(4, &["--request-timeout", "1m"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    create(&client, "cache", Mode::Strong, 3).await;
+    split(&client, "cache", "{b}").await;
+    let large = regions(&client, "cache", 2).await.remove(0);
+    let mut redis = select(ports[outsider(&cluster, &large) as usize - 1].addr(), "cache").await;
+    for (group, keys) in [("a", 14_000), ("b", 2000)] {
+        assert_eq!(redis.run_with("MSET", 0..keys, |at| format!("{{{group}}}{at} v")).await, "+OK");
+    }
+    assert_eq!(
+        redis.run_with("DEL missing", 0..1500, |at| format!("{{a}}{at} {{b}}{at}")).await,
+        ":3000"
+    );
+    let steps = [
+        ("DBSIZE", ":13000"),
+        ("FLUSHDB", "+OK"),
+        ("SET {a}7 new", "+OK"),
+        ("KEYS *", r#"["{a}7"]"#),
+    ];
+    redis.expect(&steps).await;
+}

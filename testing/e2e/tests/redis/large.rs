@@ -3,8 +3,9 @@
 use super::Redis;
 use futures::future::join_all;
 use rdb_e2e::cluster::{DATA, START};
-use rdb_e2e::resp::encode;
+use rdb_e2e::resp::{Resp, encode};
 use rdb_e2e::wait::eventually;
+use rdb_proto::raft::SetQuota;
 use rdb_testkit::wait::ensure;
 
 /// Other tests share the machine.
@@ -142,4 +143,76 @@ async fn many_clients_read_a_large_hash_in_order() {
     ])
     .await;
     assert!(resp.run("HGETALL h").await == format!("%[{pairs}]"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_admits_a_large_write_whole_or_not_at_all_in_both_modes() {
+    let (redis, value) = (Redis::start(1, &TIMEOUTS).await, "x".repeat(1000));
+    let client = redis.cluster.client();
+    client.set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
+    for namespace in ["default", "cart"] {
+        let mut resp = redis.select(0, namespace).await;
+        for first in [0, 10_000] {
+            resp.run_with("HSET a", first..first + 10_000, |at| format!("{at} {value}")).await;
+        }
+        let quota = SetQuota {
+            namespace: namespace.to_owned(),
+            max_bytes: Some(50_000_000),
+            ..Default::default()
+        };
+        client.set_quota(quota).await.unwrap();
+        resp.expect(&[
+            ("HSET c kept v", ":1"),
+            ("COPY a b", ":1"),
+            ("COPY a c REPLACE", "-QUOTAEXCEEDED"),
+            ("HKEYS c", r#"["kept"]"#),
+            ("RENAME a c", "+OK"),
+            ("HLEN c", ":20000"),
+            ("EXISTS a", ":0"),
+        ])
+        .await;
+    }
+}
+
+async fn fill(resp: &mut Resp, command: &str, count: usize, element: impl Fn(usize) -> String) {
+    for first in (0..count).step_by(10_000) {
+        let reply = resp.run_with(command, first..first + 10_000, &element).await;
+        assert!(reply.starts_with(':'), "{reply}");
+    }
+}
+
+/// Runs `commands` on a store with the caches that a limit of 1 GiB gives. Its other budgets are at least as large.
+async fn assert_fits_in_1_gib(database: &str, commands: impl AsyncFnOnce(&Redis, &mut Resp)) {
+    let redis = Redis::start(1, &[&TIMEOUTS[..], &["--memory", "256MiB"]].concat()).await;
+    redis.cluster.client().set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
+    let mut resp = redis.select(0, database).await;
+    commands(&redis, &mut resp).await;
+    let info = resp.run("INFO memory").await;
+    let (_, peak) = info.split_once("used_memory_peak:").unwrap();
+    let peak: u64 = peak.split(|it: char| !it.is_ascii_digit()).next().unwrap().parse().unwrap();
+    assert!(peak < 900 << 20, "{} MiB", peak >> 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_eventual_removal_of_250_000_short_members_fits_in_1_gib() {
+    assert_fits_in_1_gib("1", async |_, resp| {
+        fill(resp, "ZADD z", 260_000, |at| format!("{at} {at}")).await;
+        resp.expect(&[("ZREMRANGEBYSCORE z 1 250000", ":250000"), ("ZCARD z", ":10000")]).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sixteen_replies_of_500_000_fields_fit_in_1_gib() {
+    assert_fits_in_1_gib("0", async |redis, resp| {
+        fill(resp, "HSET h", 500_000, |at| format!("{at:010} {at:010}")).await;
+        let read = async |_| {
+            let mut resp = redis.connect(0).await;
+            resp.write(b"HGETALL h\r\nPING\r\n").await;
+            resp.skip("*1000000\r\n".len() + 1_000_000 * "$10\r\n0123456789\r\n".len()).await;
+            assert_eq!(resp.reply().await, "+PONG");
+        };
+        join_all((0..16).map(read)).await;
+    })
+    .await;
 }

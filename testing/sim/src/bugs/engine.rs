@@ -1,6 +1,7 @@
 //! Storage engine wrapper that violates the engine's guarantees.
 
 use super::Bug;
+use crate::workload::listings::KEY_PREFIX;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_storage::{
@@ -17,6 +18,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const DROP_ONE_IN: u64 = 300;
 
 type RowCache = Arc<Mutex<BTreeMap<Vec<u8>, Bytes>>>;
+/// The last snapshot in which a job has listed keys.
+type LastListed = Arc<Mutex<Option<Arc<dyn View>>>>;
+
+fn is_listing(family: Family, range: &KeyRange) -> bool {
+    let start = range.start.get(PREFIX_BYTES..).filter(|_| family == Family::Data);
+    start.is_some_and(|it| it.starts_with(KEY_PREFIX.as_bytes()))
+}
 
 /// Wraps a store's engine for the lifetime of one process.
 pub(super) struct FaultyEngine {
@@ -28,6 +36,7 @@ pub(super) struct FaultyEngine {
     votes: Mutex<BTreeMap<Bytes, Bytes>>,
     records: AtomicU64,
     cache: RowCache,
+    last_listed: LastListed,
 }
 
 impl FaultyEngine {
@@ -45,6 +54,7 @@ impl FaultyEngine {
             votes: Mutex::default(),
             records: AtomicU64::new(0),
             cache: RowCache::default(),
+            last_listed: LastListed::default(),
         }
     }
 
@@ -89,6 +99,11 @@ impl View for FaultyEngine {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        if let Some(snapshot) =
+            self.last_listed.lock().as_ref().filter(|_| is_listing(family, range))
+        {
+            return Box::new(Vec::from_iter(snapshot.scan(family, range, reverse)).into_iter());
+        }
         let (all, bug) = (self.real.scan(family, range, reverse), self.bug);
         if bug != Bug::BeginForgottenAtRestart {
             return all;
@@ -154,8 +169,10 @@ impl Engine for FaultyEngine {
             | Bug::SnapshotIncomplete
             | Bug::IndexMissesRow
             | Bug::DeferredRowsUnread
+            | Bug::OverlapUnchecked
             | Bug::StaleCachedRow => {
-                Arc::new(IncompleteSnapshot { bug: self.bug, complete, cache: self.cache.clone() })
+                let (cache, last_listed) = (self.cache.clone(), self.last_listed.clone());
+                Arc::new(IncompleteSnapshot { bug: self.bug, complete, cache, last_listed })
             }
             _ => complete,
         }
@@ -171,6 +188,7 @@ struct IncompleteSnapshot {
     bug: Bug,
     complete: Arc<dyn View>,
     cache: RowCache,
+    last_listed: LastListed,
 }
 
 impl View for IncompleteSnapshot {
@@ -188,6 +206,9 @@ impl View for IncompleteSnapshot {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        if self.bug == Bug::OverlapUnchecked && is_listing(family, range) {
+            *self.last_listed.lock() = Some(self.complete.clone());
+        }
         let all = self.complete.scan(family, range, reverse);
         match (self.bug, family) {
             (Bug::RequestIdsNotInSnapshot, Family::RequestIds)

@@ -133,6 +133,8 @@ pub enum Bug {
     DeferredRowsUnread,
     /// A snapshot takes a row from a cache that has missed later writes.
     StaleCachedRow,
+    /// A commit checks its listing against a batch's snapshot, and so overlooks the batches that overlap with it.
+    OverlapUnchecked,
     /// A sweep ends without removing its rows.
     SweepSkipsRows,
     /// An increment replicates as a put of its result.

@@ -9,6 +9,7 @@ use crate::workload::collections::{self, Collections, WORK};
 use crate::workload::eventual::{self, Eventual};
 use crate::workload::keys::{self, KEYED, Keys, WATCHED};
 use crate::workload::library::{self, Library};
+use crate::workload::listings::Listings;
 use crate::workload::merging::{self, MERGED, Merging};
 use crate::workload::restores::Restores;
 use crate::workload::strong::{self, SteadyWrites, Strong};
@@ -72,6 +73,9 @@ impl World {
                 .zip(self.histories.iter().cycle())
         {
             tasks.spawn(client.run(Collections::new(history.clone())));
+        }
+        for client in clients(Feature::Collections, &chain::PROFILE, 1, 6) {
+            tasks.spawn_local(client.run(Listings::new(self.counts.clone())));
         }
         let count = self.merging.len() as u64;
         for (client, history) in clients(Feature::Merging, &merging::PROFILE, 5 * count, 80 * count)

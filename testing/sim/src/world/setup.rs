@@ -14,6 +14,7 @@ use crate::workload::chain::CHAIN;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
 use crate::workload::keys::{CART, FEED, FLAGS, LEASES, MIXED, QUIET};
+use crate::workload::listings::LISTED;
 use crate::workload::merging::{self, MERGED};
 use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use crate::workload::restores::RESTORED;
@@ -36,7 +37,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 18] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 19] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -50,6 +51,7 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 18] = [
     (LEASES, Strong, &[Feature::Keys]),
     (QUIET, Strong, &[Feature::Keys]),
     (WORK, Strong, &[Feature::Collections]),
+    (LISTED, Strong, &[Feature::Collections]),
     (MERGED, Eventual, &[Feature::Merging]),
     (QUEUES, Strong, &[Feature::Waiters]),
     (CHAIN[0], Strong, &[Feature::Backups]),
