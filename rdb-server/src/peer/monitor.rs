@@ -11,7 +11,7 @@ use rdb_raft::{LogRetention, RaftStatus};
 use rdb_region::expiring;
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::error::Ending;
-use rdb_types::StoreId;
+use rdb_types::{NamespaceId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -26,6 +26,19 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Peer {
+    /// Whether the next tick will place or remove rows of a strong namespace. A sweep is due just after the region's time.
+    pub(crate) fn has_due_work(&self, namespace: NamespaceId) -> bool {
+        let (now_ms, is_placing) = self.cell.with(|it| {
+            let mut deferred =
+                it.namespaces.get(&namespace).into_iter().flat_map(|it| &it.deferred);
+            (it.last_timestamp.unix_ms(), deferred.any(rdb_region::deferred::is_committed))
+        });
+        let only = |from| (from <= namespace).then_some(namespace);
+        let mut first = expiring::earliest_per_namespace(self.engine.as_ref(), self.home(), only);
+        is_placing
+            || matches!(first.next(), Some(Ok((id, at_ms))) if id == namespace && at_ms <= now_ms + 1)
+    }
+
     /// The earliest Unix expiry time in the strong namespaces. Committed deferred rows are due at once.
     fn next_expiry_ms(&self) -> Option<u64> {
         let first_owned =

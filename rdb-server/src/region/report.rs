@@ -98,6 +98,14 @@ impl Region {
         Some((state.keys, state.bytes))
     }
 
+    /// Whether removed or replaced elements may still count in the namespace's [usage](Region::usage).
+    pub(crate) fn may_shrink(&self, namespace: NamespaceId) -> bool {
+        match self.mode(namespace) {
+            Some(Mode::Strong) => self.peer.has_due_work(namespace),
+            _ => self.peer.eventual().state(namespace).unswept_rows > 0,
+        }
+    }
+
     /// Whether another replica's report shows eventual writes that this replica has not received.
     pub(crate) fn lacks_writes_of(&self, report: &NamespaceReport) -> bool {
         let namespace = NamespaceId(report.namespace_id);

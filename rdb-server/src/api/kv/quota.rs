@@ -7,6 +7,7 @@
 //! A sharded namespace is checked on the store that receives a request, against sizes that are up to a few seconds old.
 //!
 //! The elements of a collection count as bytes, and the collection as one key. A write of collections is offset by what it removes.
+//! Removed elements count until they are swept, so a put that does not fit waits for that, for up to half of its time.
 //!
 //! Invariant: a size quota rejects only a put that would make the namespace larger. The exception is a write of
 //! collections through a store without a replica of its shard, which is not offset.
@@ -40,6 +41,9 @@ const EXACT_CHECK_MARGIN: u64 = 32;
 
 /// The interval at which a put that waits for pending ones is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The same for a put that waits for removed elements to be swept.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The age at which the size of a sharded namespace is asked for again, and how long a write waits for that.
 const SIZE_INTERVAL: Duration = Duration::from_secs(1);
@@ -153,6 +157,11 @@ impl KeyService {
         sizes.map(Size::from).fold([0; 2], plus)
     }
 
+    fn may_shrink(&self, row: &NamespaceRow) -> bool {
+        let mut regions = self.regions.of_namespace(row).into_iter().flatten();
+        row.shard.is_none() && regions.any(|region| region.may_shrink(NamespaceId(row.id)))
+    }
+
     /// Asks the regions of a sharded namespace for their sizes, unless that was done lately.
     pub(super) async fn refresh_size(&self, root: &NamespaceRow) {
         let (now, finished) = {
@@ -245,6 +254,8 @@ impl KeyService {
             Box::pin(self.refresh_size(row)).await;
         }
         let stored = || self.counted_size(row);
+        let sweeps_until =
+            policy.deadline - policy.deadline.saturating_duration_since(Instant::now()) / 2;
         loop {
             let as_new = |(at, put): &(usize, PlannedPut)| {
                 (*at, [1, (put.key.len() + put.value_bytes) as u64])
@@ -259,6 +270,9 @@ impl KeyService {
             let used_before = stored();
             let upper_bound = plus(used_before, minus(admitted, finished));
             let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
+            let may_shrink = upper_bound[1] + total[1] > limit[1]
+                && Instant::now() + SWEEP_INTERVAL < sweeps_until
+                && self.may_shrink(row);
             if (0..2).any(|at| upper_bound[at] + EXACT_CHECK_MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
                 let reads = puts
@@ -302,8 +316,9 @@ impl KeyService {
                 let (size, rejected) = admit_in_order(&growth, plus(used, pending), limit);
                 // What was stored after the reads may be these very keys, so it must not decide a rejection either.
                 let lower_bound = [0, 1].map(|at| used[at].min(used_before[at]));
+                let awaits_sweep = may_shrink && rejected.values().any(|limit| *limit == 1);
                 if rejected.is_empty()
-                    || rejected == admit_in_order(&growth, lower_bound, limit).1
+                    || (rejected == admit_in_order(&growth, lower_bound, limit).1 && !awaits_sweep)
                     || Instant::now() + RECHECK_INTERVAL >= policy.deadline
                 {
                     for (at, limit_index) in rejected {
@@ -315,7 +330,7 @@ impl KeyService {
                     return Some(Reservation { quotas: &self.quotas, namespace: row.id, size });
                 }
             }
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            tokio::time::sleep(if may_shrink { SWEEP_INTERVAL } else { RECHECK_INTERVAL }).await;
         }
     }
 }

@@ -63,7 +63,8 @@ impl KeyService {
                 Ok(_) => "its source has changed".to_owned(),
                 Err(error) => error.reason.to_string(),
             };
-            let text = format!("this large command has been applied in part ({why})");
+            let text =
+                format!("a large command stopped between two of its steps ({why}): check its keys");
             return Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown));
         }
         Ok(TxnResponse { succeeded: true, ..TxnResponse::default() })

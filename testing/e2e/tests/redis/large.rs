@@ -167,6 +167,8 @@ async fn a_quota_admits_a_large_write_whole_or_not_at_all_in_both_modes() {
             ("COPY a c REPLACE", "-QUOTAEXCEEDED"),
             ("HKEYS c", r#"["kept"]"#),
             ("RENAME a c", "+OK"),
+            // The old elements still count.
+            ("SET unrelated v", "+OK"),
             ("HLEN c", ":20000"),
             ("EXISTS a", ":0"),
         ])
