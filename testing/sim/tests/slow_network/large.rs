@@ -35,9 +35,10 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
     for field in 0..FIELDS {
         cluster.redis(0, &format!("HSET from {field} {}", "x".repeat(900_000))).await.unwrap();
     }
+    cluster.until_lengths("from", FIELDS).await;
     cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
     let is_halfway = async {
-        while cluster.redis(1, "HEXISTS to 12").await != Ok(1_usize.into()) {
+        while !matches!(cluster.redis(0, "HLEN to").await, Ok(Reply::Integer(5..))) {
             sleep(Duration::from_millis(1)).await;
         }
     };
