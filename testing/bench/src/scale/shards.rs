@@ -101,17 +101,18 @@ fn key_of(number: u64) -> String {
 pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
     let region_bytes = (args.keys * RECORD_BYTES / FULL_REGIONS).max(1024);
     let server = args.server.clone().with_arg(format!("--region-size={region_bytes}"));
+    let server = server.with_arg("--slowlog-threshold=1s".to_owned());
     let stores = Stores::start(&server, 2 * ZONES).await?;
     stores.create_sharded(Mode::Strong).await?;
     let (began, client, written) = (Instant::now(), &stores.client, Cell::new(0));
-    let slowest = Cell::new(std::time::Duration::ZERO);
+    let (slowest, slow_writes) = (Cell::new(std::time::Duration::ZERO), Cell::new(0));
     let put = async |number: u64| {
         let sent = Instant::now();
         let options = PutOptions { timeout: Some(super::TIMEOUT), ..PutOptions::default() };
-        client
-            .put(NAME, key_of(number), format!("{number:016}"), options)
-            .await
-            .map(|_| slowest.set(slowest.get().max(sent.elapsed())))
+        client.put(NAME, key_of(number), format!("{number:016}"), options).await.map(|_| {
+            slowest.set(slowest.get().max(sent.elapsed()));
+            slow_writes.update(|count| count + u64::from(sent.elapsed().as_secs() >= 1));
+        })
     };
     let load = stream::iter(0..args.keys).map(put).buffer_unordered(LOADERS).map_err(Error::from);
     let load = load.try_for_each(|_| {
@@ -136,9 +137,10 @@ pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
     };
     tokio::try_join!(load, switches)?;
     println!(
-        "loaded {} keys in {} s; the slowest write took {} ms",
+        "loaded {} keys in {} s; {} writes took over 1 s, and the slowest {} ms",
         args.keys,
         began.elapsed().as_secs(),
+        slow_writes.get(),
         slowest.get().as_millis()
     );
     report_stalls(&stores).await?;
@@ -157,6 +159,12 @@ async fn report_stalls(stores: &Stores) -> Result<(), Error> {
         stalled_s = stalled_s.max(stalls.map(|it| it.number).sum());
     }
     println!("RocksDB stalled the writes of one store for up to {stalled_s:.1} s in all");
+    let logs = stores.client.slow_requests(None).await?;
+    for slowest in logs.iter().filter_map(|it| it.requests.iter().max_by_key(|it| it.duration_us)) {
+        let phases =
+            slowest.phases.iter().map(|it| format!("{} {} ms", it.name, it.duration_us / 1000));
+        println!("a store's slowest {}: {}", slowest.operation, Vec::from_iter(phases).join(", "));
+    }
     Ok(())
 }
 
