@@ -130,7 +130,7 @@ impl<'a> Db<'a> {
         match self.max_commit_bytes() {
             limit if bytes <= limit => Ok(()),
             limit => Err(Abort::Rejected(format!(
-                "the command or transaction writes more than {} MiB: split it",
+                "the command or transaction writes more than {} MiB: split it, or send a large RENAME, COPY or ZREMRANGEBY* by itself",
                 limit >> 20
             ))),
         }

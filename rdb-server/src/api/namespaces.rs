@@ -173,7 +173,7 @@ impl NamespaceService {
             let tables = self.namespaces.refresh(deadline).await?;
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
             let rows = Vec::from_iter(rows);
-            Ok(self.describe_all(&rows).await)
+            Ok(self.describe_all(&rows).await.0)
         };
         let (caller, mut namespaces) =
             self.gate.run_as(context, Operation::ListNamespaces, work).await?;
@@ -232,10 +232,21 @@ impl NamespaceService {
 
     /// A namespace as this store's replicas have it, or else as those of other stores do.
     pub(super) async fn describe_anywhere(&self, row: &NamespaceRow) -> raft::Namespace {
-        self.describe_all(&[row]).await.pop().unwrap_or_default()
+        self.describe_all(&[row]).await.0.pop().unwrap_or_default()
     }
 
-    async fn describe_all(&self, rows: &[&NamespaceRow]) -> Vec<raft::Namespace> {
+    /// The keys and bytes of a sharded namespace, and whether they may still include removed elements.
+    pub(super) async fn sharded_size(&self, root: &NamespaceRow) -> ([u64; 2], bool) {
+        let (described, reports) = self.describe_all(&[root]).await;
+        let may_shrink = reports.iter().flat_map(|it| &it.namespaces).any(|it| it.may_shrink);
+        ([described[0].keys, described[0].bytes], may_shrink)
+    }
+
+    /// Also returns the reports that it had to ask for.
+    async fn describe_all(
+        &self,
+        rows: &[&NamespaceRow],
+    ) -> (Vec<raft::Namespace>, Vec<raft::RegionReport>) {
         let tables = self.namespaces.tables();
         let (mut described, mut remote) = (Vec::new(), BTreeSet::new());
         for row in rows {
@@ -274,7 +285,7 @@ impl NamespaceService {
             let missing = tables.shards_of(row).filter(|it| !newest.contains_key(&(row.id, it.id)));
             local.missing_regions = missing.count() as u32;
         }
-        described
+        (described, reports)
     }
 
     /// Whether any region of this store is in the middle of restoring the namespace.

@@ -19,6 +19,12 @@ impl Peer {
     /// Builds this replica's status report.
     pub fn report(&self) -> raft::RegionReport {
         let position = self.position();
+        // A shard is alone in its region. This precedes reading its size, because a sweep may end in between.
+        let shard = self.cell.with(|it| {
+            let (id, state) = it.namespaces.first_key_value()?;
+            state.shard.as_ref().map(|_| *id)
+        });
+        let may_shrink = shard.is_some_and(|id| self.may_shrink(id));
         let strong = convert::mode_to_wire(Mode::Strong);
         let mut namespaces: Vec<raft::NamespaceReport> = self.cell.with(|summary| {
             summary
@@ -83,6 +89,7 @@ impl Peer {
                 report.closed =
                     self.cell.with(|it| it.namespaces.get(&id)?.closed.as_deref().cloned());
                 report.is_ready_to_split = self.cell.staging().is_ready();
+                report.may_shrink = may_shrink;
             }
         }
         let members = self.cell.with(Summary::members);
@@ -150,6 +157,14 @@ impl Peer {
                 }
             })
             .collect()
+    }
+
+    /// Whether removed or replaced elements may still count in a namespace's size.
+    pub(crate) fn may_shrink(&self, namespace: NamespaceId) -> bool {
+        match self.namespace(namespace) {
+            Some((Mode::Strong, _)) => self.has_due_work(namespace),
+            _ => self.eventual.state(namespace).unswept_rows > 0,
+        }
     }
 
     /// A namespace's mode and epoch on this replica.

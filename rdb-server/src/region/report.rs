@@ -100,10 +100,7 @@ impl Region {
 
     /// Whether removed or replaced elements may still count in the namespace's [usage](Region::usage).
     pub(crate) fn may_shrink(&self, namespace: NamespaceId) -> bool {
-        match self.mode(namespace) {
-            Some(Mode::Strong) => self.peer.has_due_work(namespace),
-            _ => self.peer.eventual().state(namespace).unswept_rows > 0,
-        }
+        self.peer.may_shrink(namespace)
     }
 
     /// Whether another replica's report shows eventual writes that this replica has not received.

@@ -27,6 +27,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
 use rdb_request::claims::{Claim, Scope};
+use rdb_request::retry::timed_out;
 use rdb_request::shard::ShardRef;
 
 use rdb_runtime::error::{Error, Outcome};
@@ -254,7 +255,13 @@ impl Batch {
         );
         let commit = (self.epoch, self.redis.store.new_request_id());
         let committed = match is_divided {
-            true => self.redis.store.commit_in_steps(shard, write, self.epoch, deadline).await,
+            true => {
+                // The task finishes the steps even if the client has gone or timed out.
+                let (store, shard, epoch) = (self.redis.store.clone(), shard.clone(), self.epoch);
+                let steps =
+                    async move { store.commit_in_steps(&shard, write, epoch, deadline).await };
+                self.redis.tasks.spawn(steps).await.unwrap_or_else(|_| Err(timed_out()))
+            }
             false => self.redis.store.commit_jobs(shard, write, records, commit, deadline).await,
         };
         self.fence = None;

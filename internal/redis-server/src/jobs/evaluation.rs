@@ -1,6 +1,6 @@
 //! Evaluates the jobs of a batch in order, each after a savepoint and with its own caller's grants.
 
-use super::executor::{Work, failed, moved};
+use super::executor::{Work, failed, moved, outgrown};
 use super::job::{self, Setting, too_late};
 use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
@@ -67,7 +67,7 @@ impl Evaluation {
                 }
                 true => Verdict::Failed(error),
                 false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
-                false => Verdict::Final(moved(Placement::Alone, 0)),
+                false => Verdict::Final(outgrown(Placement::Alone, 0)),
             });
             if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
                 result_bytes += result.encoded_len();
@@ -118,7 +118,7 @@ impl Evaluation {
         if !is_behind_others {
             self.changes.roll_back();
         }
-        Ok(Verdict::Final(moved(placement_for(result_bytes, written), result_bytes)))
+        Ok(Verdict::Final(outgrown(placement_for(result_bytes, written), result_bytes)))
     }
 
     fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {

@@ -100,7 +100,14 @@ pub(super) fn failed(error: &Error) -> Answer {
 }
 
 pub(super) fn moved(placement: Placement, result_bytes: usize) -> Answer {
-    Answer::Moved(Moved { placement: placement.into(), result_bytes: result_bytes as u64 })
+    let (placement, result_bytes) = (placement.into(), result_bytes as u64);
+    Answer::Moved(Moved { placement, result_bytes, is_large: false })
+}
+
+/// Like [`moved`], for a job whose own evaluation did not fit.
+pub(super) fn outgrown(placement: Placement, result_bytes: usize) -> Answer {
+    let (is_large, result_bytes) = (placement >= Placement::Alone, result_bytes as u64);
+    Answer::Moved(Moved { placement: placement.into(), result_bytes, is_large })
 }
 
 fn outcome_of((answer, phases): (Answer, Phases)) -> JobOutcome {

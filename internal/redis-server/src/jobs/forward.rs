@@ -6,7 +6,7 @@
 //!
 //! Invariant: every attempt has the same id, and a job is reported as not applied only if no attempt can have been.
 
-use super::limits::{MAX_JOB_BYTES, SHARED_BYTES};
+use super::limits::{LARGE_JOB_TIMEOUTS, MAX_JOB_BYTES, SHARED_BYTES};
 use super::{Client, Done, Job};
 use crate::Redis;
 use crate::store::Support;
@@ -17,6 +17,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
 use rdb_request::access::Principal;
+use rdb_request::context::Caller;
 use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
 use rdb_request::retry::Backoff;
@@ -43,6 +44,8 @@ pub(super) struct LeaderForm {
     key: Bytes,
     turn_in: Option<ShardRef>,
     is_bound_to_shard: bool,
+    /// Added to the client's deadline, once the job has turned out to be large.
+    extra_time: Duration,
 }
 
 /// Whether the command gives the same reply on any store.
@@ -98,6 +101,7 @@ impl LeaderForm {
             key: job.first_key().unwrap_or_default(),
             turn_in: job.turn_in.clone(),
             is_bound_to_shard: job.is_optional && !client.shard.is_whole(),
+            extra_time: Duration::ZERO,
         })
     }
 
@@ -175,9 +179,8 @@ impl Redis {
             }
             None => {
                 let mut client = client.clone();
-                if job.waiter != 0 {
-                    client.context.deadline = None;
-                }
+                let deadline = client.context.deadline.filter(|_| job.waiter == 0);
+                client.context.deadline = deadline.map(|it| it + form.extra_time);
                 let sent_as = form.job.is_resent.then_some(form.job.id);
                 Box::pin(self.run_alone(&client, job, sent_as)).await
             }
@@ -229,6 +232,13 @@ impl Redis {
                 }
                 Ok(Answer::Moved(moved)) if moved.placement() > form.job.placement() => {
                     form.job.placement = moved.placement;
+                    // Other callers choose their own deadline.
+                    if moved.is_large && form.extra_time.is_zero() && context.caller == Caller::Resp
+                    {
+                        form.extra_time =
+                            (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
+                        deadline += form.extra_time;
+                    }
                     if let Err(error) = reservation.cover(moved.result_bytes as usize) {
                         Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     }
@@ -293,24 +303,28 @@ impl Redis {
         }
     }
 
-    /// Counts a job as a local one is counted: a `Get`, and a `Txn` if it writes.
+    /// Counts a job as a local one is counted: a `Get`, and a `Txn` if it writes. The `Txn` then gets all of its time.
     pub(super) fn count_job(
         &self,
         namespace: &str,
         started: Instant,
         result: &Result<Done, Error>,
     ) {
-        let count = |kind, error| self.store.count_request(kind, namespace, started, error);
+        let count = |kind, since, error| self.store.count_request(kind, namespace, since, error);
         match result {
             Ok(done) => {
-                count(Operation::Get, None);
+                count(
+                    Operation::Get,
+                    if done.has_written { Instant::now() } else { started },
+                    None,
+                );
                 if done.has_written {
-                    count(Operation::Txn, None);
+                    count(Operation::Txn, started, None);
                     // It has been applied, so an exceeded rate affects only the next job.
                     let _ = self.store.check_rate(namespace);
                 }
             }
-            Err(error) => count(Operation::Txn, Some(error)),
+            Err(error) => count(Operation::Txn, started, Some(error)),
         }
     }
 }

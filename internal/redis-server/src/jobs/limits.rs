@@ -24,6 +24,8 @@ const BATCH_KEYS: usize = 4096;
 const BATCH_TIME: Duration = Duration::from_millis(25);
 /// A job that takes longer than this runs alone.
 pub(super) const JOB_TIME: Duration = Duration::from_millis(50);
+/// A Redis client's job that is too large for a batch has this many request timeouts.
+pub(super) const LARGE_JOB_TIMEOUTS: u32 = 6;
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
 

@@ -52,6 +52,7 @@ fn describe(error: &Error) -> String {
         _ if error.is_unknown() => {
             // The message is that of the last attempt.
             let error = error.to_string().replace("; the write was not applied", "");
+            let error = error.replace("; nothing was applied", "");
             format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
         }
         _ if is_contended(error) => format!("TRYAGAIN {text}"),
@@ -75,7 +76,7 @@ fn describe(error: &Error) -> String {
                     "WRONGMODE writes to lists and streams, pops and blocking commands need a strong namespace, and {remedy}"
                 ),
                 false => format!(
-                    "WRONGMODE increments, conditional and read-modify-write commands need a strong namespace, and {remedy}. To allow them with no coordination between stores, run `flaredb ns update {name} --atomics local`"
+                    "WRONGMODE increments, conditional and read-modify-write commands need a strong namespace, and {remedy}. To allow them with no coordination between stores, run `flaredb ns update {name} --atomics local`. A script that only reads can use EVAL_RO"
                 ),
             }
         }

@@ -71,6 +71,8 @@ struct Usage {
     finished: Size,
     /// In a sharded namespace: the size that its regions last reported, `finished` before that, and when they were asked.
     reported: Option<(Size, Size, Instant)>,
+    /// Whether the reported size may include removed elements.
+    may_shrink: bool,
 }
 
 fn plus(one: Size, other: Size) -> Size {
@@ -158,8 +160,11 @@ impl KeyService {
     }
 
     fn may_shrink(&self, row: &NamespaceRow) -> bool {
+        if row.shard.is_some() {
+            return self.quotas.0.lock().get(&row.id).is_some_and(|it| it.may_shrink);
+        }
         let mut regions = self.regions.of_namespace(row).into_iter().flatten();
-        row.shard.is_none() && regions.any(|region| region.may_shrink(NamespaceId(row.id)))
+        regions.any(|region| region.may_shrink(NamespaceId(row.id)))
     }
 
     /// Asks the regions of a sharded namespace for their sizes, unless that was done lately.
@@ -174,12 +179,13 @@ impl KeyService {
             }
             (now, usage.finished)
         };
-        let described =
-            tokio::time::timeout(SIZE_INTERVAL, self.catalog.describe_anywhere(root)).await;
+        let described = tokio::time::timeout(SIZE_INTERVAL, self.catalog.sharded_size(root)).await;
         let mut usages = self.quotas.0.lock();
-        let reported = &mut usages.entry(root.id).or_default().reported;
+        let Usage { reported, may_shrink, .. } = usages.entry(root.id).or_default();
         match described {
-            Ok(it) => *reported = Some(([it.keys, it.bytes], finished, now)),
+            Ok((size, shrinks)) => {
+                (*reported, *may_shrink) = (Some((size, finished, now)), shrinks)
+            }
             Err(_) => drop(reported.get_or_insert(([0; 2], finished, Instant::now()))),
         }
     }
@@ -250,13 +256,13 @@ impl KeyService {
         }
         let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
         let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
-        if row.shard.is_some() {
-            Box::pin(self.refresh_size(row)).await;
-        }
         let stored = || self.counted_size(row);
         let sweeps_until =
             policy.deadline - policy.deadline.saturating_duration_since(Instant::now()) / 2;
         loop {
+            if row.shard.is_some() {
+                Box::pin(self.refresh_size(row)).await;
+            }
             let as_new = |(at, put): &(usize, PlannedPut)| {
                 (*at, [1, (put.key.len() + put.value_bytes) as u64])
             };

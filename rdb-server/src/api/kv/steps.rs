@@ -4,6 +4,7 @@
 //!
 //! - The quota admits the whole command or none of it.
 //! - Only the last step deletes another key, so an interrupted `RENAME` keeps its source.
+//! - Each step has at least a request timeout, so a command that makes progress is not cut short.
 
 use super::KeyService;
 use super::txn::response_of;
@@ -48,6 +49,8 @@ impl KeyService {
             return Err(error);
         }
         let commit = async |step| {
+            let deadline = deadline.max(self.gate.default_deadline());
+            let policy = Policy::persistent(deadline);
             // A write would create the namespace again if it has been deleted.
             self.namespaces.find(shard.name(), deadline).await?;
             let (jobs, request_id) = (vec![JobRecord::default()], self.new_request_id());

@@ -140,6 +140,35 @@ async fn check_redis(addr: SocketAddr, namespace: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_writes_in_a_shard_keep_to_the_quota_and_fail_no_other_write() {
+    let mut cluster = prepare(1, &["--request-timeout", "1m"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let (admin, value) = (enable(&cluster, true).await, "x".repeat(1000));
+    for (name, mode) in [("jobs", Mode::Strong), ("shop", Mode::Eventual)] {
+        create(&admin, name, Mode::Strong, 1).await;
+        split(&admin, name, "m").await;
+        switch(&admin, name, mode).await;
+        admin.set_atomics(name, Atomics::Local).await.unwrap();
+        let mut redis = select(ports[0].addr(), name).await;
+        for first in [0, 9000] {
+            redis.run_with("HSET {x}a", first..first + 9000, |at| format!("{at} {value}")).await;
+        }
+        let (namespace, max_bytes) = (name.to_owned(), Some(20_000_000));
+        admin.set_quota(SetQuota { namespace, max_bytes, ..Default::default() }).await.unwrap();
+        let steps = [
+            ("COPY {x}a {x}b", "-QUOTAEXCEEDED"),
+            ("EXISTS {x}b", ":0"),
+            ("RENAME {x}a {x}b", "+OK"),
+            ("SET b v", "+OK"),
+            ("HLEN {x}b", ":18000"),
+            ("EXISTS {x}a", ":0"),
+        ];
+        redis.expect(&steps).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_applies_each_command_once_through_splits_and_switches() {
     let mut cluster = prepare(4, &["--resp-db", "1=shop"]);
     let ports = resp::add_ports(&mut cluster);

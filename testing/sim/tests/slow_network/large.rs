@@ -1,4 +1,4 @@
-//! Tests a Redis command that an eventual namespace applies in steps.
+//! Tests Redis commands that take several commits.
 
 use super::*;
 use rdb_redis::reply::Reply;
@@ -6,11 +6,25 @@ use rdb_redis::reply::Reply;
 const FIELDS: usize = 20;
 
 impl Cluster {
+    /// The hash is `from`, and the request timeout 1 s.
+    async fn with_large_hash() -> Cluster {
+        let cluster = Cluster::start_with(1, 3, 2, |config| {
+            config.namespaces.get_mut(CART.0).unwrap().atomics = rdb_types::Atomics::Local;
+            config.consistency.request_timeout = Duration::from_secs(1);
+        })
+        .await;
+        for field in 0..FIELDS {
+            cluster.redis(0, &format!("HSET from {field} {}", "x".repeat(900_000))).await.unwrap();
+        }
+        cluster.until_lengths("from", FIELDS).await;
+        cluster
+    }
+
     /// Returns the reply, or the reason of the error.
     async fn redis(&self, store: usize, command: &str) -> Result<Reply, rdb_types::Reason> {
         let process = self.stores[store].process().unwrap();
         let command = Vec::from_iter(command.split(' ').map(|it| Bytes::from(it.to_owned())));
-        let context = RequestContext::new(Caller::Local, None);
+        let context = RequestContext::new(Caller::Resp, None);
         let replies = process.api.redis.run_commands(&context, CART.0, vec![command]);
         process.tasks.enter(replies).await.map(|mut it| it.remove(0)).map_err(|it| it.reason)
     }
@@ -28,14 +42,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_again() {
-    let mut cluster = Cluster::start_with(1, 3, 2, |config| {
-        config.namespaces.get_mut(CART.0).unwrap().atomics = rdb_types::Atomics::Local;
-    })
-    .await;
-    for field in 0..FIELDS {
-        cluster.redis(0, &format!("HSET from {field} {}", "x".repeat(900_000))).await.unwrap();
-    }
-    cluster.until_lengths("from", FIELDS).await;
+    let mut cluster = Cluster::with_large_hash().await;
     cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
     let is_halfway = async {
         while !matches!(cluster.redis(0, "HLEN to").await, Ok(Reply::Integer(5..))) {
@@ -54,6 +61,35 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
     assert_ne!(cluster.redis(0, "HLEN to").await, Ok(FIELDS.into()));
 
     assert_eq!(cluster.redis(2, "RENAME from to").await, Ok(Reply::ok()));
+    cluster.until_lengths("to", FIELDS).await;
+    cluster.until_lengths("from", 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
+    let cluster = Cluster::with_large_hash().await;
+    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 80_000));
+    for (mode, key) in [(Mode::Eventual, "a"), (Mode::Strong, "b")] {
+        let process = cluster.stores[0].process().unwrap();
+        let target =
+            SetTarget { name: CART.0.to_owned(), mode: mode_to_wire(mode), ..SetTarget::default() };
+        let set =
+            process.core.namespaces().set_target(target, Instant::now() + Duration::from_secs(5));
+        process.tasks.enter(set).await.unwrap();
+        until("the mode is set", || cluster.all_in_mode(mode)).await;
+        let start = Instant::now();
+        assert_eq!(cluster.redis(0, &format!("COPY from {key}")).await, Ok(Reply::Integer(1)));
+        assert!(start.elapsed() > Duration::from_secs(1), "{mode}: {:?}", start.elapsed());
+        cluster.until_lengths(key, FIELDS).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_steps_of_a_rename_finish_without_its_client() {
+    let cluster = Cluster::with_large_hash().await;
+    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
+    let rename = tokio::time::timeout(Duration::from_secs(2), cluster.redis(0, "RENAME from to"));
+    assert!(rename.await.is_err());
     cluster.until_lengths("to", FIELDS).await;
     cluster.until_lengths("from", 0).await;
 }
