@@ -58,6 +58,7 @@ want_conda grpcio=1.83.1 python=python-grpcio
 # The Redis protocol.
 want_valkey_and_redis_py
 have haproxy || want_haproxy
+want_unpacked prometheus-redis-exporter prometheus-redis-exporter
 want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
   express-session@1.19.0 connect-redis@9.0.0 redis@6.4.0
 # The web console. The headless shell needs less CPU time than the full browser.
@@ -81,5 +82,6 @@ have python-redis || skipped "redis-py, valkey-glide, Django, django-redis, limi
 have node-ioredis || skipped "ioredis, node-redis, BullMQ, socket.io, connect-redis, the Node example and job queues under failover are not tested" \
   "the Node.js packages are not installed (they need Node.js 20 and npm)"
 have haproxy || skipped "the HAProxy configuration is not tested" "HAProxy is not installed"
+have prometheus-redis-exporter || skipped "redis_exporter is not tested" "it is not installed"
 have node-playwright || skipped "the web console is not tested in a browser" \
   "Chromium or Playwright is not installed (Playwright needs Node.js 20 and npm)"

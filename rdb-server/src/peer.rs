@@ -124,6 +124,7 @@ pub struct PeerContext {
     pub desired_state: Arc<DesiredState>,
     /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
+    pub(crate) removals: Arc<rdb_region::change::Removals>,
     /// Notified when a split may have created a replica on this store.
     pub(crate) births: Arc<tokio::sync::Notify>,
     /// The corruption that earlier processes found, in the regions that have not been opened yet.
@@ -189,6 +190,7 @@ impl Peer {
         }
         let Consensus { raft, cell, log, snapshots_in_flight, view, network } = opened;
         cell.history().bound(context.config.load().limits.watch_history);
+        cell.history().count_in(context.removals.clone());
         let is_first_region = !opening.founders.is_empty();
         let quorum = Arc::new(QuorumWatch::new(
             context.me,

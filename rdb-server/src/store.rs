@@ -298,6 +298,7 @@ impl StoreCore {
             queue_budgets: QueueBudgets::new(rdb_runtime::host::memory_limit_bytes()),
             row_indexes: Arc::new(RowIndexes::new(rdb_runtime::host::memory_limit_bytes())),
             births: Arc::default(),
+            removals: Arc::default(),
             known_corruption: data_dir
                 .as_ref()
                 .map(|it| crate::side_files::known_corruption(it.path()).regions)

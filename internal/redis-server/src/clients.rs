@@ -93,6 +93,7 @@ pub(crate) struct Settings {
     pub(crate) database: i64,
     pub(crate) namespace: String,
     pub(crate) is_resp3: bool,
+    pub(crate) is_monitor: bool,
     /// The numbers of channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
 }
@@ -127,6 +128,7 @@ impl Client {
         let [channels, patterns, shards] = settings.subscriptions;
         let (multi, unsent) = (gauges.transaction_commands.get(), gauges.unsent_bytes.get());
         let flags = [
+            ('O', settings.is_monitor),
             ('P', channels + patterns + shards > 0),
             ('x', multi > 0),
             ('b', gauges.blocked.get() > 0),

@@ -47,6 +47,8 @@ pub struct Redis {
     jobs: jobs::Jobs,
     caches: caches::Caches,
     discovery: topology::Discovery,
+    stats: resp::Stats,
+    monitors: resp::Monitors,
 }
 
 impl Redis {
@@ -72,6 +74,8 @@ impl Redis {
             jobs,
             caches: Default::default(),
             discovery: Default::default(),
+            stats: Default::default(),
+            monitors: Default::default(),
         })
     }
 

@@ -25,12 +25,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mailbox::Mailbox;
+pub(crate) use mailbox::{Frame, Mailbox};
 pub(crate) use table::Topic;
 
 use bytes::Bytes;
 use link::Link;
-use mailbox::Frame;
 use parking_lot::{Mutex, MutexGuard};
 use rdb_raft::contacts::Contacts;
 use rdb_redis::changes::Message;

@@ -7,8 +7,8 @@
 //! |---|---|
 //! | [`connection`] | socket I/O |
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
-//! | [`clients`], [`databases`], [`wait`] | `CLIENT`, `SELECT` and `WAIT` |
-//! | [`info`], [`stats`], [`slow_log`] | `INFO`, its counters, and `SLOWLOG` |
+//! | [`clients`], [`config`], [`databases`], [`wait`] | `CLIENT`, `CONFIG`, `SELECT` and `WAIT` |
+//! | [`info`], [`stats`], [`slow_log`], [`monitor`] | `INFO`, its counters, `SLOWLOG` and `MONITOR` |
 //! | [`pubsub`] | subscriptions and messages |
 //! | [`sentinel`], [`cluster`], [`command_info`] | the two ports for discovery, and `COMMAND` |
 //! | [`failure`] | errors and their replies |
@@ -20,11 +20,13 @@ mod atomic;
 mod clients;
 mod cluster;
 mod command_info;
+mod config;
 mod connection;
 mod databases;
 mod direct;
 mod failure;
 mod info;
+mod monitor;
 mod pubsub;
 mod scan;
 mod sentinel;
@@ -33,6 +35,9 @@ mod session;
 mod slow_log;
 mod stats;
 mod wait;
+
+pub(crate) use monitor::Monitors;
+pub(crate) use stats::Stats;
 
 use crate::Redis;
 use futures::future::BoxFuture;
@@ -82,7 +87,6 @@ struct Shared {
     kind: Port,
     /// Cancelled when the store shuts down.
     stop: CancellationToken,
-    stats: stats::Stats,
     started: Instant,
     /// Identifies this run of the store.
     run_id: String,
@@ -141,7 +145,6 @@ async fn accept(
         permits,
         kind,
         stop: stop.clone(),
-        stats: Default::default(),
         started: Instant::now(),
         run_id: rand::random::<[u8; 20]>().map(|byte| format!("{byte:02x}")).concat(),
         port: listener.local_addr().map_or(0, |address| address.port()),
@@ -150,7 +153,7 @@ async fn accept(
     let mut connections = JoinSet::new();
     let (sampled, until) = (shared.clone(), stop.clone());
     connections.spawn(async move {
-        until.run_until_cancelled(sampled.stats.sample(&sampled.redis)).await;
+        until.run_until_cancelled(sampled.redis.stats.sample(&sampled.redis)).await;
     });
     loop {
         // axum's `accept` logs errors and retries.

@@ -26,6 +26,8 @@ use rdb_proto::raft::{
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
+use rdb_region::change::Removals;
+use rdb_region::expiring::Expiring;
 use rdb_request::access::Principal;
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::RequestContext;
@@ -80,6 +82,9 @@ pub trait Environment {
 
     /// Whether the store is being removed, and will not serve again.
     fn is_leaving(&self) -> bool;
+
+    /// The keys that the store's replicas have removed without a client's request.
+    fn removals(&self) -> &Removals;
 }
 
 /// Admits and counts the requests that the Redis server runs itself.
@@ -93,6 +98,9 @@ pub trait Admission {
         context: &'a RequestContext,
         namespace: &'a str,
     ) -> Pending<'a, (Principal, Instant)>;
+
+    /// Admits an operation on the Redis server itself, and records it in the audit log.
+    fn audit<'a>(&'a self, context: &'a RequestContext, operation: Operation) -> Pending<'a, ()>;
 
     /// Counts one operation against the rate quota.
     fn check_rate(&self, namespace: &str) -> Result<(), Error>;
@@ -166,12 +174,15 @@ pub trait Keys {
         namespace: &'a str,
     ) -> Pending<'a, ()>;
 
-    /// Estimates the number of keys without a quorum, if the caller may list them.
-    fn visible_keys<'a>(
+    /// Estimates the keys and bytes without a quorum, if the caller may list them.
+    fn visible_size<'a>(
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
-    ) -> BoxFuture<'a, Option<u64>>;
+    ) -> BoxFuture<'a, Option<[u64; 2]>>;
+
+    /// A recent count of the keys that have an expiry. It checks no grant, and needs no quorum.
+    fn expiring_keys<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Expiring>;
 
     /// Records the state of keys for [`Snapshot::has_changed`].
     fn mark<'a>(

@@ -69,8 +69,13 @@ impl Command {
         let outcome = match self.handler {
             Handler::Data(run) | Handler::Whole(run) => run(db, args),
             Handler::Plain(run) => run(db.server, args),
-            _ => not_from_script(),
+            _ if self.name != "select" => not_from_script(),
+            _ if (db.is_selected)(&args[1]) => Ok(Reply::ok()),
+            _ => err("a script uses one database: it can SELECT only its own"),
         };
+        if let Ok(reply) = &outcome {
+            db.count_lookups(self, args, matches!(reply, Reply::Nil));
+        }
         match outcome {
             Err(Failure::Abort(abort)) => Err(abort),
             outcome => Ok(outcome.into()),

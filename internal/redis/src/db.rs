@@ -6,6 +6,7 @@ pub(crate) use listing::PageSize;
 
 use crate::changes::{Changes, Intent, Needs, Read};
 use crate::cursors::Cursors;
+use crate::monitoring::Activity;
 use crate::pubsub::Channels;
 use crate::reply::{Abort, Outcome, wrong_type};
 use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
@@ -47,6 +48,12 @@ pub struct Db<'a> {
     pub cursors: Cursors<'a>,
     /// Whether no commit will follow, so that nothing has to check the reads.
     pub is_read_only: bool,
+    /// Whether an argument of `SELECT` names this database.
+    pub is_selected: &'a dyn Fn(&[u8]) -> bool,
+    /// What the commands so far report.
+    pub activity: Activity,
+    /// The size of the scripts' calls in `activity`. They are recorded only if this is set.
+    pub monitored_bytes: Option<usize>,
     has_large_commits: OnceCell<bool>,
     /// See [`listing`].
     listed_units: usize,
@@ -76,6 +83,9 @@ impl<'a> Db<'a> {
             channels: None,
             cursors: Cursors::default(),
             is_read_only: false,
+            is_selected: &|database| database == b"0",
+            activity: Activity::default(),
+            monitored_bytes: None,
             has_large_commits: OnceCell::new(),
             listed_units: 0,
             held_bytes: 0,
@@ -174,8 +184,11 @@ impl<'a> Db<'a> {
         Ok(())
     }
 
-    /// Reads the stored value, ignoring the uncommitted writes.
+    /// Reads the stored value, ignoring the uncommitted writes. The empty key cannot be written, so it never has one.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
+        if key.is_empty() {
+            return Ok(None);
+        }
         let record = self.storage.get(key)?;
         let version_of = |it: &Record| if self.merges() { it.change_tag() } else { it.timestamp.0 };
         let version = record.as_ref().map_or(0, version_of);
@@ -217,6 +230,9 @@ impl<'a> Db<'a> {
 
     /// Unlike [`Db::get`], this does not conflict with a change of the value.
     pub(crate) fn exists(&mut self, key: &Bytes) -> Result<bool, Abort> {
+        if key.is_empty() {
+            return Ok(false);
+        }
         if let Some(written) = self.changes.writes.get(key) {
             return self.storage.check_read(key).map(|()| written.is_some());
         }

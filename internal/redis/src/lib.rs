@@ -13,6 +13,7 @@
 //! | [`pubsub`] | publishing, and the encoding of messages |
 //! | [`script`], [`script_cache`] | Lua |
 //! | [`db`], [`changes`] | a running transaction, and its reads and writes |
+//! | [`monitoring`] | hits and misses, and the text for `MONITOR` |
 //! | [`collection`], [`members`] | the headers and rows of collections |
 //! | [`elements`] | the contents of collections, for export, import and viewers |
 //! | [`storage`] | the traits that a store implements |
@@ -30,6 +31,7 @@ pub mod float;
 pub mod glob;
 mod members;
 pub mod memory;
+pub mod monitoring;
 pub mod output;
 pub mod packed;
 pub mod parse;

@@ -40,6 +40,11 @@ impl Output {
         }
     }
 
+    /// Appends a short reply that is encoded already.
+    pub fn push_encoded(&mut self, encoded: &[u8]) {
+        self.tail().extend_from_slice(encoded);
+    }
+
     /// Appends a result of [`crate::pubsub::encode`]. The protocols differ only in its first byte.
     pub fn push_message(&mut self, encoded: &Bytes, is_resp3: bool) {
         self.tail().extend_from_slice(if is_resp3 { b">" } else { b"*" });

@@ -95,6 +95,8 @@ static GENERAL: &[Command] = &[
     other("select", 2, Handler::Session),
     other("hello", -1, Handler::Session),
     other("auth", -2, Handler::Session),
+    other("acl", -2, Handler::Session),
+    other("monitor", 1, Handler::Session),
     other("client", -2, Handler::Session),
     other("command", -1, Handler::Session),
     other("config", -2, Handler::Session),
@@ -105,7 +107,7 @@ static GENERAL: &[Command] = &[
     other("time", 1, Handler::Plain(server::time)),
 ];
 
-/// Unsupported Redis commands, by feature.
+/// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("HyperLogLog", "pfadd pfcount pfdebug pfmerge pfselftest"),
     (
@@ -120,6 +122,9 @@ const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ),
     ("Redis's serialization format", "dump migrate restore restore-asking"),
     ("moving keys between databases", "move swapdb"),
+    ("JSON", "json."),
+    ("Bloom filters and other probabilistic modules", "bf. cf. cms. tdigest. topk."),
+    ("search", "ft."),
 ];
 
 /// Every supported command.
@@ -147,10 +152,11 @@ pub fn subcommand(command: &Command, args: &[Bytes]) -> Option<&'static str> {
 /// The names of a command's subcommands.
 pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
     let names = match command.name {
+        "acl" => "whoami",
         "client" => "getname help id info kill list no-evict no-touch setinfo setname unblock",
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",
-        "config" => "get",
+        "config" => "get resetstat",
         "memory" => "usage",
         "object" => "encoding freq help idletime refcount",
         "pubsub" => "channels help numpat numsub shardchannels shardnumsub",
@@ -170,6 +176,7 @@ pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
         Some(it) => wrong_arity(it.name),
         None => {
             let (name, shown) = (word(&args[0]), quoted(&args[0]));
+            let name = name.split_inclusive('.').next().unwrap_or_default();
             match OUT_OF_SCOPE.iter().find(|(_, names)| names.split(' ').any(|it| it == name)) {
                 Some((kind, _)) => err(format_args!(
                     "unsupported command {shown}: FlareDB does not support {kind}"

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use rdb_types::{Dot, Epoch, Mode, Record, collection};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,5 +147,29 @@ impl Change {
     /// The memory needed to retain the change.
     pub fn bytes(&self) -> usize {
         self.pair.joined.len() + size_of::<Change>()
+    }
+}
+
+/// Counts the keys that a store's replicas have removed without a client's request.
+#[derive(Debug, Default)]
+pub struct Removals {
+    expired: AtomicU64,
+}
+
+impl Removals {
+    pub(crate) fn count(&self, change: &Change) {
+        if change.kind == Kind::Expire {
+            self.expired.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// The keys whose TTL has elapsed.
+    pub fn expired(&self) -> u64 {
+        self.expired.load(Relaxed)
+    }
+
+    /// Starts again from 0.
+    pub fn reset(&self) {
+        self.expired.store(0, Relaxed);
     }
 }

@@ -26,7 +26,7 @@ pub mod ring;
 #[cfg(test)]
 mod tests;
 
-use crate::change::{Change, EventualProgress, Period};
+use crate::change::{Change, EventualProgress, Period, Removals};
 use crate::eventual::EventualState;
 use crate::state::{NamespaceState, RegionState};
 use parking_lot::RwLock;
@@ -35,6 +35,7 @@ use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId};
 use ring::{ChangeBatch, Cursor, Ended, Head, Keys, Ring};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The maximum size of a region's retained changes.
@@ -60,6 +61,7 @@ struct Inner {
     share_bytes: Option<usize>,
     /// The id of the last [`Hold`].
     holds: u64,
+    removals: Arc<Removals>,
 }
 
 /// A batch whose changes are hidden from watches until [`History::release`].
@@ -151,6 +153,11 @@ impl History {
     pub fn bound(&self, changes: u64) {
         let changes = usize::try_from(changes).unwrap_or(usize::MAX).max(1);
         self.changes.store(changes, Ordering::Relaxed);
+    }
+
+    /// Counts the later changes in the store's statistics.
+    pub fn count_in(&self, removals: Arc<Removals>) {
+        self.inner.write().removals = removals;
     }
 
     /// Evicts changes down to `now_bytes`, and lets the history grow to `limit_bytes`.
@@ -442,6 +449,7 @@ impl Inner {
             let Some(ring) = self.rings.get_mut(&namespace) else {
                 continue;
             };
+            self.removals.count(&change);
             self.bytes += change.bytes();
             ring.push(change);
             *pushed.entry(namespace).or_default() += 1;

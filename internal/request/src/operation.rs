@@ -87,6 +87,8 @@ operations! {
     StoreReport: Need::Monitor;
     ListClients: Need::Monitor;
     KillClients: Need::Root, audited;
+    MonitorCommands: Need::Root, audited;
+    ResetStatistics: Need::Root, audited;
     MovePrimary: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;

@@ -8,6 +8,7 @@
 mod batch;
 mod collections;
 mod combining;
+mod expiring;
 mod folders;
 mod group;
 mod held;
@@ -76,6 +77,7 @@ pub struct KeyService {
     metrics: Arc<Metrics>,
     access: Arc<Access>,
     quotas: Quotas,
+    expiring: expiring::Counts,
     combiner: Combiner,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
@@ -101,6 +103,7 @@ impl KeyService {
             metrics: handles.metrics.clone(),
             access: handles.access.clone(),
             quotas: Quotas::default(),
+            expiring: Default::default(),
             combiner: Combiner::default(),
             defers_eagerly: false.into(),
             next_request: AtomicU64::new(rand::random()),

@@ -35,6 +35,8 @@ use rdb_redis_server::store::{
     Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Settings,
     Snapshot, Store, Watch, WrittenRanges,
 };
+use rdb_region::change::Removals;
+use rdb_region::expiring::Expiring;
 use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
 use rdb_request::claims::{Claim, Scope};
@@ -143,6 +145,10 @@ impl Environment for RedisStore {
         self.keys.new_request_id()
     }
 
+    fn removals(&self) -> &Removals {
+        &self.regions.context().removals
+    }
+
     fn is_leaving(&self) -> bool {
         self.namespaces.is_store_leaving()
     }
@@ -159,6 +165,12 @@ impl Admission for RedisStore {
         namespace: &'a str,
     ) -> Pending<'a, (Principal, Instant)> {
         Box::pin(self.keys.admit_retrying(context, namespace))
+    }
+
+    fn audit<'a>(&'a self, context: &'a RequestContext, operation: Operation) -> Pending<'a, ()> {
+        Box::pin(
+            self.gate.run(context, operation, |_| async { Ok(()) }).map_err(|failed| failed.error),
+        )
     }
 
     fn check_rate(&self, namespace: &str) -> Result<(), Error> {
@@ -241,12 +253,16 @@ impl Keys for RedisStore {
         Box::pin(self.keys.clear_large(context, namespace))
     }
 
-    fn visible_keys<'a>(
+    fn visible_size<'a>(
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
-    ) -> BoxFuture<'a, Option<u64>> {
-        Box::pin(self.keys.visible_keys(context, namespace))
+    ) -> BoxFuture<'a, Option<[u64; 2]>> {
+        Box::pin(self.keys.visible_size(context, namespace))
+    }
+
+    fn expiring_keys<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Expiring> {
+        Box::pin(self.keys.expiring_keys(namespace))
     }
 
     fn mark<'a>(

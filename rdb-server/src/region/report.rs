@@ -3,6 +3,7 @@
 use super::Region;
 use rdb_proto::convert;
 use rdb_proto::raft::{ConflictRow, NamespaceReport, RegionReport};
+use rdb_region::expiring::Scope;
 use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::Error;
@@ -96,6 +97,11 @@ impl Region {
         }
         let state = self.peer.eventual().state(namespace);
         Some((state.keys, state.bytes))
+    }
+
+    /// This replica's part of a namespace, for reading its expiry index.
+    pub(crate) fn scope(&self, namespace: NamespaceId, now_ms: u64) -> Scope {
+        Scope { home: self.peer.home(), namespace, end: self.end(namespace), now_ms }
     }
 
     /// Whether removed or replaced elements may still count in the namespace's [usage](Region::usage).

@@ -72,6 +72,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         }
     }
 
+    /// The number that follows `label` in `INFO all`.
+    pub async fn info(&mut self, label: &str) -> u64 {
+        let info = self.run("INFO all").await;
+        let (_, rest) = info.split_once(label).unwrap_or_else(|| panic!("no {label} in {info}"));
+        rest.split(|it: char| !it.is_ascii_digit()).next().unwrap().parse().unwrap()
+    }
+
     /// Runs a command with more arguments for each number, and returns its reply.
     pub async fn run_with(
         &mut self,

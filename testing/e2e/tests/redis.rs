@@ -12,6 +12,7 @@ mod large;
 mod listings;
 mod merging;
 mod modes;
+mod monitoring;
 mod one_server;
 mod pipelines;
 mod protocol;

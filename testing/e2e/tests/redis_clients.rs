@@ -3,6 +3,7 @@
 mod applications;
 mod command_line;
 mod discovery;
+mod exporter;
 mod failover;
 mod haproxy;
 mod libraries;

@@ -124,6 +124,7 @@ impl Work {
         let job = Job {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
             may_block: sent.may_block,
+            is_monitored: sent.is_monitored,
             waiter: sent.waiter,
             is_transaction: !sent.is_single,
             ..Job::parse(sent.commands.into_iter().map(|it| it.arguments).collect())?

@@ -124,6 +124,7 @@ impl LeaderForm {
                 .map(|(key, mark)| Watched { key: key.clone(), mark: *mark })
                 .collect(),
             may_block: *may_block,
+            is_monitored: self.parsed.is_monitored,
             is_single: !self.parsed.is_transaction,
             caller: self.caller.to_wire(),
             ..self.job.clone()

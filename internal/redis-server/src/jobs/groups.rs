@@ -85,7 +85,11 @@ impl Redis {
     async fn delete_many(&self, client: &Client, keys: &[Bytes]) -> Result<Done, Error> {
         let (mut context, mut deleted) = (client.context.clone(), 0);
         for keys in keys.chunks(DELETED_KEYS) {
-            let deletes = keys.iter().map(|key| (Write::Delete(key.clone()), 0)).collect();
+            let deletes = keys
+                .iter()
+                .filter(|key| !key.is_empty())
+                .map(|key| (Write::Delete(key.clone()), 0))
+                .collect();
             for result in self.store.write_in_epochs(&context, &client.shard, deletes).await {
                 deleted += result
                     .map_err(|error| error.outcome(Outcome::Unknown))?
@@ -115,6 +119,8 @@ impl Redis {
                     |error| if command.writes { error.outcome(Outcome::Unknown) } else { error },
                 )?;
             all.has_written |= done.has_written;
+            all.activity.hits += done.activity.hits;
+            all.activity.misses += done.activity.misses;
             let reply = done.into_reply();
             bytes += reply.size();
             client.reservation.cover(bytes)?;

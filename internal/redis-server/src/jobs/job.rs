@@ -10,6 +10,7 @@ use rdb_proto::raft::{self, JobResult, job_result::Published};
 use rdb_redis::changes::{Changes, Message, Needs};
 use rdb_redis::command::Command;
 use rdb_redis::db::{Db, Wait};
+use rdb_redis::monitoring::Activity;
 use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
@@ -37,6 +38,8 @@ pub(crate) struct Job {
     pub(crate) is_transaction: bool,
     /// Whether the caller waits if its only command blocks.
     pub(crate) may_block: bool,
+    /// Whether its store has a client in `MONITOR`.
+    pub(crate) is_monitored: bool,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
     /// The shard that gave the waiter its turn.
@@ -64,6 +67,7 @@ pub(crate) struct Done {
     pub(crate) needs: Needs,
     /// Whether it has used keys outside the group of its first. That is known only for a script or a command without keys.
     pub(super) crosses_groups: bool,
+    pub(crate) activity: Activity,
 }
 
 /// The surroundings of one evaluation.
@@ -122,7 +126,10 @@ impl Job {
         let channels =
             Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
         let earlier = |id| redis.known_cursor(id, namespace);
+        let is_selected = |database: &[u8]| redis.is_database_of(database, namespace);
         let mut db = Db::new(server, snapshot, budget, changes);
+        db.is_selected = &is_selected;
+        db.monitored_bytes = self.is_monitored.then_some(0);
         db.cursors.earlier = Some(&earlier);
         db.is_read_only = !self.may_write();
         db.channels = Some(&channels);
@@ -145,6 +152,7 @@ impl Job {
         let replies = Some(replies.collect::<Result<_, _>>()?);
         db.cursors.open().for_each(|cursor| redis.save_cursor(cursor, 0, namespace));
         let wait = db.wait.take().filter(|_| self.may_block);
+        let activity = std::mem::take(&mut db.activity);
         // A missing grant must show now, and not when the first element arrives.
         if wait.is_some() && self.may_write() {
             self.keys()
@@ -162,6 +170,7 @@ impl Job {
             has_written: changes.has_new_writes(),
             needs: changes.needs,
             crosses_groups: false,
+            activity,
             first_message_id: 0,
             sent_messages: 0,
             published: std::mem::take(&mut changes.published),
@@ -213,6 +222,9 @@ impl Done {
             blocked: self.blocked,
             first_message_id: self.first_message_id,
             sent_messages: self.sent_messages,
+            hits: self.activity.hits,
+            misses: self.activity.misses,
+            script_calls: self.activity.script_calls,
         }
     }
 
@@ -233,6 +245,11 @@ impl Done {
             blocked: result.blocked,
             first_message_id: result.first_message_id,
             sent_messages: result.sent_messages,
+            activity: Activity {
+                hits: result.hits,
+                misses: result.misses,
+                script_calls: result.script_calls,
+            },
         })
     }
 }

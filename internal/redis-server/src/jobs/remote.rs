@@ -124,6 +124,7 @@ impl Redis {
             caller: caller.to_wire(),
             timeout_ms: deadline.saturating_duration_since(Instant::now()).as_millis() as u64,
             may_block: job.may_block,
+            is_monitored: job.is_monitored,
             waiter: job.waiter,
             ..raft::Job::default()
         };
@@ -166,6 +167,7 @@ impl Redis {
                 is_optional: request.is_optional,
                 is_transaction: false,
                 may_block: sent.may_block,
+                is_monitored: sent.is_monitored,
                 waiter: sent.waiter,
                 request_id: request.request_id,
             };

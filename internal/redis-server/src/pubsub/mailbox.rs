@@ -17,14 +17,14 @@ pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 const IDLE_FRAMES: usize = 64;
 
 /// An encoded message.
-pub(super) struct Frame {
+pub(crate) struct Frame {
     bytes: Bytes,
     total_bytes: Arc<AtomicUsize>,
 }
 
 impl Frame {
     /// Counts the frame in `total_bytes` until it is dropped.
-    pub(super) fn new(bytes: Bytes, total_bytes: &Arc<AtomicUsize>) -> Arc<Frame> {
+    pub(crate) fn new(bytes: Bytes, total_bytes: &Arc<AtomicUsize>) -> Arc<Frame> {
         let frame = Frame { bytes, total_bytes: total_bytes.clone() };
         total_bytes.fetch_add(frame.size(), Ordering::Relaxed);
         Arc::new(frame)
@@ -73,7 +73,7 @@ impl Mailbox {
     }
 
     /// Returns false if the frame does not fit.
-    pub(super) fn push(&self, frame: &Arc<Frame>) -> bool {
+    pub(crate) fn push(&self, frame: &Arc<Frame>) -> bool {
         let state = &mut *self.state.lock();
         if state.is_disconnected || state.bytes + frame.bytes.len() > MAX_BACKLOG_BYTES {
             return false;
@@ -88,7 +88,7 @@ impl Mailbox {
     }
 
     /// Drops the messages and closes the connection. Returns false if that had been done.
-    pub(super) fn disconnect(&self) -> bool {
+    pub(crate) fn disconnect(&self) -> bool {
         let state = &mut *self.state.lock();
         (state.frames, state.taken, state.bytes) = Default::default();
         self.account.evict();

@@ -58,8 +58,8 @@ struct Writes {
 }
 
 /// Runs a job, and records the keys that it may have written.
-async fn submit(session: &mut Session, job: Job) -> Result<Done, Error> {
-    let writes = prepare(session, &job).await;
+async fn submit(session: &mut Session, mut job: Job) -> Result<Done, Error> {
+    let writes = prepare(session, &mut job).await;
     let done = session.shared.redis.run_job(&client(session), job).await;
     record(session, writes, &done);
     done
@@ -71,8 +71,8 @@ pub(super) async fn submit_all(
     jobs: Vec<(Option<ShardRef>, Job)>,
 ) -> Vec<Result<Done, Error>> {
     let (redis, mut all_writes, mut runs) = (session.shared.redis.clone(), Vec::new(), Vec::new());
-    for (shard, job) in jobs {
-        all_writes.push(prepare(session, &job).await);
+    for (shard, mut job) in jobs {
+        all_writes.push(prepare(session, &mut job).await);
         let (redis, mut client) = (&redis, client(session));
         client.shard = shard.unwrap_or(client.shard);
         let shared =
@@ -90,7 +90,8 @@ pub(super) async fn submit_all(
     results
 }
 
-async fn prepare(session: &mut Session, job: &Job) -> Writes {
+async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
+    job.is_monitored = session.shared.redis.monitors.is_active();
     let mut writes = Writes::default();
     for (command, args) in job.commands.iter().filter(|(command, _)| command.writes) {
         let named = command.keys_of(args);
@@ -117,6 +118,10 @@ async fn prepare(session: &mut Session, job: &Job) -> Writes {
 }
 
 fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
+    if let Ok(Done { activity, .. }) = done {
+        session.shared.redis.stats.count_lookups(activity.hits, activity.misses);
+        session.calls.of_scripts.extend_from_slice(&activity.script_calls);
+    }
     session.has_published |= done.as_ref().is_ok_and(|done| !done.published.is_empty());
     if done.as_ref().err().is_none_or(Error::is_unknown) {
         writes.keys.iter().for_each(|key| session.record_write(key));

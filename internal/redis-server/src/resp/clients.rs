@@ -58,6 +58,7 @@ impl Session {
             database: self.database,
             namespace: self.namespace.clone(),
             is_resp3: self.is_resp3,
+            is_monitor: self.monitor.is_some(),
             subscriptions: [Kind::Channel, Kind::Pattern, Kind::Shard].map(count),
         });
     }

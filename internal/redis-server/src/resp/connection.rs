@@ -236,6 +236,7 @@ impl Connection {
                 match self.parser.next(&mut self.input, max_bytes) {
                     Ok(Some(args)) => {
                         free = free.saturating_sub(parse::size(&args));
+                        session.receive(&args);
                         self.commands.push_back(args);
                     }
                     Ok(None) => break,

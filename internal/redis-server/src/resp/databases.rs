@@ -61,15 +61,17 @@ async fn namespace_of(redis: &Redis, number: i64) -> Outcome<String> {
     found.map_or_else(|| err(format_args!("DB index is out of range: {advice}")), Ok)
 }
 
-impl Session {
-    /// Whether this argument of `SELECT` names the current database.
-    pub(super) fn is_selected(&self, database: &[u8]) -> bool {
+impl Redis {
+    /// Whether this argument of `SELECT` names the namespace.
+    pub(crate) fn is_database_of(&self, database: &[u8], namespace: &str) -> bool {
         match parse_integer(database).and_then(|number| u32::try_from(number).ok()) {
-            Some(number) => known(&self.shared.redis).get(&number) == Some(&self.namespace),
-            None => database == self.namespace.as_bytes(),
+            Some(number) => known(self).get(&number).is_some_and(|it| it == namespace),
+            None => database == namespace.as_bytes(),
         }
     }
+}
 
+impl Session {
     /// Runs a `COPY` that may name a database. Another database gets the value that the source had at one moment.
     pub(super) async fn copy(&mut self, command: &'static Command, mut args: Args) -> Outcome {
         let across::Options { replaces, database } = across::Options::parse(&args)?;

@@ -90,6 +90,9 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
             return replies;
         }
     }
+    let count =
+        |is_hit| records.iter().flatten().filter(|it| it.is_some() == is_hit).count() as u64;
+    session.shared.redis.stats.count_lookups(count(true), count(false));
     let values = records.into_iter().map(|record| match record? {
         Some(record) if record.kind.is_collection() => Err(Error::wrong_type(record.kind).into()),
         record => Ok(record.map(|record| record.value).into()),
@@ -113,7 +116,7 @@ pub(super) fn batch_of(args: &Args, now_ms: i64) -> Option<Batch> {
 }
 
 fn is_get(args: &Args) -> bool {
-    args.len() == 2 && args[0].eq_ignore_ascii_case(b"get")
+    args.len() == 2 && args[0].eq_ignore_ascii_case(b"get") && !args[1].is_empty()
 }
 
 /// The commonest write needs no lookup and has no options.
@@ -127,7 +130,7 @@ fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
         return Some((put, |_| Reply::ok()));
     }
     let name = table::find(args).ok()?.name;
-    let key = args.get(1)?.clone();
+    let key = args.get(1).filter(|key| !key.is_empty())?.clone();
     let txn = |op| Write::Txn(TxnRequest::of([op]));
     Some(match name {
         "set" | "setex" | "psetex" => {

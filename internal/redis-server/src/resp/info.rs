@@ -7,7 +7,7 @@ use super::session::Session;
 use super::{Shared, databases};
 use bytes::Bytes;
 use futures::future::join_all;
-use rdb_redis::commands::server::select_sections;
+use rdb_redis::commands::server::{is_wanted, select_sections};
 use rdb_redis::reply::Reply;
 use rdb_runtime::host;
 use rdb_runtime::permits::Kind;
@@ -49,10 +49,18 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
         }
     }
     let keyspace = databases::known(redis).into_iter().map(|(number, namespace)| async move {
-        let keys = redis.store.visible_keys(context, &namespace).await.filter(|keys| *keys > 0)?;
-        Some(format!("db{number}:keys={keys}\n"))
+        let [keys, _] =
+            redis.store.visible_size(context, &namespace).await.filter(|it| it[0] > 0)?;
+        let expiring = redis.store.expiring_keys(&namespace).await;
+        let avg_ttl = (expiring.total_ttl_ms / expiring.keys.max(1) as f64) as u64;
+        Some(format!(
+            "db{number}:keys={keys},expires={},avg_ttl={avg_ttl}\n",
+            expiring.keys.min(keys)
+        ))
     });
-    sections.push(("Keyspace", join_all(keyspace).await.into_iter().flatten().collect()));
+    if is_wanted("Keyspace", args) {
+        sections.push(("Keyspace", join_all(keyspace).await.into_iter().flatten().collect()));
+    }
     select_sections(&sections, args)
 }
 
@@ -119,15 +127,20 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
 
 /// The further lines for a caller with `monitor`.
 fn for_monitors(shared: &Shared) -> Sections {
-    let (totals, errors) = (shared.redis.clients.totals(), Vec::from_iter(shared.stats.errors()));
+    let (redis, (commands, latencies)) = (&shared.redis, shared.redis.stats.commands.sections());
+    let (totals, errors) = (redis.stats.totals(redis), Vec::from_iter(redis.stats.errors()));
+    let [hits, misses] = redis.stats.lookups();
     let os = format!("{} {}", std::env::consts::OS, std::env::consts::ARCH);
     let stats = lines! {
         total_connections_received: totals.connections,
         total_commands_processed: totals.commands,
-        instantaneous_ops_per_sec: shared.stats.commands_per_second(),
+        instantaneous_ops_per_sec: redis.stats.commands_per_second(),
         total_net_input_bytes: totals.received_bytes,
         total_net_output_bytes: totals.sent_bytes,
         rejected_connections: shared.permits.refused(),
+        expired_keys: redis.store.removals().expired(),
+        keyspace_hits: hits,
+        keyspace_misses: misses,
         total_error_replies: errors.iter().map(|(_, count)| count).sum::<u64>(),
     };
     let cpu = host::cpu_seconds().map(|[user, system]| {
@@ -139,6 +152,8 @@ fn for_monitors(shared: &Shared) -> Sections {
         ("Memory", size("total_system_memory", shared.memory_limit_bytes)),
         ("Stats", stats),
         ("CPU", cpu.unwrap_or_default()),
+        ("Commandstats", commands),
         ("Errorstats", errors.collect()),
+        ("Latencystats", latencies),
     ]
 }

@@ -9,6 +9,7 @@ use crate::channels::Channels;
 use crate::channels::Subscriber;
 use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
+use futures::future::select_all;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
@@ -168,6 +169,7 @@ impl Session {
 
     /// Moves about `max_bytes` of messages to the output. Ends the connection if the caller may no longer read them.
     pub(super) fn take_messages(&mut self, max_bytes: usize) {
+        self.take_monitored(max_bytes);
         // Auth requires TLS.
         let context =
             (self.subscriber.is_some() && self.origin.is_encrypted()).then(|| self.context());
@@ -189,22 +191,28 @@ impl Session {
         }
     }
 
+    fn mailboxes(&self) -> impl Iterator<Item = &Mailbox> {
+        let of_monitor = self.monitor.as_ref().map(|it| &*it.mailbox);
+        self.subscriber.as_ref().map(|it| &*it.mailbox).into_iter().chain(of_monitor)
+    }
+
     /// Takes the next messages. The connection calls it whenever it has sent everything that it took.
     pub(super) fn refill(&mut self) {
-        if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !self.is_closing) {
-            subscriber.mailbox.release();
+        if !self.is_closing {
+            self.mailboxes().for_each(Mailbox::release);
             self.take_messages(SMALL_BYTES / 2);
         }
     }
 
     /// Resolves when [`Session::refill`] may have work.
     pub(super) async fn message_arrived(&self) {
-        match &self.subscriber {
-            Some(subscriber) if self.origin.is_encrypted() => {
-                let _ = timeout(RECHECK_INTERVAL, subscriber.mailbox.arrived()).await; // the token may have expired
-            }
-            Some(subscriber) => subscriber.mailbox.arrived().await,
-            None => std::future::pending().await,
+        let arrivals = Vec::from_iter(self.mailboxes().map(|it| Box::pin(it.arrived())));
+        if arrivals.is_empty() {
+            std::future::pending().await
+        } else if self.origin.is_encrypted() {
+            let _ = timeout(RECHECK_INTERVAL, select_all(arrivals)).await; // the token may have expired
+        } else {
+            select_all(arrivals).await;
         }
     }
 }

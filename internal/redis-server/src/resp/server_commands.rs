@@ -3,11 +3,10 @@
 use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use super::{Port, command_info, databases, info};
+use super::{Port, command_info, config, info};
 use crate::jobs::INLINE_SCRIPT_BYTES;
 use bytes::Bytes;
 use rdb_redis::args::word;
-use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, quoted, syntax_error};
 use rdb_redis::script;
 use rdb_runtime::tasks;
@@ -16,20 +15,32 @@ use rdb_types::counter::parse_integer;
 /// Runs `INFO`, or a command whose handler is `Session`.
 pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
     match name {
+        "acl" => acl(session, args),
         "auth" => auth(session, args),
         "client" => session.client(args).await,
         "asking" | "cluster" | "readwrite" => session.cluster(name, args).await,
         "command" => command_info::run(args),
-        "config" => config(session, args).await,
+        "config" => config::run(session, args).await,
         "flushall" => session.flush_all(args).await,
         "hello" => hello(session, args),
         "info" => Ok(info::run(session, args).await),
+        "monitor" => session.start_monitor().await,
         "role" => Ok(session.shared.role()),
         "script" => manage_scripts(session, args).await,
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,
         _ => unreachable!("{name} is not a session command"),
     }
+}
+
+fn acl(session: &Session, args: &[Bytes]) -> Outcome {
+    if args.len() > 2 || word(&args[1]) != "whoami" {
+        return err(
+            "FlareDB does not support ACL management, only ACL WHOAMI: use `flaredb token`",
+        );
+    }
+    let token = session.shared.redis.access.token_name(&session.context());
+    Ok(Reply::text(token.as_deref().unwrap_or("default")))
 }
 
 async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
@@ -120,41 +131,4 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         ("role", Reply::text(role)),
         ("modules", Reply::Array(Vec::new())),
     ]))
-}
-
-async fn config(session: &Session, args: &[Bytes]) -> Outcome {
-    if word(&args[1]) == "set" && args.get(2).is_some_and(|it| word(it) == "notify-keyspace-events")
-    {
-        return err("FlareDB does not support keyspace notifications; use pub/sub, or a watch");
-    }
-    if word(&args[1]) != "get" || args.len() < 3 {
-        return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
-    }
-    let config = session.shared.redis.store.settings();
-    let databases = databases::all(&session.shared.redis).await?;
-    let databases = databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
-    // In Redis, 0 records every command and a negative number none.
-    let slower_than = match config.slow_threshold.as_micros() {
-        0 => "-1".to_owned(),
-        micros => micros.to_string(),
-    };
-    let settings = [
-        ("appendonly", "yes".to_owned()),
-        ("databases", databases.to_string()),
-        ("maxclients", config.max_connections.to_string()),
-        ("maxmemory", "0".to_owned()),
-        ("maxmemory-policy", "noeviction".to_owned()),
-        ("notify-keyspace-events", String::new()),
-        ("proto-max-bulk-len", config.max_value_bytes.to_string()),
-        ("save", String::new()),
-        ("slowlog-log-slower-than", slower_than),
-        ("slowlog-max-len", rdb_diagnostics::slow_log::MAX_REQUESTS.to_string()),
-        ("timeout", "0".to_owned()),
-    ];
-    let patterns = args[2..].iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
-    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
-    let wanted = settings
-        .into_iter()
-        .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
-    Ok(Reply::named(wanted.map(|(name, value)| (name, Reply::text(value)))))
 }

@@ -1,5 +1,6 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
+mod calls;
 mod multi;
 mod pipeline;
 mod shedding;
@@ -47,6 +48,8 @@ pub(super) struct Session {
     pub(super) listing: Arc<Listing>,
     /// `None` without subscriptions.
     pub(super) subscriber: Option<Subscriber>,
+    pub(super) monitor: Option<super::monitor::Monitor>,
+    pub(super) calls: calls::Calls,
     pub(super) is_resp3: bool,
     /// Whether a Cluster client has sent `READONLY`.
     pub(super) reads_replicas: bool,
@@ -119,6 +122,8 @@ impl Session {
             names: Names::default(),
             listing,
             subscriber: None,
+            monitor: None,
+            calls: calls::Calls::default(),
             is_described: false,
             is_resp3: false,
             reads_replicas: false,
@@ -177,8 +182,9 @@ impl Session {
     pub(super) fn send(&mut self, mut reply: Reply) {
         if let Reply::Error(text) = &mut reply {
             self.steer(text);
-            self.error_code = self.error_code.or(Some(self.shared.stats.count_error(text)));
+            self.error_code = self.error_code.or(Some(self.shared.redis.stats.count_error(text)));
         }
+        self.report(&reply);
         let is_large = Reply::are_large(std::slice::from_ref(&reply));
         // Dropping it takes as long as encoding it.
         tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
@@ -216,6 +222,7 @@ impl Session {
         let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);
         // A blocked command waits outside this function, so its wait is not timed.
         let mut timeline = Timeline::start(now);
+        self.calls.begin_batch(now);
         self.take_messages(usize::MAX);
         if !self.is_closing {
             let listing = self.listing.clone();
@@ -225,6 +232,7 @@ impl Session {
                 () = listing.aborted() => self.abandon(pending),
             }
         }
+        self.end_batch();
         subject.operations = pending - commands.len();
         if timeline.is_slow(self.shared.redis.store.settings().slow_threshold) {
             let (context, result) = (self.context(), self.error_code.unwrap_or("OK"));
@@ -392,6 +400,7 @@ impl Session {
                     output: std::mem::take(&mut self.output),
                     has_logged_in: self.has_logged_in,
                     written: std::mem::take(&mut self.written),
+                    calls: std::mem::take(&mut self.calls),
                     ..fresh
                 };
                 if was_subscribed {

@@ -1,6 +1,12 @@
-//! The statistics of the Redis port that no single connection keeps: error replies by code, and the command rate.
+//! The statistics of a store's Redis ports that no single connection keeps.
+
+mod commands;
+
+pub(super) use commands::{Ending, Entry};
 
 use crate::Redis;
+use crate::clients::Totals;
+use parking_lot::Mutex;
 use rdb_types::Reason;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,20 +22,55 @@ static CODES: LazyLock<Vec<String>> = LazyLock::new(|| {
     of_redis.split(' ').map(str::to_owned).chain(reasons).collect()
 });
 
-pub(super) struct Stats {
+pub(crate) struct Stats {
+    pub(super) commands: commands::Commands,
     /// In the order of [`CODES`].
     errors: Vec<AtomicU64>,
     commands_per_second: AtomicU64,
+    /// Hits and misses.
+    lookups: [AtomicU64; 2],
+    /// The connections' totals at the last reset.
+    baseline: Mutex<Totals>,
 }
 
 impl Default for Stats {
     fn default() -> Stats {
         let errors = CODES.iter().map(|_| AtomicU64::new(0)).collect();
-        Stats { errors, commands_per_second: AtomicU64::new(0) }
+        let (commands, commands_per_second, lookups, baseline) = Default::default();
+        Stats { commands, errors, commands_per_second, lookups, baseline }
     }
 }
 
 impl Stats {
+    pub(super) fn count_lookups(&self, hits: u64, misses: u64) {
+        for (counter, count) in self.lookups.iter().zip([hits, misses]).filter(|it| it.1 > 0) {
+            counter.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    /// Hits and misses.
+    pub(super) fn lookups(&self) -> [u64; 2] {
+        self.lookups.each_ref().map(|it| it.load(Ordering::Relaxed))
+    }
+
+    /// The connections' totals since the last reset.
+    pub(super) fn totals(&self, redis: &Redis) -> Totals {
+        let (before, now) = (*self.baseline.lock(), redis.clients.totals());
+        Totals {
+            connections: now.connections - before.connections,
+            commands: now.commands - before.commands,
+            received_bytes: now.received_bytes - before.received_bytes,
+            sent_bytes: now.sent_bytes - before.sent_bytes,
+        }
+    }
+
+    pub(super) fn reset(&self, redis: &Redis) {
+        *self.baseline.lock() = redis.clients.totals();
+        self.errors.iter().chain(&self.lookups).for_each(|it| it.store(0, Ordering::Relaxed));
+        self.commands.reset();
+        redis.store.removals().reset();
+    }
+
     /// Counts an error reply, and returns its code.
     pub(super) fn count_error(&self, text: &str) -> &'static str {
         let code = text.split(' ').next().unwrap_or_default();

@@ -88,6 +88,9 @@ impl Environment for MapStore {
     fn new_request_id(&self) -> Bytes {
         self.last_id.fetch_add(1, Relaxed).to_string().into()
     }
+    fn removals(&self) -> &rdb_region::change::Removals {
+        unreachable!()
+    }
     fn is_leaving(&self) -> bool {
         false
     }
@@ -103,6 +106,9 @@ impl Admission for MapStore {
         _: &'a str,
     ) -> Pending<'a, (Principal, Instant)> {
         ready(Ok((Principal::Unrestricted, Instant::now() + self.settings().request_timeout)))
+    }
+    fn audit<'a>(&'a self, _: &'a RequestContext, _: Operation) -> Pending<'a, ()> {
+        unreachable!()
     }
     fn check_rate(&self, _: &str) -> Result<(), Error> {
         Ok(())
@@ -150,7 +156,14 @@ impl Keys for MapStore {
         unreachable!()
     }
 
-    fn visible_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> BoxFuture<'a, Option<u64>> {
+    fn expiring_keys<'a>(&'a self, _: &'a str) -> BoxFuture<'a, rdb_region::expiring::Expiring> {
+        unreachable!()
+    }
+    fn visible_size<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+    ) -> BoxFuture<'a, Option<[u64; 2]>> {
         unreachable!()
     }
     fn mark<'a>(

@@ -21,7 +21,7 @@ pub(crate) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
         let exists = db.exists(key)?;
         deleted += usize::from(exists);
         // In an eventual namespace, another store may have the key.
-        if exists || db.merges() {
+        if exists || (db.merges() && !key.is_empty()) {
             db.delete(key)?;
         }
     }

@@ -9,17 +9,20 @@ pub(crate) fn info(server: &dyn Server, args: &[Bytes]) -> Outcome {
     Ok(select_sections(&server.info(), args))
 }
 
+/// Whether the arguments of `INFO` select a section.
+pub fn is_wanted(title: &str, args: &[Bytes]) -> bool {
+    let is_default = !matches!(title, "Commandstats" | "Latencystats");
+    let selects = |name: &Bytes| match &*word(name) {
+        "all" | "everything" => true,
+        "default" => is_default,
+        name => name.eq_ignore_ascii_case(title),
+    };
+    (args.len() == 1 && is_default) || args[1..].iter().any(selects)
+}
+
 /// The reply of `INFO`, with the sections that its arguments name.
 pub fn select_sections(sections: &[(&str, String)], args: &[Bytes]) -> Reply {
-    let asked: Vec<String> = args[1..].iter().map(|name| word(name)).collect();
-    let is_wanted = |title: &str| {
-        asked.is_empty()
-            || asked.iter().any(|name| {
-                matches!(&**name, "all" | "default" | "everything")
-                    || name.eq_ignore_ascii_case(title)
-            })
-    };
-    let sections = sections.iter().filter(|(title, _)| is_wanted(title));
+    let sections = sections.iter().filter(|(title, _)| is_wanted(title, args));
     let texts: Vec<String> = sections
         .map(|(title, lines)| format!("# {title}\n{lines}").trim_end().to_owned() + "\n")
         .collect();

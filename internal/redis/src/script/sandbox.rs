@@ -136,6 +136,7 @@ fn run_command(db: &mut Db, call: &Call, args: &[Bytes]) -> Outcome {
     if !call.may_write && (command.writes || command.name.ends_with("publish")) {
         return err("Write commands are not allowed from read-only scripts.");
     }
+    db.note_script_call(command, args);
     Ok(command.run(db, args)?)
 }
 

@@ -30,9 +30,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// `INFO` leaves out a database whose replica takes longer to answer.
-const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn request_for(subject: Subject) -> Request {
+pub(super) fn request_for(subject: Subject) -> Request {
     Request::Inspect(Inspect { subject: subject.into() })
 }
 
@@ -115,12 +115,12 @@ impl KeyService {
         Ok(replicas.iter().map(|(replica, _)| replica.keys).sum())
     }
 
-    /// The number of keys in a replica, if the namespace exists and the caller may list them. It needs no quorum.
-    pub(crate) async fn visible_keys(
+    /// The keys and bytes in a replica, if the namespace exists and the caller may list them. It needs no quorum.
+    pub(crate) async fn visible_size(
         &self,
         context: &RequestContext,
         namespace: &str,
-    ) -> Option<u64> {
+    ) -> Option<[u64; 2]> {
         let caller = self.access.authenticate(context, Operation::Scan).ok()?;
         let tables = self.namespaces.tables();
         let row =
@@ -129,11 +129,11 @@ impl KeyService {
             self.refresh_size(row).await;
         }
         if row.shard.is_some() || self.router.is_local(row) {
-            return Some(self.counted_size(row)[0]);
+            return Some(self.counted_size(row));
         }
         let deadline = Instant::now() + ESTIMATE_TIMEOUT;
         let answer = self.router.forward(row, request_for(Subject::Estimate), deadline).await;
-        Some(answer.ok()?.only::<Replica>().await.ok()?.keys)
+        answer.ok()?.only::<Replica>().await.ok().map(|it| [it.keys, it.bytes])
     }
 
     /// Inspects a replica of each wanted shard of a namespace, if it exists.
@@ -196,8 +196,12 @@ impl KeyService {
         let mut replica = Replica { store_id: self.store_id.get().into(), ..Replica::default() };
         let row = || shard.row(&self.namespaces.tables()).cloned();
         if subject == Subject::Estimate {
-            replica.keys = row().map_or(0, |row| self.stored_size(&row)[0]);
+            [replica.keys, replica.bytes] = row().map_or([0; 2], |row| self.stored_size(&row));
             return Ok(replica);
+        }
+        if let Some(row) = row().filter(|_| subject == Subject::Expiring) {
+            let found = self.count_expiring_here(&row).await?;
+            return Ok(Replica { keys: found.keys, total_ttl_ms: found.total_ttl_ms, ..replica });
         }
         let snapshot = self.snapshot(context, shard, false).await?;
         if subject == Subject::Count {

@@ -189,9 +189,7 @@ async fn assert_fits_in_1_gib(database: &str, commands: impl AsyncFnOnce(&Redis,
     redis.cluster.client().set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
     let mut resp = redis.select(0, database).await;
     commands(&redis, &mut resp).await;
-    let info = resp.run("INFO memory").await;
-    let (_, peak) = info.split_once("used_memory_peak:").unwrap();
-    let peak: u64 = peak.split(|it: char| !it.is_ascii_digit()).next().unwrap().parse().unwrap();
+    let peak = resp.info("used_memory_peak:").await;
     assert!(peak < 900 << 20, "{} MiB", peak >> 20);
 }
 

@@ -29,7 +29,7 @@ async fn numbered_databases_are_namespaces_and_flushall_empties_only_those() {
             ("DBSIZE", ":3"),
             ("SCAN 0 TYPE hash", r#"["0", ["h"]]"#),
             ("SCAN 0 TYPE string", r#"["0", ["k"]]"#),
-            ("INFO keyspace", r##""# Keyspace\r\ndb0:keys=1\r\ndb1:keys=1\r\ndb15:keys=3\r\n""##),
+            ("INFO keyspace", r##""# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\ndb15:keys=3,expires=0,avg_ttl=0\r\n""##),
         ])
         .await;
     assert!(connection.run("CLIENT INFO").await.contains(" db=15 namespace=db15 "));

@@ -67,3 +67,25 @@ async fn slow_requests_kills_and_statistics_are_under_grants() {
         assert_eq!(results, ["PERMISSION_DENIED", "PERMISSION_DENIED", "OK"]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_root_monitors_commands_and_only_while_its_token_is_valid() {
+    let mut secure = Secure::prepare(1, &[]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let log_in = async |name, grants| {
+        let mut connection = connect_with(&secure.ca.files(), ports[0].addr());
+        let auth = format!("AUTH {}", secure.token(name, grants).await);
+        connection.expect(&[(&auth, "+OK"), ("ACL WHOAMI", &format!("\"{name}\""))]).await;
+        connection
+    };
+    let (mut app, mut ops) = (log_in("app", "monitor write:*").await, log_in("ops", "root").await);
+    ops.expect(&[("MONITOR", "+OK")]).await;
+    app.expect(&[("MONITOR", "-NOPERM"), ("CONFIG RESETSTAT", "-NOPERM"), ("GET a", "$-1")]).await;
+    assert!(ops.reply().await.ends_with(r#""GET" "a""#));
+    secure.with_token(0, ROOT_TOKEN).revoke_token("ops").await.unwrap();
+    app.expect(&[("GET b", "$-1")]).await;
+    assert!(ops.reply().await.starts_with("-NOAUTH"));
+    assert_eq!(ops.reply().await, "closed");
+}

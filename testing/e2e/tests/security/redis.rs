@@ -141,7 +141,7 @@ async fn channels_databases_and_the_client_list_are_under_grants() {
         ("PUBSUB CHANNELS", r#"["news"]"#),
         ("PUBSUB NUMPAT", ":1"),
         ("PUBLISH app:1 allowed", ":1"),
-        ("INFO keyspace", r##""# Keyspace\r\ndb2:keys=1\r\n""##),
+        ("INFO keyspace", r##""# Keyspace\r\ndb2:keys=1,expires=0,avg_ttl=0\r\n""##),
         ("SELECT 3", "+OK"),
         ("SET k v", "-NOPERM there is no namespace db3, and creating it needs the grant admin:db3"),
         ("SELECT 4", "+OK"),

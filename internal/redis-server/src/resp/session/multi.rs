@@ -68,8 +68,8 @@ impl Session {
         match name {
             "client" => word(&args[1]) != "list",
             "slowlog" => word(&args[1]) != "get",
-            "select" => self.is_selected(&args[1]),
-            _ => matches!(name, "config" | "role" | "wait" | "waitaof"),
+            "select" => self.shared.redis.is_database_of(&args[1], &self.namespace),
+            _ => matches!(name, "acl" | "config" | "role" | "wait" | "waitaof"),
         }
     }
 

@@ -6,7 +6,7 @@ pub(super) const CASES: Cases = Cases {
     name: "strings",
     kind: "string",
     contents: &[(exact, "GET $key")],
-    words: &[("offset", &["0", "1", "7", "-1", "x"])],
+    words: &[("offset", &["0", "1", "7", "-1", "x"]), ("empty", &[""])],
     templates: &[(exact, EXACT)],
 };
 
@@ -27,6 +27,7 @@ const EXACT: &[&str] = &[
     "{GETDEL|STRLEN|INCR|DECR} $key",
     "GETEX $key [EX $seconds|PXAT $mstime] [PERSIST]",
     "MGET $key [$key] [$key]",
+    "{GET|STRLEN|TTL|HGETALL|GETDEL|DEL|MGET $key|EXISTS $key|DEL $key} $empty",
     "{MSET|MSETNX} $key $value $key [$value]",
     "{INCRBY|DECRBY} $key $int",
     "INCRBYFLOAT float $float",
