@@ -101,6 +101,7 @@ groups:
             label_replace(flaredb_namespace_keys / flaredb_namespace_quota_keys, "quota", "max_keys", "", "")
             or label_replace(flaredb_namespace_bytes / flaredb_namespace_quota_bytes, "quota", "max_bytes", "", "")
           ) >= 0.9
+          unless on (job, namespace, exported_namespace) flaredb_namespace_evicts
         for: 5m
         labels:
           severity: warning

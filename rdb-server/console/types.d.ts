@@ -141,7 +141,7 @@ interface Namespace {
   replicas: number | "all";
   sharded: boolean;
   policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string };
-  quota: { max_bytes: string; max_keys: string; max_rate: string };
+  quota: { max_bytes: string; max_keys: string; max_rate: string; evict: string };
 }
 
 interface NamespaceMode {

@@ -127,7 +127,8 @@ impl Api {
         let scrub = scrub::ScrubService::new(handles, &gate, &catalog);
         let probes = health::ProbeService::new(handles, &gate, Health::new(core));
         let primary = primary::PrimaryService::new(handles, &gate, probes.health().clone());
-        let redis_store = redis::RedisStore::new(handles, &gate, &keys, &slow_log, &primary);
+        let redis_store =
+            redis::RedisStore::new(handles, &gate, &catalog, &keys, &slow_log, &primary);
         let redis = Redis::new(
             core.me(),
             redis_store,
@@ -142,6 +143,7 @@ impl Api {
 
         let dispatcher = Arc::new(Dispatcher {
             regions: core.regions(),
+            keys: keys.clone(),
             redis: redis.clone(),
             primary: primary.clone(),
             backup: backup.clone(),
@@ -153,6 +155,7 @@ impl Api {
         core.manager().dispatch_to(Box::new(move |from, request, timeout| {
             Some(weak.upgrade()?.handle(from, request, timeout))
         }));
+        core.tasks().spawn_vital(keys.clone().run_caches());
         if handles.access.has_tls() {
             core.tasks().spawn(handles.access.clone().confirm_tokens());
             if let Some(path) = gate.config().auth.root_token_file.clone() {

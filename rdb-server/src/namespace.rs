@@ -179,6 +179,29 @@ impl Namespaces {
         }
     }
 
+    /// Changes the given limits of a namespace, and its eviction policy.
+    ///
+    /// # Errors
+    /// The policy is unknown, a store is too old, or the meta region rejects the change or lacks a quorum.
+    pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
+        let tables =
+            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
+        if let Some(number) = request.evict.filter(|it| *it != 0) {
+            let unknown = |_| {
+                Error::invalid("evict", format!("{number} is not an eviction policy"))
+                    .outcome(Outcome::NotApplied)
+            };
+            raft::Eviction::try_from(number).map_err(unknown)?;
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_EVICTION, "set an eviction policy")?;
+        }
+        self.regions
+            .require(RegionId::META)?
+            .propose(command::Kind::SetQuota(request), deadline)
+            .await
+            .map(drop)
+    }
+
     fn parse(name: &str) -> Result<NamespaceName, Error> {
         NamespaceName::of_request(name).map_err(|error| {
             Error::invalid("namespace", error.to_string())

@@ -116,6 +116,21 @@ pub struct QuotaChange {
     /// Key-value operations per second on each store.
     #[schema(value_type = Option<u64>)]
     max_rate: Option<Number>,
+    evict: Option<Eviction>,
+}
+
+/// The keys that a namespace removes to stay within `max_bytes` and `max_keys`.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Eviction {
+    /// Writes are rejected instead.
+    None = 0,
+    /// The least recently used.
+    AllkeysLru = 1,
+    /// The least recently used of those with an expiry.
+    VolatileLru = 2,
+    /// Those that would expire first.
+    VolatileTtl = 3,
 }
 
 impl QuotaChange {
@@ -125,6 +140,7 @@ impl QuotaChange {
             max_bytes: self.max_bytes.map(|number| number.0),
             max_keys: self.max_keys.map(|number| number.0),
             max_rate: self.max_rate.map(|number| number.0),
+            evict: self.evict.map(|policy| policy as i32),
         }
     }
 }
@@ -135,6 +151,8 @@ pub struct Quota {
     max_bytes: Digits,
     max_keys: Digits,
     max_rate: Digits,
+    #[schema(value_type = Eviction)]
+    evict: &'static str,
 }
 
 /// Policies in force.
@@ -194,6 +212,7 @@ impl From<raft::Namespace> for Namespace {
                 max_bytes: quota.max_bytes.into(),
                 max_keys: quota.max_keys.into(),
                 max_rate: quota.max_rate.into(),
+                evict: quota.evict().as_str(),
             },
             keys: it.keys.into(),
             bytes: it.bytes.into(),

@@ -116,7 +116,7 @@ impl Server for Shared {
     }
 
     fn info(&self) -> Vec<(&'static str, String)> {
-        info::for_any_caller(self)
+        info::for_any_caller(self, (0, config::NO_EVICTION))
     }
 }
 

@@ -340,8 +340,15 @@ pub trait Routing {
     ) -> Pending<'a, Pending<'a, JobResult>>;
 }
 
-/// The operations behind `CLIENT`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
+/// The operations behind `CLIENT`, `CONFIG`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
 pub trait Operations {
+    /// Changes the limits of a namespace, which a write could create.
+    fn set_quota<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        change: raft::SetQuota,
+    ) -> Pending<'a, ()>;
+
     /// Announces another primary. Returns false if no other store can be it.
     fn move_primary<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, bool>;
 

@@ -88,6 +88,8 @@ impl Pair {
 pub struct Change {
     /// Put, delete or expiry.
     pub kind: Kind,
+    /// Whether it is a delete by the namespace's eviction policy.
+    pub is_eviction: bool,
     /// The type of the value that was put or has expired.
     pub value_type: collection::Kind,
     /// The key, and the value of a put, which for a collection is its header.
@@ -120,6 +122,7 @@ impl Change {
         };
         Change {
             kind,
+            is_eviction: false,
             value_type: record.kind,
             pair: Pair::new(key, value),
             version: record.timestamp.0,
@@ -154,12 +157,15 @@ impl Change {
 #[derive(Debug, Default)]
 pub struct Removals {
     expired: AtomicU64,
+    evicted: AtomicU64,
 }
 
 impl Removals {
     pub(crate) fn count(&self, change: &Change) {
         if change.kind == Kind::Expire {
             self.expired.fetch_add(1, Relaxed);
+        } else if change.is_eviction {
+            self.evicted.fetch_add(1, Relaxed);
         }
     }
 
@@ -168,8 +174,14 @@ impl Removals {
         self.expired.load(Relaxed)
     }
 
+    /// The keys that caches have evicted.
+    pub fn evicted(&self) -> u64 {
+        self.evicted.load(Relaxed)
+    }
+
     /// Starts again from 0.
     pub fn reset(&self) {
         self.expired.store(0, Relaxed);
+        self.evicted.store(0, Relaxed);
     }
 }

@@ -20,6 +20,7 @@
 //! | | [`session`] | what a read with a session token must wait for |
 //! | | [`row_index`] | in-memory indexes of the rows of collections |
 //! | | [`deferred`] | the rows of large writes, until they are in place |
+//! | | [`eviction`] | which keys a cache removes |
 //! | | [`scrub`] | reading all rows to find corruption |
 //! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
 //! | | [`state`], the rest of [`eventual`] | a region's replicated and local metadata |
@@ -42,6 +43,7 @@ pub mod checkpoint;
 pub mod deferred;
 mod dropping;
 pub mod eventual;
+pub mod eviction;
 pub mod expiring;
 pub mod history;
 mod install;

@@ -136,7 +136,7 @@ impl Sweep {
 }
 
 /// The global keys of a namespace's markers.
-pub(crate) fn markers(namespace: NamespaceId) -> KeyRange {
+pub fn markers(namespace: NamespaceId) -> KeyRange {
     layout::global_range(namespace, &KeyRange::prefix(&[PREFIX, &MARKER[..]].concat()))
 }
 

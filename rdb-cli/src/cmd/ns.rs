@@ -81,6 +81,11 @@ pub(super) fn durability_parser() -> impl TypedValueParser<Value = Durability> {
 }
 
 /// Like [`mode_parser`], for an atomics policy.
+fn eviction_parser() -> impl TypedValueParser<Value = raft::Eviction> {
+    PossibleValuesParser::new(raft::Eviction::NAMES)
+        .try_map(|word| raft::Eviction::named(&word).ok_or("unknown policy"))
+}
+
 fn atomics_parser() -> impl TypedValueParser<Value = Atomics> {
     let words = [Atomics::Reject, Atomics::Local].map(Atomics::as_str);
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
@@ -191,6 +196,10 @@ pub(crate) struct PolicyArgs {
     /// Quota on reads and writes per second through each store, or none
     #[arg(long, value_name = "COUNT", value_parser = count_or_none)]
     max_rate: Option<u64>,
+    /// Make it a cache, which deletes keys to stay within --max-bytes and --max-keys. The volatile
+    /// policies delete only keys that have an expiry
+    #[arg(long, value_name = "POLICY", value_parser = eviction_parser())]
+    evict: Option<raft::Eviction>,
 }
 
 impl PolicyArgs {
@@ -201,18 +210,35 @@ impl PolicyArgs {
         namespace: raft::Namespace,
     ) -> Result<raft::Namespace, Error> {
         let PolicyArgs { max_bytes, max_keys, max_rate, .. } = *self;
-        if max_bytes.or(max_keys).or(max_rate).is_none() {
+        let evict = self.evict.map(i32::from);
+        if max_bytes.or(max_keys).or(max_rate).is_none() && evict.is_none() {
             return Ok(namespace);
         }
-        let request =
-            raft::SetQuota { namespace: namespace.name.clone(), max_bytes, max_keys, max_rate };
+        let request = raft::SetQuota {
+            namespace: namespace.name.clone(),
+            max_bytes,
+            max_keys,
+            max_rate,
+            evict,
+        };
         let note = |_: &_| {
             exit::note(&format!(
                 "flaredb: namespace {} exists, but its quota was not set",
                 namespace.name
             ))
         };
-        Ok(client.set_quota(request).await.inspect_err(note)?)
+        let updated = client.set_quota(request).await.inspect_err(note)?;
+        let quota = updated.quota.unwrap_or_default();
+        if evict.is_some_and(|it| it != 0 && quota.evict == 0) {
+            return Err(Error::Io("the store has ignored --evict, because it runs an older release: upgrade every store".to_owned()));
+        }
+        if quota.evict != 0 && !quota.evicts() {
+            exit::note(&format!(
+                "flaredb: {} evicts nothing until it has --max-bytes or --max-keys",
+                updated.name
+            ));
+        }
+        Ok(updated)
     }
 
     fn change(&self) -> PolicyChange {
@@ -334,11 +360,13 @@ fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Er
 
 fn namespace_item(namespace: &raft::Namespace) -> Item {
     let policies = namespace.policies.clone().unwrap_or_default();
-    let raft::Quota { max_bytes, max_keys, max_rate } = namespace.quota.unwrap_or_default();
+    let quota @ raft::Quota { max_bytes, max_keys, max_rate, evict } =
+        namespace.quota.unwrap_or_default();
     let limits = [(max_bytes, "bytes"), (max_keys, "keys"), (max_rate, "ops/s")]
         .into_iter()
         .filter(|(limit, _)| *limit > 0);
-    let limits: Vec<_> = limits.map(|(limit, unit)| format!("{limit} {unit}")).collect();
+    let mut limits: Vec<_> = limits.map(|(limit, unit)| format!("{limit} {unit}")).collect();
+    limits.extend((evict != 0).then(|| format!("evicts {}", quota.evict().as_str())));
     let ttl = match u64::try_from(policies.ttl_ms) {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),

@@ -135,6 +135,7 @@ function quotaView({ name, keys, bytes, missing_regions, quota }) {
       usage("Keys", keys, quota.max_keys, count),
       usage("Size", bytes, quota.max_bytes, size),
       ["Rate", Number(quota.max_rate) ? `at most ${rate(Number(quota.max_rate))} on each store` : "no limit"],
+      ["Eviction", quota.evict],
     ]),
     h("p", { class: "muted hint" }, prose(`Change policies and limits with \`flaredb ns update ${name}\`.`)),
   ];

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 pub(super) struct Dispatcher {
     pub(super) regions: Regions,
+    pub(super) keys: Arc<super::kv::KeyService>,
     pub(super) redis: Arc<Redis>,
     pub(super) primary: Arc<super::primary::PrimaryService>,
     pub(super) backup: Arc<BackupService>,
@@ -39,6 +40,9 @@ impl Dispatcher {
             Request::RunJobs(_) | Request::SyncWaiters(_) => self.redis.lead(from, request),
             Request::ShareCaches(share) => {
                 futures::future::ok(Response::CacheEntries(self.redis.serve_caches(share))).boxed()
+            }
+            Request::CacheReads(reads) => {
+                futures::future::ok(Response::CacheReads(self.keys.record_reads(&reads))).boxed()
             }
             Request::ProbeFitness(_) => {
                 futures::future::ok(Response::Fitness(self.primary.serve_probe())).boxed()

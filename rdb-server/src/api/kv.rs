@@ -6,8 +6,10 @@
 //! [`combining`] batches their writes across connections.
 
 mod batch;
+mod caches;
 mod collections;
 mod combining;
+mod evictor;
 mod expiring;
 mod folders;
 mod group;
@@ -76,7 +78,9 @@ pub struct KeyService {
     namespaces: Namespaces,
     metrics: Arc<Metrics>,
     access: Arc<Access>,
+    stores: crate::stores::Stores,
     quotas: Quotas,
+    caches: caches::Caches,
     expiring: expiring::Counts,
     combiner: Combiner,
     /// The counter in the request ids that this store makes. It starts at a random number.
@@ -102,7 +106,9 @@ impl KeyService {
             namespaces: handles.namespaces.clone(),
             metrics: handles.metrics.clone(),
             access: handles.access.clone(),
+            stores: handles.stores.clone(),
             quotas: Quotas::default(),
+            caches: Default::default(),
             expiring: Default::default(),
             combiner: Combiner::default(),
             defers_eagerly: false.into(),

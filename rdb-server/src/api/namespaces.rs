@@ -13,7 +13,7 @@ use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
 use rdb_region::placement::ALL;
-use rdb_request::context::RequestContext;
+use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
@@ -119,12 +119,15 @@ impl NamespaceService {
         ];
         let limits =
             limits.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
+        let limits =
+            limits.chain(request.evict.map(|_| format!("evict={}", request.evict().as_str())));
         let work = |deadline| async move {
             explicit_name(name)?;
-            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
-            let command = raft::command::Kind::SetQuota(request.clone());
-            self.regions.require(RegionId::META)?.propose(command, deadline).await?;
+            // A Redis database exists before its first write.
+            if context.caller == Caller::Resp {
+                self.namespaces.find_or_create(name, |_| true, deadline).await?;
+            }
+            self.namespaces.set_quota(request.clone(), deadline).await?;
             let tables = self.namespaces.tables();
             Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };

@@ -9,6 +9,7 @@ use super::access::Access;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::kv::KeyService;
+use super::namespaces::NamespaceService;
 use super::primary::PrimaryService;
 use super::slow::SlowLogService;
 use crate::config::{EngineKind, LiveConfig};
@@ -27,7 +28,7 @@ use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
 use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{ClientFilter, JobRecord};
+use rdb_proto::raft::{ClientFilter, JobRecord, SetQuota};
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_redis_server::Reservation;
@@ -56,6 +57,7 @@ use watch::Followed;
 /// This store, as its Redis server sees it.
 pub(crate) struct RedisStore {
     gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
     keys: Arc<KeyService>,
     slow_log: Arc<SlowLogService>,
     primary: Arc<PrimaryService>,
@@ -74,12 +76,14 @@ impl RedisStore {
     pub(super) fn new(
         handles: &Handles,
         gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
         keys: &Arc<KeyService>,
         slow_log: &Arc<SlowLogService>,
         primary: &Arc<PrimaryService>,
     ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
+            catalog: catalog.clone(),
             keys: keys.clone(),
             slow_log: slow_log.clone(),
             primary: primary.clone(),
@@ -262,7 +266,7 @@ impl Keys for RedisStore {
     }
 
     fn expiring_keys<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Expiring> {
-        Box::pin(self.keys.expiring_keys(namespace))
+        Box::pin(async { self.keys.expiring_keys(namespace).await.unwrap_or_default() })
     }
 
     fn mark<'a>(
@@ -364,6 +368,12 @@ impl Replica for RedisStore {
 }
 
 impl Operations for RedisStore {
+    fn set_quota<'a>(&'a self, context: &'a RequestContext, change: SetQuota) -> Pending<'a, ()> {
+        Box::pin(
+            self.catalog.set_quota(context, change).map_ok(drop).map_err(|failed| failed.error),
+        )
+    }
+
     fn move_primary<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, bool> {
         Box::pin(self.primary.fail_over(context))
     }

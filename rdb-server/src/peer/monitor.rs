@@ -8,9 +8,10 @@ use super::corruption::ReadKind;
 use super::sleep::DORMANT_INTERVAL;
 use rdb_proto::raft;
 use rdb_raft::{LogRetention, RaftStatus};
-use rdb_region::expiring;
+use rdb_region::{expiring, sweep};
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::error::Ending;
+use rdb_storage::Family;
 use rdb_types::{NamespaceId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,17 +27,19 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Peer {
-    /// Whether the next tick will place or remove rows of a strong namespace. A sweep is due just after the region's time.
+    /// Whether the ticks have rows of a strong namespace to place or to sweep.
     pub(crate) fn has_due_work(&self, namespace: NamespaceId) -> bool {
-        let (now_ms, is_placing) = self.cell.with(|it| {
-            let mut deferred =
-                it.namespaces.get(&namespace).into_iter().flat_map(|it| &it.deferred);
-            (it.last_timestamp.unix_ms(), deferred.any(rdb_region::deferred::is_committed))
+        let (has_rows, is_placing) = self.cell.with(|it| {
+            it.namespaces.get(&namespace).map_or((false, false), |it| {
+                (
+                    it.collections.is_some(),
+                    it.deferred.iter().any(rdb_region::deferred::is_committed),
+                )
+            })
         });
-        let only = |from| (from <= namespace).then_some(namespace);
-        let mut first = expiring::earliest_per_namespace(self.engine.as_ref(), self.home(), only);
-        is_placing
-            || matches!(first.next(), Some(Ok((id, at_ms))) if id == namespace && at_ms <= now_ms + 1)
+        let first_marker =
+            || self.engine.scan(Family::Data, &sweep::markers(namespace), false).next();
+        is_placing || (has_rows && matches!(first_marker(), Some(Ok(_))))
     }
 
     /// The earliest Unix expiry time in the strong namespaces. Committed deferred rows are due at once.

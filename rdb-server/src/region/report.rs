@@ -4,9 +4,11 @@ use super::Region;
 use rdb_proto::convert;
 use rdb_proto::raft::{ConflictRow, NamespaceReport, RegionReport};
 use rdb_region::expiring::Scope;
+use rdb_region::layout;
 use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +104,14 @@ impl Region {
     /// This replica's part of a namespace, for reading its expiry index.
     pub(crate) fn scope(&self, namespace: NamespaceId, now_ms: u64) -> Scope {
         Scope { home: self.peer.home(), namespace, end: self.end(namespace), now_ms }
+    }
+
+    /// The global keys of a namespace that the region holds.
+    pub(crate) fn keys_of(&self, namespace: NamespaceId) -> KeyRange {
+        layout::intersect(
+            self.peer.descriptor(),
+            &layout::global_range(namespace, &KeyRange::all()),
+        )
     }
 
     /// Whether removed or replaced elements may still count in the namespace's [usage](Region::usage).

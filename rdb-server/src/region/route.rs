@@ -239,6 +239,7 @@ pub(super) fn check_mode_and_epoch(
 /// commit of a job, because some of its commands need no policy.
 pub(crate) fn strong_only(op: &WriteOp, atomics: Atomics) -> Option<&'static str> {
     let what = match op.kind() {
+        _ if op.is_eviction => return None,
         write_op::Kind::CasPut | write_op::Kind::CasDelete => "compare-and-swap",
         write_op::Kind::Txn => "a transaction",
         write_op::Kind::Upload | write_op::Kind::Clear => return Some("this write"),

@@ -147,6 +147,12 @@ impl MergeState {
         self.drop_hidden();
     }
 
+    /// Applies a write that hides the value so far, and nothing newer.
+    pub fn evict(&mut self, write: WriteId) {
+        self.clear(self.added.timestamp.max(self.assigned.write.timestamp));
+        self.note(write);
+    }
+
     fn drop_hidden(&mut self) {
         if self.collection().is_some() {
             self.cleared_at = self.hidden_through();

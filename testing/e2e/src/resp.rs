@@ -72,6 +72,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         }
     }
 
+    /// Repeats a command until its reply is a number in the range.
+    pub async fn until_within(&mut self, command: &str, range: std::ops::RangeInclusive<u64>) {
+        crate::wait::eventually(START, &format!("{command} is in {range:?}"), async || {
+            let reply = self.run(command).await;
+            rdb_testkit::wait::ensure(reply[1..].parse().is_ok_and(|it| range.contains(&it)), reply)
+        })
+        .await;
+    }
+
     /// The number that follows `label` in `INFO all`.
     pub async fn info(&mut self, label: &str) -> u64 {
         let info = self.run("INFO all").await;

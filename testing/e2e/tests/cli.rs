@@ -2,6 +2,7 @@
 
 mod backup;
 mod bench;
+mod caches;
 mod collections;
 mod credentials;
 mod debug;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod blocking;
+mod caches;
 mod disk_space;
 mod failover;
 mod forwarding;

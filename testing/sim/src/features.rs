@@ -46,6 +46,8 @@ pub enum Feature {
     Merging,
     /// Blocked Redis clients.
     Waiters,
+    /// A namespace that evicts.
+    Caches,
 
     /// Backups of several regions.
     Backups,
@@ -92,6 +94,9 @@ pub type Features = BTreeSet<Feature>;
 const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
 
+/// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
+const SEPARATE: &[Feature] = &[Caches];
+
 impl Feature {
     /// Every feature.
     pub fn all() -> impl Iterator<Item = Feature> {
@@ -114,6 +119,7 @@ impl Feature {
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks => (30, 3, &[]),
+            Caches => (30, 1, &[]),
             Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),
@@ -173,8 +179,12 @@ impl Selection {
             few @ (1 | 2) => few,
             _ => u64::MAX,
         });
-        let mut drawn =
-            Vec::from_iter(Feature::all().filter(|it| rng.random_range(0..100) < it.rule().0));
+        let mut roll = |it: Feature| match SEPARATE.iter().position(|other| *other == it) {
+            Some(at) => Xoshiro256PlusPlus::seed_from_u64(seed ^ ((at as u64 + 1) << 48))
+                .random_range(0..100),
+            None => rng.random_range(0..100),
+        };
+        let mut drawn = Vec::from_iter(Feature::all().filter(|it| roll(*it) < it.rule().0));
         drawn.extend(WORKLOADS.choose(&mut rng));
 
         drawn.sort_by_key(|it| it.rule().2.len());

@@ -431,6 +431,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::ListClients(_) => "list-clients",
         Body::SlowLog(_) => "slow-log",
         Body::StoreReport(_) => "store-report",
+        Body::CacheReads(_) => "cache-reads",
         Body::ShareCaches(_) => "share-caches",
         Body::ProbeFitness(_) => "probe-fitness",
         Body::PushOrigins(_) => "push-origins",

@@ -210,6 +210,13 @@ impl Operator {
         self.set_target(set).await
     }
 
+    pub(crate) async fn set_quota(&self, quota: rdb_proto::raft::SetQuota) -> Done {
+        self.send(self.newest(), quota.clone(), |it| async move {
+            it.core.namespaces().set_quota(quota, deadline()).await
+        })
+        .await
+    }
+
     async fn set_target(&self, set: SetTarget) -> Done {
         self.send(self.newest(), set.clone(), |it| async move {
             it.core.namespaces().set_target(set, deadline()).await.map(drop)

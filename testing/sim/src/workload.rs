@@ -12,6 +12,7 @@
 //! | [`library`] | the operations of [`strong`], through `rdb-client` |
 //! | [`keys`], [`watches`] | write-once and expiring keys in any mode, and watches of them |
 //! | [`waiters`] | blocked Redis clients |
+//! | [`caches`] | a namespace that evicts |
 //! | [`chain`], [`restores`] | backups, restores and exports |
 //! | [`ledger`], [`registers`] | the history of strong clients |
 //! | [`requests`] | calls, keys and values |
@@ -23,6 +24,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod bank;
+pub(crate) mod caches;
 pub(crate) mod chain;
 pub mod collections;
 pub mod eventual;

@@ -10,6 +10,7 @@
 //!
 //! Throughout, `supervisor` restarts stores and runs the observers. A run ends at its first violation.
 
+mod caches;
 mod clients;
 mod collections;
 mod drills;
@@ -160,6 +161,7 @@ struct World {
 
     findings: Findings,
     counts: Counts,
+    pinned: crate::workload::caches::Pinned,
     trace: Trace,
     restarts: u64,
     convergence: EventualCoverage,
@@ -252,6 +254,7 @@ impl World {
             merging,
             findings,
             counts,
+            pinned: Default::default(),
             trace,
         }
     }

@@ -153,6 +153,7 @@ fn policies(row: &NamespaceRow) -> Vec<(&'static str, String)> {
         ("max_keys", limit(quota.max_keys)),
         ("max_bytes", limit(quota.max_bytes)),
         ("max_rate", limit(quota.max_rate)),
+        ("evict", quota.evict().as_str().to_owned()),
     ]
 }
 

@@ -85,7 +85,6 @@ impl Session {
                 "lib-ver" => self.names.library_version = parse_name("lib-ver", value)?,
                 _ => return err(format_args!("Unrecognized option {}", quoted(attribute))),
             },
-            // Nothing here is evicted or has an access time.
             ("no-evict" | "no-touch", [_]) => {}
             _ => return Ok(unknown_subcommand(args)?),
         }

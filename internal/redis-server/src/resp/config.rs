@@ -4,10 +4,14 @@ use super::databases;
 use super::failure::{Outcome, err};
 use super::session::Session;
 use bytes::Bytes;
+use rdb_proto::raft::{Eviction, SetQuota};
 use rdb_redis::args::word;
 use rdb_redis::glob::Glob;
-use rdb_redis::reply::Reply;
+use rdb_redis::reply::{Reply, quoted, wrong_arity};
 use rdb_request::operation::Operation;
+use rdb_request::shard::ShardRef;
+
+pub(super) const NO_EVICTION: &str = "noeviction";
 
 pub(super) async fn run(session: &Session, args: &[Bytes]) -> Outcome {
     let redis = &session.shared.redis;
@@ -18,13 +22,81 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Outcome {
             redis.stats.reset(redis);
             Ok(Reply::ok())
         }
-        ("set", [name, ..]) if word(name) == "notify-keyspace-events" => {
-            err("FlareDB does not support keyspace notifications; use pub/sub, or a watch")
-        }
-        _ => err(
-            "only CONFIG GET and RESETSTAT are supported; configure FlareDB with its flags or file",
-        ),
+        ("set", settings) => set(session, settings).await,
+        _ => err("only CONFIG GET, SET and RESETSTAT are supported"),
     }
+}
+
+/// `maxmemory` and `maxmemory-policy` of the selected database, if the caller has a grant on it.
+pub(super) fn memory_settings(session: &Session) -> (u64, &'static str) {
+    let (redis, call) =
+        (&session.shared.redis, Operation::DescribeNamespace.on(&session.namespace));
+    let is_allowed =
+        redis.access.authenticate(&session.context(), call.operation).is_ok_and(|it| it.may(&call));
+    let namespace =
+        redis.store.namespace(&ShardRef::whole(&session.namespace)).filter(|_| is_allowed);
+    let quota = namespace.map(|it| it.quota).unwrap_or_default();
+    (
+        quota.max_bytes,
+        if quota.evict() == Eviction::None { NO_EVICTION } else { quota.evict().as_str() },
+    )
+}
+
+/// Parses a size with the units of Redis, where `k` is 1,000 and `kb` 1,024.
+fn parse_size(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let unit = match &text[digits.len()..] {
+        "" | "b" => 1,
+        "k" => 1_000,
+        "m" => 1_000_000,
+        "g" => 1_000_000_000,
+        "kb" => 1 << 10,
+        "mb" => 1 << 20,
+        "gb" => 1 << 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+/// Applies all of the settings or none.
+async fn set(session: &Session, settings: &[Bytes]) -> Outcome {
+    let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
+    let mut change = SetQuota { namespace: session.namespace.clone(), ..SetQuota::default() };
+    for [name, value] in pairs {
+        let invalid = |why| {
+            err(format_args!(
+                "CONFIG SET failed (possibly related to argument {}) - {why}",
+                quoted(name)
+            ))
+        };
+        match (&*word(name), &*word(value)) {
+            ("maxmemory", size) => match parse_size(size) {
+                None => return invalid("argument must be a memory value"),
+                bytes => change.max_bytes = bytes,
+            },
+            ("maxmemory-policy", NO_EVICTION) => change.set_evict(Eviction::None),
+            ("maxmemory-policy", policy) => match Eviction::named(policy) {
+                Some(policy) => change.set_evict(policy),
+                None => {
+                    return invalid(
+                        "argument(s) must be one of the following: allkeys-lru, volatile-lru, volatile-ttl, noeviction",
+                    );
+                }
+            },
+            ("notify-keyspace-events", _) => {
+                return err(
+                    "FlareDB does not support keyspace notifications; use pub/sub, or a watch",
+                );
+            }
+            _ => {
+                return invalid(
+                    "only maxmemory and maxmemory-policy can be set; configure FlareDB with its flags or file",
+                );
+            }
+        }
+    }
+    session.shared.redis.store.set_quota(&session.context(), change).await?;
+    Ok(Reply::ok())
 }
 
 async fn get(session: &Session, patterns: &[Bytes]) -> Outcome {
@@ -36,12 +108,13 @@ async fn get(session: &Session, patterns: &[Bytes]) -> Outcome {
         0 => "-1".to_owned(),
         micros => micros.to_string(),
     };
+    let (max_bytes, policy) = memory_settings(session);
     let settings = [
         ("appendonly", "yes".to_owned()),
         ("databases", databases.to_string()),
         ("maxclients", config.max_connections.to_string()),
-        ("maxmemory", "0".to_owned()),
-        ("maxmemory-policy", "noeviction".to_owned()),
+        ("maxmemory", max_bytes.to_string()),
+        ("maxmemory-policy", policy.to_owned()),
         ("notify-keyspace-events", String::new()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
         ("save", String::new()),

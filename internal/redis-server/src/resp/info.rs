@@ -31,14 +31,23 @@ fn line(name: &str, value: impl Display) -> String {
 }
 
 fn size(name: &str, bytes: Option<u64>) -> String {
-    let human = |bytes| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
+    let human = |bytes| match bytes {
+        0..1024 => format!("{bytes}B"),
+        _ => format!("{:.2}M", bytes as f64 / f64::from(1 << 20)),
+    };
     let lines = bytes.map(|it| line(name, it) + &line(&format!("{name}_human"), human(it)));
     lines.unwrap_or_default()
 }
 
 pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
     let (redis, context) = (&session.shared.redis, &session.context());
-    let mut sections = for_any_caller(&session.shared);
+    let mut sections = for_any_caller(&session.shared, super::config::memory_settings(session));
+    if let Some((_, lines)) =
+        sections.iter_mut().find(|it| it.0 == "Memory" && is_wanted(it.0, args))
+    {
+        let used = redis.store.visible_size(context, &session.namespace).await;
+        lines.extend(used.map(|[_, bytes]| line("used_memory_dataset", bytes)));
+    }
     if redis.access.may_monitor(context) {
         for (title, lines) in for_monitors(&session.shared) {
             match sections.iter_mut().find(|section| section.0 == title) {
@@ -65,7 +74,7 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
 }
 
 /// The resident memory of the process and its peak, where the system reports them.
-fn memory() -> String {
+fn memory((max_bytes, policy): (u64, &str)) -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let fields =
         [("used_memory", "VmRSS:"), ("used_memory_rss", "VmRSS:"), ("used_memory_peak", "VmHWM:")];
@@ -73,11 +82,11 @@ fn memory() -> String {
         let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
         size(name, kib.and_then(|kib| kib.trim().parse().ok()).map(|kib: u64| kib << 10))
     });
-    sizes.concat() + &lines! { maxmemory: 0, maxmemory_human: "0B", maxmemory_policy: "noeviction" }
+    sizes.concat() + &size("maxmemory", Some(max_bytes)) + &lines! { maxmemory_policy: policy }
 }
 
-/// The sections of a caller without `monitor`, and of a script.
-pub(super) fn for_any_caller(shared: &Shared) -> Sections {
+/// The sections of a caller without `monitor`, and of a script. `settings` are `maxmemory` and its policy.
+pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections {
     let (redis, uptime) = (&shared.redis, shared.started.elapsed().as_secs());
     let [channels, patterns, shards] = redis.hub.local_topics();
     let server = lines! {
@@ -105,7 +114,7 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
         pubsub_channels: channels,
         pubsub_patterns: patterns,
         pubsubshard_channels: shards,
-        evicted_keys: 0,
+        evicted_keys: redis.store.removals().evicted(),
     };
     let replication = match shared.replica_of() {
         None => lines! { role: "master", connected_slaves: 0 },
@@ -116,7 +125,7 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
     vec![
         ("Server", server),
         ("Clients", clients),
-        ("Memory", memory()),
+        ("Memory", memory(settings)),
         ("Persistence", persistence),
         ("Stats", stats),
         ("Replication", replication),

@@ -4,7 +4,7 @@
 
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use super::{Port, info};
+use super::Port;
 use crate::topology::{Node, Topology};
 use bytes::Bytes;
 use rdb_redis::args::word;
@@ -86,7 +86,7 @@ impl Session {
                 topology.name
             );
         }
-        let mut sections = info::for_any_caller(&self.shared);
+        let mut sections = rdb_redis::storage::Server::info(&*self.shared);
         sections.retain(|(title, _)| *title == "Server");
         sections.push(("Sentinel", lines));
         select_sections(&sections, args)

@@ -45,8 +45,8 @@ pub struct Namespace {
     pub atomics: Atomics,
     /// Whether it is divided by key.
     pub is_sharded: bool,
-    /// Whether its operations per second are limited.
-    pub has_rate_quota: bool,
+    /// Its limits.
+    pub quota: rdb_proto::raft::Quota,
 }
 
 /// What a cluster can do with jobs. Each level includes those before it.

@@ -264,7 +264,7 @@ impl Routing for MapStore {
             id: 1,
             atomics: Atomics::Reject,
             is_sharded: false,
-            has_rate_quota: false,
+            quota: Default::default(),
         })
     }
     fn is_eventual(&self, _: &ShardRef) -> bool {
@@ -338,6 +338,13 @@ impl Routing for MapStore {
 }
 
 impl Operations for MapStore {
+    fn set_quota<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: rdb_proto::raft::SetQuota,
+    ) -> Pending<'a, ()> {
+        unreachable!()
+    }
     fn move_primary<'a>(&'a self, _: &'a RequestContext) -> Pending<'a, bool> {
         Box::pin(async { Ok(false) })
     }

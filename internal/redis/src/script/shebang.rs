@@ -2,7 +2,7 @@
 
 use crate::reply::{Outcome, err, quoted};
 
-/// Flags about eviction, stale replicas and Redis Cluster, none of which a store has.
+/// Flags about memory, stale replicas and Redis Cluster, which have no effect.
 const IGNORED_FLAGS: [&[u8]; 5] =
     [b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys", b""];
 

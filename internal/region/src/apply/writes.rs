@@ -172,6 +172,9 @@ impl Applier<'_> {
                 applied.version = timestamp.0;
                 let deletion = Record { tombstone: true, timestamp, ..Record::default() };
                 self.changed(ChangeKind::Delete, &global, &deletion);
+                if let Some((_, change)) = self.changes.last_mut() {
+                    change.is_eviction = op.is_eviction;
+                }
             } else if let Some(expired) = &stored {
                 // The record expired, but no tick has removed it yet.
                 self.changed(ChangeKind::Expire, &global, expired);

@@ -377,7 +377,11 @@ impl<'a> EventualApplier<'a> {
         }
         let incoming = Incoming::of_entry(entry)
             .ok_or_else(|| corrupt(self.region, "an entry", "its merge state is malformed"))?;
+        let next_change = self.changes.len();
         self.join(global.clone(), current, incoming, source)?;
+        if let Some((_, change)) = self.changes.get_mut(next_change) {
+            change.is_eviction = entry.is_eviction && change.kind == ChangeKind::Delete;
+        }
         if let Some((late, state)) = late.zip(self.states.get(&namespace)) {
             let joined = self.fresh.get(&global).and_then(Option::as_ref);
             self.checkpoints.after_join(namespace, late, state, joined);

@@ -55,8 +55,9 @@ impl MetaState {
             _ => {}
         }
         let first_epoch = known.map_or(0, |deleted| deleted.last_epoch + 1);
-        // Otherwise its admin could escape the quota by recreating it.
-        let (quota, mut rows) = (known.and_then(|deleted| deleted.quota), Rows::new());
+        // Otherwise its admin could escape the quota by recreating it. Its new data may be no cache.
+        let quota = known.and_then(|deleted| Some(raft::Quota { evict: 0, ..deleted.quota? }));
+        let (quota, mut rows) = (quota.filter(|it| *it != raft::Quota::default()), Rows::new());
         let (replicas, region_id) = self.place(&mut rows, command, mode)?;
         let cluster = self.cluster.clone().unwrap_or(cluster);
         let row = raft::NamespaceRow {
@@ -127,6 +128,7 @@ impl MetaState {
             max_bytes: command.max_bytes.unwrap_or(old.max_bytes),
             max_keys: command.max_keys.unwrap_or(old.max_keys),
             max_rate: command.max_rate.unwrap_or(old.max_rate),
+            evict: command.evict.unwrap_or(old.evict),
         };
         row.quota = (quota != raft::Quota::default()).then_some(quota);
         let mut rows = Rows::new();

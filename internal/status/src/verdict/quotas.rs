@@ -27,6 +27,8 @@ pub(super) fn of_quota(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
     ] {
         let (kind, state, verb) = match limit {
             0 => continue,
+            // A cache is meant to be full.
+            _ if quota.evicts() && used <= limit => continue,
             _ if used + next > limit => (Kind::QuotaFull, "at", "are"),
             _ if used as f64 / limit as f64 >= NEARLY_FULL => {
                 (Kind::QuotaNearlyFull, "near", "will be")

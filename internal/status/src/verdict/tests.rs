@@ -66,7 +66,8 @@ fn a_namespace_at_or_near_a_size_quota_is_a_finding() {
         });
         answer.namespaces[0].quota = Some(Quota::default());
         assert_reports(&answer, "", "");
-        answer.namespaces[0].quota = Some(Quota { max_keys: 100, max_bytes: 1000, max_rate: 0 });
+        answer.namespaces[0].quota =
+            Some(Quota { max_keys: 100, max_bytes: 1000, ..Default::default() });
         assert_reports(&answer, finding, "");
     }
 }

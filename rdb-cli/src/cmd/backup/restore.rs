@@ -445,6 +445,16 @@ impl Job<'_> {
                 max_bytes: Some(quota.max_bytes),
                 max_keys: Some(quota.max_keys),
                 max_rate: Some(quota.max_rate),
+                evict: Some(quota.evict),
+            };
+            client.set_quota(request).await?;
+        } else if client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evict != 0)
+        {
+            // The restored data was no cache.
+            let request = raft::SetQuota {
+                namespace: run.name.clone(),
+                evict: Some(0),
+                ..Default::default()
             };
             client.set_quota(request).await?;
         }

@@ -26,16 +26,19 @@ pub(super) struct Counts(Mutex<BTreeMap<u32, Arc<Count>>>);
 
 #[derive(Default)]
 struct Count {
-    last: Mutex<Expiring>,
+    last: Mutex<Option<Expiring>>,
     /// Locked while a count runs.
     valid_until: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 impl KeyService {
-    /// Returns the previous count if a new one fails or takes long.
-    pub(in crate::api) async fn expiring_keys(self: &Arc<Self>, namespace: &str) -> Expiring {
+    /// Returns the previous count, if there is one, when a new one fails or takes long.
+    pub(in crate::api) async fn expiring_keys(
+        self: &Arc<Self>,
+        namespace: &str,
+    ) -> Option<Expiring> {
         let tables = self.namespaces.tables();
-        let Some(root) = tables.namespace(namespace).cloned() else { return Expiring::default() };
+        let root = tables.namespace(namespace)?.clone();
         let count = {
             let mut counts = self.expiring.0.lock();
             counts.retain(|id, _| tables.row(NamespaceId(*id)).is_some_and(|it| !it.deleted));
@@ -52,7 +55,7 @@ impl KeyService {
                 if let Ok((found, shards)) = service.count_expiring(&root).await {
                     let seconds = found.keys / KEYS_PER_SECOND + shards as u64 / 10;
                     (*shared.last.lock(), *valid_until) =
-                        (found, Some(started + Duration::from_secs(seconds)));
+                        (Some(found), Some(started + Duration::from_secs(seconds)));
                 }
             });
             let _ = counting.await; // the store may be stopping

@@ -9,6 +9,8 @@
 //! The elements of a collection count as bytes, and the collection as one key. A write of collections is offset by what it removes.
 //! Removed elements count until they are swept, so a put that does not fit waits for that, for up to half of its time.
 //!
+//! A [cache](super::caches) admits any put while it is within its quota, and is checked like this only if eviction fails.
+//!
 //! Invariant: a size quota rejects only a put that would make the namespace larger. The exception is a write of
 //! collections through a store without a replica of its shard, which is not offset.
 
@@ -21,8 +23,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
-use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, collection_write::Row, write_op::Kind};
+use rdb_proto::raft::{NamespaceRow, WriteOp, collection_write::Row, write_op::Kind};
 use rdb_region::deferred::put_bytes;
+use rdb_region::eviction::{self, Size};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::retry::Policy;
@@ -48,8 +51,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The age at which the size of a sharded namespace is asked for again, and how long a write waits for that.
 const SIZE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A number of keys, and of bytes.
-type Size = [u64; 2];
+/// The least such age for a cache.
+const CACHE_SIZE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether operations have yet to be counted against the rate quota.
 #[derive(Clone, Copy)]
@@ -138,6 +141,10 @@ impl KeyService {
             Group::Writes { ops, .. } if row.shard.is_some() || self.router.is_local(row) => {
                 self.reserve(row, &ops[..admitted], &mut errors, policy).await
             }
+            Group::Reads { reads, .. } => {
+                self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]));
+                None
+            }
             _ => None,
         };
         group.retain(|at| errors[at].is_none());
@@ -159,7 +166,7 @@ impl KeyService {
         sizes.map(Size::from).fold([0; 2], plus)
     }
 
-    fn may_shrink(&self, row: &NamespaceRow) -> bool {
+    pub(super) fn may_shrink(&self, row: &NamespaceRow) -> bool {
         if row.shard.is_some() {
             return self.quotas.0.lock().get(&row.id).is_some_and(|it| it.may_shrink);
         }
@@ -167,13 +174,25 @@ impl KeyService {
         regions.any(|region| region.may_shrink(NamespaceId(row.id)))
     }
 
+    /// How long the size of a sharded namespace is used.
+    pub(super) fn size_interval(&self, root: &NamespaceRow) -> Duration {
+        match root.evicts() {
+            true => crate::stores::poll_interval(
+                CACHE_SIZE_INTERVAL,
+                self.namespaces.tables().shards_of(root).count(),
+            ),
+            false => SIZE_INTERVAL,
+        }
+    }
+
     /// Asks the regions of a sharded namespace for their sizes, unless that was done lately.
     pub(super) async fn refresh_size(&self, root: &NamespaceRow) {
+        let interval = self.size_interval(root);
         let (now, finished) = {
             let (now, mut usages) = (Instant::now(), self.quotas.0.lock());
             let usage = usages.entry(root.id).or_default();
             match &mut usage.reported {
-                Some((.., asked_at)) if now - *asked_at < SIZE_INTERVAL => return,
+                Some((.., asked_at)) if now - *asked_at < interval => return,
                 Some((.., asked_at)) => *asked_at = now,
                 None => {}
             }
@@ -241,8 +260,7 @@ impl KeyService {
         errors: &mut [Option<Error>],
         policy: Policy,
     ) -> Option<Reservation<'_>> {
-        let Quota { max_keys, max_bytes, .. } = row.quota?;
-        let limit = [max_keys, max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit });
+        let limit = row.quota?.size_limits();
         if limit == [u64::MAX; 2] {
             return None;
         }
@@ -259,6 +277,17 @@ impl KeyService {
         let stored = || self.counted_size(row);
         let sweeps_until =
             policy.deadline - policy.deadline.saturating_duration_since(Instant::now()) / 2;
+        if row.evicts() && Box::pin(self.await_eviction(row, sweeps_until)).await {
+            // A write that is larger than the cache would evict every other key, and then its own.
+            let mut bytes = vec![0; ops.len()];
+            puts.iter()
+                .for_each(|(at, put)| bytes[*at] += (put.key.len() + put.value_bytes) as u64);
+            rows.iter().for_each(|(at, size)| bytes[*at] += size[1]);
+            for at in (0..ops.len()).filter(|at| bytes[*at] > eviction::target(limit[1])) {
+                errors[at] = Some(size_exceeded(row, "max_bytes", stored()[1], limit[1]));
+            }
+            return None;
+        }
         loop {
             if row.shard.is_some() {
                 Box::pin(self.refresh_size(row)).await;

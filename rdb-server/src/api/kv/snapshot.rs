@@ -190,7 +190,9 @@ impl Snapshot {
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
-        self.check(Operation::Get, key)?.map_or(Ok(None), |records| records.get(key))
+        let found =
+            self.check(Operation::Get, key)?.map_or(Ok(None), |records| records.get(key))?;
+        Ok(found.inspect(|_| self.service.note_reads(self.shard.name(), [key])))
     }
 
     /// Checks the grant to read a key.

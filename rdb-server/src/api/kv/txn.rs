@@ -25,7 +25,7 @@ use rdb_region::sharding;
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
-use rdb_request::operation::{Call, Operation};
+use rdb_request::operation::{Call, Operation, name_of};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -79,6 +79,21 @@ impl KeyService {
         {
             return Err(sharding::cross_group("a transaction", &one, &other));
         }
+        if request.only_strong
+            && request.is_released_lock()
+            && self
+                .namespaces
+                .tables()
+                .namespace(name_of(&request.namespace))
+                .is_some_and(|it| it.evicts())
+        {
+            let text = "this namespace is a cache, and could evict a lock while it is held: use one without --evict";
+            return Err(Error::new(Reason::Refused, text).outcome(Outcome::NotApplied));
+        }
+        let gets = request
+            .ops()
+            .filter_map(|op| if let Op::Get(get) = op { Some(&get.key[..]) } else { None });
+        self.note_reads(&request.namespace, gets);
         let admit = |bytes| match &context.account {
             Some(account) => account.admit(bytes).map_err(|it| it.outcome(Outcome::NotApplied)),
             None => Ok(()),

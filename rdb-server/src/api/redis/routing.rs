@@ -28,7 +28,7 @@ impl Routing for RedisStore {
             id: row.id,
             atomics: row.atomics(),
             is_sharded: row.shard.is_some(),
-            has_rate_quota: row.quota.is_some_and(|it| it.max_rate > 0),
+            quota: row.quota.unwrap_or_default(),
         })
     }
 

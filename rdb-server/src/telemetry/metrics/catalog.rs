@@ -47,6 +47,7 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_namespace_quota_keys", Gauge, &["namespace"]),
     metric("flaredb_namespace_quota_bytes", Gauge, &["namespace"]),
     metric("flaredb_namespace_quota_rate", Gauge, &["namespace"]),
+    metric("flaredb_namespace_evicts", Gauge, &["namespace"]),
     metric("flaredb_quota_rejections_total", Counter, &["namespace", "quota"]),
     metric("flaredb_token_expiry_timestamp_seconds", Gauge, &["token"]),
     metric("flaredb_token_ttl_seconds", Gauge, &["token"]),

@@ -51,6 +51,9 @@ impl Collector for Limits {
             let help = format!("The namespace's {quota}; absent if unset");
             gauges(&mut encoder, name, &help, limits)?;
         }
+        let caches = tables.namespaces.values().filter(|row| row.evicts());
+        let caches = caches.map(|row| (vec![("namespace", row.name.clone())], 1));
+        gauges(&mut encoder, "namespace_evicts", "1 for a cache; otherwise absent", caches)?;
         let token_series = |ms: fn(&TokenRow) -> u64| {
             let rows = tables.auth.tokens().map(|token| &token.row);
             rows.filter(|row| row.expires_at_ms > 0)

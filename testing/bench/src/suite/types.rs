@@ -4,6 +4,7 @@
 
 mod bulk;
 mod bullmq;
+mod cache;
 mod cold;
 mod commands;
 mod connections;
@@ -69,6 +70,8 @@ enum Part {
     Distance,
     /// GET and SET on one store with ten times more data than cache, against one Valkey and one Kvrocks
     Cold,
+    /// The hit rate of a cache with Zipf keys at ten times its quota, against Valkey
+    Cache,
 }
 
 /// The servers and the driver of one part.
@@ -142,6 +145,7 @@ async fn measure_part(
         Part::Cpu => costs::one_store(&testbed, record).await,
         Part::Distance => costs::distance(&testbed, record).await,
         Part::Cold => cold::measure(&testbed, record).await,
+        Part::Cache => cache::measure(&testbed, record).await,
         Part::Memory => {
             connections::blocked(&testbed, record).await?;
             // New processes, because an allocator would reuse the memory of the closed connections.

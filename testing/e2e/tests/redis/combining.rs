@@ -72,7 +72,7 @@ async fn burst(redis: &Redis, connections: &mut [Resp], quota: SetQuota) -> usiz
     let writers = connections.iter_mut().enumerate();
     let writers = writers.map(async |(n, it)| it.run(&format!("SET {prefix}{n} v")).await);
     let replies = join_all(writers).await;
-    let none = SetQuota { namespace, max_keys: Some(0), max_bytes: None, max_rate: Some(0) };
+    let none = SetQuota { namespace, max_keys: Some(0), max_rate: Some(0), ..Default::default() };
     client.set_quota(none).await.unwrap();
     for (n, reply) in replies.iter().enumerate() {
         assert!(reply == "+OK" || reply.starts_with("-QUOTAEXCEEDED"), "{reply}");

@@ -168,7 +168,8 @@ async fn the_policy_decides_which_commands_run() {
     }
 
     let (max_keys, max_bytes) = (None, Some(1));
-    let quota = SetQuota { namespace: "cart".to_owned(), max_keys, max_bytes, max_rate: None };
+    let quota =
+        SetQuota { namespace: "cart".to_owned(), max_keys, max_bytes, ..Default::default() };
     redis.cluster.client().set_quota(quota).await.unwrap();
     let full = [
         ("ZADD z 1 new", "-QUOTAEXCEEDED"),

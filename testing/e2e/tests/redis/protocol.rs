@@ -29,7 +29,7 @@ async fn connection_commands_and_databases() {
         ("CLIENT SETINFO lib-name test", "+OK"),
         ("CONFIG GET app*", r#"%["appendonly", "yes"]"#),
         ("CONFIG SET notify-keyspace-events KEA", "-ERR FlareDB does not support keyspace"),
-        ("CONFIG SET save 1", "-ERR only CONFIG GET"),
+        ("CONFIG SET save 1", "-ERR CONFIG SET failed"),
         ("COMMAND INFO mset", r#"[["mset", :-3, [+write], :1, :-1, :2"#),
         ("COMMAND GETKEYS EVAL s 2 a b c", r#"["a", "b"]"#),
         ("INFO persistence", r##""txt:# Persistence\r\nloading:0"##),

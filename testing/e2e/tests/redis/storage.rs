@@ -161,7 +161,7 @@ async fn elements_count_as_bytes_and_a_full_namespace_can_shrink() {
     let (mut resp, client) = (redis.connect(0).await, redis.cluster.client());
     let limit = async |max_keys, max_bytes| {
         let quota =
-            SetQuota { namespace: "default".to_owned(), max_keys, max_bytes, max_rate: None };
+            SetQuota { namespace: "default".to_owned(), max_keys, max_bytes, ..Default::default() };
         client.set_quota(quota).await.unwrap();
     };
     limit(Some(2), None).await;
@@ -197,7 +197,8 @@ async fn a_full_namespace_accepts_moves_and_removals_that_rewrite_elements() {
     assert_eq!(resp.run(&format!("RPUSH l{numbers}")).await, format!(":{}", 2 * LARGE));
     resp.expect(&[("RPUSH jobs a", ":1"), ("SADD s a b", ":2")]).await;
     let (max_keys, max_bytes) = (Some(4), Some(1));
-    let quota = SetQuota { namespace: "default".to_owned(), max_keys, max_bytes, max_rate: None };
+    let quota =
+        SetQuota { namespace: "default".to_owned(), max_keys, max_bytes, ..Default::default() };
     redis.cluster.client().set_quota(quota).await.unwrap();
     let steps = [
         ("ZREMRANGEBYRANK z 0 1499", ":1500"),

@@ -83,6 +83,7 @@ async fn only_root_monitors_commands_and_only_while_its_token_is_valid() {
     let (mut app, mut ops) = (log_in("app", "monitor write:*").await, log_in("ops", "root").await);
     ops.expect(&[("MONITOR", "+OK")]).await;
     app.expect(&[("MONITOR", "-NOPERM"), ("CONFIG RESETSTAT", "-NOPERM"), ("GET a", "$-1")]).await;
+    app.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "-NOPERM")]).await;
     assert!(ops.reply().await.ends_with(r#""GET" "a""#));
     secure.with_token(0, ROOT_TOKEN).revoke_token("ops").await.unwrap();
     app.expect(&[("GET b", "$-1")]).await;

@@ -256,6 +256,7 @@ async fn populate(client: &Client) {
             max_keys: Some(max_keys),
             max_bytes: Some(max_bytes),
             max_rate: Some(max_rate),
+            evict: None,
         };
         client.set_quota(quota).await.unwrap();
     }

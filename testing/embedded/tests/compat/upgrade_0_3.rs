@@ -110,6 +110,7 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
     assert!(new.run("RENAME hash renamed").await.contains("the limit is 15 MiB"));
     new.expect(&[
         ("MSET k1 v k2 v", "+OK"),
+        ("CONFIG SET maxmemory-policy allkeys-lru", "-"),
         (
             "EVAL return(redis.call('DEL',redis.call('SCAN',0,'MATCH','k*','COUNT',1)[2][1])) 0",
             ":1",
@@ -133,4 +134,5 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
     })
     .await;
     new.expect(&[("HSTRLEN renamed b", ":8000000")]).await;
+    new.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
 }

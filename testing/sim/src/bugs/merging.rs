@@ -48,6 +48,14 @@ fn forged(bug: Bug, family: Family, stored: &[u8]) -> Option<Bytes> {
             let value = state.value(Number::Text).filter(|_| !state.increments.is_empty())?;
             Some(OriginEntry { value, merge_state: Bytes::new(), ..entry }.encode_to_vec().into())
         }
+        (Bug::EvictionSentAsDelete, Family::OriginLog) => {
+            let entry = OriginEntry::decode(stored).ok().filter(|it| it.is_eviction)?;
+            Some(
+                OriginEntry { deletion: true, merge_state: Bytes::new(), ..entry }
+                    .encode_to_vec()
+                    .into(),
+            )
+        }
         (Bug::ElementRemovalNotSent, Family::OriginLog) => {
             let mut entry = OriginEntry::decode(stored).ok()?;
             entry.elements.retain(|it| it.value.is_some() || !it.merge_state.is_empty());

@@ -139,6 +139,8 @@ pub enum Bug {
     SweepSkipsRows,
     /// An increment replicates as a put of its result.
     IncrementSentAsPut,
+    /// An eviction replicates as a delete, which also hides a concurrent write.
+    EvictionSentAsDelete,
     /// The removal of an element does not replicate.
     ElementRemovalNotSent,
     /// An eventual delete neither hides nor removes the older elements.

@@ -15,6 +15,7 @@ impl Bug {
             _ if self <= LeftOutUnasked => &[Switched, AcceptMissing],
             _ if self <= TxnAppliedTwice => &[Bank],
             _ if self.is_about_collections() => &[Collections],
+            EvictionSentAsDelete => &[Caches, Switches],
             _ if self.is_about_merging() => &[Merging, Switches],
             JournalWatermarkIgnored => &[Registers, Journal, Corruption],
             _ if self.is_about_journal() => &[Registers, Journal],

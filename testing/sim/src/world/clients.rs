@@ -5,6 +5,7 @@ use crate::client::{Environment, Profile, pace};
 use crate::features::Feature;
 use crate::invariants::Findings;
 use crate::workload::bank::Bank;
+use crate::workload::caches::Caches;
 use crate::workload::collections::{self, Collections, WORK};
 use crate::workload::eventual::{self, Eventual};
 use crate::workload::keys::{self, KEYED, Keys, WATCHED};
@@ -115,6 +116,13 @@ impl World {
         }
         for client in clients(Feature::Waiters, &chain::PROFILE, 2, 10) {
             tasks.spawn_local(client.run(Waiters::new(options, self.counts.clone())));
+        }
+        for client in clients(Feature::Caches, &chain::PROFILE, 1, 15) {
+            tasks.spawn_local(client.run(Caches::new(
+                options,
+                self.operator.clone(),
+                self.pinned.clone(),
+            )));
         }
         for client in clients(Feature::Restores, &keys::PROFILE, 1, 4) {
             tasks

@@ -10,6 +10,7 @@ use crate::network::sockets::address;
 use crate::operator::{Done, Operator, eventually};
 use crate::store::SimStore;
 use crate::workload::bank::BANK;
+use crate::workload::caches::CACHE;
 use crate::workload::chain::CHAIN;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
@@ -37,7 +38,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 19] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 20] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -57,6 +58,7 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 19] = [
     (CHAIN[0], Strong, &[Feature::Backups]),
     (CHAIN[1], Strong, &[Feature::Backups]),
     (RESTORED, Strong, &[Feature::Restores]),
+    (CACHE, Strong, &[Feature::Caches]),
 ];
 
 /// A namespace of a run.

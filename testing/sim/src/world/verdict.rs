@@ -49,6 +49,9 @@ impl World {
         // Replicas are expected to differ while a stream is held.
         if self.convergence.held == 0 {
             self.check_merging().await?;
+            if self.has(Feature::Caches) && self.skewed.is_empty() {
+                self.check_cache().await?;
+            }
             if self.has(Feature::Keys) && self.skewed.is_empty() {
                 self.check_keys(env).await?;
             }

@@ -70,8 +70,8 @@ impl Session {
             return Vec::new();
         }
         // A rate quota counts each plain command, but a job only once.
-        let merges_direct =
-            namespace.is_some_and(|it| !it.has_rate_quota) && store.support() == Support::Batches;
+        let merges_direct = namespace.is_some_and(|it| it.quota.max_rate == 0)
+            && store.support() == Support::Batches;
         let mut bytes = 0;
         let found = commands.iter().take(MAX_COMMANDS).map_while(|args| {
             let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;

@@ -113,6 +113,7 @@ impl EventualApplier<'_> {
         let moment = Moment::new(state, epoch, timestamp, now_ms);
         let planned = match Kind::try_from(op.kind) {
             Ok(Kind::Txn | Kind::Collections) => self.plan_txn(op, moment),
+            Ok(Kind::CasDelete) if op.is_eviction => self.plan_eviction(op, moment),
             Ok(kind) => self.plan_key(op, kind, moment),
             Err(_) => Err(Error::invalid("kind", "unknown kind of write").into()),
         };

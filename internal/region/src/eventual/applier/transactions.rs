@@ -55,6 +55,14 @@ impl Current<'_> {
     fn has_rows(&self) -> bool {
         self.applier.state(self.namespace).is_some_and(|state| state.has_merged)
     }
+
+    /// The first merge state claims the prefix of the rows, so no key may have it.
+    fn check_prefix(&self) -> Result<(), Failure> {
+        if !self.has_rows() && self.scan(&KeyRange::prefix(PREFIX)).next().transpose()?.is_some() {
+            return Err(prefix_in_use().into());
+        }
+        Ok(())
+    }
 }
 
 impl Records for Current<'_> {
@@ -186,15 +194,43 @@ impl EventualApplier<'_> {
             }
             planned.push((global, current, entry));
         }
-        if !records.has_rows()
-            && planned.iter().any(|(.., entry)| !entry.merge_state.is_empty())
-            && records.scan(&KeyRange::prefix(PREFIX)).next().transpose()?.is_some()
-        {
-            return Err(prefix_in_use().into());
+        if planned.iter().any(|(.., entry)| !entry.merge_state.is_empty()) {
+            records.check_prefix()?;
         }
         response.version = if planned.is_empty() { 0 } else { timestamp.0 };
         let (version, txn) = (response.version, response.encode_to_vec().into());
         Ok((Applied { version, epoch: epoch.0, txn, ..Applied::default() }, planned))
+    }
+
+    /// Plans the eviction of a key, unless it has changed. Unlike a delete, it hides nothing that is newer than the evicted
+    /// value. A concurrent put therefore survives, which a volatile policy may have no right to remove.
+    pub(super) fn plan_eviction(
+        &self,
+        op: &WriteOp,
+        moment: Moment,
+    ) -> Result<(Applied, Vec<KeyWrite>), Failure> {
+        let namespace = NamespaceId(op.namespace_id);
+        let global = GlobalKey::new(namespace, &op.key);
+        let (current, applied) =
+            (self.record(&global)?, Applied { epoch: moment.epoch.0, ..Applied::default() });
+        if !current
+            .as_ref()
+            .is_some_and(|it| moment.sees(it) && it.change_tag() == op.expected_version)
+        {
+            return Ok((applied, Vec::new()));
+        }
+        Current { applier: self, namespace, moment, compares_tags: true }.check_prefix()?;
+        let write =
+            WriteId { timestamp: moment.timestamp, sequence: self.next_sequence(namespace) };
+        let mut state = self.merge_state_of(namespace, current.as_ref())?;
+        state.evict(write);
+        let entry = OriginEntry {
+            merge_state: state.encode(None),
+            is_eviction: true,
+            ..entry(op.key.clone(), write, moment.epoch)
+        };
+        let applied = Applied { version: entry.timestamp, existed: true, swapped: true, ..applied };
+        Ok((applied, vec![(global, current, entry)]))
     }
 
     /// Fills in the entry's merge state and elements.

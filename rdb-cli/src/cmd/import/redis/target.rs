@@ -57,9 +57,11 @@ impl Target {
             ));
         }
         let quota = found.quota.unwrap_or_default();
+        let effect =
+            if quota.evicts() { "evicts keys beyond that" } else { "the import fails there" };
         let quota_note = |limit: String| {
             format!(
-                "namespace {namespace} may hold only {limit}, and the import fails there: see `flaredb ns update --help`"
+                "namespace {namespace} may hold only {limit}, and {effect}: see `flaredb ns update --help`"
             )
         };
         if quota.max_keys > 0 && found.keys + source_keys.unwrap_or(0) > quota.max_keys {

@@ -1,0 +1,255 @@
+//! Chooses the keys that a cache evicts. It only reads, and runs outside apply.
+//!
+//! A [`Selector`] walks a replica's keys in a circle. A key's *rank* is the time of its last write or [read](ReadTimes). Each pass
+//! samples the ranks of the keys that it spares, and the next takes the lowest fifth of those. An eviction thus costs about five
+//! records read, and no memory for each key. The volatile policies walk the expiry index, which `volatile-ttl` takes in order.
+//!
+//! # Invariants
+//!
+//! - A victim has the version in which it was chosen, so apply spares a key that has been written since.
+//! - Under a volatile policy, that version has an expiry.
+
+mod read_times;
+#[cfg(test)]
+mod tests;
+
+pub use read_times::{ReadTimes, hash_of};
+
+use crate::expiring::Scope;
+use crate::{layout, sweep};
+use bytes::Bytes;
+use rand::{Rng, RngExt};
+use rdb_proto::raft::Eviction;
+use rdb_storage::{Family, KeyRange, StorageError, View};
+use rdb_types::collection::{Kind, row_key};
+use rdb_types::{GlobalKey, Mode, Record, Timestamp};
+use std::cmp::Reverse;
+
+/// A number of keys, and of bytes.
+pub type Size = [u64; 2];
+
+/// The most victims, and bytes, in one write. Apply reads each of them.
+const SLICE: Size = [512, 8 << 20];
+/// The most records, and bytes, that are read at once.
+const PAGE: Size = [2048, 16 << 20];
+const PAGES_PER_SLICE: usize = 8;
+const SAMPLE_RANKS: usize = 1024;
+/// The first pass takes nothing until it has sampled this many keys.
+const FIRST_SAMPLE_KEYS: usize = 1 << 17;
+/// The rows from which the size of a collection is estimated.
+const SAMPLE_ROWS: usize = 16;
+/// How often `volatile-ttl` returns to the start of the index, where new keys may have appeared.
+const REWIND_MS: u64 = 1000;
+
+/// The size that a cache keeps. The rest of its limit takes the writes that arrive during an eviction.
+pub fn target(limit: u64) -> u64 {
+    limit - limit / 20
+}
+
+/// What a part of a cache must evict, for the whole to reach its [`target`].
+pub fn share_of_excess(part: Size, whole: Size, limits: Size) -> Size {
+    [0, 1].map(|at| {
+        let excess = whole[at].saturating_sub(target(limits[at]));
+        let share = u128::from(excess) * u128::from(part[at].min(whole[at]));
+        share.div_ceil(whole[at].max(1).into()) as u64
+    })
+}
+
+/// A key to evict.
+#[derive(Clone, Debug)]
+pub struct Victim {
+    /// The user's key.
+    pub key: Bytes,
+    /// Its timestamp, or in an eventual namespace its change tag.
+    pub version: u64,
+    /// Its size, which for a collection is an estimate.
+    pub bytes: u64,
+    rank: u64,
+}
+
+/// The state of a replica when victims are chosen.
+pub struct Replica<'a> {
+    /// Its rows.
+    pub view: &'a dyn View,
+    /// Its part of the expiry index, and the time.
+    pub scope: Scope,
+    /// The global keys of its records.
+    pub keys: KeyRange,
+    /// The recent reads through all stores.
+    pub reads: &'a ReadTimes,
+}
+
+/// The position of one replica's walk. It is valid for one policy and epoch.
+#[derive(Debug, Default)]
+pub struct Selector {
+    policy: Eviction,
+    mode: Mode,
+    /// The stored key at which the next page begins.
+    from: Bytes,
+    began_ms: u64,
+    /// The highest rank that this pass takes.
+    threshold: Option<u64>,
+    /// A uniform sample of the ranks of the `spared` keys of this pass.
+    sample: Vec<u64>,
+    spared: usize,
+    /// The last page's victims, with the lowest rank last.
+    pool: Vec<Victim>,
+}
+
+impl Selector {
+    /// Starts a walk.
+    pub fn new(policy: Eviction, mode: Mode) -> Selector {
+        assert!(policy != Eviction::None, "nothing is evicted without a policy");
+        Selector { policy, mode, ..Selector::default() }
+    }
+
+    /// Whether the last call may have stopped short of a victim. Otherwise there is none.
+    pub fn is_searching(&self) -> bool {
+        !self.from.is_empty() || self.threshold.is_some()
+    }
+
+    /// Returns victims of up to about the wanted size, after a bounded amount of reading.
+    ///
+    /// # Errors
+    /// A read failed or returned corrupt data.
+    pub fn choose(
+        &mut self,
+        replica: &Replica,
+        wanted: Size,
+        rng: &mut impl Rng,
+    ) -> Result<Vec<Victim>, StorageError> {
+        let (mut victims, mut bytes, mut pages) = (Vec::new(), 0, 0);
+        let now_ms = replica.scope.now_ms;
+        if self.policy == Eviction::VolatileTtl
+            && !self.pool.is_empty()
+            && now_ms.abs_diff(self.began_ms) > REWIND_MS
+        {
+            (self.from, self.pool) = Default::default();
+        }
+        loop {
+            let count = victims.len() as u64;
+            if (count >= wanted[0] && bytes >= wanted[1]) || count >= SLICE[0] || bytes >= SLICE[1]
+            {
+                return Ok(victims);
+            }
+            match self.pool.pop() {
+                Some(it) if self.raised_by_reads(it.rank, &it.key, replica) > it.rank => {}
+                Some(victim) => {
+                    bytes += victim.bytes;
+                    victims.push(victim);
+                }
+                // Another pass would find these victims again.
+                None if pages == PAGES_PER_SLICE || (count > 0 && self.from.is_empty()) => {
+                    return Ok(victims);
+                }
+                None => {
+                    pages += 1;
+                    self.read_page(replica, rng)?;
+                }
+            }
+        }
+    }
+
+    fn raised_by_reads(&self, rank: u64, key: &[u8], replica: &Replica) -> u64 {
+        match replica.reads.last_ms(hash_of(key), replica.scope.now_ms) {
+            Some(ms) if self.policy != Eviction::VolatileTtl => {
+                Timestamp(rank).at_unix_ms_or_later(ms).0
+            }
+            _ => rank,
+        }
+    }
+
+    fn read_page(&mut self, replica: &Replica, rng: &mut impl Rng) -> Result<(), StorageError> {
+        let Replica { view, scope, keys, .. } = replica;
+        let (family, ranges) = match self.policy {
+            Eviction::AllkeysLru => {
+                (Family::Data, layout::user_ranges(scope.namespace, keys.clone(), true))
+            }
+            _ => (Family::Expiry, vec![scope.index()]),
+        };
+        let (from, mut bytes) = (std::mem::take(&mut self.from), 0);
+        if from.is_empty() {
+            self.began_ms = scope.now_ms;
+        }
+        let ranges = ranges
+            .into_iter()
+            .map(|it| KeyRange { start: it.start.max(from.clone()), end: it.end });
+        let rows = ranges.filter(|it| !it.is_empty()).flat_map(|it| view.scan(family, &it, false));
+        for (count, row) in (0..).zip(rows) {
+            let (key, value) = row?;
+            if count == PAGE[0] || bytes >= PAGE[1] {
+                self.from = Bytes::copy_from_slice(&key);
+                break;
+            }
+            let found = match family {
+                Family::Data => GlobalKey::from_bytes(key).zip(Some(value)),
+                _ => match scope.parse(&key) {
+                    Some((_, key)) => view.get(Family::Data, key.as_bytes())?.map(|it| (key, it)),
+                    None => None,
+                },
+            };
+            let Some((key, stored)) = found else { continue };
+            bytes += stored.len() as u64;
+            let record = Record::decode(stored)
+                .map_err(|it| StorageError::corruption("a record", it.to_string()))?;
+            self.examine(&key.user_key(), &record, replica, rng)?;
+        }
+        self.pool.sort_by_key(|it| Reverse(it.rank));
+        if self.from.is_empty() || (self.threshold.is_none() && self.spared >= FIRST_SAMPLE_KEYS) {
+            self.sample.sort_unstable();
+            self.threshold = self.sample.get(self.sample.len() / 5).copied();
+        }
+        if self.from.is_empty() {
+            (self.sample, self.spared) = Default::default();
+        }
+        Ok(())
+    }
+
+    fn examine(
+        &mut self,
+        key: &[u8],
+        record: &Record,
+        replica: &Replica,
+        rng: &mut impl Rng,
+    ) -> Result<(), StorageError> {
+        let is_eligible = match record.expires_at_ms {
+            0 => self.policy == Eviction::AllkeysLru,
+            at_ms => at_ms > replica.scope.now_ms,
+        };
+        if record.tombstone || !is_eligible {
+            return Ok(());
+        }
+        let is_sorted = self.policy == Eviction::VolatileTtl;
+        let rank = if is_sorted {
+            record.expires_at_ms
+        } else {
+            self.raised_by_reads(record.timestamp.0, key, replica)
+        };
+        if is_sorted || Some(rank) <= self.threshold {
+            let version =
+                if self.mode == Mode::Strong { record.timestamp.0 } else { record.change_tag() };
+            let bytes = record.size_bytes(key) + row_bytes(key, record, replica)?;
+            self.pool.push(Victim { key: Bytes::copy_from_slice(key), version, bytes, rank });
+            return Ok(());
+        }
+        self.spared += 1;
+        if self.sample.len() < SAMPLE_RANKS {
+            self.sample.push(rank);
+        } else if let Some(slot) = self.sample.get_mut(rng.random_range(0..self.spared)) {
+            *slot = rank;
+        }
+        Ok(())
+    }
+}
+
+/// Estimates the size of a collection's rows.
+fn row_bytes(key: &[u8], record: &Record, replica: &Replica) -> Result<u64, StorageError> {
+    let Some(header) = record.header() else { return Ok(0) };
+    let rows = layout::global_range(replica.scope.namespace, &KeyRange::prefix(&row_key(key, &[])));
+    let sizes = sweep::stored(replica.view, &rows)
+        .take(SAMPLE_ROWS)
+        .map(|it| it.map(|(key, row)| row.size_bytes(&key)));
+    let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
+    let rows = header.count * (1 + u64::from(record.kind == Kind::SortedSet));
+    Ok(rows * (sizes.iter().sum::<u64>() / sizes.len().max(1) as u64))
+}

@@ -1,0 +1,77 @@
+use super::*;
+use rand::SeedableRng;
+use rdb_storage::{Engine, MemoryEngine, WriteBatch};
+use rdb_types::{NamespaceId, RegionId};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const KEYS: u64 = 10_000;
+
+/// Key `n` was written at time `n`, and if it is odd expires at time `-n`. Keys below 500 were read later.
+fn evicted(policy: Eviction, count: u64) -> Vec<u64> {
+    let scope =
+        Scope { home: RegionId(2), namespace: NamespaceId(1), end: Bytes::new(), now_ms: NOW_MS };
+    let (engine, reads, mut batch) = (MemoryEngine::new(), ReadTimes::default(), WriteBatch::new());
+    // The newest keys come first.
+    let key_of = |number| GlobalKey::new(NamespaceId(1), format!("{:05}", KEYS - number).as_bytes());
+    let index_row = |number: u64| layout::expiring(RegionId(2), NOW_MS + KEYS - number, &key_of(number));
+    for number in 0..KEYS {
+        let key = key_of(number);
+        let timestamp = Timestamp::ZERO.at_unix_ms_or_later(NOW_MS - KEYS + number);
+        let expires_at_ms = number % 2 * (NOW_MS + KEYS - number);
+        batch.put(
+            Family::Data,
+            key.as_bytes(),
+            Record { timestamp, expires_at_ms, ..Record::default() }.encode(),
+        );
+        // An outdated row of the index must not make a key volatile.
+        if expires_at_ms > 0 || number % 100 == 98 {
+            batch.put(Family::Expiry, index_row(number), Bytes::new());
+        }
+        if number < 500 {
+            reads.record(hash_of(&key.user_key()), NOW_MS);
+        }
+    }
+    engine.write(&batch).unwrap();
+    let (reads, keys) = (
+        &reads.grown_for(KEYS, u64::MAX).unwrap(),
+        layout::global_range(scope.namespace, &KeyRange::all()),
+    );
+    let (replica, mut rng) =
+        (Replica { view: &engine, scope, keys, reads }, rand::rngs::StdRng::seed_from_u64(1));
+    let (mut selector, mut evicted) = (Selector::new(policy, Mode::Strong), Vec::new());
+    for _ in 0..100 {
+        for victim in
+            selector.choose(&replica, [count - evicted.len() as u64, 0], &mut rng).unwrap()
+        {
+            let mut batch = WriteBatch::new();
+            let number = KEYS - str::from_utf8(&victim.key).unwrap().parse::<u64>().unwrap();
+            batch.delete(Family::Data, key_of(number).as_bytes());
+            batch.delete(Family::Expiry, index_row(number));
+            engine.write(&batch).unwrap();
+            evicted.push(number);
+        }
+    }
+    evicted
+}
+
+#[test]
+fn lru_takes_old_keys_that_were_not_read_wherever_they_sort() {
+    let evicted = evicted(Eviction::AllkeysLru, 3000);
+    assert_eq!(std::collections::BTreeSet::from_iter(&evicted).len(), 3000);
+    assert!(evicted.iter().all(|it| (500..4600).contains(it)), "{evicted:?}");
+}
+
+#[test]
+fn volatile_policies_take_only_keys_with_an_expiry() {
+    let all = evicted(Eviction::VolatileLru, KEYS);
+    assert!(all.len() == 5000 && all.iter().all(|it| it % 2 == 1), "{}", all.len());
+    assert!(all[..2500].iter().all(|it| *it >= 500));
+    assert_eq!(evicted(Eviction::VolatileTtl, 3), [9999, 9997, 9995]);
+}
+
+#[test]
+fn shards_share_the_excess_by_their_sizes() {
+    assert_eq!(share_of_excess([95, 7], [95, 7], [100, u64::MAX]), [0, 0]);
+    assert_eq!(share_of_excess([50, 1500], [200, 2000], [100, 1000]), [27, 788]);
+    assert_eq!(share_of_excess([0, 0], [0, 0], [1, 1]), [0, 0]);
+}
