@@ -118,7 +118,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
-/// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, and retries across a change of the default TTL |
+/// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
 pub const WIRE_MINOR: u32 = 8;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -152,6 +152,8 @@ pub const WIRE_MINOR_DISCOVERY: u32 = 8;
 pub const WIRE_MINOR_LARGE_COMMITS: u32 = 8;
 /// The first minor version whose stores keep an eviction policy, and apply evictions.
 pub const WIRE_MINOR_EVICTION: u32 = 8;
+/// The first minor version whose stores merge HyperLogLog sketches.
+pub const WIRE_MINOR_SKETCHES: u32 = 8;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

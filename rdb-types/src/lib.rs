@@ -21,6 +21,7 @@ pub mod reason;
 pub mod record;
 pub mod request_id;
 pub mod session;
+pub mod sketch;
 pub mod skipped;
 pub mod timestamp;
 pub mod vector;

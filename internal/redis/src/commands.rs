@@ -10,6 +10,7 @@ pub(crate) mod lists;
 mod ordered;
 pub mod server;
 pub(crate) mod sets;
+pub(crate) mod sketches;
 pub(crate) mod sorted_sets;
 pub(crate) mod streams;
 pub mod strings;

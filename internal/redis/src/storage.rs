@@ -63,6 +63,10 @@ pub trait Storage {
     fn has_large_commits(&self) -> bool {
         false
     }
+    /// Fails unless every store can merge the additions to a sketch.
+    fn require_sketches(&self) -> Result<(), Abort> {
+        Ok(())
+    }
     /// The first live key that is at least `from`, if the caller may list all keys.
     fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
         let mut keys = self.scan(&[])?.map(|found| found.map(|(key, _)| key));

@@ -5,7 +5,8 @@ use crate::command::{
     ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, other, read, write,
 };
 use crate::commands::{
-    bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sorted_sets, streams, strings,
+    bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sketches, sorted_sets, streams,
+    strings,
 };
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
@@ -25,6 +26,7 @@ static TABLES: &[&[Command]] = &[
     keys::random::COMMANDS,
     crate::pubsub::COMMANDS,
     sets::COMMANDS,
+    sketches::COMMANDS,
     sorted_sets::COMMANDS,
     streams::COMMANDS,
 ];
@@ -109,7 +111,7 @@ static GENERAL: &[Command] = &[
 
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
-    ("HyperLogLog", "pfadd pfcount pfdebug pfmerge pfselftest"),
+    ("debugging commands", "pfdebug pfselftest"),
     (
         "geospatial indexes",
         "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",

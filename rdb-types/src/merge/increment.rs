@@ -1,5 +1,7 @@
 //! Increments that merge by addition. Each store keeps its own total, and a value is their sum on top of the last put.
 //!
+//! Additions to a [sketch](crate::sketch) merge the same way, by union. A store's total is then the registers that it has raised.
+//!
 //! Invariant: if no increment is concurrent with another, the value is exactly the last one's result. Floating-point
 //! rounding therefore shows only in sums across stores.
 
@@ -7,6 +9,7 @@ use super::{Assignment, WriteId};
 use crate::Timestamp;
 use crate::collection::{decode_score, encode_score};
 use crate::counter::parse_integer;
+use crate::sketch::{Sketch, is_sketch};
 use bytes::Bytes;
 
 /// How a value holds a number.
@@ -25,7 +28,7 @@ pub struct Increment {
     pub began: Timestamp,
     /// The last increment.
     pub write: WriteId,
-    /// The value that the last increment produced on its store.
+    /// The value that the last increment produced on its store. Of a sketch, it has only the registers that this store has raised.
     pub result: Bytes,
     pub(super) total: Amount,
     /// Identifies the other writes that `result` includes.
@@ -111,10 +114,22 @@ pub(super) fn next(
 ) -> Increment {
     let store = write.timestamp.store_bits();
     let earlier = all.iter().find(|it| it.store() == store);
-    let before = Amount::of(sum(assigned, all, number).as_ref(), number);
-    let added = Amount::of(Some(&result), number).minus(before);
+    let (began, before) =
+        (earlier.map_or(write.timestamp, |it| it.began), sum(assigned, all, number));
+    if let Some(sketch) = Sketch::decode(&result) {
+        let mut raised = sketch.raised_since(&union(&before));
+        raised.merge(&union(earlier.map(|it| &it.result)));
+        return Increment {
+            began,
+            write,
+            result: raised.encode(),
+            total: Amount::default(),
+            basis: 0,
+        };
+    }
+    let added = Amount::of(Some(&result), number).minus(Amount::of(before.as_ref(), number));
     Increment {
-        began: earlier.map_or(write.timestamp, |it| it.began),
+        began,
         write,
         result,
         total: earlier.map_or(added, |it| it.total.plus(added)),
@@ -127,12 +142,22 @@ pub(super) fn sum(assigned: &Assignment, all: &[Increment], number: Number) -> O
     let Some(newest) = all.iter().max_by_key(|it| it.write) else {
         return assigned.value.clone();
     };
+    if is_sketch(&newest.result) {
+        return Some(union(all.iter().map(|it| &it.result).chain(&assigned.value)).encode());
+    }
     if newest.basis == basis(assigned, all, newest.store()) {
         return Some(newest.result.clone());
     }
     let start = Amount::of(assigned.value.as_ref(), number);
     let total = all.iter().fold(start, |total, it| total.plus(it.total));
     Some(total.value(number).unwrap_or_else(|| newest.result.clone()))
+}
+
+/// A value that is not a sketch counts as empty.
+fn union<'a>(values: impl IntoIterator<Item = &'a Bytes>) -> Sketch {
+    let mut all = Sketch::default();
+    values.into_iter().filter_map(|it| Sketch::decode(it)).for_each(|it| all.merge(&it));
+    all
 }
 
 /// A hash of the visible writes, other than one store's increments.

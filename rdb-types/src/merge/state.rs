@@ -12,6 +12,7 @@
 
 use super::increment::{self, Increment, Number};
 use crate::collection::{Header, Kind};
+use crate::sketch::is_sketch;
 use crate::{Dot, Epoch, Record, Timestamp, VersionVector};
 use bytes::Bytes;
 
@@ -208,6 +209,12 @@ impl MergeState {
     /// The value of a string or an element.
     pub fn value(&self, number: Number) -> Option<Bytes> {
         increment::sum(&self.assigned, &self.increments, number)
+    }
+
+    /// The value to restore if a store's increments are lost.
+    pub fn result_of(&self, total: &Increment) -> Bytes {
+        let whole = is_sketch(&total.result).then(|| self.value(Number::Text)).flatten();
+        whole.filter(|it| is_sketch(it)).unwrap_or_else(|| total.result.clone())
     }
 
     /// The record of a key. If it holds a collection, that has `count` elements and these fields.

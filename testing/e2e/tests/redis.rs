@@ -20,6 +20,7 @@ mod protocol;
 mod pubsub;
 mod scripts;
 mod server;
+mod sketches;
 mod slow_log;
 mod storage;
 mod transactions;

@@ -21,6 +21,7 @@ use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid, Parser};
 use rdb_redis::reply::Reply;
 use rdb_types::collection::{Header, PREFIX, parse_row_key, row_key};
+use rdb_types::sketch::Sketch;
 use records::{Record, text};
 use std::cell::{Cell, RefCell};
 
@@ -137,4 +138,22 @@ pub fn csv(input: &[u8]) -> bool {
     assert!(reader.notes.is_empty(), "{:?}", reader.notes);
     assert_eq!(Vec::from_iter(reader.map(|parsed| parsed.unwrap().1)), given);
     !lines.is_empty()
+}
+
+/// A sketch that decodes can be counted and changed, and keeps its registers in its own encoding.
+pub fn sketch(input: &[u8]) -> bool {
+    let sparse = [&b"HYLL\x01"[..], &[0; 11], input].concat();
+    let dense =
+        [&b"HYLL"[..], &[0; 12], &Vec::from_iter(input.iter().copied().cycle().take(12 << 10))]
+            .concat();
+    // Most inputs are sparse, which is the form with lengths in it.
+    let value =
+        if input.starts_with(b"~~") { &dense } else { input.strip_prefix(b"~").unwrap_or(&sparse) };
+    let Some(mut sketch) = Sketch::decode(value) else { return false };
+    sketch.add(input);
+    let mut copy = Sketch::decode(&sketch.encode()).unwrap();
+    assert!(!copy.add(input) && copy.count() == sketch.count());
+    sketch.merge(&copy);
+    assert_eq!(sketch, copy);
+    true
 }

@@ -53,3 +53,8 @@ fn element_keys() {
 fn csv() {
     check(rdb_properties::csv, include_str!("../tokens/csv.dict"));
 }
+
+#[test]
+fn sketch() {
+    check(rdb_properties::sketch, include_str!("../tokens/sketch.dict"));
+}

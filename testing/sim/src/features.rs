@@ -48,6 +48,8 @@ pub enum Feature {
     Waiters,
     /// A namespace that evicts.
     Caches,
+    /// HyperLogLog sketches.
+    Sketches,
 
     /// Backups of several regions.
     Backups,
@@ -95,7 +97,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches];
+const SEPARATE: &[Feature] = &[Caches, Sketches];
 
 impl Feature {
     /// Every feature.
@@ -119,7 +121,7 @@ impl Feature {
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks => (30, 3, &[]),
-            Caches => (30, 1, &[]),
+            Caches | Sketches => (30, 1, &[]),
             Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),

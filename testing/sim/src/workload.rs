@@ -13,6 +13,7 @@
 //! | [`keys`], [`watches`] | write-once and expiring keys in any mode, and watches of them |
 //! | [`waiters`] | blocked Redis clients |
 //! | [`caches`] | a namespace that evicts |
+//! | [`sketches`] | HyperLogLog in both modes |
 //! | [`chain`], [`restores`] | backups, restores and exports |
 //! | [`ledger`], [`registers`] | the history of strong clients |
 //! | [`requests`] | calls, keys and values |
@@ -36,6 +37,7 @@ pub mod merging;
 pub(crate) mod registers;
 pub(crate) mod requests;
 pub(crate) mod restores;
+pub(crate) mod sketches;
 pub(crate) mod strong;
 pub mod switched;
 pub(crate) mod waiters;

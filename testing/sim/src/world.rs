@@ -162,6 +162,7 @@ struct World {
     findings: Findings,
     counts: Counts,
     pinned: crate::workload::caches::Pinned,
+    sketches: crate::workload::sketches::History,
     trace: Trace,
     restarts: u64,
     convergence: EventualCoverage,
@@ -255,6 +256,7 @@ impl World {
             findings,
             counts,
             pinned: Default::default(),
+            sketches: Default::default(),
             trace,
         }
     }

@@ -79,6 +79,11 @@ fn transactions_and_redis_commands_survive_switches_and_membership_changes() {
 }
 
 #[test]
+fn caches_and_sketches_survive_switches_and_splits() {
+    check(1, 4, &[Caches, Sketches, Switches, Shards]);
+}
+
+#[test]
 fn keys_and_backups_survive_moves_and_splits() {
     check(1, 6, &[Keys, Backups, Shards, Moves, Zones]);
 }

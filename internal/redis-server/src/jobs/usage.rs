@@ -56,7 +56,9 @@ fn kind_of(command: &Command, needs: Needs, has_written: bool) -> Kind {
         _ if command.is_script() => Kind::Script,
         Needs::Atomics => Kind::ReadModifyWrite,
         Needs::Increments => Kind::Increment,
-        _ if command.name.starts_with(['h', 'z']) || matches!(command.name, "sadd" | "srem") => {
+        _ if command.name.starts_with(['h', 'z'])
+            || matches!(command.name, "sadd" | "srem" | "pfadd" | "pfmerge") =>
+        {
             Kind::ElementWrite
         }
         _ => Kind::Write,
@@ -79,6 +81,7 @@ fn most_needs(command: &Command, args: &Args) -> Needs {
             Needs::Strong
         }
         name if name.contains("incr") || name.starts_with("decr") => Needs::Increments,
+        "pfadd" | "pfmerge" => Needs::Merging,
         "setex" | "psetex" => Needs::Nothing,
         "set" if args.len() == 3 || !has_option(&["nx", "xx", "ifeq", "get", "keepttl"]) => {
             Needs::Nothing

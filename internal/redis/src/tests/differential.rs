@@ -173,3 +173,29 @@ fn float_notation_matches_that_of_valkey() {
         );
     }
 }
+
+#[test]
+fn sketches_have_the_counts_and_bytes_of_valkey_and_move_both_ways() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let (mut ours, mut next) = (Session::default(), 0);
+    for count in [0, 1, 30, 500, 1000, 500, 5000, 100_000] {
+        let elements = String::from_iter(
+            (next..next + count).map(|at| format!(" {at:0width$}", width = at % 20)),
+        );
+        next += count;
+        let commands = [&format!("PFADD k{elements}"), "PFCOUNT k k", "GET k"].map(words);
+        let replies = [ours.send(&commands.each_ref()), valkey.send(&commands.each_ref())];
+        assert!(
+            replies[0] == replies[1],
+            "{next} elements: {} and {}",
+            replies[0][1],
+            replies[1][1]
+        );
+        // Valkey's value now has a cached count, which a write must invalidate.
+        let counted = ["COPY k c REPLACE", "PFCOUNT c", "GET c"].map(words);
+        let set = |value: &Frame| [words("SET c"), vec![value.bytes().to_vec()]].concat();
+        let moved = set(&valkey.send(&counted.each_ref())[2]);
+        let changed = ours.send(&[&moved, &words("PFADD c x y z"), &counted[1], &counted[2]]);
+        assert_eq!(valkey.send(&[&set(&changed[3]), &counted[1]])[1], changed[2]);
+    }
+}

@@ -132,7 +132,7 @@ fn parts(record: &Record, state: &MergeState) -> Vec<Part> {
     let MergeState { assigned, increments, newest, .. } = state;
     let mut parts = vec![(assigned.write, assigned.value.clone(), assigned.expires_at_ms)];
     parts.extend(
-        increments.iter().map(|it| (it.write, Some(it.result.clone()), record.expires_at_ms)),
+        increments.iter().map(|it| (it.write, Some(state.result_of(it)), record.expires_at_ms)),
     );
     let is_string = record.kind == Kind::String && !record.tombstone;
     if is_string && state.expiry_timestamp == newest.timestamp {

@@ -112,7 +112,7 @@ pub(super) async fn run(
     };
     writer.progress.finish();
     match ended {
-        Ok(hyperloglogs) => report(&writer.progress, hyperloglogs, dry_run, shared),
+        Ok(()) => report(&writer.progress, dry_run, shared),
         Err(stopped) if dry_run => stopped,
         Err(mut stopped) => {
             // The outcome is that of one request, and would read as that of the import.
@@ -142,18 +142,7 @@ fn connect(
     Ok((connection, survey))
 }
 
-fn report(
-    progress: &Progress,
-    hyperloglogs: u64,
-    dry_run: bool,
-    shared: &Shared,
-) -> Result<ExitCode, Error> {
-    if hyperloglogs > 0 {
-        note(&format!(
-            "HyperLogLogs ({}) are copied as strings, and FlareDB has no PFADD or PFCOUNT",
-            keys(hyperloglogs)
-        ));
-    }
+fn report(progress: &Progress, dry_run: bool, shared: &Shared) -> Result<ExitCode, Error> {
     let header: &[&str] = match dry_run {
         true => &["WOULD IMPORT", "EXPIRED", "NOT COPIED"],
         false => &["IMPORTED", "EXPIRED", "NOT COPIED"],

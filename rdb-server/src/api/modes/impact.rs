@@ -106,7 +106,7 @@ fn describe(kind: Kind) -> &'static str {
         Kind::Multi => "MULTI with plain writes",
         Kind::Increment => "increments",
         Kind::Write => "plain writes",
-        Kind::ElementWrite => "writes to hashes, sets and sorted sets",
+        Kind::ElementWrite => "writes to hashes, sets, sorted sets and HyperLogLogs",
         Kind::Read => "plain reads",
         Kind::Watch => "watches",
         Kind::CrossGroup => {

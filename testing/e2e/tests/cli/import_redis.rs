@@ -217,7 +217,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
             ran.out(),
             ran.err
         );
-        for part in listed.iter().chain(&["HyperLogLogs (1 key)"]) {
+        for part in &listed {
             assert!(ran.err.contains(part), "{part}: {}", ran.err);
         }
     }

@@ -144,7 +144,7 @@ class RedisPy(unittest.TestCase):
         self.assertRaisesRegex(ResponseError, "^WRONGMODE", cart.lock("lock").acquire)
 
     def test_an_unsupported_type(self) -> None:
-        self.assertRaisesRegex(ResponseError, "does not support HyperLogLog", self.redis.pfadd, "h", "a")
+        self.assertRaisesRegex(ResponseError, "does not support search", self.redis.execute_command, "FT.INFO", "i")
 
 
 if __name__ == "__main__":

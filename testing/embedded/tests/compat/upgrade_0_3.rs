@@ -117,6 +117,9 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
         ),
     ])
     .await;
+    cli(&cluster, &["ns create cart --mode eventual"]).await;
+    let mut cart = Resp::connect(ports[0].addr()).await;
+    cart.expect(&[("SELECT cart", "+OK"), ("PFADD s a", "-"), ("EXISTS s", ":0")]).await;
     let (status, output) = released_cli(&cluster, "get large").await;
     assert!(status == Some(0) && output.contains(&large), "{status:?}");
     eventually(TIMEOUT, "the old store has the keys", async || {
@@ -135,4 +138,5 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
     .await;
     new.expect(&[("HSTRLEN renamed b", ":8000000")]).await;
     new.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
+    cart.expect(&[("PFADD s a", ":1")]).await;
 }

@@ -42,7 +42,7 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
 /// Returns the value to store instead, or `None` to leave it unchanged.
 fn forged(bug: Bug, family: Family, stored: &[u8]) -> Option<Bytes> {
     match (bug, family) {
-        (Bug::IncrementSentAsPut, Family::OriginLog) => {
+        (Bug::IncrementSentAsPut | Bug::SketchSentAsPut, Family::OriginLog) => {
             let entry = OriginEntry::decode(stored).ok()?;
             let state = MergeState::decode(entry.merge_state.clone(), &Bytes::new())?;
             let value = state.value(Number::Text).filter(|_| !state.increments.is_empty())?;

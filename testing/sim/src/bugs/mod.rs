@@ -141,6 +141,8 @@ pub enum Bug {
     IncrementSentAsPut,
     /// An eviction replicates as a delete, which also hides a concurrent write.
     EvictionSentAsDelete,
+    /// An addition to a sketch replicates as a put of its result.
+    SketchSentAsPut,
     /// The removal of an element does not replicate.
     ElementRemovalNotSent,
     /// An eventual delete neither hides nor removes the older elements.

@@ -16,6 +16,7 @@ impl Bug {
             _ if self <= TxnAppliedTwice => &[Bank],
             _ if self.is_about_collections() => &[Collections],
             EvictionSentAsDelete => &[Caches, Switches],
+            SketchSentAsPut => &[Sketches],
             _ if self.is_about_merging() => &[Merging, Switches],
             JournalWatermarkIgnored => &[Registers, Journal, Corruption],
             _ if self.is_about_journal() => &[Registers, Journal],

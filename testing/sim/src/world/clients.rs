@@ -13,6 +13,7 @@ use crate::workload::library::{self, Library};
 use crate::workload::listings::Listings;
 use crate::workload::merging::{self, MERGED, Merging};
 use crate::workload::restores::Restores;
+use crate::workload::sketches::Sketches;
 use crate::workload::strong::{self, SteadyWrites, Strong};
 use crate::workload::switched::{self, SWITCHED, Switched};
 use crate::workload::waiters::Waiters;
@@ -123,6 +124,10 @@ impl World {
                 self.operator.clone(),
                 self.pinned.clone(),
             )));
+        }
+        for client in clients(Feature::Sketches, &chain::PROFILE, 3, 25) {
+            let operator = options.has(Feature::Switches).then(|| self.operator.clone());
+            tasks.spawn_local(client.run(Sketches { history: self.sketches.clone(), operator }));
         }
         for client in clients(Feature::Restores, &keys::PROFILE, 1, 4) {
             tasks

@@ -5,6 +5,7 @@ use crate::features::Feature;
 use crate::invariants::kept::Writes;
 use crate::invariants::merging::{Call, Faults};
 use crate::workload::merging::{History, LEASE_PREFIX, MERGED, durability};
+use crate::workload::sketches;
 use rdb_types::{Durability, NamespaceId, StoreId};
 
 /// The most commands in one job of the final reads.
@@ -24,6 +25,24 @@ impl World {
                     self.check_merged(&history, id, &found, clocks_are_right);
                 }
             }
+        }
+        Some(())
+    }
+
+    /// Like [`World::check_merging`], for HyperLogLog.
+    pub(super) async fn check_sketches(&mut self) -> Option<()> {
+        let history =
+            if self.skewed.is_empty() { self.sketches.lock().clone() } else { Default::default() };
+        for (key, bounds) in history {
+            for store in self.ids() {
+                let found = self.run_job(sketches::VISITS, store, &format!("GET {key}")).await?;
+                let verdict = bounds.check(&found, self.may_lose_eventual_writes());
+                self.findings.check(
+                    sketches::NAME,
+                    verdict.map_err(|why| format!("{key} at store {store}: {why}")),
+                );
+            }
+            self.counts.exercise(Feature::Sketches);
         }
         Some(())
     }

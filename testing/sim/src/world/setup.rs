@@ -19,6 +19,7 @@ use crate::workload::listings::LISTED;
 use crate::workload::merging::{self, MERGED};
 use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use crate::workload::restores::RESTORED;
+use crate::workload::sketches::VISITS;
 use crate::workload::switched::SWITCHED;
 use crate::workload::waiters::QUEUES;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -38,7 +39,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 20] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 21] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -59,6 +60,7 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 20] = [
     (CHAIN[1], Strong, &[Feature::Backups]),
     (RESTORED, Strong, &[Feature::Restores]),
     (CACHE, Strong, &[Feature::Caches]),
+    (VISITS, Eventual, &[Feature::Sketches]),
 ];
 
 /// A namespace of a run.

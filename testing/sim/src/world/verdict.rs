@@ -49,6 +49,7 @@ impl World {
         // Replicas are expected to differ while a stream is held.
         if self.convergence.held == 0 {
             self.check_merging().await?;
+            self.check_sketches().await?;
             if self.has(Feature::Caches) && self.skewed.is_empty() {
                 self.check_cache().await?;
             }

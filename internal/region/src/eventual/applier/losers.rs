@@ -6,6 +6,7 @@ use bytes::Bytes;
 use rdb_storage::StorageError;
 use rdb_types::collection::Kind;
 use rdb_types::merge::{Assignment, MergeState, WriteId};
+use rdb_types::sketch::is_sketch;
 use rdb_types::{GlobalKey, Record, Timestamp};
 
 /// The states after a join, which decide what is hidden.
@@ -36,9 +37,10 @@ impl Hider<'_> {
         let other_kind = [self.key, self.incoming]
             .into_iter()
             .find(|it| it.added_kind != kind && it.added.timestamp > began);
-        // Increments count a value that is not a number as 0.
-        let increment = state.increments.iter().max_by_key(|it| it.write).filter(|_| {
-            kind != Kind::SortedSet && began > state.cleared_at && !is_number(&loser.value)
+        // Increments count a value that is not a number as 0, and additions to a sketch count any other as empty.
+        let increment = state.increments.iter().max_by_key(|it| it.write).filter(|newest| {
+            let is_alike = if is_sketch(&newest.result) { is_sketch } else { is_number };
+            kind != Kind::SortedSet && began > state.cleared_at && !is_alike(&loser.value)
         });
         let added = other_kind.map(|it| it.added).or(increment.map(|it| it.write));
         newer(self.key).or_else(|| added.map(|write| record(write, None)))
@@ -53,7 +55,8 @@ impl Hider<'_> {
         });
         let totals = state.increments.iter().filter_map(move |total| {
             let loser = record(total.write, Some(total.result.clone()));
-            self.winner_over(&loser, total.began).map(|winner| (loser, winner))
+            let winner = self.winner_over(&loser, total.began)?;
+            Some((Record { value: state.result_of(total), ..loser }, winner))
         });
         assigned.into_iter().chain(totals)
     }

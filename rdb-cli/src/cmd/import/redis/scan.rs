@@ -43,8 +43,8 @@ pub(super) enum Event {
     Omitted(Bytes, Option<String>),
     /// A key that is copied with this loss.
     Altered(Bytes, String),
-    /// The number of HyperLogLogs in the source. This is the last event of a complete scan.
-    Done(u64),
+    /// The last event of a complete scan.
+    Done,
     Failed(String),
 }
 
@@ -54,7 +54,6 @@ pub(super) struct Scan {
     has_field_expiry: bool,
     events: Sender<Event>,
     batch: Batch,
-    hyperloglogs: u64,
 }
 
 #[derive(Default)]
@@ -76,10 +75,9 @@ impl Scan {
         let limits = &target.limits;
         connection.max_string_bytes = limits.max_value_bytes.max(limits.max_key_bytes).max(1024);
         let batch = Batch::default();
-        let mut scan =
-            Scan { connection, target, has_field_expiry, events, batch, hyperloglogs: 0 };
+        let mut scan = Scan { connection, target, has_field_expiry, events, batch };
         let _ = scan.events.clone().blocking_send(match scan.all_keys() {
-            Ok(()) => Event::Done(scan.hyperloglogs),
+            Ok(()) => Event::Done,
             Err(failure) => Event::Failed(failure.into_message()),
         });
     }
@@ -160,10 +158,7 @@ impl Scan {
                 Ok(Record { key: key.clone(), value, expires_at_ms, part: None })
             };
             match read() {
-                Ok(record) => {
-                    self.hyperloglogs += u64::from(is_hyperloglog(&record.value));
-                    self.add(record.value.len(), record)?;
-                }
+                Ok(record) => self.add(record.value.len(), record)?,
                 Err(failure) => self.omit(key, failure)?,
             }
         }
@@ -336,9 +331,4 @@ fn expiry(ttl: Reply, now_ms: u64) -> Result<u64, Failure> {
         1.. => Err(Failure::Key("it expires in more than 100 years".to_owned())),
         _ => Err(unexpected()),
     }
-}
-
-/// The header has a magic word, the encoding and three zeros.
-fn is_hyperloglog(value: &[u8]) -> bool {
-    matches!(value, [b'H', b'Y', b'L', b'L', 0 | 1, 0, 0, 0, ..])
 }

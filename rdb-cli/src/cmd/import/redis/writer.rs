@@ -58,12 +58,12 @@ impl Writer {
         Writer { sink: Arc::new(sink), batches: JoinSet::new(), progress, incomplete: None }
     }
 
-    /// Returns the number of HyperLogLogs, once everything is written. `source` names the source in its errors.
+    /// Returns once everything is written. `source` names the source in its errors.
     pub(super) async fn run(
         &mut self,
         mut events: Receiver<Event>,
         source: &str,
-    ) -> Result<u64, Error> {
+    ) -> Result<(), Error> {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -91,7 +91,7 @@ impl Writer {
                 Event::Omitted(key, Some(why)) | Event::Altered(key, why) => {
                     self.progress.list(&key, &why);
                 }
-                Event::Done(hyperloglogs) => return self.drain().await.map(|()| hyperloglogs),
+                Event::Done => return self.drain().await,
                 Event::Failed(why) => return Err(Error::Io(format!("{source}: {why}"))),
             }
         }

@@ -97,6 +97,12 @@ impl Storage for Snapshot {
         self.service.has_large_commits()
     }
 
+    fn require_sketches(&self) -> Result<(), Abort> {
+        let (tables, what) =
+            (self.service.namespaces.tables(), "write a HyperLogLog in an eventual namespace");
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_SKETCHES, what).map_err(to_abort)
+    }
+
     fn scan_from(&self, prefix: &[u8], from: &Bytes) -> Result<Records<'_>, Abort> {
         Ok(Box::new(
             self.scan(prefix, from).map_err(to_abort)?.map(|found| found.map_err(to_abort)),

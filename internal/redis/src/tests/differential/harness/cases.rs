@@ -7,6 +7,7 @@ mod lists;
 mod pubsub;
 mod scripts;
 mod sets;
+mod sketches;
 mod sorted_sets;
 mod streams;
 mod strings;
@@ -24,6 +25,7 @@ pub(super) const FILES: &[Cases] = &[
     lists::CASES,
     sorted_sets::CASES,
     streams::CASES,
+    sketches::CASES,
 ];
 
 /// Classes of words, by name.
