@@ -208,8 +208,43 @@ impl Client {
         policies: raft::Policies,
         only: Vec<String>,
     ) -> Result<raft::Namespace, ClientError> {
-        let request =
-            raft::UpdateNamespaceRequest { name: name.to_owned(), policies: Some(policies), only };
+        let (name, policies) = (name.to_owned(), Some(policies));
+        self.send_update(raft::UpdateNamespaceRequest {
+            name,
+            policies,
+            only,
+            ..Default::default()
+        })
+        .await
+    }
+
+    /// Selects a namespace's keyspace notifications, as Redis's `notify-keyspace-events` does. Every store must be newer
+    /// than 0.3.0.
+    pub async fn set_keyspace_events(
+        &self,
+        name: &str,
+        classes: &str,
+    ) -> Result<raft::Namespace, ClientError> {
+        // A store that ignores `only` must not reset the policies.
+        let current = self.describe_namespace(name).await?;
+        if current.keyspace_events == classes {
+            return Ok(current);
+        }
+        let (only, keyspace_events) = (vec!["keyspace_events".to_owned()], classes.to_owned());
+        self.send_update(raft::UpdateNamespaceRequest {
+            name: current.name,
+            policies: current.policies,
+            only,
+            keyspace_events,
+        })
+        .await
+    }
+
+    async fn send_update(
+        &self,
+        request: raft::UpdateNamespaceRequest,
+    ) -> Result<raft::Namespace, ClientError> {
+        let name = &request.name.clone();
         let call = Call::declaration("updating a namespace", name);
         self.raft(call, request, |mut client, request| async move {
             client.update_namespace(request).await

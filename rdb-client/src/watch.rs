@@ -262,6 +262,7 @@ impl Cursor {
             prefix: self.prefix.clone(),
             from_revision: self.from_revision,
             session: self.session.clone(),
+            notices: false,
         }
     }
 

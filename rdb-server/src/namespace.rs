@@ -202,6 +202,29 @@ impl Namespaces {
             .map(drop)
     }
 
+    /// Selects the keyspace notifications of a namespace.
+    ///
+    /// # Errors
+    /// The classes are invalid, a store is too old, or the meta region rejects the change or lacks a quorum.
+    pub async fn set_keyspace_events(
+        &self,
+        name: &str,
+        classes: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
+        let rdb_types::keyspace::Classes(classes) = classes
+            .parse()
+            .map_err(|why: &str| not_applied(Error::invalid("keyspace_events", why)))?;
+        let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_NOTICES, "send keyspace notifications")?;
+        let command = command::Kind::SetKeyspaceEvents(raft::SetKeyspaceEvents {
+            namespace: name.to_owned(),
+            classes,
+        });
+        self.regions.require(RegionId::META)?.propose(command, deadline).await.map(drop)
+    }
+
     fn parse(name: &str) -> Result<NamespaceName, Error> {
         NamespaceName::of_request(name).map_err(|error| {
             Error::invalid("namespace", error.to_string())

@@ -14,6 +14,7 @@ pub mod group;
 pub mod ids;
 pub mod key;
 pub mod key_set;
+pub mod keyspace;
 pub mod listing;
 pub mod merge;
 pub mod namespace;

@@ -1,7 +1,7 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
 
 use crate::Redis;
-use crate::pubsub::{Mailbox, Topic};
+use crate::pubsub::{Guard, Mailbox, Topic};
 use bytes::Bytes;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
@@ -37,6 +37,8 @@ pub(crate) struct Subscriber {
     bytes: usize,
     /// A caller that may read all of the topics.
     checked_as: Principal,
+    /// Whether a topic that may match keyspace events has been added since this was reset.
+    pub(crate) awaits_events: bool,
 }
 
 impl Redis {
@@ -62,10 +64,21 @@ impl Redis {
 }
 
 /// The prefix that a grant must cover.
-fn scope(kind: Kind, name: &Bytes) -> Bytes {
+pub(crate) fn scope(kind: Kind, name: &Bytes) -> Bytes {
     match kind {
         Kind::Pattern => Glob::new(name).map(|pattern| pattern.prefix()).unwrap_or_default(),
         Kind::Channel | Kind::Shard => name.clone(),
+    }
+}
+
+/// Whether a channel may be one of the server's. Subscribing then needs no grant, because each message has a [`Guard`].
+pub(crate) fn is_reserved(prefix: &[u8]) -> bool {
+    prefix.starts_with(b"__key") || prefix.starts_with(b"__redis__:")
+}
+
+impl Guard {
+    pub(crate) fn admits(&self, caller: &Principal) -> bool {
+        caller.may(&Operation::Subscribe.on(&self.namespace).prefix(&self.prefix))
     }
 }
 
@@ -103,12 +116,16 @@ impl Channels<'_> {
 
     /// A topic that the caller may read.
     fn topic(&self, kind: Kind, name: &Bytes) -> Result<Topic, Error> {
-        self.check(Operation::Subscribe, kind, name)?;
+        match is_reserved(&scope(kind, name)) {
+            true => check_size("channel", name, self.redis.store.settings().max_key_bytes)?,
+            false => self.check(Operation::Subscribe, kind, name)?,
+        }
         // A slice would keep the connection's input buffer in memory.
         Ok(Topic { kind, namespace: self.namespace.to_owned(), name: Bytes::copy_from_slice(name) })
     }
 
     pub(crate) fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Error> {
+        self.check(Operation::Subscribe, kind, name)?;
         Ok(self.redis.hub.subscribers(&self.topic(kind, name)?, self.counts_locally))
     }
 
@@ -133,7 +150,14 @@ impl Subscriber {
     pub(crate) fn new(redis: Arc<Redis>, mailbox: Arc<Mailbox>) -> Subscriber {
         redis.hub.count_subscriber(1);
         let checked_as = Principal::Unrestricted;
-        Subscriber { redis, mailbox, topics: Default::default(), bytes: 0, checked_as }
+        Subscriber {
+            redis,
+            mailbox,
+            topics: Default::default(),
+            bytes: 0,
+            checked_as,
+            awaits_events: false,
+        }
     }
 
     /// The memory of the subscriptions.
@@ -172,6 +196,7 @@ impl Subscriber {
             }
             self.bytes += size_of_subscription(&topic);
             self.redis.hub.subscribe(&topic, &self.mailbox);
+            self.awaits_events |= self.redis.add_listener(&topic, &self.mailbox);
             self.topics[topic.kind as usize].insert(topic);
         }
     }
@@ -180,7 +205,20 @@ impl Subscriber {
         if self.topics[topic.kind as usize].remove(topic) {
             self.bytes -= size_of_subscription(topic);
             self.redis.hub.unsubscribe(topic, &self.mailbox);
+            self.redis.remove_listener(topic, &self.mailbox);
         }
+    }
+
+    /// Passes on about `max_bytes` of the messages that the caller may read. `wants_events` decides about keyspace events.
+    pub(crate) fn take(
+        &self,
+        max_bytes: usize,
+        wants_events: impl Fn() -> bool,
+        send: impl FnMut(&Bytes),
+    ) {
+        let is_allowed =
+            |guard: &Guard| guard.admits(&self.checked_as) && (!guard.is_event || wants_events());
+        self.mailbox.take_guarded(max_bytes, is_allowed, send);
     }
 
     /// Fails unless the caller may still read all of its topics. Call it before each delivery and each command.
@@ -191,7 +229,9 @@ impl Subscriber {
             for topic in self.topics.iter().flatten() {
                 let prefix = scope(topic.kind, &topic.name);
                 let call = Operation::Subscribe.on(&topic.namespace).prefix(&prefix);
-                access.check(context, &caller, &call)?;
+                if !is_reserved(&prefix) {
+                    access.check(context, &caller, &call)?;
+                }
             }
             self.checked_as = caller;
         }
@@ -204,6 +244,7 @@ impl Drop for Subscriber {
         self.redis.hub.count_subscriber(-1);
         for topic in self.topics.iter().flatten() {
             self.redis.hub.unsubscribe(topic, &self.mailbox);
+            self.redis.remove_listener(topic, &self.mailbox);
         }
     }
 }

@@ -3,14 +3,15 @@
 //! Invariant: no field of a connection's line contains white space, so a client cannot forge a field.
 
 use crate::Port;
+use crate::pubsub::Mailbox;
 use parking_lot::Mutex;
 use rdb_proto::raft::client_filter::Test;
 use rdb_proto::raft::{ClientFilter, ListClientsReply, ListClientsRequest};
 use rdb_request::client_buffers::Account;
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -94,6 +95,8 @@ pub(crate) struct Settings {
     pub(crate) namespace: String,
     pub(crate) is_resp3: bool,
     pub(crate) is_monitor: bool,
+    /// With tracking on: the connection that gets the invalidations, or 0 for this one.
+    pub(crate) redirect: Option<i64>,
     /// The numbers of channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
 }
@@ -105,6 +108,7 @@ struct Client {
     /// The fields `addr`, `laddr` and `fd`.
     socket: String,
     account: Arc<Account>,
+    invalidations: Arc<Mailbox>,
     port: Port,
     /// Closes the connection after its current commands.
     stop: CancellationToken,
@@ -132,12 +136,13 @@ impl Client {
             ('P', channels + patterns + shards > 0),
             ('x', multi > 0),
             ('b', gauges.blocked.get() > 0),
+            ('t', settings.redirect.is_some()),
         ];
         let flags: String = flags.into_iter().filter(|it| it.1).map(|it| it.0).collect();
         format!(
             "id={} {} name={} age={} idle={} flags={} db={} namespace={} sub={channels} psub={patterns} ssub={shards} \
              multi={} watch={} qbuf={} qbuf-free={} argv-mem={} multi-mem={} obl=0 oll=0 omem={unsent} tot-mem={} \
-             events={} cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={} \
+             events={} cmd={} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={} \
              store={}",
             self.id,
             self.socket,
@@ -157,6 +162,7 @@ impl Client {
             if unsent > 0 { "rw" } else { "r" },
             command.join("|").trim_end_matches('|'),
             settings.token.as_deref().unwrap_or("default"),
+            settings.redirect.unwrap_or(-1),
             2 + u8::from(settings.is_resp3),
             settings.library,
             settings.library_version,
@@ -210,8 +216,10 @@ impl Clients {
         registry.past.connections += 1;
         let number = registry.past.connections as i64;
         let state = State { active: now, command: ["NULL", ""], settings: Settings::default() };
+        let id = number * (i64::from(StoreId::MAX) + 1) + i64::from(store.get());
         let client = Arc::new(Client {
-            id: number * (i64::from(StoreId::MAX) + 1) + i64::from(store.get()),
+            id,
+            invalidations: Mailbox::new(id.unsigned_abs(), &account),
             store,
             connected: now,
             socket,
@@ -225,6 +233,13 @@ impl Clients {
         });
         registry.clients.insert(client.id, client.clone());
         Listing { client, clients: self.clone() }
+    }
+
+    /// The mailbox for the invalidations of a connection that has this token.
+    pub(crate) fn invalidations(&self, id: i64, token: Option<&str>) -> Option<Weak<Mailbox>> {
+        let client = self.0.lock().clients.get(&id).cloned()?;
+        let has_token = client.state.lock().settings.token.as_deref() == token;
+        has_token.then(|| Arc::downgrade(&client.invalidations))
     }
 
     /// Lists or closes the connections that a request selects. One that is closing is no longer selected.
@@ -281,6 +296,10 @@ impl Clients {
 }
 
 impl Listing {
+    pub(crate) fn invalidations(&self) -> &Arc<Mailbox> {
+        &self.client.invalidations
+    }
+
     /// The connection id, which is unique in the cluster.
     pub(crate) fn id(&self) -> i64 {
         self.client.id

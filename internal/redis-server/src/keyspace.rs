@@ -80,6 +80,8 @@ impl Keyspace<'_> {
     }
 
     pub(crate) async fn flush(&self) -> Result<(), Error> {
+        // This store's readers get one message instead of one for each key.
+        self.redis.invalidate_all(self.namespace);
         let store = &self.redis.store;
         store.clear_large(&self.context, self.namespace).await?;
         let mut next = Some(Bytes::new());

@@ -5,6 +5,7 @@
 //! | `resp` | connections, pipelines and the commands about the server |
 //! | `jobs` | atomic execution of the commands in `rdb-redis`, batches and blocked clients |
 //! | [`pubsub`], `channels` | pub/sub across the stores, and its grants |
+//! | `feeds` | keyspace notifications, and invalidations for client-side caching |
 //! | [`clients`] | the list of connections |
 //! | [`topology`] | what Sentinel and Cluster clients are told, and when they are disconnected |
 //! | `caches` | the scripts and `SCAN` cursors that the stores share |
@@ -13,6 +14,7 @@
 mod caches;
 mod channels;
 pub mod clients;
+mod feeds;
 mod jobs;
 mod keyspace;
 pub mod pubsub;
@@ -49,6 +51,7 @@ pub struct Redis {
     discovery: topology::Discovery,
     stats: resp::Stats,
     monitors: resp::Monitors,
+    feeds: feeds::Feeds,
 }
 
 impl Redis {
@@ -76,6 +79,7 @@ impl Redis {
             discovery: Default::default(),
             stats: Default::default(),
             monitors: Default::default(),
+            feeds: Default::default(),
         })
     }
 

@@ -25,7 +25,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mailbox::{Frame, Mailbox};
+pub(crate) use mailbox::{Frame, Guard, Mailbox};
 pub(crate) use table::Topic;
 
 use bytes::Bytes;
@@ -60,7 +60,7 @@ pub struct Hub {
     contacts: Arc<Contacts>,
     /// The size of the encoded messages that mailboxes hold, each counted once, and its limit.
     frame_bytes: Arc<AtomicUsize>,
-    max_frame_bytes: usize,
+    pub(crate) max_frame_bytes: usize,
     /// Notified when a request to another store ends.
     progressed: Notify,
     /// Notified when a store without a link sends a request.
@@ -181,6 +181,15 @@ impl Hub {
         self.deliver(&mut self.lock(), namespace, (message, 0), u64::MAX);
     }
 
+    /// Like [`Hub::publish_locally`], for the messages of a keyspace event.
+    pub(crate) fn notify(&self, namespace: &str, messages: &[Message], guard: &Guard) {
+        self.matching(messages, || {
+            messages.iter().for_each(|it| {
+                self.fill_mailboxes(&mut self.lock(), namespace, (it, Some(guard)), u64::MAX)
+            });
+        });
+    }
+
     /// Waits until the healthy stores have the messages so far that have receivers there.
     pub(crate) async fn flush(&self) {
         let last = BTreeMap::from_iter(
@@ -275,7 +284,7 @@ impl Hub {
         (message, id): (&Message, u64),
         version: u64,
     ) {
-        let State { table, stats, seen, .. } = state;
+        let State { table, seen, .. } = state;
         if id != 0 && table.matching(namespace, message).any(|(_, it)| it.count(|_| false) > 0) {
             if seen[1].contains(&id) || !seen[0].insert(id) {
                 return;
@@ -284,11 +293,28 @@ impl Hub {
                 seen[1] = std::mem::take(&mut seen[0]);
             }
         }
+        let guard = crate::channels::is_reserved(&message.channel).then(|| Guard {
+            namespace: namespace.into(),
+            prefix: Bytes::copy_from_slice(&message.channel),
+            is_event: false,
+        });
+        self.fill_mailboxes(state, namespace, (message, guard.as_ref()), version);
+    }
+
+    fn fill_mailboxes(
+        &self,
+        state: &mut State,
+        namespace: &str,
+        (message, guard): (&Message, Option<&Guard>),
+        version: u64,
+    ) {
+        let State { table, stats, .. } = state;
         for (pattern, subscribers) in table.matching(namespace, message) {
             let mut frame = None;
             for mailbox in subscribers.local_through(version) {
-                let frame = frame
-                    .get_or_insert_with(|| Frame::new(encode(message, pattern), &self.frame_bytes));
+                let frame = frame.get_or_insert_with(|| {
+                    Frame::new(encode(message, pattern), guard.cloned(), &self.frame_bytes)
+                });
                 match mailbox.push(frame) {
                     true => stats.delivered += 1,
                     false => stats.overruns += u64::from(mailbox.disconnect()),

@@ -9,7 +9,7 @@
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
 //! | [`clients`], [`config`], [`databases`], [`wait`] | `CLIENT`, `CONFIG`, `SELECT` and `WAIT` |
 //! | [`info`], [`stats`], [`slow_log`], [`monitor`] | `INFO`, its counters, `SLOWLOG` and `MONITOR` |
-//! | [`pubsub`] | subscriptions and messages |
+//! | [`pubsub`], [`tracking`] | subscriptions and messages, and `CLIENT TRACKING` |
 //! | [`sentinel`], [`cluster`], [`command_info`] | the two ports for discovery, and `COMMAND` |
 //! | [`failure`] | errors and their replies |
 //! | [`scan`] | commands on all keys |
@@ -34,8 +34,10 @@ mod server_commands;
 mod session;
 mod slow_log;
 mod stats;
+mod tracking;
 mod wait;
 
+pub(crate) use databases::known as known_databases;
 pub(crate) use monitor::Monitors;
 pub(crate) use stats::Stats;
 
@@ -117,6 +119,28 @@ impl Server for Shared {
 
     fn info(&self) -> Vec<(&'static str, String)> {
         info::for_any_caller(self, (0, config::NO_EVICTION))
+    }
+}
+
+impl Redis {
+    /// Opens a connection to the data port in memory. For the simulator, which has no sockets.
+    pub fn connect(self: &Arc<Self>, permits: Arc<Permits>) -> tokio::io::DuplexStream {
+        let (stop, (near, far)) = (CancellationToken::new(), tokio::io::duplex(1 << 20));
+        let shared = Shared {
+            redis: self.clone(),
+            permits,
+            kind: Port::Data,
+            stop: stop.clone(),
+            started: Instant::now(),
+            run_id: String::new(),
+            port: 0,
+            memory_limit_bytes: None,
+        };
+        let origin = rdb_tls::Origin::plaintext(([127, 0, 0, 1], 0).into());
+        let session =
+            session::Session::new(shared.into(), origin.into(), String::new(), stop.clone());
+        self.tasks.spawn(connection::serve(far, session, stop));
+        near
     }
 }
 

@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult, WatchResponse};
 use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
@@ -46,7 +46,7 @@ use tokio::time::Instant;
 
 /// A store, in all of its roles.
 pub trait Store:
-    Environment + Admission + Keys + Replica + Routing + Operations + Send + Sync
+    Environment + Admission + Keys + Replica + Routing + Operations + Following + Send + Sync
 {
 }
 
@@ -382,4 +382,27 @@ pub trait Operations {
         context: &'a RequestContext,
         written: &'a WrittenRanges,
     ) -> Pending<'a, BoxStream<'a, (Copies, usize)>>;
+}
+
+/// The messages of a watch. They are at most a few seconds apart.
+pub type Messages = BoxStream<'static, Result<WatchResponse, Error>>;
+
+/// What keyspace notifications and client-side caching need.
+pub trait Following {
+    /// Fails unless every store supports them.
+    fn require_notices(&self, action: &str) -> Result<(), Error>;
+
+    /// Brings the local metadata up to date.
+    fn refresh_metadata(&self, deadline: Instant) -> Pending<'_, ()>;
+
+    /// Watches all keys after a message's token, or from now if that is empty. It checks no grant, and each event has a notice.
+    fn follow<'a>(&'a self, namespace: &'a str, token: Bytes) -> Pending<'a, Messages>;
+
+    /// Selects the keyspace notifications of a namespace, which a write could create.
+    fn set_keyspace_events<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        classes: &'a str,
+    ) -> Pending<'a, ()>;
 }

@@ -12,14 +12,19 @@ mod merging;
 pub(crate) use intent::Intent;
 pub use intent::{Edit, Needs};
 
+use crate::notices::Notices;
 use crate::storage::Value;
 use bytes::Bytes;
+use rdb_types::keyspace::Event;
 use rdb_types::listing::Listing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The approximate cost of a write in a commit, beyond its key and value.
 pub(crate) const WRITE_OVERHEAD_BYTES: usize = 16;
+
+/// The same for a keyspace event.
+const EVENT_BYTES: usize = 24;
 
 /// The part of a key's state that a command depended on.
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +108,8 @@ pub struct Changes {
     pub overdue: Option<Bytes>,
     /// The messages to send once the writes are committed, in order. There may be some even without writes.
     pub published: Vec<Message>,
+    /// The keyspace events.
+    pub notices: Notices,
     written_bytes: usize,
     savepoint: Savepoint,
 }
@@ -112,6 +119,7 @@ pub struct Changes {
 struct Savepoint {
     written_bytes: usize,
     published: usize,
+    events: usize,
     writes: BTreeMap<Bytes, Option<Option<Value>>>,
     edits: BTreeMap<Bytes, Option<Edit>>,
     rows: BTreeMap<Bytes, SavedRows>,
@@ -175,7 +183,8 @@ impl Changes {
     /// Starts a transaction that [`Changes::roll_back`] can undo.
     pub(crate) fn savepoint(&mut self) {
         let (written_bytes, published) = (self.written_bytes, self.published.len());
-        self.savepoint = Savepoint { written_bytes, published, ..Savepoint::default() };
+        let events = self.notices.events.len();
+        self.savepoint = Savepoint { written_bytes, published, events, ..Savepoint::default() };
         self.needs = Needs::Nothing;
     }
 
@@ -188,6 +197,7 @@ impl Changes {
     pub fn roll_back(&mut self) {
         self.written_bytes = self.savepoint.written_bytes;
         self.published.truncate(self.savepoint.published);
+        self.notices.roll_back(self.savepoint.events);
         for (key, before) in std::mem::take(&mut self.savepoint.writes) {
             set(&mut self.writes, key, before);
         }
@@ -203,6 +213,14 @@ impl Changes {
     /// Adds a message to the latest transaction.
     pub fn publish(&mut self, message: Message) {
         self.published.push(message);
+    }
+
+    /// Adds a keyspace event to the latest transaction, if Redis has one of this name.
+    pub(crate) fn notify(&mut self, key: &Bytes, name: &str) {
+        if let Some(event) = Event::new(name, self.notices.events.len()) {
+            self.notices.events.push((key.clone(), event));
+            self.written_bytes += EVENT_BYTES;
+        }
     }
 
     pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>, intent: Intent) {
@@ -277,6 +295,7 @@ impl Changes {
         self.written_bytes += size(&value);
         let before = self.writes.insert(key.clone(), value);
         self.written_bytes -= before.as_ref().map_or(0, size);
+        self.notices.note_write(key, &before);
         self.savepoint.writes.entry(key.clone()).or_insert(before);
     }
 

@@ -74,12 +74,16 @@ impl Command {
             _ => err("a script uses one database: it can SELECT only its own"),
         };
         if let Ok(reply) = &outcome {
-            db.count_lookups(self, args, matches!(reply, Reply::Nil));
+            db.count_lookups(self, args, matches!(reply, Reply::Nil))?;
         }
-        match outcome {
-            Err(Failure::Abort(abort)) => Err(abort),
-            outcome => Ok(outcome.into()),
+        let reply = match outcome {
+            Err(Failure::Abort(abort)) => return Err(abort),
+            outcome => outcome.into(),
+        };
+        if db.changes.notices.is_on {
+            db.record_events(self.name, args, &reply)?;
         }
+        Ok(reply)
     }
 
     /// Whether it runs a script.

@@ -54,6 +54,8 @@ pub struct Db<'a> {
     pub activity: Activity,
     /// The size of the scripts' calls in `activity`. They are recorded only if this is set.
     pub monitored_bytes: Option<usize>,
+    /// Whether `activity` lists the keys that were read.
+    pub is_tracked: bool,
     has_large_commits: OnceCell<bool>,
     /// See [`listing`].
     listed_units: usize,
@@ -86,6 +88,7 @@ impl<'a> Db<'a> {
             is_selected: &|database| database == b"0",
             activity: Activity::default(),
             monitored_bytes: None,
+            is_tracked: false,
             has_large_commits: OnceCell::new(),
             listed_units: 0,
             held_bytes: 0,

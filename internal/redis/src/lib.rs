@@ -13,7 +13,8 @@
 //! | [`pubsub`] | publishing, and the encoding of messages |
 //! | [`script`], [`script_cache`] | Lua |
 //! | [`db`], [`changes`] | a running transaction, and its reads and writes |
-//! | [`monitoring`] | hits and misses, and the text for `MONITOR` |
+//! | [`monitoring`] | hits, misses and tracked reads, and the text for `MONITOR` |
+//! | [`notices`] | the keyspace events of each command |
 //! | [`collection`], [`members`] | the headers and rows of collections |
 //! | [`elements`] | the contents of collections, for export, import and viewers |
 //! | [`storage`] | the traits that a store implements |
@@ -32,6 +33,7 @@ pub mod glob;
 mod members;
 pub mod memory;
 pub mod monitoring;
+pub mod notices;
 pub mod output;
 pub mod packed;
 pub mod parse;

@@ -1,9 +1,11 @@
-//! What a transaction reports to `INFO` and `MONITOR`.
+//! What a transaction reports to `INFO`, `MONITOR` and `CLIENT TRACKING`.
 
 use crate::changes::Read;
 use crate::command::{Command, Handler};
 use crate::db::Db;
+use crate::reply::Abort;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// `MONITOR` shortens a longer argument, and a longer command.
 const MAX_ARGUMENT_BYTES: usize = 1 << 10;
@@ -20,6 +22,17 @@ pub struct Activity {
     pub misses: u64,
     /// Each command as [`describe`] gives it, if the transaction is monitored.
     pub script_calls: Vec<String>,
+    /// The keys of the reading commands, if the transaction is tracked.
+    pub tracked: BTreeMap<Bytes, Seen>,
+}
+
+/// The state in which a client may have cached a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Seen {
+    /// 0 for a missing key. If the value is not determined by its version, this differs from every version.
+    pub version: u64,
+    /// 0 for never.
+    pub expires_at_ms: u64,
 }
 
 /// Quotes a command's arguments as `MONITOR` shows them, on one line of ASCII, without credentials.
@@ -56,20 +69,43 @@ pub fn describe(command: &Command, args: &[Bytes]) -> String {
 
 impl Db<'_> {
     /// Counts the hits and misses of a command that has just run.
-    pub(crate) fn count_lookups(&mut self, command: &Command, args: &[Bytes], is_nil: bool) {
+    pub(crate) fn count_lookups(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        is_nil: bool,
+    ) -> Result<(), Abort> {
         if matches!(command.name, "getdel" | "getex" | "getset") {
             self.count_lookup(!is_nil);
         }
         if command.writes || command.is_script() || !matches!(command.handler, Handler::Data(_)) {
-            return;
+            return Ok(());
         }
         for key in command.keys_of(args).iter() {
             let was_found = |read: &Read| !matches!(read, Read::Version(0) | Read::Exists(false));
             let written = self.changes.writes.get(key).map(Option::is_some);
             if let Some(is_hit) = written.or_else(|| self.changes.reads.get(key).map(was_found)) {
                 self.count_lookup(is_hit);
+                self.track(key)?;
             }
         }
+        Ok(())
+    }
+
+    fn track(&mut self, key: &Bytes) -> Result<(), Abort> {
+        if !self.is_tracked {
+            return Ok(());
+        }
+        let seen = match self.changes.writes.contains_key(key) {
+            // An uncommitted value may never appear as a change, so it is treated as expired.
+            true => Seen { version: u64::MAX, expires_at_ms: 1 },
+            false => self.storage.get(key)?.map_or_else(Seen::default, |it| Seen {
+                version: it.change_tag(),
+                expires_at_ms: it.expires_at_ms,
+            }),
+        };
+        self.activity.tracked.insert(key.clone(), seen);
+        Ok(())
     }
 
     fn count_lookup(&mut self, is_hit: bool) {

@@ -155,7 +155,9 @@ pub fn subcommand(command: &Command, args: &[Bytes]) -> Option<&'static str> {
 pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
     let names = match command.name {
         "acl" => "whoami",
-        "client" => "getname help id info kill list no-evict no-touch setinfo setname unblock",
+        "client" => {
+            "caching getname getredir help id info kill list no-evict no-touch setinfo setname tracking trackinginfo unblock"
+        }
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",
         "config" => "get resetstat set",

@@ -161,6 +161,13 @@ impl<'a> Applier<'a> {
         self.changes.push((namespace, change));
     }
 
+    /// Gives the latest change a notice.
+    fn describe_change(&mut self, notice: Option<rdb_proto::kv::Notice>) {
+        if let Some((notice, (_, change))) = notice.zip(self.changes.last_mut()) {
+            change.notice = Some(notice.into());
+        }
+    }
+
     /// Whether a command must be first in its batch. These commands read rows from disk, and must see the same rows
     /// however earlier entries were batched.
     pub(crate) fn starts_batch(command: &raft::Command) -> bool {
@@ -252,6 +259,9 @@ impl<'a> Applier<'a> {
             }
             Some(command::Kind::ChangeAuth(change)) => {
                 self.meta(|meta| meta.change_auth(change).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::SetKeyspaceEvents(set)) => {
+                self.meta(|meta| meta.set_keyspace_events(set).map(|rows| (done(), rows)))?
             }
             Some(command::Kind::SetQuota(set)) => {
                 self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?

@@ -1,6 +1,7 @@
 //! A visible change to a key, and its position in the region's change order.
 
 use bytes::Bytes;
+use rdb_proto::kv::Notice;
 use rdb_types::{Dot, Epoch, Mode, Record, collection};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -90,6 +91,8 @@ pub struct Change {
     pub kind: Kind,
     /// Whether it is a delete by the namespace's eviction policy.
     pub is_eviction: bool,
+    /// See [`Change::take_notice`].
+    pub notice: Option<Box<Notice>>,
     /// The type of the value that was put or has expired.
     pub value_type: collection::Kind,
     /// The key, and the value of a put, which for a collection is its header.
@@ -123,6 +126,7 @@ impl Change {
         Change {
             kind,
             is_eviction: false,
+            notice: None,
             value_type: record.kind,
             pair: Pair::new(key, value),
             version: record.timestamp.0,
@@ -134,6 +138,27 @@ impl Change {
             at,
             mark: None,
         }
+    }
+
+    /// Whether one transaction created and deleted the key. Only keyspace notifications report that.
+    pub fn is_transient(&self) -> bool {
+        self.notice.as_ref().is_some_and(|it| it.is_transient)
+    }
+
+    /// Returns the writer's notice, or else one for the net effect.
+    pub fn take_notice(&mut self) -> Notice {
+        let name = match (self.kind, self.value_type) {
+            (Kind::Expire, _) => "expired",
+            (Kind::Delete, _) if self.is_eviction => "evicted",
+            (Kind::Delete, _) => "del",
+            (_, collection::Kind::Hash) => "hset",
+            (_, collection::Kind::List) => "rpush",
+            (_, collection::Kind::Set) => "sadd",
+            (_, collection::Kind::SortedSet) => "zadd",
+            (_, collection::Kind::Stream) => "xadd",
+            _ => "set",
+        };
+        self.notice.take().map_or_else(|| crate::notices::named(&[name]), |it| *it)
     }
 
     /// The period in which the change happened.
@@ -149,7 +174,9 @@ impl Change {
 
     /// The memory needed to retain the change.
     pub fn bytes(&self) -> usize {
-        self.pair.joined.len() + size_of::<Change>()
+        let notice =
+            self.notice.as_ref().map_or(0, |it| size_of::<Notice>() + size_of_val(&it.events[..]));
+        self.pair.joined.len() + size_of::<Change>() + notice
     }
 }
 

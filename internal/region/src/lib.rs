@@ -54,6 +54,7 @@ pub mod member_steps;
 pub mod members;
 pub mod meta;
 pub mod modes;
+mod notices;
 pub mod owned;
 pub mod placement;
 pub mod quarantine;

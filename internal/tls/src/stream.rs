@@ -49,6 +49,11 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// An end that has made no handshake.
+    pub fn plaintext(address: SocketAddr) -> Origin {
+        Origin { address, identity: OnceLock::new() }
+    }
+
     /// Whether the connection uses TLS.
     pub fn is_encrypted(&self) -> bool {
         self.identity.get().is_some()

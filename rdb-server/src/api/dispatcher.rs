@@ -44,6 +44,10 @@ impl Dispatcher {
             Request::CacheReads(reads) => {
                 futures::future::ok(Response::CacheReads(self.keys.record_reads(&reads))).boxed()
             }
+            Request::OpenFeeds(open) => Box::pin(async move {
+                let opened = self.redis.open_feeds(deadline).map_ok(|()| Response::OpenFeeds(open));
+                self.regions.context().tasks.enter(opened.boxed()).await
+            }),
             Request::ProbeFitness(_) => {
                 futures::future::ok(Response::Fitness(self.primary.serve_probe())).boxed()
             }

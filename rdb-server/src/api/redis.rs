@@ -2,6 +2,7 @@
 
 mod connections;
 mod copies;
+mod feeds;
 mod routing;
 mod watch;
 

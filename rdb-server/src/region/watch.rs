@@ -36,6 +36,8 @@ pub struct WatchSpec {
     pub from_revision: u64,
     /// The session token of a response or a watch message, or empty.
     pub session: Bytes,
+    /// Whether events have a notice instead of a value.
+    pub has_notices: bool,
 }
 
 impl WatchSpec {
@@ -56,6 +58,7 @@ pub(crate) struct RegionWatch {
     is_placed: bool,
     /// The end of the watched keys that the watcher takes this shard to hold.
     end: Option<Bytes>,
+    has_notices: bool,
     cursor: Cursor,
     history_changes: watch::Receiver<u64>,
 }
@@ -75,11 +78,12 @@ impl RegionWatch {
         let mut batch = batch.map_err(|ended| self.end_error(&ended))?;
         // A replica that lags behind a split still has the child's keys.
         batch.changes.retain(|it| self.end.as_ref().is_none_or(|end| *it.pair.key() < **end));
+        batch.changes.retain(|it| self.has_notices || !it.is_transient());
         // The child's changes must follow all of these.
         if batch.changes.is_empty() && !batch.more {
             check_range_end(&shard_end, self.end.as_deref()).map_err(Error::without_outcome)?;
         }
-        Ok((batch.changes.into_iter().map(event).collect(), batch.more))
+        Ok((batch.changes.into_iter().map(|it| event(it, self.has_notices)).collect(), batch.more))
     }
 
     /// Resolves when the history has grown.
@@ -172,7 +176,16 @@ impl Region {
                 .map_err(Error::without_outcome)?;
         }
         let (name, is_placed) = (row.name.clone(), row.region_id != 0);
-        Ok(RegionWatch { peer, namespace, name, is_placed, end, cursor, history_changes })
+        Ok(RegionWatch {
+            peer,
+            namespace,
+            name,
+            is_placed,
+            end,
+            has_notices: spec.has_notices,
+            cursor,
+            history_changes,
+        })
     }
 
     async fn cursor(
@@ -352,13 +365,14 @@ fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchCu
     WatchCursor { seen: cursor.seen.issued_by(peer.cluster()), ..cursor }
 }
 
-fn event(change: Change) -> watch_response::Event {
+fn event(mut change: Change, has_notice: bool) -> watch_response::Event {
     use watch_response::event::Type;
     let kind = match change.kind {
         Kind::Put => Type::Put,
         Kind::Delete => Type::Delete,
         Kind::Expire => Type::Expire,
     };
+    let notice = has_notice.then(|| change.take_notice());
     let (key, value) = change.pair.split();
     let record = Record {
         kind: change.value_type,
@@ -366,12 +380,13 @@ fn event(change: Change) -> watch_response::Event {
         revision: change.revision,
         create_revision: change.create_revision,
         expires_at_ms: change.expires_at_ms,
-        value,
+        value: if has_notice { Bytes::new() } else { value },
         ..Record::default()
     };
     watch_response::Event {
         r#type: kind as i32,
         kv: Some(rdb_proto::convert::key_value(key, record)),
+        notice,
     }
 }
 

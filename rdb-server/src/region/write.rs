@@ -17,6 +17,7 @@ use rdb_region::session::SessionToken;
 use rdb_request::retry::{is_interrupted, mark_unrecorded};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::PREFIX;
+use rdb_types::keyspace::Classes;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -113,6 +114,7 @@ impl Region {
                     positions.push(position);
                     ops.push(WriteOp {
                         epoch: route.epoch,
+                        notifies: Classes(row.keyspace_events).is_on(),
                         only_strong: false,
                         seen_epoch: 0,
                         skips_id_row: op.skips_id_row && route.mode == Mode::Eventual,

@@ -112,6 +112,11 @@ impl Router {
         })
     }
 
+    /// How often this store has turned to another replica of a namespace.
+    pub(super) fn replica_changes(&self, row: &NamespaceRow) -> u64 {
+        self.affinities.state(row).changes
+    }
+
     /// Whether this store's replica must check that it has seen these writes before it accepts them.
     pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[&WriteOp]) -> bool {
         let state = self.affinities.state(row);

@@ -53,6 +53,8 @@ struct ShardWatch {
     /// It starts after the last message.
     spec: WatchSpec,
     replica: Replica,
+    /// [`Router::replica_changes`] when it was opened. `None` once it has resumed on another replica.
+    replica_changes: Option<u64>,
 }
 
 enum Replica {
@@ -90,7 +92,12 @@ impl Router {
 
 fn request_of(spec: &WatchSpec) -> Request {
     let (session, from_revision) = (spec.session.clone(), spec.from_revision);
-    let request = WatchRequest { session, from_revision, ..WatchRequest::default() };
+    let request = WatchRequest {
+        session,
+        from_revision,
+        notices: spec.has_notices,
+        ..WatchRequest::default()
+    };
     Request::Watch(match spec.keys.clone() {
         Keys::One(key) => WatchRequest { key, ..request },
         Keys::Prefix(prefix) => WatchRequest { prefix, ..request },
@@ -166,12 +173,14 @@ impl ShardWatch {
                 Served::Here(local) => Replica::Local(local),
                 Served::There(answer) => Replica::Remote(answer.into()),
             };
-        Ok(ShardWatch { router, row, spec, replica })
+        let replica_changes = Some(router.replica_changes(&row));
+        Ok(ShardWatch { router, row, spec, replica, replica_changes })
     }
 
     async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let message = self.next_of_replica().await?;
+            self.check_same_replica()?;
             // A replica that has missed a switch would report progress for ever. Opening a watch checks for that.
             let Some(row) = message.events.is_empty().then(|| self.switched_row()).flatten() else {
                 return Ok(message);
@@ -182,6 +191,21 @@ impl ShardWatch {
             let deadline = self.router.default_deadline();
             *self = Box::pin(ShardWatch::open(self.router.clone(), row, spec, deadline)).await?;
         }
+    }
+
+    /// Client-side caching needs the changes of the replica that serves the reads, and eventual replicas differ.
+    fn check_same_replica(&self) -> Result<(), Error> {
+        let ShardWatch { router, row, spec, .. } = self;
+        if spec.has_notices
+            && self.replica_changes != Some(router.replica_changes(row))
+            && !router.is_strong(row)
+        {
+            return Err(Error::new(
+                Reason::NotReady,
+                "another replica now serves this store's reads",
+            ));
+        }
+        Ok(())
     }
 
     /// The namespace's row, if a switch has ended since this watch was opened.
@@ -219,7 +243,7 @@ impl ShardWatch {
             }
             let deadline = self.router.default_deadline();
             let answer = self.router.forward(&self.row, request_of(&self.spec), deadline).await?;
-            self.replica = Replica::Remote(answer.into());
+            (self.replica, self.replica_changes) = (Replica::Remote(answer.into()), None);
         }
     }
 }

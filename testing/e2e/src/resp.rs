@@ -113,6 +113,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         tokio::time::timeout(START, self.read()).await.expect("a reply")
     }
 
+    /// Checks the next keyevent messages of a pattern, given as `EVENT KEY, ...`.
+    pub async fn expect_events(&mut self, events: &str) {
+        for event in events.split(", ") {
+            let (message, end) =
+                (self.reply().await, format!("__:{}\"]", event.replace(' ', "\", \"")));
+            assert!(message.ends_with(&end), "{message}, not {event}");
+        }
+    }
+
+    /// Checks that the next push invalidates a key.
+    pub async fn expect_invalidation(&mut self, key: &str) {
+        assert_eq!(self.reply().await, format!(r#">["invalidate", ["{key}"]]"#));
+    }
+
     /// Discards bytes without parsing them.
     pub async fn skip(&mut self, bytes: usize) {
         self.0.read_exact(&mut vec![0; bytes]).await.unwrap();
@@ -130,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
                 self.0.read_exact(&mut bytes).await.unwrap();
                 format!("\"{}\"", bytes[..length].escape_ascii())
             }
-            (kind @ (b'*' | b'%' | b'>'), Ok(count)) => {
+            (kind @ (b'*' | b'%' | b'>' | b'~'), Ok(count)) => {
                 let mut items = Vec::new();
                 for _ in 0..count * if kind == b'%' { 2 } else { 1 } {
                     items.push(Box::pin(self.read()).await);

@@ -5,6 +5,7 @@ mod blocking;
 mod caches;
 mod disk_space;
 mod failover;
+mod feeds;
 mod forwarding;
 mod growth;
 mod left_out;

@@ -14,6 +14,7 @@ mod listings;
 mod merging;
 mod modes;
 mod monitoring;
+mod notifications;
 mod one_server;
 mod pipelines;
 mod protocol;
@@ -23,6 +24,7 @@ mod server;
 mod sketches;
 mod slow_log;
 mod storage;
+mod tracking;
 mod transactions;
 
 use rdb_e2e::cluster::Cluster;

@@ -50,6 +50,8 @@ pub enum Feature {
     Caches,
     /// HyperLogLog sketches.
     Sketches,
+    /// Keyspace notifications and client-side caching.
+    Feeds,
 
     /// Backups of several regions.
     Backups,
@@ -97,7 +99,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches];
+const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds];
 
 impl Feature {
     /// Every feature.
@@ -121,7 +123,7 @@ impl Feature {
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks => (30, 3, &[]),
-            Caches | Sketches => (30, 1, &[]),
+            Caches | Sketches | Feeds => (30, 1, &[]),
             Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),

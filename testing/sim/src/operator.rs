@@ -217,6 +217,17 @@ impl Operator {
         .await
     }
 
+    pub(crate) async fn set_keyspace_events(
+        &self,
+        name: &'static str,
+        classes: &'static str,
+    ) -> Done {
+        self.send(self.newest(), (name, classes), move |it| async move {
+            it.core.namespaces().set_keyspace_events(name, classes, deadline()).await
+        })
+        .await
+    }
+
     async fn set_target(&self, set: SetTarget) -> Done {
         self.send(self.newest(), set.clone(), |it| async move {
             it.core.namespaces().set_target(set, deadline()).await.map(drop)

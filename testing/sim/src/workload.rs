@@ -13,6 +13,7 @@
 //! | [`keys`], [`watches`] | write-once and expiring keys in any mode, and watches of them |
 //! | [`waiters`] | blocked Redis clients |
 //! | [`caches`] | a namespace that evicts |
+//! | [`feeds`] | keyspace notifications and client-side caching |
 //! | [`sketches`] | HyperLogLog in both modes |
 //! | [`chain`], [`restores`] | backups, restores and exports |
 //! | [`ledger`], [`registers`] | the history of strong clients |
@@ -29,6 +30,7 @@ pub(crate) mod caches;
 pub(crate) mod chain;
 pub mod collections;
 pub mod eventual;
+pub(crate) mod feeds;
 pub(crate) mod keys;
 pub mod ledger;
 pub(crate) mod library;

@@ -15,6 +15,7 @@ mod clients;
 mod collections;
 mod drills;
 mod faults;
+mod feeds;
 mod forming;
 mod members;
 mod merging;
@@ -162,6 +163,7 @@ struct World {
     findings: Findings,
     counts: Counts,
     pinned: crate::workload::caches::Pinned,
+    feeds: crate::workload::feeds::Shared,
     sketches: crate::workload::sketches::History,
     trace: Trace,
     restarts: u64,
@@ -256,6 +258,7 @@ impl World {
             findings,
             counts,
             pinned: Default::default(),
+            feeds: Default::default(),
             sketches: Default::default(),
             trace,
         }

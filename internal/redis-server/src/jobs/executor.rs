@@ -125,6 +125,8 @@ impl Work {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
             may_block: sent.may_block,
             is_monitored: sent.is_monitored,
+            is_tracked: sent.is_tracked,
+            writer: sent.writer,
             waiter: sent.waiter,
             is_transaction: !sent.is_single,
             ..Job::parse(sent.commands.into_iter().map(|it| it.arguments).collect())?

@@ -125,6 +125,8 @@ impl LeaderForm {
                 .collect(),
             may_block: *may_block,
             is_monitored: self.parsed.is_monitored,
+            is_tracked: self.parsed.is_tracked,
+            writer: self.parsed.writer,
             is_single: !self.parsed.is_transaction,
             caller: self.caller.to_wire(),
             ..self.job.clone()

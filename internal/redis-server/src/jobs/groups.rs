@@ -77,7 +77,9 @@ impl Redis {
             Some((command, args)) if command.writes && args.len() > CONCURRENT_KEYS => {
                 self.delete_many(client, &args[1..]).await.map(Some)
             }
-            Some((command, args)) => self.run_separately(client, command, args).await.map(Some),
+            Some((command, args)) => {
+                self.run_separately(client, job, command, args).await.map(Some)
+            }
             None => Err(cross_group("a command, MULTI or script", &one, &other)),
         }
     }
@@ -106,19 +108,25 @@ impl Redis {
     async fn run_separately(
         self: &Arc<Self>,
         client: &Client,
+        &Job { is_tracked, writer, .. }: &Job,
         command: &'static Command,
         args: &Args,
     ) -> Result<Done, Error> {
-        let job_of = |key: &Bytes| Job::of(vec![(command, vec![args[0].clone(), key.clone()])]);
+        let job_of = |key: &Bytes| Job {
+            is_tracked,
+            writer,
+            ..Job::of(vec![(command, vec![args[0].clone(), key.clone()])])
+        };
         let runs = (1..args.len()).map(|at| self.run_in_shard(client, job_of(&args[at])));
         let (mut runs, mut all) = (stream::iter(runs).buffered(CONCURRENT_KEYS), Done::default());
         let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
         while let Some(done) = keeping_label(runs.next()).await {
-            let done =
+            let mut done =
                 done.map_err(
                     |error| if command.writes { error.outcome(Outcome::Unknown) } else { error },
                 )?;
             all.has_written |= done.has_written;
+            all.activity.tracked.extend(std::mem::take(&mut done.activity.tracked));
             all.activity.hits += done.activity.hits;
             all.activity.misses += done.activity.misses;
             let reply = done.into_reply();

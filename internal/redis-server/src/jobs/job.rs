@@ -6,11 +6,14 @@ use crate::channels::Channels;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message as _;
-use rdb_proto::raft::{self, JobResult, job_result::Published};
+use rdb_proto::raft::{
+    self, JobResult,
+    job_result::{Published, Tracked},
+};
 use rdb_redis::changes::{Changes, Message, Needs};
 use rdb_redis::command::Command;
 use rdb_redis::db::{Db, Wait};
-use rdb_redis::monitoring::Activity;
+use rdb_redis::monitoring::{Activity, Seen};
 use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
@@ -40,6 +43,10 @@ pub(crate) struct Job {
     pub(crate) may_block: bool,
     /// Whether its store has a client in `MONITOR`.
     pub(crate) is_monitored: bool,
+    /// Whether its client may cache the replies.
+    pub(crate) is_tracked: bool,
+    /// Its connection if that has asked for `NOLOOP`, or 0.
+    pub(crate) writer: u64,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
     /// The shard that gave the waiter its turn.
@@ -62,7 +69,7 @@ pub(crate) struct Done {
     pub(crate) sent_messages: u64,
     /// Set if the caller must wait. The reply is then that of a timeout.
     pub(crate) blocked: Option<raft::Blocked>,
-    pub(super) has_written: bool,
+    pub(crate) has_written: bool,
     /// The highest level that its commands asked for.
     pub(crate) needs: Needs,
     /// Whether it has used keys outside the group of its first. That is known only for a script or a command without keys.
@@ -127,7 +134,10 @@ impl Job {
             Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
         let earlier = |id| redis.known_cursor(id, namespace);
         let is_selected = |database: &[u8]| redis.is_database_of(database, namespace);
+        changes.notices.is_on |= self.may_write() && snapshot.notifies();
+        changes.notices.writer = self.writer;
         let mut db = Db::new(server, snapshot, budget, changes);
+        db.is_tracked = self.is_tracked;
         db.is_selected = &is_selected;
         db.monitored_bytes = self.is_monitored.then_some(0);
         db.cursors.earlier = Some(&earlier);
@@ -225,6 +235,16 @@ impl Done {
             hits: self.activity.hits,
             misses: self.activity.misses,
             script_calls: self.activity.script_calls,
+            tracked: self
+                .activity
+                .tracked
+                .into_iter()
+                .map(|(key, Seen { version, expires_at_ms })| Tracked {
+                    key,
+                    version,
+                    expires_at_ms,
+                })
+                .collect(),
         }
     }
 
@@ -249,6 +269,13 @@ impl Done {
                 hits: result.hits,
                 misses: result.misses,
                 script_calls: result.script_calls,
+                tracked: result
+                    .tracked
+                    .into_iter()
+                    .map(|Tracked { key, version, expires_at_ms }| {
+                        (key, Seen { version, expires_at_ms })
+                    })
+                    .collect(),
             },
         })
     }

@@ -125,6 +125,8 @@ impl Redis {
             timeout_ms: deadline.saturating_duration_since(Instant::now()).as_millis() as u64,
             may_block: job.may_block,
             is_monitored: job.is_monitored,
+            is_tracked: job.is_tracked,
+            writer: job.writer,
             waiter: job.waiter,
             ..raft::Job::default()
         };
@@ -168,6 +170,8 @@ impl Redis {
                 is_transaction: false,
                 may_block: sent.may_block,
                 is_monitored: sent.is_monitored,
+                is_tracked: sent.is_tracked,
+                writer: sent.writer,
                 waiter: sent.waiter,
                 request_id: request.request_id,
             };

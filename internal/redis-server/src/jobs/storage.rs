@@ -6,7 +6,7 @@ use crate::channels::Channels;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
-use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
+use rdb_proto::kv::{Compare, Notice, TxnOp, TxnRequest};
 use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, Listing, collection_write};
 use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
@@ -18,6 +18,8 @@ use rdb_runtime::error::Error;
 use rdb_runtime::tasks::in_place;
 use rdb_types::Expiry;
 use rdb_types::collection::{Kind, SORTED_BY_SCORE};
+use rdb_types::keyspace::key_id;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -109,7 +111,8 @@ impl Form {
         has_transactions: bool,
     ) -> Form {
         // If some writes of a merged pipeline failed, none of its commands would know its outcome.
-        let prefers_one = (!changes.edits.is_empty() || (job.is_optional && snapshot.exists()))
+        let prefers_one = (!changes.edits.is_empty()
+            || ((job.is_optional || changes.notices.are_needed()) && snapshot.exists()))
             && changes.written_bytes() <= MAX_COMMIT_BYTES;
         let is_atomic = changes.needs > Needs::Nothing
             || (has_transactions && (prefers_one || snapshot.offers(Needs::Atomics)));
@@ -136,7 +139,7 @@ pub(super) fn commit_of(changes: Changes, form: Form) -> Write {
 }
 
 fn build_commit(mut changes: Changes, form: Form) -> Write {
-    let compares = compares_of(&changes);
+    let (compares, notices) = (compares_of(&changes), notices_of(&changes));
     let listings = Vec::from_iter(std::mem::take(&mut changes.listings).into_iter().map(
         |((start, end), it)| Listing {
             start,
@@ -163,10 +166,23 @@ fn build_commit(mut changes: Changes, form: Form) -> Write {
     let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
-    match writes.is_empty() && listings.is_empty() && form == Form::Strong {
+    match writes.is_empty() && listings.is_empty() && notices.is_empty() && form == Form::Strong {
         true => Write::Txn(txn),
-        false => Write::Collections(txn, CollectionWrites { writes, edits, listings }),
+        false => Write::Collections(txn, CollectionWrites { writes, edits, listings, notices }),
     }
+}
+
+/// A key without events has a notice too, or it would be given the event for its net effect.
+fn notices_of(Changes { notices, writes, .. }: &Changes) -> BTreeMap<u64, Notice> {
+    let written = writes.keys().take_while(|_| notices.is_on);
+    let mut all = BTreeMap::from_iter(written.map(|key| (key_id(key), Notice::default())));
+    for (key, event) in &notices.events {
+        all.entry(key_id(key)).or_default().events.push(event.0);
+    }
+    for (key, writer) in &notices.writers {
+        all.entry(key_id(key)).or_default().writer = *writer;
+    }
+    all
 }
 
 fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {

@@ -16,22 +16,37 @@ pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// The capacity that an empty queue keeps.
 const IDLE_FRAMES: usize = 64;
 
+/// The keys that the receiver of a message must be allowed to read, whatever it has subscribed to.
+#[derive(Clone)]
+pub(crate) struct Guard {
+    pub(crate) namespace: Arc<str>,
+    pub(crate) prefix: Bytes,
+    /// Whether the message is a keyspace event.
+    pub(crate) is_event: bool,
+}
+
 /// An encoded message.
 pub(crate) struct Frame {
     bytes: Bytes,
+    guard: Option<Box<Guard>>,
     total_bytes: Arc<AtomicUsize>,
 }
 
 impl Frame {
     /// Counts the frame in `total_bytes` until it is dropped.
-    pub(crate) fn new(bytes: Bytes, total_bytes: &Arc<AtomicUsize>) -> Arc<Frame> {
-        let frame = Frame { bytes, total_bytes: total_bytes.clone() };
+    pub(crate) fn new(
+        bytes: Bytes,
+        guard: Option<Guard>,
+        total_bytes: &Arc<AtomicUsize>,
+    ) -> Arc<Frame> {
+        let frame = Frame { bytes, guard: guard.map(Box::new), total_bytes: total_bytes.clone() };
         total_bytes.fetch_add(frame.size(), Ordering::Relaxed);
         Arc::new(frame)
     }
 
     fn size(&self) -> usize {
-        2 * size_of::<Frame>() + self.bytes.len()
+        let guard = self.guard.as_ref().map_or(0, |it| size_of::<Guard>() + it.prefix.len());
+        2 * size_of::<Frame>() + self.bytes.len() + guard
     }
 }
 
@@ -43,7 +58,7 @@ impl Drop for Frame {
 
 pub(crate) struct Mailbox {
     /// The id of the connection.
-    pub(super) id: u64,
+    pub(crate) id: u64,
     account: Arc<Account>,
     state: Mutex<State>,
     arrived: Notify,
@@ -95,16 +110,32 @@ impl Mailbox {
         !std::mem::replace(&mut state.is_disconnected, true)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state.lock().frames.is_empty()
+    }
+
     pub(super) fn backlog_bytes(&self) -> usize {
         self.state.lock().bytes
     }
 
     /// Passes the next messages to `send`, until they reach `max_bytes`. They count as backlog until [`Mailbox::release`].
-    pub(crate) fn take(&self, max_bytes: usize, mut send: impl FnMut(&Bytes)) {
+    pub(crate) fn take(&self, max_bytes: usize, send: impl FnMut(&Bytes)) {
+        self.take_guarded(max_bytes, |_| false, send);
+    }
+
+    /// Like [`Mailbox::take`], and also passes the messages whose guard `is_allowed`.
+    pub(crate) fn take_guarded(
+        &self,
+        max_bytes: usize,
+        mut is_allowed: impl FnMut(&Guard) -> bool,
+        mut send: impl FnMut(&Bytes),
+    ) {
         let (state, mut bytes) = (&mut *self.state.lock(), 0);
         while let Some(frame) = state.frames.get(state.taken).filter(|_| bytes < max_bytes) {
-            send(&frame.bytes);
-            bytes += frame.bytes.len();
+            if frame.guard.as_deref().is_none_or(&mut is_allowed) {
+                send(&frame.bytes);
+                bytes += frame.bytes.len();
+            }
             state.taken += 1;
         }
     }

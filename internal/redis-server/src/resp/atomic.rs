@@ -55,6 +55,8 @@ pub(super) fn client(session: &Session) -> Client {
 struct Writes {
     keys: Vec<Bytes>,
     is_any: bool,
+    /// The time of the connection's tracker when the job started.
+    started: u64,
 }
 
 /// Runs a job, and records the keys that it may have written.
@@ -93,6 +95,10 @@ pub(super) async fn submit_all(
 async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
     job.is_monitored = session.shared.redis.monitors.is_active();
     let mut writes = Writes::default();
+    if let Some(tracking) = &session.tracking {
+        (job.is_tracked, job.writer) = (tracking.is_wanted(), session.writer());
+        writes.started = tracking.tracker.now(&session.namespace);
+    }
     for (command, args) in job.commands.iter().filter(|(command, _)| command.writes) {
         let named = command.keys_of(args);
         // In a sharded namespace, a script stays in the group of the keys that it names.
@@ -118,7 +124,15 @@ async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
 }
 
 fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
+    if done.as_ref().is_ok_and(|done| done.has_written) {
+        writes.keys.iter().for_each(|key| {
+            session.shared.redis.invalidate_early(&session.namespace, key, session.writer())
+        });
+    }
     if let Ok(Done { activity, .. }) = done {
+        if let Some(tracking) = &session.tracking {
+            tracking.tracker.add(&session.namespace, &activity.tracked, writes.started);
+        }
         session.shared.redis.stats.count_lookups(activity.hits, activity.misses);
         session.calls.of_scripts.extend_from_slice(&activity.script_calls);
     }

@@ -26,6 +26,9 @@ const HELP: &[&str] = &[
     "    Accepted, with no effect.",
     "SETINFO (LIB-NAME|LIB-VER) <value> | SETNAME <name>",
     "    Label this connection.",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN|OPTOUT] [NOLOOP]",
+    "CACHING (YES|NO) | GETREDIR | TRACKINGINFO",
+    "    Control client-side caching.",
     "UNBLOCK <id> [TIMEOUT|ERROR]",
     "    End the wait of a blocked connection to this store.",
 ];
@@ -59,6 +62,7 @@ impl Session {
             namespace: self.namespace.clone(),
             is_resp3: self.is_resp3,
             is_monitor: self.monitor.is_some(),
+            redirect: self.tracking.as_ref().map(|it| it.redirect()),
             subscriptions: [Kind::Channel, Kind::Pattern, Kind::Shard].map(count),
         });
     }
@@ -85,6 +89,12 @@ impl Session {
                 "lib-ver" => self.names.library_version = parse_name("lib-ver", value)?,
                 _ => return err(format_args!("Unrecognized option {}", quoted(attribute))),
             },
+            ("tracking", [switch, options @ ..]) => self.set_tracking(switch, options).await?,
+            ("caching", [answer]) => self.set_caching(answer)?,
+            ("trackinginfo", []) => return Ok(self.tracking_info()),
+            ("getredir", []) => {
+                return Ok(Reply::Integer(self.tracking.as_ref().map_or(-1, |it| it.redirect())));
+            }
             ("no-evict" | "no-touch", [_]) => {}
             _ => return Ok(unknown_subcommand(args)?),
         }

@@ -3,6 +3,7 @@
 use super::databases;
 use super::failure::{Outcome, err};
 use super::session::Session;
+use crate::store::Namespace;
 use bytes::Bytes;
 use rdb_proto::raft::{Eviction, SetQuota};
 use rdb_redis::args::word;
@@ -10,6 +11,7 @@ use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, quoted, wrong_arity};
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
+use rdb_types::keyspace::Classes;
 
 pub(super) const NO_EVICTION: &str = "noeviction";
 
@@ -27,15 +29,22 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Outcome {
     }
 }
 
-/// `maxmemory` and `maxmemory-policy` of the selected database, if the caller has a grant on it.
-pub(super) fn memory_settings(session: &Session) -> (u64, &'static str) {
+/// The selected database, if the caller has a grant on it.
+fn selected(session: &Session) -> Option<Namespace> {
     let (redis, call) =
         (&session.shared.redis, Operation::DescribeNamespace.on(&session.namespace));
     let is_allowed =
         redis.access.authenticate(&session.context(), call.operation).is_ok_and(|it| it.may(&call));
-    let namespace =
-        redis.store.namespace(&ShardRef::whole(&session.namespace)).filter(|_| is_allowed);
-    let quota = namespace.map(|it| it.quota).unwrap_or_default();
+    redis.store.namespace(&ShardRef::whole(&session.namespace)).filter(|_| is_allowed)
+}
+
+fn keyspace_events(session: &Session) -> Classes {
+    selected(session).map(|it| it.keyspace_events).unwrap_or_default()
+}
+
+/// `maxmemory` and `maxmemory-policy` of the selected database.
+pub(super) fn memory_settings(session: &Session) -> (u64, &'static str) {
+    let quota = selected(session).map(|it| it.quota).unwrap_or_default();
     (
         quota.max_bytes,
         if quota.evict() == Eviction::None { NO_EVICTION } else { quota.evict().as_str() },
@@ -58,10 +67,11 @@ fn parse_size(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// Applies all of the settings or none.
+/// Checks all of the settings before it applies any.
 async fn set(session: &Session, settings: &[Bytes]) -> Outcome {
     let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
     let mut change = SetQuota { namespace: session.namespace.clone(), ..SetQuota::default() };
+    let mut events = None;
     for [name, value] in pairs {
         let invalid = |why| {
             err(format_args!(
@@ -84,18 +94,33 @@ async fn set(session: &Session, settings: &[Bytes]) -> Outcome {
                 }
             },
             ("notify-keyspace-events", _) => {
-                return err(
-                    "FlareDB does not support keyspace notifications; use pub/sub, or a watch",
-                );
+                match String::from_utf8_lossy(value).parse::<Classes>() {
+                    Ok(classes) => events = Some(classes),
+                    Err(why) => return invalid(why),
+                }
             }
             _ => {
                 return invalid(
-                    "only maxmemory and maxmemory-policy can be set; configure FlareDB with its flags or file",
+                    "only maxmemory, maxmemory-policy and notify-keyspace-events can be set; configure FlareDB with its flags or file",
                 );
             }
         }
     }
-    session.shared.redis.store.set_quota(&session.context(), change).await?;
+    let redis = &session.shared.redis;
+    if change.max_bytes.is_some() || change.evict.is_some() {
+        redis.store.set_quota(&session.context(), change).await?;
+    }
+    if let Some(classes) = events {
+        redis.store.admit_retrying(&session.context(), &session.namespace).await?;
+        redis.store.refresh_metadata(redis.default_deadline()).await?;
+        // Applications set it whenever they start, which needs no `admin` if nothing changes.
+        if classes != keyspace_events(session) {
+            redis
+                .store
+                .set_keyspace_events(&session.context(), &session.namespace, &classes.to_string())
+                .await?;
+        }
+    }
     Ok(Reply::ok())
 }
 
@@ -115,7 +140,7 @@ async fn get(session: &Session, patterns: &[Bytes]) -> Outcome {
         ("maxclients", config.max_connections.to_string()),
         ("maxmemory", max_bytes.to_string()),
         ("maxmemory-policy", policy.to_owned()),
-        ("notify-keyspace-events", String::new()),
+        ("notify-keyspace-events", keyspace_events(session).to_string()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", slower_than),

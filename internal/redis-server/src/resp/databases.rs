@@ -24,7 +24,7 @@ const NUMBERED: RangeInclusive<u32> = 1..=15;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The namespace of each database, as far as this store knows.
-pub(super) fn known(redis: &Redis) -> BTreeMap<u32, String> {
+pub(crate) fn known(redis: &Redis) -> BTreeMap<u32, String> {
     let mut databases = BTreeMap::from([(0, NamespaceName::DEFAULT.to_owned())]);
     if redis.store.databases().has_numbered == Some(true) {
         databases.extend(NUMBERED.map(|number| (number, format!("db{number}"))));
@@ -115,6 +115,7 @@ impl Session {
         if namespace != self.namespace && self.subscriber.is_some() {
             return err("channels belong to a database: unsubscribe before SELECT");
         }
+        self.track_namespace(&namespace).await?;
         (self.database, self.namespace) = (number, namespace);
         Ok(Reply::ok())
     }

@@ -43,6 +43,7 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
     for (args, result) in commands.drain(..count).zip(&results) {
         if result.as_ref().err().is_none_or(Error::is_unknown) {
             session.record_write(&args[1]);
+            session.shared.redis.invalidate_early(&session.namespace, &args[1], 0);
         }
     }
     let replies = results.into_iter().zip(to_replies).map(|(result, to_reply)| match result {

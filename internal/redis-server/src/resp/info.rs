@@ -102,15 +102,19 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         uptime_in_seconds: uptime,
         uptime_in_days: uptime / 86_400,
     };
+    let [trackers, tracked_keys, tracked_prefixes] = redis.tracking_counts();
     let clients = lines! {
         connected_clients: shared.permits.open(Kind::Client),
         maxclients: shared.permits.max_clients(),
         blocked_clients: redis.blocked_clients(),
+        tracking_clients: trackers,
         pubsub_clients: redis.hub.stats().subscribers,
     };
     let is_durable = redis.store.settings().is_durable;
     let persistence = lines! { loading: 0, async_loading: 0, aof_enabled: u8::from(is_durable) };
     let stats = lines! {
+        tracking_total_items: tracked_keys,
+        tracking_total_prefixes: tracked_prefixes,
         pubsub_channels: channels,
         pubsub_patterns: patterns,
         pubsubshard_channels: shards,

@@ -66,7 +66,7 @@ impl Session {
             ms % 1000,
             self.database
         );
-        let frame = Frame::new(line.into(), &monitors.frame_bytes);
+        let frame = Frame::new(line.into(), None, &monitors.frame_bytes);
         for mailbox in monitors.mailboxes.lock().iter().filter(|it| !it.push(&frame)) {
             mailbox.disconnect();
         }

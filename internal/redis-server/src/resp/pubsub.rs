@@ -98,6 +98,9 @@ impl Session {
             true => Ok(self.unsubscribe(&mut subscriber, kind, &args[1..])),
             false => self.subscribe(&mut subscriber, kind, &args[1..]),
         };
+        if std::mem::take(&mut subscriber.awaits_events) && self.shared.kind != Port::Sentinel {
+            redis.await_notifications(redis.default_deadline()).await;
+        }
         self.subscriber = Some(subscriber).filter(|subscriber| subscriber.bytes() > 0);
         let confirm = |(channel, count): (Option<Bytes>, usize)| {
             Reply::Push(vec![Reply::text(name), channel.into(), count.into()])
@@ -163,13 +166,18 @@ impl Session {
         if removed.is_empty() {
             removed.push((None, count(subscriber, kind)));
         }
-        subscriber.mailbox.take(usize::MAX, |it| self.output.push_message(it, self.is_resp3));
+        subscriber.take(
+            usize::MAX,
+            || self.shared.replica_of().is_none(),
+            |it| self.output.push_message(it, self.is_resp3),
+        );
         removed
     }
 
     /// Moves about `max_bytes` of messages to the output. Ends the connection if the caller may no longer read them.
     pub(super) fn take_messages(&mut self, max_bytes: usize) {
         self.take_monitored(max_bytes);
+        self.take_invalidations(max_bytes);
         // Auth requires TLS.
         let context =
             (self.subscriber.is_some() && self.origin.is_encrypted()).then(|| self.context());
@@ -182,7 +190,12 @@ impl Session {
             .unwrap_or_else(|| context.map_or(Ok(()), |context| subscriber.recheck(&context)))
         {
             Ok(()) => {
-                subscriber.mailbox.take(max_bytes, |it| self.output.push_message(it, self.is_resp3))
+                // Cluster clients subscribe to keyspace events on every node.
+                subscriber.take(
+                    max_bytes,
+                    || self.shared.replica_of().is_none(),
+                    |it| self.output.push_message(it, self.is_resp3),
+                )
             }
             Err(error) => {
                 Reply::from(Failure::Api(error)).encode(self.is_resp3, &mut self.output);
@@ -206,6 +219,14 @@ impl Session {
 
     /// Resolves when [`Session::refill`] may have work.
     pub(super) async fn message_arrived(&self) {
+        tokio::select! {
+            biased;
+            () = self.listing.invalidations().arrived() => {}
+            () = self.subscription_ready() => {}
+        }
+    }
+
+    async fn subscription_ready(&self) {
         let arrivals = Vec::from_iter(self.mailboxes().map(|it| Box::pin(it.arrived())));
         if arrivals.is_empty() {
             std::future::pending().await

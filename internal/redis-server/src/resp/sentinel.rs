@@ -2,9 +2,9 @@
 //!
 //! Invariant: no command on this port reads or writes a key, or a channel of a namespace.
 
+use super::Port;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use super::Port;
 use crate::topology::{Node, Topology};
 use bytes::Bytes;
 use rdb_redis::args::word;

@@ -49,6 +49,7 @@ pub(super) struct Session {
     /// `None` without subscriptions.
     pub(super) subscriber: Option<Subscriber>,
     pub(super) monitor: Option<super::monitor::Monitor>,
+    pub(super) tracking: Option<Box<super::tracking::Tracking>>,
     pub(super) calls: calls::Calls,
     pub(super) is_resp3: bool,
     /// Whether a Cluster client has sent `READONLY`.
@@ -123,6 +124,7 @@ impl Session {
             listing,
             subscriber: None,
             monitor: None,
+            tracking: None,
             calls: calls::Calls::default(),
             is_described: false,
             is_resp3: false,
@@ -172,6 +174,11 @@ impl Session {
 
     pub(super) fn is_watching(&self) -> bool {
         !self.watched.is_empty()
+    }
+
+    /// Whether some commands have run whose replies must wait for those of earlier ones.
+    pub(super) fn holds_replies(&self) -> bool {
+        !self.merged.is_empty()
     }
 
     pub(super) fn record_write(&mut self, key: &Bytes) {
@@ -233,6 +240,11 @@ impl Session {
             }
         }
         self.end_batch();
+        if let Some(tracking) = &mut self.tracking {
+            tracking.is_exception &=
+                self.multi.is_some() || self.last_command.is_some_and(|it| it.name == "client");
+            self.take_invalidations(usize::MAX);
+        }
         subject.operations = pending - commands.len();
         if timeline.is_slow(self.shared.redis.store.settings().slow_threshold) {
             let (context, result) = (self.context(), self.error_code.unwrap_or("OK"));
@@ -280,7 +292,8 @@ impl Session {
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
             // A replica checks each command for a redirect.
-            let may_batch = self.shared.replica_of().is_none() || !self.merged.is_empty();
+            let may_batch = self.shared.replica_of().is_none() || self.holds_replies();
+            let may_batch = may_batch && !self.tracking.as_ref().is_some_and(|it| it.is_exception);
             let replies = if may_batch { self.run_together(commands).await } else { Vec::new() };
             if !replies.is_empty() {
                 return replies.into_iter().for_each(|reply| self.send(reply));

@@ -22,6 +22,9 @@ pub trait Snapshot: Storage + AsRef<ReadBudget> + Send + Sync {
     /// Whether the namespace's mode and policy allow commands of this level.
     fn offers(&self, needs: Needs) -> bool;
 
+    /// Whether the namespace has keyspace notifications.
+    fn notifies(&self) -> bool;
+
     /// The request, its caller, and the namespace's name.
     fn caller(&self) -> (&RequestContext, &Principal, &str);
 

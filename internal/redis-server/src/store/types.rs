@@ -47,6 +47,8 @@ pub struct Namespace {
     pub is_sharded: bool,
     /// Its limits.
     pub quota: rdb_proto::raft::Quota,
+    /// Its keyspace notifications.
+    pub keyspace_events: rdb_types::keyspace::Classes,
 }
 
 /// What a cluster can do with jobs. Each level includes those before it.

@@ -156,6 +156,9 @@ impl Snapshot for View {
     fn caller(&self) -> (&RequestContext, &Principal, &str) {
         (&self.context, &self.caller, "default")
     }
+    fn notifies(&self) -> bool {
+        false
+    }
     fn set_caller(&mut self, caller: Principal) {
         self.caller = caller;
     }

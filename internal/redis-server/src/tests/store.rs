@@ -265,6 +265,7 @@ impl Routing for MapStore {
             atomics: Atomics::Reject,
             is_sharded: false,
             quota: Default::default(),
+            keyspace_events: Default::default(),
         })
     }
     fn is_eventual(&self, _: &ShardRef) -> bool {
@@ -406,5 +407,25 @@ impl Watch for watch::Receiver<Map> {
     }
     fn changed(&mut self, timeout: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move { _ = tokio::time::timeout(timeout, self.changed()).await })
+    }
+}
+
+impl crate::store::Following for MapStore {
+    fn require_notices(&self, _: &str) -> Result<(), Error> {
+        unreachable!()
+    }
+    fn refresh_metadata(&self, _: Instant) -> Pending<'_, ()> {
+        unreachable!()
+    }
+    fn follow<'a>(&'a self, _: &'a str, _: Bytes) -> Pending<'a, crate::store::Messages> {
+        unreachable!()
+    }
+    fn set_keyspace_events<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: &'a str,
+    ) -> Pending<'a, ()> {
+        unreachable!()
     }
 }

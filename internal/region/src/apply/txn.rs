@@ -6,6 +6,7 @@ use super::collections::{self, Collections};
 use super::{Applier, ChangeKind, unknown_to_this_build};
 use crate::deferred::is_committed;
 use crate::layout;
+use crate::notices::{self, Before};
 use crate::txn::{self, Commit, Entries, Failure, Records, Writes};
 use prost::Message;
 use rdb_proto::kv::{TxnRequest, TxnResponse};
@@ -91,7 +92,7 @@ impl Applier<'_> {
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| unknown_to_this_build("transaction"))?;
-        let CollectionWrites { writes: collections, listings, .. } =
+        let CollectionWrites { writes: collections, listings, notices, .. } =
             op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
@@ -128,17 +129,23 @@ impl Applier<'_> {
                     && collections.get(&it.key).is_some_and(|written| written.upload_id == it.id)
             });
         }
+        let mut notices = notices::of_txn(op, &request, response.succeeded, notices);
         let (mut rows, mut old_bytes) = (Vec::with_capacity(writes.len()), 0);
         for (key, new) in writes {
             let global = GlobalKey::new(namespace, &key);
             let old = self.record(&global)?;
             let expired = old.as_ref().filter(|old| old.is_expired(time));
-            let is_visible = new.is_some() || (old.is_some() && expired.is_none());
+            let before =
+                Before::new(old.is_some() && new.is_some(), old.is_some() && expired.is_none());
+            let notice = notices::take(&mut notices, &key, before, new.is_some());
+            let is_visible = new.is_some()
+                || before == Before::Live
+                || notice.as_ref().is_some_and(|it| it.is_transient);
             if let Some(expired) = expired.filter(|_| new.is_none()) {
                 self.changed(ChangeKind::Expire, &global, expired);
             }
             old_bytes += old.as_ref().map_or(0, |old| old.value.len());
-            rows.push((global, (old_bytes <= KEPT_BYTES).then_some(old), new, is_visible));
+            rows.push((global, (old_bytes <= KEPT_BYTES).then_some(old), new, notice, is_visible));
         }
         if rows.iter().any(|(.., is_visible)| *is_visible) {
             self.state.revision = commit.revision;
@@ -146,12 +153,13 @@ impl Applier<'_> {
             response.version = timestamp.0;
         }
         let deletion = Record { tombstone: true, timestamp, ..Record::default() };
-        for (global, old, new, is_visible) in rows {
+        for (global, old, new, notice, is_visible) in rows {
             match &new {
                 Some(record) => self.changed(ChangeKind::Put, &global, record),
                 None if is_visible => self.changed(ChangeKind::Delete, &global, &deletion),
                 None => {}
             }
+            self.describe_change(notice.filter(|_| is_visible));
             let old = old.map_or_else(|| self.record(&global), Ok)?;
             let written = collections.remove(&global.user_key()).unwrap_or_default();
             self.replace_with_rows(&global, (old, new), written, commit)?;

@@ -1,6 +1,7 @@
 //! Applies a batch of strong writes: timestamps in log order, request ids, epochs and compare-and-swap.
 
 use super::{Applier, ChangeKind, collections, restore, unknown_to_this_build};
+use crate::notices::{self, Before};
 use crate::request_ids::{IdentifiedWrite, Known, fingerprint};
 use crate::state::RegionState;
 use crate::{layout, owned, sharding};
@@ -163,6 +164,7 @@ impl Applier<'_> {
                 merge_state: Bytes::new(),
             };
             self.changed(ChangeKind::Put, &global, &record);
+            self.describe_change(notices::of_put(op, Before::new(stored.is_some(), existed)));
             self.replace_whole(&global, stored, Some(record))?;
             applied = Applied { version: timestamp.0, revision, swapped: compares, ..applied };
         } else {

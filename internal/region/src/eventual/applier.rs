@@ -372,21 +372,44 @@ impl<'a> EventualApplier<'a> {
             state.epoch = state.epoch.max(record.epoch);
             state.last_timestamp = state.last_timestamp.max(record.timestamp);
         }
+        let next_change = self.changes.len();
         if is_register {
-            return self.merge_record((global, current), &entry.key, record, source);
+            self.merge_record((global, current), &entry.key, record, source)?;
+            self.describe_change(next_change, (namespace, dot), entry);
+            return Ok(());
         }
         let incoming = Incoming::of_entry(entry)
             .ok_or_else(|| corrupt(self.region, "an entry", "its merge state is malformed"))?;
-        let next_change = self.changes.len();
         self.join(global.clone(), current, incoming, source)?;
-        if let Some((_, change)) = self.changes.get_mut(next_change) {
-            change.is_eviction = entry.is_eviction && change.kind == ChangeKind::Delete;
-        }
+        self.describe_change(next_change, (namespace, dot), entry);
         if let Some((late, state)) = late.zip(self.states.get(&namespace)) {
             let joined = self.fresh.get(&global).and_then(Option::as_ref);
             self.checkpoints.after_join(namespace, late, state, joined);
         }
         Ok(())
+    }
+
+    /// Copies an entry's description to its change, which has this index if there is one.
+    fn describe_change(
+        &mut self,
+        index: usize,
+        (namespace, dot): (NamespaceId, Dot),
+        entry: &OriginEntry,
+    ) {
+        let mut notice = entry.notice.clone().map(Box::new);
+        if let Some((_, change)) = self.changes.get_mut(index) {
+            change.is_eviction = entry.is_eviction && change.kind == ChangeKind::Delete;
+            // This replica has a concurrent write of the key.
+            notice.iter_mut().for_each(|it| it.is_transient = false);
+            change.notice = notice.filter(|_| change.kind != ChangeKind::Expire);
+        } else if notice.as_ref().is_some_and(|it| it.is_transient)
+            && let Some(state) = self.states.get(&namespace)
+        {
+            let at = At::Eventual { dot: Some(dot), expired_ms: 0 };
+            let change =
+                Change::new(ChangeKind::Delete, &entry.key, &record_of(entry), state.last_seal, at);
+            self.changes.push((namespace, Change { notice, ..change }));
+        }
     }
 
     /// Skips the sequence numbers from the vector's end through `last` with one filler entry. They may have been lost

@@ -311,7 +311,9 @@ impl Ring {
                 if delivered.contains(change.pair.key()) {
                     cursor.superseded.insert(number);
                 }
-            } else if matches!(change.at, At::Eventual { dot: Some(_), expired_ms: 0 }) {
+            } else if matches!(change.at, At::Eventual { dot: Some(_), expired_ms: 0 })
+                && !change.is_transient()
+            {
                 delivered.insert(change.pair.key());
             }
         }

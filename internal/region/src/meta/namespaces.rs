@@ -136,6 +136,22 @@ impl MetaState {
         Ok(rows)
     }
 
+    pub(crate) fn set_keyspace_events(
+        &mut self,
+        command: &raft::SetKeyspaceEvents,
+    ) -> Result<Rows, Error> {
+        let known = self
+            .namespace(&command.namespace)
+            .cloned()
+            .ok_or_else(|| not_found(&command.namespace))?;
+        let mut rows = Rows::new();
+        self.put_namespace(
+            &mut rows,
+            raft::NamespaceRow { keyspace_events: command.classes, ..known },
+        );
+        Ok(rows)
+    }
+
     /// Deletes a namespace. Its name stops resolving, and the regions then drop its data.
     pub fn delete_namespace(
         &mut self,

@@ -439,6 +439,7 @@ impl Job<'_> {
         let (expired, _) = run.load(client, records).await?;
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
+        client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if let Some(quota) = namespace.quota {
             let request = raft::SetQuota {
                 namespace: run.name.clone(),

@@ -76,24 +76,36 @@ impl KeyService {
 
 /// The commits to make, in order. The first has all compares.
 fn divide(write: Write) -> Vec<Write> {
-    let (txn, mut written) = match write {
-        Write::Collections(txn, mut all) if all.writes.len() == 1 => (txn, all.writes.remove(0)),
+    let (txn, mut written, notices) = match write {
+        Write::Collections(txn, mut all) if all.writes.len() == 1 => {
+            (txn, all.writes.remove(0), all.notices)
+        }
         other => return vec![other],
     };
     let is_own = |op: &TxnOp| op.op.as_ref().is_some_and(|op| op.bounds().0 == written.key);
     let (own, others): (Vec<_>, Vec<_>) = txn.success.into_iter().partition(is_own);
     let (mut compares, mut steps) = (txn.compare.clone(), Vec::new());
-    for rows in runs(std::mem::take(&mut written.rows).into_iter(), STEP_ROWS, STEP_BYTES) {
+    let mut runs = runs(std::mem::take(&mut written.rows).into_iter(), STEP_ROWS, STEP_BYTES)
+        .into_iter()
+        .peekable();
+    while let Some(rows) = runs.next() {
+        let mut notices = notices.clone();
+        if runs.peek().is_some() {
+            notices.values_mut().for_each(|it| it.events.clear());
+        }
         let writes = vec![CollectionWrite { rows, ..written.clone() }];
         let step = TxnRequest::when(std::mem::take(&mut compares), own.clone());
-        steps.push(Write::Collections(step, CollectionWrites { writes, ..Default::default() }));
+        steps.push(Write::Collections(
+            step,
+            CollectionWrites { writes, notices, ..Default::default() },
+        ));
         written.is_new = false;
     }
     if !others.is_empty() {
         let compares = txn.compare.into_iter().filter(|it| it.key != written.key);
         steps.push(Write::Collections(
             TxnRequest::when(compares, others),
-            CollectionWrites::default(),
+            CollectionWrites { notices, ..Default::default() },
         ));
     }
     steps

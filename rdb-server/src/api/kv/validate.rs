@@ -203,6 +203,11 @@ impl KeyService {
             true => Keys::Prefix(watch.prefix),
             false => Keys::One(watch.key),
         };
-        Ok(WatchSpec { keys, from_revision: watch.from_revision, session: watch.session })
+        Ok(WatchSpec {
+            keys,
+            from_revision: watch.from_revision,
+            session: watch.session,
+            has_notices: watch.notices,
+        })
     }
 }

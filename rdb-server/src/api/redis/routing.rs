@@ -29,6 +29,7 @@ impl Routing for RedisStore {
             atomics: row.atomics(),
             is_sharded: row.shard.is_some(),
             quota: row.quota.unwrap_or_default(),
+            keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events),
         })
     }
 

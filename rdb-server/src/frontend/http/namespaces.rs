@@ -162,6 +162,7 @@ async fn update(
         name: call.namespace.clone(),
         policies: Some(policies),
         only,
+        ..Default::default()
     };
     let updated = api.catalog.update_namespace(&call.context(), &request).await?;
     Ok(Json(Namespace::from(updated)).into_response())

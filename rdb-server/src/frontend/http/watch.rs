@@ -93,6 +93,7 @@ fn parse(call: &mut HttpRequest) -> Result<(kv::WatchRequest, Option<Duration>),
         prefix: prefix.unwrap_or_default(),
         from_revision: from_revision.unwrap_or(0).unsigned_abs(),
         session: session.into(),
+        notices: false,
     };
     let timeout = timeout_ms.map(|ms| Duration::from_millis(ms.unsigned_abs()));
     Ok((message, timeout))

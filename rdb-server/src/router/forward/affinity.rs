@@ -49,6 +49,8 @@ pub(super) struct Affinity {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State {
     pub(super) store: StoreId,
+    /// How often `store` has changed.
+    pub(super) changes: u64,
     /// The `settled_attempt` of the namespace's row at the last reply, and whether that reply was from a strong replica.
     pub(super) mode: Option<(u64, bool)>,
     /// The highest epoch in a reply.
@@ -103,6 +105,7 @@ impl State {
         let (sent_ms, unanswered_ms) = (started_ms, started_ms);
         State {
             store,
+            changes: 0,
             mode: None,
             epoch: 0,
             doubt_ms: 0,
@@ -116,6 +119,7 @@ impl State {
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
     pub(super) fn move_to(&mut self, store: StoreId, is_complete: bool) {
         let open_ms = if is_complete { self.unanswered_ms } else { self.sent_ms };
+        self.changes += u64::from(store != self.store);
         (self.store, self.doubt_ms) = (store, self.doubt_ms.max(open_ms));
     }
 

@@ -33,6 +33,7 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
     assert!(locked.code != 0 && locked.err.contains("is a cache"), "{}", locked.err);
 
     json(at, &["put", "kept", "v"]);
+    client(&cluster).set_keyspace_events("pages", "Ee").await.unwrap();
     json(at, &["backup", "create", file]);
     json(at, &["ns", "create", "plain", "--max-bytes", "1", "--evict", "allkeys-lru"]);
     for (from, to, policy, keys) in
@@ -45,6 +46,7 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
             described(to)
         );
     }
+    assert_eq!(client(&cluster).describe_namespace("copy").await.unwrap().keyspace_events, "eE");
     assert_eq!(run(at, &["ns", "delete", "pages", "--yes"]).code, 0);
     let quota = &json(at, &["ns", "create", "pages"])["quota"];
     assert!(quota["evict"] == "none" && quota["max_keys"] == "100", "{quota}");

@@ -78,7 +78,8 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
     let updated = client.update_namespace(NAME, Policies::default()).await.unwrap();
     assert_eq!(convert::atomics(updated.policies.as_ref()), Atomics::Local);
     let policies = Some(raft::Policies { atomics: "global".into(), ..Default::default() });
-    let invalid = raft::UpdateNamespaceRequest { name: NAME.into(), policies, only: Vec::new() };
+    let invalid =
+        raft::UpdateNamespaceRequest { name: NAME.into(), policies, ..Default::default() };
     let mut service = RaftServiceClient::new(channel(cluster.addr(0)).await);
     refused(service.update_namespace(invalid).await)
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")

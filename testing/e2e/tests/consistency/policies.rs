@@ -38,8 +38,11 @@ async fn concurrent_updates_of_different_policies_lose_nothing() {
     }
     assert_eq!(plain.put_as(put).await.unwrap().version, version, "a retry under another TTL");
 
-    let unknown =
-        UpdateNamespaceRequest { name: "default".into(), policies: None, only: vec!["ttl".into()] };
+    let unknown = UpdateNamespaceRequest {
+        name: "default".into(),
+        only: vec!["ttl".into()],
+        ..Default::default()
+    };
     let mut service = RaftServiceClient::new(channel(cluster.addr(0)).await);
     refused(service.update_namespace(unknown).await)
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")

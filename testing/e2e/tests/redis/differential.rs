@@ -8,12 +8,42 @@ use super::Redis;
 use harness::{Connection, Plan, Target};
 use rdb_e2e::cluster::START;
 use rdb_e2e::process::server;
+use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::node::Node;
 use rdb_testkit::process::find_on_path;
+use std::net::SocketAddr;
+
+/// Writes of every kind, with some that change nothing.
+const WRITES: &str = "SET s 1; SET s 2 EX 999; SET s 3 NX; SET s 3 KEEPTTL; SETEX s 999 4; GETSET s 5; SETNX n 1; INCR s; DECRBY s 2; \
+    INCRBYFLOAT s 1; APPEND s x; SETRANGE s 0 y; SETBIT s 99 1; BITFIELD s SET u8 0 7; BITOP NOT n s; BITOP AND n no; GETEX s EX 999; \
+    GETEX s PERSIST; PEXPIRE s 999999; PERSIST s; PERSIST s; MSET z 1 a 2; RENAME z b; COPY b c; GETDEL b; DEL c no a; UNLINK s; DEL s; \
+    PFADD p a; PFADD p a; PFMERGE q p; HSET h f 1; HMSET h g 1; HSETNX h g 2; HINCRBY h f 1; HINCRBYFLOAT h f 1; HDEL h no; HDEL h f g; \
+    RPUSH l a b c d e f g h i; LPUSHX l a; LPOP l; BRPOP l 0; LSET l 0 x; LINSERT l AFTER x y; LREM l 0 y; LTRIM l 1 -1; LMOVE l l LEFT RIGHT; \
+    RPOPLPUSH l m; BLMOVE m l LEFT LEFT 0; LMPOP 2 no l RIGHT COUNT 99; SADD e a b c; SADD e a; SREM e a; SMOVE e f b; \
+    SUNIONSTORE g e f; SDIFFSTORE g g e; SINTERSTORE g e f; SPOP e; ZADD z 1 a 2 b 3 c 4 d 5 e 6 f 7 g 8 h; ZADD z 1 a; ZINCRBY z 9 a; \
+    ZREM z a; ZPOPMIN z; BZPOPMAX z 0; ZMPOP 1 z MIN; ZUNIONSTORE y 1 z; ZINTERSTORE y 1 z; ZRANGESTORE y z 0 0; ZDIFFSTORE y 2 z z; \
+    ZREMRANGEBYRANK z 0 0; ZREMRANGEBYSCORE z 0 9; XADD x 1 f v; XADD x MAXLEN 1 2 f v; XADD x 3 f v; XGROUP CREATE x g 0; \
+    XREADGROUP GROUP g c STREAMS x >; XCLAIM x g d 0 2; XACK x g 2; XGROUP CREATECONSUMER x g e; XGROUP DELCONSUMER x g e; XGROUP SETID x g 0; \
+    XGROUP DESTROY x g; XDEL x 2; XTRIM x MAXLEN 0; XSETID x 9; EVAL redis.call('SET','v',1)redis.call('DEL','v') 0; DEL p q f x; SET last v";
+
+/// The messages that [`WRITES`] cause, first one by one and then as a transaction.
+async fn keyspace_events(addr: SocketAddr) -> Vec<String> {
+    let (mut writer, mut listener, mut heard) =
+        (Resp::connect(addr).await, Resp::connect(addr).await, Vec::new());
+    writer.expect(&[("CONFIG SET notify-keyspace-events KEA", "+OK")]).await;
+    listener.expect(&[("PSUBSCRIBE *", "[")]).await;
+    for command in format!("{WRITES}; MULTI; {WRITES}; EXEC; DEL last").split("; ") {
+        assert!(!writer.run(command).await.starts_with('-'), "{command}");
+    }
+    while !heard.last().is_some_and(|it: &String| it.ends_with(r#"del", "last"]"#)) {
+        heard.push(listener.reply().await);
+    }
+    heard
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_match_those_of_valkey() {
+async fn replies_and_keyspace_events_match_those_of_valkey() {
     let Some(program) = find_on_path("valkey-server") else {
         return println!("SKIPPED: valkey-server is not installed");
     };
@@ -34,6 +64,10 @@ async fn replies_match_those_of_valkey() {
         std::net::TcpStream::connect(valkey.addr()).map_err(|error| error.to_string())
     })
     .await;
+
+    let (ours, theirs) =
+        (keyspace_events(flaredb.addr(0)).await, keyspace_events(valkey.addr()).await);
+    ours.windows(5).zip(theirs.windows(5)).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
 
     let [mut ours, mut theirs] = [flaredb.addr(0), valkey.addr()].map(Connection::open);
     let plan = Plan { sequences: 64, has_session: true, is_eventual: false };

@@ -23,6 +23,7 @@ impl Redis {
             name: "cart".to_owned(),
             policies: Some(Policies { atomics: "local".to_owned(), ..Default::default() }),
             only: vec!["atomics".to_owned()],
+            ..Default::default()
         };
         eventually(START, "the policy is set", async || {
             service.update_namespace(request.clone()).await.map_err(|error| error.to_string())

@@ -28,7 +28,7 @@ async fn connection_commands_and_databases() {
         ("CLIENT GETNAME", r#""app""#),
         ("CLIENT SETINFO lib-name test", "+OK"),
         ("CONFIG GET app*", r#"%["appendonly", "yes"]"#),
-        ("CONFIG SET notify-keyspace-events KEA", "-ERR FlareDB does not support keyspace"),
+        ("CONFIG SET notify-keyspace-events KEm", "-ERR CONFIG SET failed"),
         ("CONFIG SET save 1", "-ERR CONFIG SET failed"),
         ("COMMAND INFO mset", r#"[["mset", :-3, [+write], :1, :-1, :2"#),
         ("COMMAND GETKEYS EVAL s 2 a b c", r#"["a", "b"]"#),

@@ -100,3 +100,14 @@ async fn djangos_cache_backend_works() {
 async fn ioredis_works() {
     run_suite(NODE, "ioredis.js", &[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_client_cache_of_node_redis_works() {
+    let Some(node) = Tool::find(NODE) else { return };
+    let stores = Stores::start(&[]).await;
+    node.run(
+        &["testing/e2e/tests/redis_clients/client_cache.js", &stores.url(0), &stores.url(1)],
+        b"",
+    )
+    .await;
+}

@@ -268,3 +268,45 @@ async fn discovery_needs_tls_and_a_token_unless_it_is_anonymous_and_a_failover_n
         assert!(subscriber.reply().await.contains("mymaster 127.0.0.1"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_hears_only_of_keys_that_it_may_read() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "1=other"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let log_in = async |secret: &str| {
+        let mut connection = connect(&secure, ports[0].addr());
+        connection.expect(&[(&format!("HELLO 3 AUTH u {secret}"), "%")]).await;
+        connection
+    };
+    let secret = secure.token("app", "write:default/a").await;
+    let (mut root, mut listener, mut tracker) =
+        (log_in(ROOT_TOKEN).await, log_in(&secret).await, log_in(&secret).await);
+    let enable = "CONFIG SET notify-keyspace-events EA";
+    listener.expect(&[(enable, "-NOPERM")]).await;
+    root.expect(&[(enable, "+OK"), ("SELECT 1", "+OK"), (enable, "+OK")]).await;
+    listener.expect(&[(enable, "+OK"), ("PSUBSCRIBE __key*", ">")]).await;
+    let redirect = format!("CLIENT TRACKING ON REDIRECT {}", &root.run("CLIENT ID").await[1..]);
+    tracker
+        .expect(&[
+            (&redirect, "-ERR"),
+            ("CLIENT TRACKING ON BCAST", "-NOPERM"),
+            ("CLIENT TRACKING ON BCAST PREFIX a", "+OK"),
+            ("SELECT 1", "-NOPERM"),
+        ])
+        .await;
+    root.expect(&[
+        ("SET a0 v", "+OK"),
+        ("SELECT 0", "+OK"),
+        ("PUBLISH __keys v", ":"),
+        ("MSET b v a1 v", "+OK"),
+    ])
+    .await;
+    listener.expect_events("set a1").await;
+    tracker.expect_invalidation("a1").await;
+    secure.with_token(0, ROOT_TOKEN).revoke_token("app").await.unwrap();
+    root.expect(&[("SET a2 v", "+OK")]).await;
+    assert!(listener.reply().await.starts_with("-NOAUTH"));
+    assert_eq!(tracker.reply().await, "closed");
+}

@@ -111,6 +111,8 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
     new.expect(&[
         ("MSET k1 v k2 v", "+OK"),
         ("CONFIG SET maxmemory-policy allkeys-lru", "-"),
+        ("CONFIG SET notify-keyspace-events KEA", "-"),
+        ("CLIENT TRACKING ON", "-"),
         (
             "EVAL return(redis.call('DEL',redis.call('SCAN',0,'MATCH','k*','COUNT',1)[2][1])) 0",
             ":1",
@@ -138,5 +140,10 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
     .await;
     new.expect(&[("HSTRLEN renamed b", ":8000000")]).await;
     new.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
-    cart.expect(&[("PFADD s a", ":1")]).await;
+    cart.expect(&[
+        ("PFADD s a", ":1"),
+        ("CONFIG SET notify-keyspace-events KEA", "+OK"),
+        ("CLIENT TRACKING ON", "+OK"),
+    ])
+    .await;
 }

@@ -5,6 +5,7 @@ use crate::invariants::no_leaked_rows::is_marker;
 use crate::network::{Answer, Envelope, Tap};
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::{CollectionWrites, WriteOp, peer_request};
 use rdb_storage::{Family, KeyRange, Op, View, WriteBatch};
 use rdb_types::collection::{Header, PREFIX};
@@ -71,6 +72,13 @@ impl Tap for Forger {
             (Bug::JobComparesDropped, peer_request::Body::Write(write)) => {
                 write.ops.iter_mut().for_each(drop_compares);
             }
+            (bug, peer_request::Body::Forward(forward)) => match (bug, &mut forward.request) {
+                (Bug::FeedResumesFromNow, Some(Request::Watch(watch))) => watch.session.clear(),
+                (Bug::ReadNotTracked, Some(Request::LocalJob(local))) => {
+                    local.job.iter_mut().for_each(|it| it.is_tracked = false)
+                }
+                _ => {}
+            },
             _ => {}
         }
         None

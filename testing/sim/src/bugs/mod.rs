@@ -135,6 +135,10 @@ pub enum Bug {
     StaleCachedRow,
     /// A commit checks its listing against a batch's snapshot, and so overlooks the batches that overlap with it.
     OverlapUnchecked,
+    /// A feed that resumes on another replica skips the changes in between.
+    FeedResumesFromNow,
+    /// A forwarded read does not report its keys for client-side caching.
+    ReadNotTracked,
     /// A sweep ends without removing its rows.
     SweepSkipsRows,
     /// An increment replicates as a put of its result.

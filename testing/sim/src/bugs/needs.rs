@@ -14,6 +14,7 @@ impl Bug {
             IdsForgottenAtSeal | LeftOutUnasked => &[Switched, Switches],
             _ if self <= LeftOutUnasked => &[Switched, AcceptMissing],
             _ if self <= TxnAppliedTwice => &[Bank],
+            FeedResumesFromNow | ReadNotTracked => &[Feeds, Placement],
             _ if self.is_about_collections() => &[Collections],
             EvictionSentAsDelete => &[Caches, Switches],
             SketchSentAsPut => &[Sketches],
@@ -32,13 +33,16 @@ impl Bug {
         };
         let stores = match self {
             BackupHoldUnconfirmed => 7,
+            FeedResumesFromNow | ReadNotTracked => 5,
             _ if self.is_about_placement() => 5,
             _ => 3,
         };
         let faults: &[Feature] = match self {
-            OlderEpochServed | BackupHoldUnconfirmed | FollowerNeverWakes | VotesCountedTwice => {
-                &[]
-            }
+            ReadNotTracked
+            | OlderEpochServed
+            | BackupHoldUnconfirmed
+            | FollowerNeverWakes
+            | VotesCountedTwice => &[],
             RetryAtOtherReplica => &[Partitions],
             _ if own.contains(&Shards) => &[Weather],
             DrainSkipped | AbandonedCountsAsDrained | RemovalNotAnnounced => &[Weather],

@@ -8,6 +8,7 @@ use crate::workload::bank::Bank;
 use crate::workload::caches::Caches;
 use crate::workload::collections::{self, Collections, WORK};
 use crate::workload::eventual::{self, Eventual};
+use crate::workload::feeds::Feeds;
 use crate::workload::keys::{self, KEYED, Keys, WATCHED};
 use crate::workload::library::{self, Library};
 use crate::workload::listings::Listings;
@@ -128,6 +129,14 @@ impl World {
         for client in clients(Feature::Sketches, &chain::PROFILE, 3, 25) {
             let operator = options.has(Feature::Switches).then(|| self.operator.clone());
             tasks.spawn_local(client.run(Sketches { history: self.sketches.clone(), operator }));
+        }
+        for client in clients(Feature::Feeds, &chain::PROFILE, 2, 20) {
+            let (history, operator) = (self.feeds.clone(), self.operator.clone());
+            tasks.spawn_local(client.run(Feeds {
+                history,
+                operator,
+                may_switch: options.has(Feature::Switches),
+            }));
         }
         for client in clients(Feature::Restores, &keys::PROFILE, 1, 4) {
             tasks

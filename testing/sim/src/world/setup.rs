@@ -14,6 +14,7 @@ use crate::workload::caches::CACHE;
 use crate::workload::chain::CHAIN;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::feeds::{NOTIFYING, TRACKED};
 use crate::workload::keys::{CART, FEED, FLAGS, LEASES, MIXED, QUIET};
 use crate::workload::listings::LISTED;
 use crate::workload::merging::{self, MERGED};
@@ -39,7 +40,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 21] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 23] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -61,6 +62,8 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 21] = [
     (RESTORED, Strong, &[Feature::Restores]),
     (CACHE, Strong, &[Feature::Caches]),
     (VISITS, Eventual, &[Feature::Sketches]),
+    (NOTIFYING, Strong, &[Feature::Feeds]),
+    (TRACKED, Eventual, &[Feature::Feeds]),
 ];
 
 /// A namespace of a run.

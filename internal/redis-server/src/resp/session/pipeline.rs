@@ -53,6 +53,10 @@ impl Session {
                 }
             }
         }
+        // Only a job reports its reads and its writer.
+        if self.tracking.is_some() {
+            return Vec::new();
+        }
         let replies = direct::run(self, commands).await;
         self.unmerged = self.unmerged.saturating_sub(replies.len());
         replies
@@ -62,7 +66,10 @@ impl Session {
     fn mergeable(&self, commands: &VecDeque<Args>, namespace: Option<Namespace>) -> Commands {
         let store = &self.shared.redis.store;
         let now_ms = store.unix_ms();
-        let first = commands.front().and_then(|args| direct::batch_of(args, now_ms));
+        let first = commands
+            .front()
+            .and_then(|args| direct::batch_of(args, now_ms))
+            .filter(|_| self.tracking.is_none());
         let is_like_first =
             |args: &&Args| first.is_some() && direct::batch_of(args, now_ms) == first;
         let direct_run = commands.iter().take(LONG_DIRECT_RUN).take_while(is_like_first).count();

@@ -6,6 +6,7 @@ use super::joining::is_plain;
 use super::{EventualApplier, Source, response_to};
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
+use crate::notices::{self, Before};
 use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::txn::Failure;
 use bytes::Bytes;
@@ -161,6 +162,12 @@ impl EventualApplier<'_> {
         let deletion = matches!(kind, Kind::Delete | Kind::CasDelete);
         let sequence = self.next_sequence(global.namespace());
         let write = WriteId { timestamp: moment.timestamp, sequence };
+        let notice = match op.notifies.then(|| self.state_before(&global, current.as_ref(), moment))
+        {
+            Some(Before::Overdue) if deletion => Some(notices::named(&["expired"])),
+            Some(before) if !deletion => notices::of_put(op, before),
+            _ => None,
+        };
         let entry = OriginEntry {
             value: if deletion { Bytes::new() } else { op.value.clone() },
             deletion,
@@ -170,10 +177,22 @@ impl EventualApplier<'_> {
                 _ => moment.expiry(op.expires_at_ms),
             },
             existed: applied.existed,
+            notice,
             ..entry(op.key.clone(), write, moment.epoch)
         };
         let applied = Applied { version: entry.timestamp, swapped: compares, ..applied };
         Ok((applied, vec![(global, current, entry)]))
+    }
+
+    pub(super) fn state_before(
+        &self,
+        key: &GlobalKey,
+        current: Option<&Record>,
+        moment: Moment,
+    ) -> Before {
+        let is_stored =
+            current.zip(self.state(key.namespace())).is_some_and(|(it, state)| state.is_live(it));
+        Before::new(is_stored, current.is_some_and(|it| moment.sees(it)))
     }
 
     pub(super) fn next_sequence(&self, namespace: NamespaceId) -> u64 {

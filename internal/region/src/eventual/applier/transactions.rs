@@ -8,8 +8,8 @@ use super::accepting::{KeyWrite, Moment, entry};
 use super::joining::{number_in, row_of};
 use crate::apply::prefix_in_use;
 use crate::eventual::conflicts::restored_by;
-use crate::layout;
 use crate::txn::{self, Commit, Entries, Failure, Records};
+use crate::{layout, notices};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::TxnOp;
@@ -157,7 +157,7 @@ impl EventualApplier<'_> {
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
-        let CollectionWrites { writes: collections, mut edits, listings } =
+        let CollectionWrites { writes: collections, mut edits, listings, notices } =
             op.collection_writes().ok_or_else(malformed)?;
         let (mut response, writes) = match txn::listings_hold(&records, &listings)? {
             true => txn::evaluate(&records, &request, commit)?,
@@ -173,6 +173,7 @@ impl EventualApplier<'_> {
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let mut edits: BTreeMap<_, _> = edits.into_iter().map(|it| (it.key.clone(), it)).collect();
 
+        let mut notices = notices::of_txn(op, &request, response.succeeded, notices);
         let mut planned = Vec::with_capacity(writes.len());
         for (sequence, (key, new)) in (self.next_sequence(namespace)..).zip(writes) {
             let (global, write) =
@@ -183,6 +184,8 @@ impl EventualApplier<'_> {
                 None => written.as_ref().is_some_and(|it| it.is_emptied && !it.is_header()),
             };
             let (current, mut entry) = (self.record(&global)?, entry(key, write, epoch));
+            let before = self.state_before(&global, current.as_ref(), moment);
+            entry.notice = notices::take(&mut notices, &entry.key, before, new.is_some());
             if is_update {
                 let (edit, written) = (edit.unwrap_or_default(), written.unwrap_or_default());
                 let update = Update { new, edit, written };

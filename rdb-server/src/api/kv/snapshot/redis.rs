@@ -12,6 +12,7 @@ use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_types::key_set::KeySet;
+use rdb_types::keyspace::Classes;
 use rdb_types::{Atomics, Record};
 use std::ops::Range;
 
@@ -30,6 +31,11 @@ impl store::Snapshot for Snapshot {
             self.shard.row(&tables).is_some_and(|row| row.atomics() == Atomics::Local)
         };
         needs <= Needs::Merging || self.is_strong() || (needs <= Needs::Atomics && is_local())
+    }
+
+    fn notifies(&self) -> bool {
+        let tables = self.service.namespaces.tables();
+        self.shard.row(&tables).is_some_and(|row| Classes(row.keyspace_events).is_on())
     }
 
     fn set_caller(&mut self, caller: Principal) {
