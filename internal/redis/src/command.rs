@@ -91,6 +91,11 @@ impl Command {
         self.name.starts_with("eval")
     }
 
+    /// Whether it may use keys that its arguments do not give at fixed positions.
+    pub fn finds_keys_as_it_runs(&self) -> bool {
+        self.keys[0] == 0 || self.name.starts_with("sort")
+    }
+
     /// Sets the function that finds keys whose positions depend on the arguments.
     pub(crate) const fn with_keys(self, find: FindKeys) -> Command {
         Command { find_keys: Some(find), ..self }

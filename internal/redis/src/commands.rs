@@ -11,6 +11,7 @@ mod ordered;
 pub mod server;
 pub(crate) mod sets;
 pub(crate) mod sketches;
+pub(crate) mod sort;
 pub(crate) mod sorted_sets;
 pub(crate) mod streams;
 pub mod strings;

@@ -5,8 +5,8 @@ use crate::command::{
     ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, other, read, write,
 };
 use crate::commands::{
-    bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sketches, sorted_sets, streams,
-    strings,
+    bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sketches, sort, sorted_sets,
+    streams, strings,
 };
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
@@ -27,7 +27,9 @@ static TABLES: &[&[Command]] = &[
     crate::pubsub::COMMANDS,
     sets::COMMANDS,
     sketches::COMMANDS,
+    sort::COMMANDS,
     sorted_sets::COMMANDS,
+    sorted_sets::geo::COMMANDS,
     streams::COMMANDS,
 ];
 
@@ -112,11 +114,6 @@ static GENERAL: &[Command] = &[
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("debugging commands", "pfdebug pfselftest"),
-    (
-        "geospatial indexes",
-        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
-    ),
-    ("SORT", "sort sort_ro"),
     ("functions", "fcall fcall_ro function"),
     (
         "per-field expiry",

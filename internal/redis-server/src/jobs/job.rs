@@ -115,8 +115,7 @@ impl Job {
 
     /// Runs the job after those that made `changes`. After an error, the caller must roll them back.
     pub(super) fn evaluate(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
-        let may_stray =
-            |(command, _): &(&Command, Args)| command.is_script() || command.keys[0] == 0;
+        let may_stray = |(command, _): &(&Command, Args)| command.finds_keys_as_it_runs();
         if !self.commands.iter().any(may_stray) || self.only(&["randomkey"]).is_some() {
             return self.run(setting, changes);
         }

@@ -84,7 +84,7 @@ impl Job {
             "hscan" | "sscan" | "zscan" => {
                 args.iter().skip(3).any(|it| it.len() > INLINE_PATTERN_BYTES)
             }
-            name => name == "lcs" || command.keys[0] == 0,
+            name => name == "lcs" || command.finds_keys_as_it_runs(),
         };
         arguments + self.watched.len() > INLINE_ARGUMENTS || self.commands.iter().any(computes)
     }

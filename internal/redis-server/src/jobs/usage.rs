@@ -53,11 +53,12 @@ fn kind_of(command: &Command, needs: Needs, has_written: bool) -> Kind {
         Needs::Strong => Kind::Queue,
         _ if !command.writes => Kind::Read,
         Needs::Nothing if command.is_script() && !has_written => Kind::Read,
+        Needs::Nothing if command.name == "sort" || command.name.starts_with("geo") => Kind::Read,
         _ if command.is_script() => Kind::Script,
         Needs::Atomics => Kind::ReadModifyWrite,
         Needs::Increments => Kind::Increment,
         _ if command.name.starts_with(['h', 'z'])
-            || matches!(command.name, "sadd" | "srem" | "pfadd" | "pfmerge") =>
+            || matches!(command.name, "geoadd" | "sadd" | "srem" | "pfadd" | "pfmerge") =>
         {
             Kind::ElementWrite
         }
@@ -89,7 +90,11 @@ fn most_needs(command: &Command, args: &Args) -> Needs {
         "hset" | "hmset" | "hdel" | "sadd" | "srem" | "zrem" | "mset" | "del" | "unlink" => {
             Needs::Merging
         }
-        "zadd" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
+        "sort" if has_option(&["store"]) => Needs::Strong,
+        "sort" | "georadius" | "georadiusbymember" if !has_option(&["store", "storedist"]) => {
+            Needs::Nothing
+        }
+        "geoadd" | "zadd" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
             if !has_option(&["nx", "xx", "gt", "lt", "incr"]) =>
         {
             Needs::Merging

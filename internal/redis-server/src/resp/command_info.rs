@@ -106,6 +106,9 @@ fn key_specs(command: &Command) -> Vec<Reply> {
         .then(|| (index(first), range(if last < 0 { last } else { last - first }, step, 0)));
     let further = command.find_keys.and_then(|_| match command.name {
         "memory" | "object" => None,
+        "sort" | "georadius" | "georadiusbymember" => {
+            Some([(); 2].map(|()| typed("unknown", Reply::Map(Vec::new()))).into())
+        }
         "xread" => Some(streams(1)),
         "xreadgroup" => Some(streams(4)),
         // A destination, a script or a timeout precedes the count.

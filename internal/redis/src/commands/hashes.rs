@@ -31,7 +31,11 @@ pub(crate) static COMMANDS: &[Command] = &[
     write("hincrbyfloat", 4, ONE, hincrbyfloat),
 ];
 
-fn get(db: &Db, hash: Option<&Collection>, field: &[u8]) -> Result<Option<Bytes>, Abort> {
+pub(super) fn get(
+    db: &Db,
+    hash: Option<&Collection>,
+    field: &[u8],
+) -> Result<Option<Bytes>, Abort> {
     hash.map_or(Ok(None), |hash| db.row(hash, &member_subkey(HASH_FIELD, field)))
 }
 

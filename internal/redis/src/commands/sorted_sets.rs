@@ -2,6 +2,7 @@
 
 mod combine;
 pub(crate) mod format;
+pub(crate) mod geo;
 mod range;
 mod set;
 
@@ -10,7 +11,7 @@ use super::ordered::{MultiPop, pop_count};
 use super::strings::parse_float;
 use crate::args::{negatable, word};
 use crate::changes::{Intent, Needs};
-use crate::collection::tag::SORTED_MEMBER;
+use crate::collection::{Collection, tag::SORTED_MEMBER};
 use crate::command::{Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
 use crate::float;
@@ -68,7 +69,7 @@ pub(crate) static COMMANDS: &[Command] = &[
 ];
 
 /// Parses a score or a weight. A number that rounds to infinity or to zero is an error.
-fn parse_score(arg: &[u8]) -> Outcome<f64> {
+pub(super) fn parse_score(arg: &[u8]) -> Outcome<f64> {
     let score = parse_float(arg)?;
     let mut mantissa = arg.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
     match (score == 0.0 || score.is_infinite()) && mantissa.any(|it| matches!(it, b'1'..=b'9')) {
@@ -94,6 +95,12 @@ fn entries_reply(entries: Vec<Entry>, has_scores: bool) -> Reply {
         true => Reply::Pairs(entries.into_iter().map(|entry| pair(entry).into()).collect()),
         false => Reply::bulks(entries.into_iter().map(|(member, _)| member)),
     }
+}
+
+/// The members of a sorted set, by rank.
+pub(super) fn ranked_members(db: &Db, set: Collection) -> Result<Vec<Bytes>, Abort> {
+    let set = SortedSet::of(db, set)?;
+    Ok(set.ranked(db, 0..set.len(), Front)?.into_iter().map(|(member, _)| member).collect())
 }
 
 fn zcard(db: &mut Db, args: &[Bytes]) -> Outcome {

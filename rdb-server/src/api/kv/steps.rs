@@ -85,9 +85,8 @@ fn divide(write: Write) -> Vec<Write> {
     let is_own = |op: &TxnOp| op.op.as_ref().is_some_and(|op| op.bounds().0 == written.key);
     let (own, others): (Vec<_>, Vec<_>) = txn.success.into_iter().partition(is_own);
     let (mut compares, mut steps) = (txn.compare.clone(), Vec::new());
-    let mut runs = runs(std::mem::take(&mut written.rows).into_iter(), STEP_ROWS, STEP_BYTES)
-        .into_iter()
-        .peekable();
+    let mut runs =
+        runs(std::mem::take(&mut written.rows).into_iter(), STEP_ROWS, STEP_BYTES).peekable();
     while let Some(rows) = runs.next() {
         let mut notices = notices.clone();
         if runs.peek().is_some() {

@@ -18,6 +18,15 @@ async fn events_and_invalidations_follow_splits_and_both_switches() {
     let mut listener = select(ports[store].addr(), "pages").await;
     let mut writer = select(ports[(store + 1) % 4].addr(), "pages").await;
     listener.expect(&[("PSUBSCRIBE __keyevent@0__:*", "[")]).await;
+    writer
+        .pipeline(&[
+            ("SADD {g}s 1", ":1"),
+            ("SET {g}1 v", "+OK"),
+            ("SORT {g}s GET {g}*", r#"["v"]"#),
+            ("SORT {g}s BY w*", "-CROSSSLOT"),
+            ("GEORADIUS g 1 1 1 m STORE h", "-CROSSSLOT"),
+        ])
+        .await;
     for (mode, key) in [(Mode::Strong, "m"), (Mode::Eventual, "n"), (Mode::Strong, "t")] {
         switch(&admin, "pages", mode).await;
         let mut reader = select(ports[store].addr(), "pages").await;

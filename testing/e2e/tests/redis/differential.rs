@@ -25,7 +25,8 @@ const WRITES: &str = "SET s 1; SET s 2 EX 999; SET s 3 NX; SET s 3 KEEPTTL; SETE
     ZREM z a; ZPOPMIN z; BZPOPMAX z 0; ZMPOP 1 z MIN; ZUNIONSTORE y 1 z; ZINTERSTORE y 1 z; ZRANGESTORE y z 0 0; ZDIFFSTORE y 2 z z; \
     ZREMRANGEBYRANK z 0 0; ZREMRANGEBYSCORE z 0 9; XADD x 1 f v; XADD x MAXLEN 1 2 f v; XADD x 3 f v; XGROUP CREATE x g 0; \
     XREADGROUP GROUP g c STREAMS x >; XCLAIM x g d 0 2; XACK x g 2; XGROUP CREATECONSUMER x g e; XGROUP DELCONSUMER x g e; XGROUP SETID x g 0; \
-    XGROUP DESTROY x g; XDEL x 2; XTRIM x MAXLEN 0; XSETID x 9; EVAL redis.call('SET','v',1)redis.call('DEL','v') 0; DEL p q f x; SET last v";
+    XGROUP DESTROY x g; XDEL x 2; XTRIM x MAXLEN 0; XSETID x 9; EVAL redis.call('SET','v',1)redis.call('DEL','v') 0; DEL p q f x; \
+    GEOADD g 1 2 a; GEORADIUS g 1 2 9 m STORE y; GEOSEARCHSTORE y g FROMMEMBER a BYRADIUS 1 m; SORT g ALPHA STORE l; DEL g y l; SET last v";
 
 /// The messages that [`WRITES`] cause, first one by one and then as a transaction.
 async fn keyspace_events(addr: SocketAddr) -> Vec<String> {

@@ -43,7 +43,6 @@ async fn connection_commands_and_databases() {
         ("ACL WHOAMI", r#""default""#),
         ("ACL SETUSER u", "-ERR FlareDB does not support ACL management"),
         ("JSON.GET k", "-ERR unsupported command 'JSON.GET': FlareDB does not support JSON"),
-        ("sort l", "-ERR unsupported command 'sort': FlareDB does not support SORT"),
         ("x\r\n+OK", "-ERR unknown command 'x  +OK'"),
         ("QUIT", "+OK"),
     ];

@@ -283,6 +283,15 @@ async fn a_token_hears_only_of_keys_that_it_may_read() {
     let secret = secure.token("app", "write:default/a").await;
     let (mut root, mut listener, mut tracker) =
         (log_in(ROOT_TOKEN).await, log_in(&secret).await, log_in(&secret).await);
+    tracker
+        .expect(&[
+            ("SADD ab 1", ":1"),
+            ("SORT ab GET a*", "[_]"),
+            ("SORT ab BY b*", "-NOPERM"),
+            ("SORT_RO ab GET b*->f", "-NOPERM"),
+            ("SORT ab STORE b", "-NOPERM"),
+        ])
+        .await;
     let enable = "CONFIG SET notify-keyspace-events EA";
     listener.expect(&[(enable, "-NOPERM")]).await;
     root.expect(&[(enable, "+OK"), ("SELECT 1", "+OK"), (enable, "+OK")]).await;

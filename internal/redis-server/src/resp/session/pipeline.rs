@@ -136,8 +136,7 @@ fn divide(mut commands: Commands, shard_of: impl Fn(&Bytes) -> ShardRef) -> Vec<
     for (command, args) in &commands {
         let keys = command.keys_of(args);
         // Only a job of one group can check the keys that a command finds as it runs.
-        let Some(first) = keys.first().filter(|_| command.keys[0] != 0 && !command.is_script())
-        else {
+        let Some(first) = keys.first().filter(|_| !command.finds_keys_as_it_runs()) else {
             break;
         };
         let shard = shard_of(first);

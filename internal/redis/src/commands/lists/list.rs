@@ -50,7 +50,7 @@ impl List {
         Ok(List::of(db.open_or_create(key, Kind::List)?)?)
     }
 
-    pub(super) fn save(mut self, db: &mut Db) -> Result<(), Abort> {
+    pub(in crate::commands) fn save(mut self, db: &mut Db) -> Result<(), Abort> {
         self.collection.fields = Bytes::copy_from_slice(&self.head.to_be_bytes());
         db.save(&self.collection)
     }
@@ -76,7 +76,12 @@ impl List {
     }
 
     /// Reads a range of items, starting at one end of it.
-    pub(super) fn items(&self, db: &Db, range: Range<u64>, from: End) -> Result<Vec<Bytes>, Abort> {
+    pub(in crate::commands) fn items(
+        &self,
+        db: &Db,
+        range: Range<u64>,
+        from: End,
+    ) -> Result<Vec<Bytes>, Abort> {
         let len = (range.end - range.start) as usize;
         if len == 1 {
             return Ok(vec![self.get(db, range.start)?]);
@@ -106,7 +111,12 @@ impl List {
         })
     }
 
-    pub(super) fn push(&mut self, db: &mut Db, end: End, item: Bytes) -> Result<(), Abort> {
+    pub(in crate::commands) fn push(
+        &mut self,
+        db: &mut Db,
+        end: End,
+        item: Bytes,
+    ) -> Result<(), Abort> {
         self.insert(db, if end == End::Front { 0 } else { self.len() }, item)
     }
 

@@ -1,6 +1,7 @@
 //! The case files, and the word classes that they share.
 
 mod bits;
+mod geo;
 mod hashes;
 mod keys;
 mod lists;
@@ -8,6 +9,7 @@ mod pubsub;
 mod scripts;
 mod sets;
 mod sketches;
+mod sort;
 mod sorted_sets;
 mod streams;
 mod strings;
@@ -26,6 +28,8 @@ pub(super) const FILES: &[Cases] = &[
     sorted_sets::CASES,
     streams::CASES,
     sketches::CASES,
+    geo::CASES,
+    sort::CASES,
 ];
 
 /// Classes of words, by name.

@@ -97,7 +97,9 @@ fn draw(rng: &mut StdRng, file: &Cases) -> (Step, bool) {
 /// Covers the files other than those of lists and streams.
 fn needs_strong(command: &Command) -> bool {
     let name = String::from_utf8_lossy(&command.args[0]);
-    name.contains("POP") || matches!(&*name, "RPUSH" | "LTRIM" | "XADD" | "XTRIM")
+    (name == "SORT" && command.args.contains(&b"STORE".to_vec()))
+        || name.contains("POP")
+        || matches!(&*name, "RPUSH" | "LTRIM" | "XADD" | "XTRIM")
 }
 
 fn through_script(command: Command) -> Command {
