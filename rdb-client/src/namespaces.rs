@@ -236,6 +236,25 @@ impl Client {
             policies: current.policies,
             only,
             keyspace_events,
+            libraries: Vec::new(),
+        })
+        .await
+    }
+
+    /// Replaces a namespace's Redis functions with those of a backup. Every store must be newer than 0.3.0.
+    pub async fn restore_libraries(
+        &self,
+        name: &str,
+        libraries: Vec<raft::Library>,
+    ) -> Result<raft::Namespace, ClientError> {
+        let raft::Namespace { name, policies, .. } = self.describe_namespace(name).await?;
+        let only = vec!["libraries".to_owned()];
+        self.send_update(raft::UpdateNamespaceRequest {
+            name,
+            policies,
+            only,
+            libraries,
+            ..Default::default()
         })
         .await
     }

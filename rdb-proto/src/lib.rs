@@ -158,6 +158,9 @@ pub const WIRE_MINOR_SKETCHES: u32 = 8;
 /// The minor wire version that added keyspace notifications and client-side caching.
 pub const WIRE_MINOR_NOTICES: u32 = 8;
 
+/// The minor wire version that added Redis functions.
+pub const WIRE_MINOR_FUNCTIONS: u32 = 8;
+
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.
 pub const CLUSTER_ID_HEADER: &str = "flaredb-cluster-id";

@@ -225,6 +225,25 @@ impl Namespaces {
         self.regions.require(RegionId::META)?.propose(command, deadline).await.map(drop)
     }
 
+    /// Adds or removes libraries of Redis functions.
+    ///
+    /// # Errors
+    /// A store is too old, or the meta region rejects the change or lacks a quorum.
+    pub async fn change_libraries(
+        &self,
+        change: raft::ChangeLibraries,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let tables =
+            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_FUNCTIONS, "store functions")?;
+        self.regions
+            .require(RegionId::META)?
+            .propose(command::Kind::ChangeLibraries(change), deadline)
+            .await
+            .map(drop)
+    }
+
     fn parse(name: &str) -> Result<NamespaceName, Error> {
         NamespaceName::of_request(name).map_err(|error| {
             Error::invalid("namespace", error.to_string())

@@ -418,7 +418,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::ShareCaches(_)
         | peer_request::Body::ProbeFitness(_)
         | peer_request::Body::CacheReads(_)
-        | peer_request::Body::OpenFeeds(_)
+        | peer_request::Body::SyncSettings(_)
         | peer_request::Body::Forward(_)
         | peer_request::Body::NextPiece(_) = request
         {

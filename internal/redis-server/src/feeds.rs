@@ -72,8 +72,8 @@ impl Feed {
 }
 
 impl Redis {
-    /// Acts on a change to the keyspace notifications of a namespace.
-    pub async fn open_feeds(self: &Arc<Self>, deadline: Instant) -> Result<(), Error> {
+    /// Acts on a change to the keyspace notifications or the functions of a namespace.
+    pub async fn sync_settings(self: &Arc<Self>, deadline: Instant) -> Result<(), Error> {
         self.store.refresh_metadata(deadline).await?;
         self.await_notifications(deadline).await;
         Ok(())

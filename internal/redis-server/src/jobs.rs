@@ -207,8 +207,11 @@ impl Redis {
     pub(crate) async fn run_job(
         self: &Arc<Self>,
         client: &Client,
-        job: Job,
+        mut job: Job,
     ) -> Result<Done, Error> {
+        if job.commands.iter().any(|(command, _)| command.is_fcall()) {
+            Box::pin(self.resolve_functions(client, &mut job)).await?;
+        }
         let shape = usage::Shape::of(&job);
         let mut crosses_groups =
             !job.is_optional && job.separable().is_none() && job.crossing().is_some();

@@ -11,6 +11,7 @@
 //! | [`info`], [`stats`], [`slow_log`], [`monitor`] | `INFO`, its counters, `SLOWLOG` and `MONITOR` |
 //! | [`pubsub`], [`tracking`] | subscriptions and messages, and `CLIENT TRACKING` |
 //! | [`sentinel`], [`cluster`], [`command_info`] | the two ports for discovery, and `COMMAND` |
+//! | [`functions`] | `FUNCTION` and `FCALL` |
 //! | [`failure`] | errors and their replies |
 //! | [`scan`] | commands on all keys |
 //!
@@ -25,6 +26,7 @@ mod connection;
 mod databases;
 mod direct;
 mod failure;
+mod functions;
 mod info;
 mod monitor;
 mod pubsub;

@@ -340,13 +340,23 @@ pub trait Routing {
     ) -> Pending<'a, Pending<'a, JobResult>>;
 }
 
-/// The operations behind `CLIENT`, `CONFIG`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
+/// The operations behind `CLIENT`, `CONFIG`, `FUNCTION`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
 pub trait Operations {
     /// Changes the limits of a namespace, which a write could create.
     fn set_quota<'a>(
         &'a self,
         context: &'a RequestContext,
         change: raft::SetQuota,
+    ) -> Pending<'a, ()>;
+
+    /// A namespace's functions, by the local metadata. It checks no grant.
+    fn libraries(&self, namespace: &str) -> std::sync::Arc<[raft::Library]>;
+
+    /// Changes the functions of a namespace, which a write could create.
+    fn change_libraries<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        change: raft::ChangeLibraries,
     ) -> Pending<'a, ()>;
 
     /// Announces another primary. Returns false if no other store can be it.

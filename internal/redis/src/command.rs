@@ -91,6 +91,11 @@ impl Command {
         self.name.starts_with("eval")
     }
 
+    /// Whether it calls a function.
+    pub fn is_fcall(&self) -> bool {
+        self.name.starts_with("fcall")
+    }
+
     /// Whether it may use keys that its arguments do not give at fixed positions.
     pub fn finds_keys_as_it_runs(&self) -> bool {
         self.keys[0] == 0 || self.name.starts_with("sort")

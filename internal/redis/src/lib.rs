@@ -18,7 +18,7 @@
 //! | [`collection`], [`members`] | the headers and rows of collections |
 //! | [`elements`] | the contents of collections, for export, import and viewers |
 //! | [`storage`] | the traits that a store implements |
-//! | [`memory`] | those traits over a map, for tests |
+//! | [`memory`] | those traits over a map, for tests and for checking libraries |
 
 pub mod args;
 pub mod changes;

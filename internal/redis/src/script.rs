@@ -9,10 +9,12 @@
 //! | `bounded.lua`, [`pattern`] | Lua's own libraries, made to respect the time limit |
 //! | `libraries.lua`, [`host`] | the libraries that Redis adds |
 //! | [`bit`], [`json_decode`], [`json_encode`], [`msgpack`], [`structs`] | their Rust parts |
+//! | [`functions`], `functions.lua` | libraries of functions, which run as scripts |
 //! | [`convert`] | replies as Lua values, and back |
 
 mod bit;
 mod convert;
+pub mod functions;
 mod host;
 mod json_decode;
 mod json_encode;
@@ -60,7 +62,8 @@ pub(crate) fn eval(db: &mut Db, args: &[Bytes], find: Find) -> Outcome {
     if may_write {
         db.require(Needs::Atomics)?;
     }
-    sandbox::run(db, &Call { digest: &digest, body, keys, arguments, may_write, find })
+    let is_library = source.starts_with(functions::SHEBANG);
+    sandbox::run(db, &Call { digest: &digest, body, is_library, keys, arguments, may_write, find })
 }
 
 /// Checks a script and caches it, and returns its digest. [`Scripts::find`] is the inverse.

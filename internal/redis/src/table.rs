@@ -2,7 +2,7 @@
 
 use crate::args::word;
 use crate::command::{
-    ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, other, read, write,
+    ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, not_from_script, other, read, write,
 };
 use crate::commands::{
     bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sketches, sort, sorted_sets,
@@ -83,6 +83,10 @@ static GENERAL: &[Command] = &[
     Command { writes: true, ..other("flushall", -1, Handler::Session) },
     other("wait", 3, Handler::Session),
     other("waitaof", 4, Handler::Session),
+    // The server turns these into scripts.
+    write("fcall", -3, NONE, |_, _| not_from_script()).with_keys(counted_keys::<2>),
+    read("fcall_ro", -3, NONE, |_, _| not_from_script()).with_keys(counted_keys::<2>),
+    other("function", -2, Handler::Session),
     other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
@@ -114,7 +118,6 @@ static GENERAL: &[Command] = &[
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("debugging commands", "pfdebug pfselftest"),
-    ("functions", "fcall fcall_ro function"),
     (
         "per-field expiry",
         "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
@@ -158,6 +161,7 @@ pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",
         "config" => "get resetstat set",
+        "function" => "delete flush help kill list load stats",
         "memory" => "usage",
         "object" => "encoding freq help idletime refcount",
         "pubsub" => "channels help numpat numsub shardchannels shardnumsub",

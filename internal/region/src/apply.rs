@@ -263,6 +263,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::SetKeyspaceEvents(set)) => {
                 self.meta(|meta| meta.set_keyspace_events(set).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::ChangeLibraries(change)) => {
+                self.meta(|meta| meta.change_libraries(change).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::SetQuota(set)) => {
                 self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?
             }

@@ -12,6 +12,7 @@
 
 pub mod auth;
 pub(crate) mod invariants;
+mod libraries;
 pub mod map;
 pub mod members;
 mod merges;
@@ -57,6 +58,8 @@ pub struct MetaState {
     pub removed: BTreeMap<StoreId, raft::StoreRow>,
     /// The map of regions. It is empty until placement is enabled.
     pub plans: BTreeMap<RegionId, raft::RegionPlan>,
+    /// The libraries of Redis functions, for the namespaces that have any.
+    pub libraries: BTreeMap<NamespaceId, Arc<[raft::Library]>>,
     /// The tokens.
     pub auth: Arc<auth::AuthState>,
 }
@@ -66,7 +69,8 @@ pub type Rows = Vec<(Bytes, Bytes)>;
 
 /// Whether an entry of [`Rows`] deletes its row.
 pub(crate) fn deletes(key: &[u8], value: &[u8]) -> bool {
-    value.is_empty() && (key.starts_with(placement::PLAN) || key.starts_with(NAMESPACE))
+    value.is_empty()
+        && [placement::PLAN, NAMESPACE, libraries::ROW].iter().any(|it| key.starts_with(it))
 }
 
 fn namespace_key(id: u32) -> Bytes {
@@ -112,6 +116,9 @@ impl MetaState {
         } else if key.starts_with(placement::PLAN) {
             let plan = raft::RegionPlan::decode(value)?;
             self.plans.insert(RegionId(plan.id), plan);
+        } else if key.starts_with(libraries::ROW) {
+            let row = raft::LibrariesRow::decode(value)?;
+            self.libraries.insert(NamespaceId(row.namespace_id), row.libraries.into());
         } else if key == auth::AUTH {
             Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
         } else if key.starts_with(auth::TOKEN) {
@@ -135,6 +142,9 @@ impl MetaState {
 
     fn put_namespace(&mut self, rows: &mut Rows, row: raft::NamespaceRow) {
         rows.push((namespace_key(row.id), row.encode_to_vec().into()));
+        if row.deleted {
+            self.put_libraries(rows, row.id, Vec::new());
+        }
         if row.shard.as_ref().is_some_and(|shard| shard.root_id == row.id) {
             self.update_shards(rows, &row);
         }

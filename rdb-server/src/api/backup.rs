@@ -253,6 +253,7 @@ impl Sender {
                 policies: self.service.catalog.describe(row).policies,
                 revision: shards.iter().map(|(.., pinned)| pinned.revision).max().unwrap_or(0),
                 quota: row.quota,
+                libraries: started.tables.libraries_of(&row.name).to_vec(),
                 keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events).to_string(),
                 replicas: started.tables.placement().map(|_| row.replicas),
                 sharded: row.shard.is_some(),

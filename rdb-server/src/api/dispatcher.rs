@@ -44,8 +44,9 @@ impl Dispatcher {
             Request::CacheReads(reads) => {
                 futures::future::ok(Response::CacheReads(self.keys.record_reads(&reads))).boxed()
             }
-            Request::OpenFeeds(open) => Box::pin(async move {
-                let opened = self.redis.open_feeds(deadline).map_ok(|()| Response::OpenFeeds(open));
+            Request::SyncSettings(open) => Box::pin(async move {
+                let opened =
+                    self.redis.sync_settings(deadline).map_ok(|()| Response::SyncSettings(open));
                 self.regions.context().tasks.enter(opened.boxed()).await
             }),
             Request::ProbeFitness(_) => {

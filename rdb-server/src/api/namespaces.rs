@@ -1,15 +1,15 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
+mod redis_settings;
+
 use super::gate::Gate;
 use super::handles::Handles;
 use super::{ApiResult, placement, replication};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::{Query, Stores};
-use futures::future::join_all;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
-use rdb_raft::transport::Lane;
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
@@ -23,11 +23,7 @@ use rdb_types::keyspace::Classes;
 use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a change of keyspace notifications waits for each store.
-const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates, changes and describes namespaces.
 pub(crate) struct NamespaceService {
@@ -98,7 +94,17 @@ impl NamespaceService {
         context: &RequestContext,
         request: &raft::UpdateNamespaceRequest,
     ) -> ApiResult<raft::Namespace> {
-        let raft::UpdateNamespaceRequest { name, policies, only, keyspace_events } = request;
+        let raft::UpdateNamespaceRequest { name, policies, only, keyspace_events, libraries } =
+            request;
+        if only == &["libraries"] {
+            let (namespace, add) = (name.clone(), libraries.clone());
+            return self
+                .change_libraries(
+                    context,
+                    raft::ChangeLibraries { namespace, add, flush: true, ..Default::default() },
+                )
+                .await;
+        }
         if only == &["keyspace_events"] {
             return self.set_keyspace_events(context, name, keyspace_events).await;
         }
@@ -113,41 +119,6 @@ impl NamespaceService {
             format_policies(policies.as_ref())
         ));
         self.gate.run(context, call, work).await
-    }
-
-    /// Selects the keyspace notifications of a namespace, and waits until the reachable stores send them.
-    pub(super) async fn set_keyspace_events(
-        &self,
-        context: &RequestContext,
-        name: &str,
-        classes: &str,
-    ) -> ApiResult<raft::Namespace> {
-        let work = |deadline| async move {
-            explicit_name(name)?;
-            if context.caller == Caller::Resp {
-                self.namespaces.find_or_create(name, |_| true, deadline).await?;
-            }
-            self.namespaces.set_keyspace_events(name, classes, deadline).await?;
-            let tables = self.namespaces.tables();
-            let request = || raft::peer_request::Body::OpenFeeds(raft::OpenFeeds {});
-            let me = self.regions.context().me;
-            let stores =
-                tables.stores.keys().filter(|it| **it == me || !self.regions.is_silent(**it));
-            // A store that does not answer follows the metadata by itself.
-            join_all(stores.map(|it| {
-                self.stores.ask(*it, Lane::Forward, RegionId(0), request(), FEED_TIMEOUT)
-            }))
-            .await;
-            Ok(self.describe_anywhere(find_row(&tables, name)?).await)
-        };
-        let shown = classes.parse::<Classes>().unwrap_or_default();
-        self.gate
-            .run(
-                context,
-                Operation::UpdateNamespace.on(name).detail(format!("keyspace_events={shown}")),
-                work,
-            )
-            .await
     }
 
     /// Changes the given limits of a namespace.

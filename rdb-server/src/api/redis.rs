@@ -29,7 +29,7 @@ use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
 use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{ClientFilter, JobRecord, SetQuota};
+use rdb_proto::raft::{ChangeLibraries, ClientFilter, JobRecord, Library, SetQuota};
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_redis_server::Reservation;
@@ -372,6 +372,23 @@ impl Operations for RedisStore {
     fn set_quota<'a>(&'a self, context: &'a RequestContext, change: SetQuota) -> Pending<'a, ()> {
         Box::pin(
             self.catalog.set_quota(context, change).map_ok(drop).map_err(|failed| failed.error),
+        )
+    }
+
+    fn libraries(&self, namespace: &str) -> Arc<[Library]> {
+        self.namespaces.tables().libraries_of(namespace)
+    }
+
+    fn change_libraries<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        change: ChangeLibraries,
+    ) -> Pending<'a, ()> {
+        Box::pin(
+            self.catalog
+                .change_libraries(context, change)
+                .map_ok(drop)
+                .map_err(|failed| failed.error),
         )
     }
 

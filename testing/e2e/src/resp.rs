@@ -113,6 +113,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         tokio::time::timeout(START, self.read()).await.expect("a reply")
     }
 
+    /// Loads a library with the functions `put`, which sets a key, and `get`, which only reads.
+    pub async fn load_library(&mut self) -> String {
+        let code = "#!lua name=lib\nredis.register_function('put', function(k, a) return redis.call('SET', k[1], unpack(a)) end)
+            redis.register_function{function_name='get', callback=function(k) return redis.call('GET', k[1]) end, flags={'no-writes'}}";
+        self.call(&["FUNCTION", "LOAD", code]).await
+    }
+
     /// Checks the next keyevent messages of a pattern, given as `EVENT KEY, ...`.
     pub async fn expect_events(&mut self, events: &str) {
         for event in events.split(", ") {

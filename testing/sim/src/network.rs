@@ -432,7 +432,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::SlowLog(_) => "slow-log",
         Body::StoreReport(_) => "store-report",
         Body::CacheReads(_) => "cache-reads",
-        Body::OpenFeeds(_) => "open-feeds",
+        Body::SyncSettings(_) => "sync-settings",
         Body::ShareCaches(_) => "share-caches",
         Body::ProbeFitness(_) => "probe-fitness",
         Body::PushOrigins(_) => "push-origins",

@@ -114,7 +114,7 @@ async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
     }
     // The leader sends the job's messages, and they must not overtake the connection's earlier ones.
     if session.has_published
-        && job.commands.iter().any(|(it, _)| it.is_script() || pubsub::has(it))
+        && job.commands.iter().any(|(it, _)| it.is_script() || it.is_fcall() || pubsub::has(it))
         && !redis.store.is_eventual(&ShardRef::whole(&session.namespace))
     {
         Box::pin(redis.hub.flush()).await;

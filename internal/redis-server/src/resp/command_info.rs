@@ -21,7 +21,9 @@ fn flags(command: &Command) -> Vec<Reply> {
         ("pubsub", pubsub::has(command)),
         (
             "noscript",
-            command.is_script() || matches!(command.handler, Handler::Session | Handler::Control),
+            command.is_script()
+                || command.is_fcall()
+                || matches!(command.handler, Handler::Session | Handler::Control),
         ),
         ("movablekeys", command.find_keys.is_some()),
     ];
@@ -70,7 +72,8 @@ fn tips(name: &str) -> &'static str {
     match name {
         "dbsize" => "request_policy:all_shards response_policy:agg_sum",
         "keys" => "request_policy:all_shards",
-        "flushall" | "flushdb" | "ping" | "script|flush" | "script|load" => {
+        "flushall" | "flushdb" | "function|delete" | "function|flush" | "function|load"
+        | "ping" | "script|flush" | "script|load" => {
             "request_policy:all_shards response_policy:all_succeeded"
         }
         "script|exists" => "request_policy:all_shards response_policy:agg_logical_and",
@@ -112,7 +115,9 @@ fn key_specs(command: &Command) -> Vec<Reply> {
         "xread" => Some(streams(1)),
         "xreadgroup" => Some(streams(4)),
         // A destination, a script or a timeout precedes the count.
-        _ if first > 0 || command.is_script() || is_blocking(command) => Some(counted(2)),
+        _ if first > 0 || command.is_script() || command.is_fcall() || is_blocking(command) => {
+            Some(counted(2))
+        }
         _ => Some(counted(1)),
     });
     let access =

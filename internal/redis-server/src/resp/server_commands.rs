@@ -22,6 +22,7 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "command" => command_info::run(args),
         "config" => config::run(session, args).await,
         "flushall" => session.flush_all(args).await,
+        "function" => session.manage_functions(args).await,
         "hello" => hello(session, args),
         "info" => Ok(info::run(session, args).await),
         "monitor" => session.start_monitor().await,

@@ -346,6 +346,16 @@ impl Operations for MapStore {
     ) -> Pending<'a, ()> {
         unreachable!()
     }
+    fn libraries(&self, _: &str) -> std::sync::Arc<[rdb_proto::raft::Library]> {
+        unreachable!()
+    }
+    fn change_libraries<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: rdb_proto::raft::ChangeLibraries,
+    ) -> Pending<'a, ()> {
+        unreachable!()
+    }
     fn move_primary<'a>(&'a self, _: &'a RequestContext) -> Pending<'a, bool> {
         Box::pin(async { Ok(false) })
     }

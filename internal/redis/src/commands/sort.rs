@@ -88,7 +88,8 @@ fn elements(db: &mut Db, key: &Bytes) -> Outcome<Vec<Bytes>> {
 }
 
 fn weight(text: &[u8]) -> Outcome<f64> {
-    sorted_sets::parse_score(text).or_else(|_| err("One or more scores can't be converted into double"))
+    sorted_sets::parse_score(text)
+        .or_else(|_| err("One or more scores can't be converted into double"))
 }
 
 fn sort(db: &mut Db, args: &[Bytes]) -> Outcome {

@@ -62,8 +62,12 @@ setmetatable(globals, {
 })
 
 -- Returns the script's result, and whether it has chosen RESP3.
-function host.run(script, command, keys, arguments, seed)
+function host.run(script, command, keys, arguments, seed, is_library)
   host.reset(command, seed)
+  redis.register_function = nil
+  if is_library then
+    script, keys, arguments = host.call_in_library(script, command, keys, arguments, seed), nil, nil
+  end
   globals.KEYS, globals.ARGV = keys, arguments
   local ok, result = host.protect_script(script)
   globals.KEYS, globals.ARGV = nil, nil

@@ -30,6 +30,8 @@ pub(crate) type Find = fn(&[Bytes]) -> Outcome<&'static Command>;
 pub(super) struct Call<'a> {
     pub(super) digest: &'a str,
     pub(super) body: &'a [u8],
+    /// See [`super::functions`].
+    pub(super) is_library: bool,
     pub(super) keys: &'a [Bytes],
     pub(super) arguments: &'a [Bytes],
     pub(super) may_write: bool,
@@ -107,7 +109,7 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
                 let is_error = matches!(reply, Reply::Error(_));
                 Ok((to_lua(lua, reply, protocol != Some(2))?, is_error))
             })?;
-        state.run.call((script, command, keys, arguments, seed))
+        state.run.call((script, command, keys, arguments, seed, call.is_library))
     })?;
     to_reply(&result, is_resp3, limits, db.budget)
 }

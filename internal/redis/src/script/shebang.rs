@@ -14,6 +14,9 @@ pub(super) struct Parsed<'a> {
 }
 
 pub(super) fn parse(source: &[u8]) -> Outcome<Parsed<'_>> {
+    if let Some(body) = source.strip_prefix(super::functions::SHEBANG) {
+        return Ok(Parsed { may_write: None, body });
+    }
     let Some(rest) = source.strip_prefix(b"#!") else {
         return Ok(Parsed { may_write: None, body: source });
     };

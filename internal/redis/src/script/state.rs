@@ -20,8 +20,12 @@ const COLLECT_BYTES: usize = 8 << 20;
 const MAX_IDLE_BYTES: usize = 64 << 20;
 
 /// The Lua parts of the sandbox, in the order in which they run.
-const PRELUDE: [&str; 3] =
-    [include_str!("bounded.lua"), include_str!("libraries.lua"), include_str!("sandbox.lua")];
+const PRELUDE: [&str; 4] = [
+    include_str!("bounded.lua"),
+    include_str!("libraries.lua"),
+    include_str!("functions.lua"),
+    include_str!("sandbox.lua"),
+];
 
 static IDLE_BYTES: AtomicUsize = AtomicUsize::new(0);
 

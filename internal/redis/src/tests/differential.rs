@@ -119,6 +119,8 @@ fn replies_match_those_of_valkey() {
 fn every_data_command_has_a_template() {
     let covered = harness::command_names();
     let data = table::all().filter(|it| matches!(it.handler, Handler::Data(_) | Handler::Whole(_)));
+    // Functions need a store, whose tests compare them.
+    let data = data.filter(|it| !it.is_fcall());
     let missing: Vec<_> = data.map(|it| it.name).filter(|it| !covered.contains(*it)).collect();
     assert!(missing.is_empty(), "no template for {missing:?}");
 }

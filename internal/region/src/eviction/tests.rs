@@ -12,8 +12,10 @@ fn evicted(policy: Eviction, count: u64) -> Vec<u64> {
         Scope { home: RegionId(2), namespace: NamespaceId(1), end: Bytes::new(), now_ms: NOW_MS };
     let (engine, reads, mut batch) = (MemoryEngine::new(), ReadTimes::default(), WriteBatch::new());
     // The newest keys come first.
-    let key_of = |number| GlobalKey::new(NamespaceId(1), format!("{:05}", KEYS - number).as_bytes());
-    let index_row = |number: u64| layout::expiring(RegionId(2), NOW_MS + KEYS - number, &key_of(number));
+    let key_of =
+        |number| GlobalKey::new(NamespaceId(1), format!("{:05}", KEYS - number).as_bytes());
+    let index_row =
+        |number: u64| layout::expiring(RegionId(2), NOW_MS + KEYS - number, &key_of(number));
     for number in 0..KEYS {
         let key = key_of(number);
         let timestamp = Timestamp::ZERO.at_unix_ms_or_later(NOW_MS - KEYS + number);

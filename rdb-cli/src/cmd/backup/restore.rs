@@ -440,6 +440,9 @@ impl Job<'_> {
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
+        if !namespace.libraries.is_empty() {
+            client.restore_libraries(&run.name, namespace.libraries.clone()).await?;
+        }
         if let Some(quota) = namespace.quota {
             let request = raft::SetQuota {
                 namespace: run.name.clone(),

@@ -1,12 +1,15 @@
-//! Tests `--evict`.
+//! Tests `--evict`, and the other Redis settings that a backup keeps.
 
 use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, start};
 use super::run;
+use rdb_e2e::resp::Resp;
+use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_with_its_data() {
-    let cluster = start(1, &[]).await;
+    let port = Port::take().unwrap();
+    let cluster = start(1, &["--resp-addr", &port.addr().to_string()]).await;
     let (at, file) = (&endpoints(&cluster), &cluster.dir().join("backup").display().to_string());
     assert!(
         run(at, &["ns", "create", "pages", "--evict", "allkeys-lru"])
@@ -34,6 +37,9 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
 
     json(at, &["put", "kept", "v"]);
     client(&cluster).set_keyspace_events("pages", "Ee").await.unwrap();
+    let mut redis = Resp::connect(port.addr()).await;
+    redis.expect(&[("SELECT pages", "+OK")]).await;
+    redis.load_library().await;
     json(at, &["backup", "create", file]);
     json(at, &["ns", "create", "plain", "--max-bytes", "1", "--evict", "allkeys-lru"]);
     for (from, to, policy, keys) in
@@ -50,4 +56,7 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
     assert_eq!(run(at, &["ns", "delete", "pages", "--yes"]).code, 0);
     let quota = &json(at, &["ns", "create", "pages"])["quota"];
     assert!(quota["evict"] == "none" && quota["max_keys"] == "100", "{quota}");
+    redis
+        .expect(&[("FUNCTION LIST", "[]"), ("SELECT copy", "+OK"), ("FCALL get 1 k", "$-1")])
+        .await;
 }

@@ -1,4 +1,4 @@
-//! Tests keyspace notifications and client-side caching of a sharded namespace, through a store without a replica.
+//! Tests keyspace notifications, client-side caching, `SORT` and functions in a sharded namespace, through a store without a replica.
 
 use super::forwarding::select;
 use super::shards::{create, regions, split, switch};
@@ -27,6 +27,9 @@ async fn events_and_invalidations_follow_splits_and_both_switches() {
             ("GEORADIUS g 1 1 1 m STORE h", "-CROSSSLOT"),
         ])
         .await;
+    let mut caller = select(ports[store].addr(), "pages").await;
+    writer.load_library().await;
+    caller.expect(&[("FCALL put 1 z v", "+OK"), ("FCALL put 2 y z v", "-CROSSSLOT")]).await;
     for (mode, key) in [(Mode::Strong, "m"), (Mode::Eventual, "n"), (Mode::Strong, "t")] {
         switch(&admin, "pages", mode).await;
         let mut reader = select(ports[store].addr(), "pages").await;
@@ -39,6 +42,7 @@ async fn events_and_invalidations_follow_splits_and_both_switches() {
             split(&admin, "pages", key).await;
         }
         writer.expect(&[(&format!("HSET {key} f v"), ":1")]).await;
+        caller.expect(&[("FCALL get 1 z", r#""v""#)]).await;
         listener.expect_events(&format!("hset {key}")).await;
         assert!(reader.reply().await.starts_with(r#">["invalidate""#));
     }

@@ -43,6 +43,36 @@ async fn keyspace_events(addr: SocketAddr) -> Vec<String> {
     heard
 }
 
+async fn function_replies(addr: SocketAddr) -> Vec<String> {
+    let mut client = Resp::connect(addr).await;
+    let mut replies = vec![client.load_library().await, client.load_library().await];
+    let register = |name| {
+        format!(
+            "#!lua name=two\nredis.register_function{{function_name='{name}', callback=function(k, a) return {{k, a}} end, description='d', flags={{'no-writes'}}}}"
+        )
+    };
+    for code in [
+        "return 1",
+        "#!lua\n",
+        "#!js name=a\n",
+        "#!lua name=a-b\n",
+        "#!lua name=a x=y\n",
+        "#!lua name=a\n",
+        &register("put"),
+        &register("old"),
+        &register("echo"),
+    ] {
+        replies.push(client.call(&["FUNCTION", "LOAD", "REPLACE", code]).await);
+    }
+    let commands = "FCALL put 1 k v; FCALL_RO GET 1 k; FCALL_RO put 1 k v; FCALL old 0; FCALL echo 0; FCALL echo 1 a b c; FCALL echo 1; \
+        FCALL echo -1; FCALL echo x; MULTI; FCALL no 0; FCALL put 1 k w GET; EXEC; FUNCTION STATS; FUNCTION LIST LIBRARYNAME t* WITHCODE; \
+        FUNCTION DELETE lib; FUNCTION DELETE lib; FLUSHALL; FUNCTION LIST; FUNCTION FLUSH SYNC; FCALL echo 0";
+    for command in commands.split("; ") {
+        replies.push(client.run(command).await);
+    }
+    replies
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replies_and_keyspace_events_match_those_of_valkey() {
     let Some(program) = find_on_path("valkey-server") else {
@@ -69,6 +99,8 @@ async fn replies_and_keyspace_events_match_those_of_valkey() {
     let (ours, theirs) =
         (keyspace_events(flaredb.addr(0)).await, keyspace_events(valkey.addr()).await);
     ours.windows(5).zip(theirs.windows(5)).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
+
+    assert_eq!(function_replies(flaredb.addr(0)).await, function_replies(valkey.addr()).await);
 
     let [mut ours, mut theirs] = [flaredb.addr(0), valkey.addr()].map(Connection::open);
     let plan = Plan { sequences: 64, has_session: true, is_eventual: false };

@@ -292,6 +292,15 @@ async fn a_token_hears_only_of_keys_that_it_may_read() {
             ("SORT ab STORE b", "-NOPERM"),
         ])
         .await;
+    assert!(tracker.load_library().await.starts_with("-NOPERM"));
+    root.load_library().await;
+    tracker
+        .expect(&[
+            ("FCALL get 1 a", "_"),
+            ("FCALL put 1 b v", "-NOPERM"),
+            ("FUNCTION FLUSH", "-NOPERM"),
+        ])
+        .await;
     let enable = "CONFIG SET notify-keyspace-events EA";
     listener.expect(&[(enable, "-NOPERM")]).await;
     root.expect(&[(enable, "+OK"), ("SELECT 1", "+OK"), (enable, "+OK")]).await;

@@ -113,6 +113,7 @@ async fn large_values_work_in_a_mixed_cluster_and_large_commits_after_the_upgrad
         ("CONFIG SET maxmemory-policy allkeys-lru", "-"),
         ("CONFIG SET notify-keyspace-events KEA", "-"),
         ("CLIENT TRACKING ON", "-"),
+        ("FUNCTION FLUSH", "-"),
         (
             "EVAL return(redis.call('DEL',redis.call('SCAN',0,'MATCH','k*','COUNT',1)[2][1])) 0",
             ":1",

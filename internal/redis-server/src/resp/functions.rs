@@ -1,0 +1,216 @@
+//! `FUNCTION`, and the scripts that stand for `FCALL`. [`rdb_redis::script::functions`] describes those.
+
+use super::failure::{Failure, Outcome, err};
+use super::session::Session;
+use crate::Redis;
+use crate::jobs::{Client, Job};
+use bytes::Bytes;
+use rdb_proto::raft::{ChangeLibraries, Library, library::Function};
+use rdb_redis::args::word;
+use rdb_redis::commands::keyspace::check_flush_options;
+use rdb_redis::glob::Glob;
+use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
+use rdb_redis::script::functions::{inspect, script_of};
+use rdb_redis::table;
+use rdb_request::operation::Operation;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_types::counter::parse_integer;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A job that goes to another store may carry the library once for each call.
+const MAX_JOB_SCRIPT_BYTES: usize = 8 << 20;
+
+const HELP: &[&str] = &[
+    "LOAD [REPLACE] <code> | DELETE <library> | FLUSH [ASYNC|SYNC]",
+    "    Change the libraries of the selected database, on all stores.",
+    "LIST [LIBRARYNAME <pattern>] [WITHCODE] | STATS",
+    "    Describe them.",
+];
+
+fn find<'a>(libraries: &'a [Library], name: &[u8]) -> Option<(&'a Library, &'a Function)> {
+    let mut all =
+        libraries.iter().flat_map(|library| library.functions.iter().map(move |it| (library, it)));
+    all.find(|(_, it)| name.eq_ignore_ascii_case(it.name.as_bytes()))
+}
+
+impl Redis {
+    /// Replaces each `FCALL` with a script, which may only return its error.
+    pub(crate) async fn resolve_functions(
+        &self,
+        client: &Client,
+        job: &mut Job,
+    ) -> Result<(), Error> {
+        let namespace = client.shard.name();
+        let (mut libraries, mut scripts, mut bytes) =
+            (self.store.libraries(namespace), BTreeMap::new(), 0);
+        if job
+            .commands
+            .iter()
+            .any(|(it, args)| it.is_fcall() && find(&libraries, &args[1]).is_none())
+        {
+            let (_, deadline) = self.store.admit_retrying(&client.context, namespace).await?;
+            self.store.refresh_metadata(deadline).await.map_err(Error::without_outcome)?;
+            libraries = self.store.libraries(namespace);
+        }
+        let writes = |function: &Function| !function.flags.iter().any(|it| it == "no-writes");
+        for (command, args) in job.commands.iter_mut().filter(|it| it.0.is_fcall()) {
+            let found = match (find(&libraries, &args[1]), parse_integer(&args[2])) {
+                (None, _) => Err("Function not found"),
+                (_, None) => Err("Bad number of keys provided"),
+                (_, Some(count)) if count > args.len() as i64 - 3 => {
+                    Err("Number of keys can't be greater than number of args")
+                }
+                (Some((_, function)), _) if writes(function) && !command.writes => {
+                    Err("Can not execute a script with write flag using *_ro command.")
+                }
+                (Some(found), _) => Ok(found),
+            };
+            let name = if found.is_ok_and(|(_, it)| writes(it)) { "eval" } else { "eval_ro" };
+            match found {
+                Ok((library, function)) => {
+                    args[1] = scripts
+                        .entry(&library.name)
+                        .or_insert_with(|| script_of(&library.source))
+                        .clone();
+                    args.push(function.name.clone().into());
+                }
+                Err(text) => {
+                    drop(args.splice(
+                        1..,
+                        [format!("return {{err = [[ERR {text}]]}}").into(), "0".into()],
+                    ))
+                }
+            }
+            (*command, args[0]) = (table::named(name.as_bytes()).unwrap_or(command), name.into());
+            bytes += args[1].len();
+        }
+        match bytes > MAX_JOB_SCRIPT_BYTES {
+            true => Err(Error::invalid(
+                "command",
+                format!(
+                    "the libraries of a transaction's calls may add up to {} MiB: split it",
+                    MAX_JOB_SCRIPT_BYTES >> 20
+                ),
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+fn describe(library: &Library, has_code: bool) -> Reply {
+    let functions = library.functions.iter().map(|it| {
+        let flags = Reply::Set(it.flags.iter().cloned().map(Reply::Status).collect());
+        Reply::named([
+            ("name", Reply::text(&it.name)),
+            ("description", it.description.clone().into()),
+            ("flags", flags),
+        ])
+    });
+    let fields = [
+        ("library_name", Reply::text(&library.name)),
+        ("engine", Reply::text("LUA")),
+        ("functions", Reply::Array(functions.collect())),
+    ];
+    Reply::named(
+        fields
+            .into_iter()
+            .chain(has_code.then(|| ("library_code", Reply::Bulk(library.source.clone())))),
+    )
+}
+
+impl Session {
+    pub(super) async fn manage_functions(&self, args: &[Bytes]) -> Outcome {
+        let (mut change, mut reply) = (
+            ChangeLibraries { namespace: self.namespace.clone(), ..Default::default() },
+            Reply::ok(),
+        );
+        match (&*word(&args[1]), &args[2..]) {
+            ("load", [options @ .., source]) => {
+                if let Some(option) = options.iter().find(|it| word(it) != "replace") {
+                    return err(format_args!("Unknown option given: {}", quoted(option)));
+                }
+                let library = self.check_library(source).await?;
+                reply = Reply::text(&library.name);
+                (change.add, change.replace) = (vec![library], !options.is_empty());
+            }
+            ("delete", [name]) => change.delete = Some(String::from_utf8_lossy(name).into_owned()),
+            ("flush", _) => change.flush = check_flush_options(&args[1..]).map(|()| true)?,
+            ("list", options) => return self.list_functions(options).await,
+            ("stats", []) => {
+                let all = self.libraries().await?;
+                let functions: usize = all.iter().map(|it| it.functions.len()).sum();
+                let counts = Reply::named([
+                    ("libraries_count", all.len().into()),
+                    ("functions_count", functions.into()),
+                ]);
+                return Ok(Reply::named([
+                    ("running_script", Reply::Nil),
+                    ("engines", Reply::named([("LUA", counts)])),
+                ]));
+            }
+            ("kill", []) => {
+                return Err(Failure::Command(
+                    "NOTBUSY Functions do not block this server, and stop at resp.script_timeout."
+                        .to_owned(),
+                ));
+            }
+            ("dump" | "restore", _) => {
+                return err(
+                    "FlareDB does not support Redis's serialization format: use FUNCTION LIST WITHCODE and FUNCTION LOAD",
+                );
+            }
+            ("help", []) => return Ok(help("FUNCTION", HELP)),
+            _ => return Ok(unknown_subcommand(args)?),
+        }
+        self.shared.redis.store.change_libraries(&self.context(), change).await?;
+        Ok(reply)
+    }
+
+    async fn check_library(&self, source: &Bytes) -> Outcome<Library> {
+        let (redis, context, code) = (&self.shared.redis, self.context(), source.clone());
+        let (caller, deadline) = redis.store.admit_retrying(&context, &self.namespace).await?;
+        redis.access.check(&context, &caller, &Operation::UpdateNamespace.on(&self.namespace))?;
+        let (name, functions) = tasks::costly(deadline, move || inspect(&code)).await??;
+        let functions = functions.into_iter().map(|(name, description, flags)| Function {
+            name,
+            description,
+            flags,
+        });
+        Ok(Library { name, source: Bytes::copy_from_slice(source), functions: functions.collect() })
+    }
+
+    async fn libraries(&self) -> Outcome<Arc<[Library]>> {
+        let store = &self.shared.redis.store;
+        store.admit_retrying(&self.context(), &self.namespace).await?;
+        Ok(store.libraries(&self.namespace))
+    }
+
+    async fn list_functions(&self, options: &[Bytes]) -> Outcome {
+        let (mut options, mut pattern, mut has_code) = (options.iter(), None, false);
+        while let Some(option) = options.next() {
+            match &*word(option) {
+                "withcode" if !has_code => has_code = true,
+                "libraryname" if pattern.is_none() => match options.next() {
+                    Some(given) => pattern = Some(Glob::new(&given.to_ascii_lowercase().into())?),
+                    None => return err("library name argument was not given"),
+                },
+                _ => return err(format_args!("Unknown argument {}", quoted(option))),
+            }
+        }
+        let is_wanted = |it: &&Library| {
+            pattern
+                .as_ref()
+                .is_none_or(|glob| glob.matches(it.name.to_ascii_lowercase().as_bytes()))
+        };
+        Ok(Reply::Array(
+            self.libraries()
+                .await?
+                .iter()
+                .filter(is_wanted)
+                .map(|it| describe(it, has_code))
+                .collect(),
+        ))
+    }
+}
