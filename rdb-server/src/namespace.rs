@@ -584,7 +584,10 @@ fn add_switch_hint(mut error: Error) -> Error {
 /// The error for a write whose namespace could not be created automatically. The write is not applied, even if the
 /// outcome of the creation is unknown.
 fn auto_create_error(name: &str, mut error: Error) -> Error {
-    error.message = format!("could not create namespace {name:?} automatically: {}", error.message);
+    let why =
+        if error.reason == Reason::NamespaceNotFound { ", because it was deleted" } else { "" };
+    error.message =
+        format!("could not create namespace {name:?} automatically{why}: {}", error.message);
     write_not_applied(error)
 }
 

@@ -477,8 +477,15 @@ fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error 
 }
 
 fn size_exceeded(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
+    let remedy = match row.evicts() {
+        false => "delete keys",
+        true if used > limit => {
+            "eviction has freed nothing in time, and a volatile policy takes only keys with an expiry. Delete keys"
+        }
+        true => "one write may fill at most 95% of a cache. Make it smaller",
+    };
     let text = format!(
-        "this write would exceed {quota} of namespace {} ({used} of {limit} used): delete keys, or raise the quota with `flaredb ns update`",
+        "this write would exceed {quota} of namespace {} ({used} of {limit} used): {remedy}, or raise the quota with `flaredb ns update`",
         row.name
     );
     exceeded(row, quota, limit, text)
