@@ -66,7 +66,9 @@ async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
         ("table.insert({}, -2^31, 1)", "out of range"),
         ("local function f() return 1 + f() end return f()", "stack overflow"),
         ("return redis.call('eval', 'return 1', 0)", "not allowed from script"),
-        ("return redis.call('select', 1)", "not allowed from script"),
+        ("return redis.call('select', 1)", "it can SELECT only its own"),
+        ("return redis.call('fcall', 'f', 0)", "not allowed from script"),
+        ("return redis.call('multi')", "not allowed from script"),
         ("return string.rep('', 2^31 - 1)", "\"\""),
     ] {
         let reply = connection.call(&["EVAL", script, "0"]).await;

@@ -314,6 +314,7 @@ async fn a_token_hears_only_of_keys_that_it_may_read() {
             ("SELECT 1", "-NOPERM"),
         ])
         .await;
+    listener.expect(&[("FLUSHDB", "-NOPERM")]).await;
     root.expect(&[
         ("SET a0 v", "+OK"),
         ("SELECT 0", "+OK"),
