@@ -9,7 +9,7 @@ use rdb_testkit::wait::ensure;
 async fn info_counts_expiries_lookups_and_calls_in_both_modes() {
     let redis = Redis::start(1, &[]).await;
     redis.allow_atomics().await;
-    for (database, other) in [("0", "1"), ("1", "0")] {
+    for (database, own, other) in [("0", "0", "1"), ("1", "'cart'", "0")] {
         let mut resp = redis.select(0, database).await;
         resp.expect(&[
             ("CONFIG RESETSTAT", "+OK"),
@@ -23,10 +23,7 @@ async fn info_counts_expiries_lookups_and_calls_in_both_modes() {
             ("GET", "-ERR wrong"),
             ("HINCRBY h f 1", "-ERR"),
             ("MGET a b none", "["),
-            (
-                &format!("EVAL redis.call('select',{database})return(redis.call('get','a')) 0"),
-                "\"1\"",
-            ),
+            (&format!("EVAL redis.call('select',{own})return(redis.call('get','a')) 0"), "\"1\""),
             (&format!("EVAL redis.call('select',{other}) 0"), "-ERR a script uses one database"),
         ])
         .await;
@@ -65,6 +62,8 @@ async fn every_replica_counts_expired_keys() {
     let redis = Redis::start(3, &[]).await;
     for database in ["0", "1"] {
         let mut resp = redis.select(0, database).await;
+        resp.expect(&[(&format!("EVAL_RO return(redis.call('select',{database})) 0"), "+OK")])
+            .await;
         resp.expect(&[("SET a 1", "+OK"), ("HSET h f v", ":1")]).await;
         if database == "1" {
             redis.converges("EXISTS a h", ":2").await;

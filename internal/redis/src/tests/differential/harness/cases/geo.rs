@@ -41,6 +41,7 @@ const ORDERED: &[&str] = &[
 
 const UNORDERED: &[&str] = &[
     "{GEORADIUSBYMEMBER|GEORADIUSBYMEMBER_RO} $map $place $length $unit [WITHDIST] [COUNT 9 ANY]",
-    "GEOSEARCH $map [FROMMEMBER a] [FROMLONLAT 1 2] [BYRADIUS 9 m] [BYBOX 1 1 m] WITHHASH ASC",
+    // Its errors repeat the name, which a store forwards in lower case.
+    "geosearch $map [FROMMEMBER a] [FROMLONLAT 1 2] [BYRADIUS 9 m] [BYBOX 1 1 m] WITHHASH ASC",
     "GEOSEARCH $map BYPOLYGON {3|3|3|2|4} {1|12} 36.5 16 36.5 {14|1.5} 44 [WITHDIST]",
 ];
