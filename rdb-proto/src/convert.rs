@@ -7,6 +7,13 @@ use prost::bytes::Bytes;
 use rdb_types::collection::Kind;
 use rdb_types::{Atomics, Mode, Policies, Record, Skipped, StoreId, VersionVector};
 
+impl crate::backup::Record {
+    /// The number of its [`Kind`]. A field with a deadline is a row.
+    pub fn stored_kind(&self) -> u32 {
+        if self.kind == rdb_types::deadlines::BACKUP_KIND { Kind::Row as u32 } else { self.kind }
+    }
+}
+
 /// Decodes a mode. Returns `None` if it is unspecified or unknown.
 pub fn mode(wire: i32) -> Option<Mode> {
     match kv::Mode::try_from(wire) {

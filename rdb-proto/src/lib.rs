@@ -160,6 +160,8 @@ pub const WIRE_MINOR_NOTICES: u32 = 8;
 
 /// The minor wire version that added Redis functions.
 pub const WIRE_MINOR_FUNCTIONS: u32 = 8;
+/// The version that adds deadlines to the fields of a hash.
+pub const WIRE_MINOR_FIELD_EXPIRY: u32 = 8;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

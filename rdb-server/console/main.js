@@ -9,6 +9,7 @@ import { clientsPage } from "./pages/clients.js";
 import { conflictsPage } from "./pages/conflicts.js";
 import { eventsPage } from "./pages/events.js";
 import { keysPage } from "./pages/keys.js";
+import { searchPage } from "./pages/search.js";
 import { membersPage } from "./pages/members.js";
 import { namespacePage } from "./pages/namespace.js";
 import { overviewPage } from "./pages/overview.js";
@@ -36,6 +37,7 @@ function route() {
   if (!/^[a-z][a-z0-9_.-]*$/.test(namespace)) {
     return ["Not found", [h("h1", {}, "Not found"), notice("bad", "This is not a namespace name. Pick one in the ", h("a", { href: "/ui/" }, "overview"), ".")]];
   }
+  if (tab === "search") return [`Search ${namespace}`, searchPage(namespace)];
   if (tab === "keys") return [`Keys of ${namespace}`, keysPage(namespace)];
   if (tab === "conflicts") return [`Conflicts of ${namespace}`, conflictsPage(namespace)];
   return [namespace, namespacePage(namespace)];

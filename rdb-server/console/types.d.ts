@@ -214,7 +214,7 @@ interface Pair {
 }
 
 type CollectionElement = Partial<Record<
-  `${"field" | "value" | "member" | "group" | "consumer"}${"" | "_base64"}` | "kind" | "id" | "score" | "last_id" | "last_delivered_id" | "entries_added" | "deliveries",
+  `${"field" | "value" | "member" | "group" | "consumer"}${"" | "_base64"}` | "kind" | "id" | "score" | "expires_at_ms" | "last_id" | "last_delivered_id" | "entries_added" | "deliveries",
   string
 >> & { fields?: CollectionElement[] };
 
@@ -226,6 +226,12 @@ interface CollectionPage {
   elements: CollectionElement[];
   next_cursor: string | null;
   receipt: { mode: string; staleness_bound_ms: string };
+}
+
+interface SearchPage {
+  matches: { entry: Pair & { expires_at_ms: string }; bytes: string }[];
+  examined: string;
+  next: string | null;
 }
 
 interface FolderListing {

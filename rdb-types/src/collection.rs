@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Integers are big endian, and scores sort as bytes. Hashes, sets and sorted sets have a row for each member, and a
-//! sorted set also an index row. `rdb-redis` defines the other subkeys, and each type's fields.
+//! sorted set also an index row. [`crate::deadlines`] and `rdb-redis` define the other subkeys, and each type's fields.
 //!
 //! # Invariants
 //!
@@ -77,6 +77,11 @@ impl Kind {
         ["string", "hash", "list", "set", "zset", "stream", "row"][self as usize]
     }
 
+    /// The kind of a user's key with this name.
+    pub fn named(name: &[u8]) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|it| *it != Kind::Row && it.as_str().as_bytes() == name)
+    }
+
     /// The tag of the member rows of a hash, a set or a sorted set.
     pub fn member_tag(self) -> Option<u8> {
         match self {
@@ -118,9 +123,11 @@ pub struct Header {
 }
 
 impl Header {
+    pub(crate) const FIELDS_AT: usize = 3 * 8;
+
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(3 * 8 + self.fields.len());
+        let mut out = BytesMut::with_capacity(Header::FIELDS_AT + self.fields.len());
         out.put_u64(self.cleared_at.0);
         out.put_u64(self.expiry_timestamp.0);
         out.put_u64(self.count);
@@ -148,6 +155,21 @@ pub fn member_subkey(tag: u8, member: &[u8]) -> Bytes {
 /// The subkey of a sorted set's index row, given the stored score.
 pub fn index_subkey(score: &[u8], member: &[u8]) -> Bytes {
     [&[SORTED_BY_SCORE], score, member].concat().into()
+}
+
+/// The subkey of the index row that a live member row has, if any.
+pub fn index_of(subkey: &[u8], value: &[u8], deadline_ms: u64) -> Option<Bytes> {
+    match Kind::of_member(subkey)? {
+        Kind::SortedSet => Some(index_subkey(value, &subkey[MEMBER_AT..])),
+        _ => {
+            (deadline_ms != 0).then(|| crate::deadlines::subkey(deadline_ms, &subkey[MEMBER_AT..]))
+        }
+    }
+}
+
+/// Whether a row is derived from a member row. Each replica of an eventual namespace does that itself.
+pub fn is_index(subkey: &[u8]) -> bool {
+    matches!(subkey, [SORTED_BY_SCORE | crate::deadlines::BY_DEADLINE, ..])
 }
 
 /// The stored form of a score that is not NaN. -0 is stored as 0.

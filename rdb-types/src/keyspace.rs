@@ -18,6 +18,7 @@ const EVENTS: &[(char, &str)] = &[
     ('z', "zdiffstore"), ('z', "georadiusstore"), ('z', "geosearchstore"),
     ('t', "xadd"), ('t', "xdel"), ('t', "xtrim"), ('t', "xsetid"), ('t', "xgroup-create"), ('t', "xgroup-createconsumer"),
     ('t', "xgroup-delconsumer"), ('t', "xgroup-destroy"), ('t', "xgroup-setid"),
+    ('h', "hexpire"), ('h', "hpersist"), ('x', "hexpired"),
 ];
 
 /// The letter of each bit of [`Classes`].

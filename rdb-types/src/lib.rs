@@ -6,6 +6,7 @@
 
 pub mod collection;
 pub mod counter;
+pub mod deadlines;
 pub mod digest;
 pub mod element;
 pub mod expiry;

@@ -16,6 +16,7 @@
 //! Integers are big endian. `decode` is the inverse of `encode` and rejects unknown formats.
 
 use crate::collection::{Header, Kind};
+use crate::deadlines::{Deadlines, is_due};
 use crate::{Epoch, Timestamp};
 use bytes::{Buf, BufMut, Bytes};
 
@@ -148,7 +149,20 @@ impl Record {
     /// Whether the record has expired at `now`, the highest applied timestamp. The wall clock is never used, so an
     /// expired record never reappears and all replicas agree.
     pub fn is_expired(&self, now: Timestamp) -> bool {
-        self.expires_at_ms != 0 && self.expires_at_ms <= now.unix_ms()
+        self.is_expired_at(now.unix_ms())
+    }
+
+    /// Like [`Record::is_expired`], at a Unix time. A hash also expires with the last of its fields.
+    pub fn is_expired_at(&self, now_ms: u64) -> bool {
+        let has_no_field = |it: Header| Deadlines::decode(&it.fields).cover(it.count, now_ms);
+        is_due(self.expires_at_ms, now_ms)
+            || (self.deadlines().are_due(now_ms) && self.header().is_some_and(has_no_field))
+    }
+
+    /// The deadlines of a hash's fields. Any other record has none.
+    pub fn deadlines(&self) -> Deadlines {
+        let fields = self.value.get(Header::FIELDS_AT..).filter(|_| self.kind == Kind::Hash);
+        fields.map(Deadlines::decode).unwrap_or_default()
     }
 
     /// Whether the record is in its namespace's digest and counts, given the expiry watermark. An expired collection

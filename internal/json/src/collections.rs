@@ -8,7 +8,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use rdb_proto::collections::element::{Field, Kind, StreamId};
 use rdb_proto::collections::{self, ReadResponse};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// A collection's type, its size and a page of its elements.
@@ -52,6 +52,32 @@ impl From<&ReadResponse> for CollectionPage {
     }
 }
 
+/// A change of one element. Its value is that of a field or an item, a score in decimal, or else empty.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ElementEdit {
+    /// The type that the key must hold.
+    #[serde(rename = "type")]
+    #[schema(pattern = "^(hash|list|set|zset|stream)$")]
+    pub kind: String,
+    /// A field, a member, the index of an item, or the id of a stream entry.
+    #[schema(format = Byte)]
+    pub name_base64: String,
+    /// The value that the element must have. Without it, the element is added, at the end of a list.
+    #[schema(format = Byte)]
+    pub old_base64: Option<String>,
+    /// Without it, the element is removed.
+    #[schema(format = Byte)]
+    pub new_base64: Option<String>,
+}
+
+/// The result of an edit.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Edited {
+    /// False if the key or the element was not as expected.
+    pub applied: bool,
+}
+
 /// Defines an object whose properties are all optional.
 macro_rules! optional {
     ($(#[$outer:meta])* $visibility:vis $object:ident { $($(#[$doc:meta])* $name:ident: $kind:ty,)* }) => {
@@ -77,6 +103,8 @@ optional! {
         value_base64: String,
         member: String,
         member_base64: String,
+        /// Unix time at which a hash's field expires, if it does.
+        expires_at_ms: Digits,
         /// A decimal number, `inf` or `-inf`.
         score: String,
         /// An entry's fields, in order.
@@ -137,6 +165,7 @@ impl From<&collections::Element> for Element {
             Some(Kind::Field(it)) => {
                 (out.field, out.field_base64) = text_or_base64(&it.name);
                 (out.value, out.value_base64) = text_or_base64(&it.value);
+                out.expires_at_ms = (it.expires_at_ms != 0).then(|| it.expires_at_ms.into());
             }
             Some(Kind::Item(it)) => (out.value, out.value_base64) = text_or_base64(it),
             Some(Kind::Member(it)) => (out.member, out.member_base64) = text_or_base64(it),

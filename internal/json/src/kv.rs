@@ -129,6 +129,26 @@ pub struct Listing {
     receipt: Receipt,
 }
 
+/// The matches among a page of keys.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct SearchPage {
+    /// There may be none, even if a later page has some.
+    pub matches: Vec<Match>,
+    /// The number of keys that the page covers.
+    pub examined: Digits,
+    /// The URL of the next page, or null on the last page.
+    #[schema(required = true)]
+    pub next: Option<String>,
+}
+
+/// A key that a search has found.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Match {
+    pub entry: Entry,
+    /// The size of its value. That of a collection is estimated from its first elements.
+    pub bytes: Digits,
+}
+
 /// A page of the keys and folders directly under a prefix.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct FolderListing {

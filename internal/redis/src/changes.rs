@@ -12,6 +12,7 @@ mod merging;
 pub(crate) use intent::Intent;
 pub use intent::{Edit, Needs};
 
+use crate::collection::tag;
 use crate::notices::Notices;
 use crate::storage::Value;
 use bytes::Bytes;
@@ -52,6 +53,26 @@ pub struct Rows {
 }
 
 impl Rows {
+    /// Removes the writes, and returns each with its deadline.
+    pub fn take_writes(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>, u64)> + use<> {
+        let writes = self.writes.split_off(&[tag::UNCOMMITTED_DEADLINE + 1][..]);
+        let deadlines = Rows { writes: std::mem::take(&mut self.writes), ..Rows::default() };
+        writes.into_iter().map(move |(subkey, value)| {
+            let deadline_ms =
+                if deadlines.writes.is_empty() { 0 } else { deadlines.deadline_of(&subkey) };
+            (subkey, value, deadline_ms)
+        })
+    }
+
+    /// The deadline of a row among `writes`, or 0.
+    pub(crate) fn deadline_of(&self, subkey: &[u8]) -> u64 {
+        let written = self
+            .writes
+            .get(&tag::deadline_of(subkey))
+            .and_then(|it| it.as_ref()?.first_chunk().copied());
+        written.map_or(0, u64::from_be_bytes)
+    }
+
     /// Returns whether the row was marked before.
     fn mark_incremented(&mut self, subkey: &Bytes, is_incremented: bool) -> bool {
         match is_incremented {
@@ -106,6 +127,8 @@ pub struct Changes {
     pub needs: Needs,
     /// A key that was read although its expiry time has passed on this store's clock.
     pub overdue: Option<Bytes>,
+    /// The earliest deadline of the fields that were read by name. The commit must come before it.
+    pub valid_before_ms: Option<u64>,
     /// The messages to send once the writes are committed, in order. There may be some even without writes.
     pub published: Vec<Message>,
     /// The keyspace events.
@@ -217,7 +240,9 @@ impl Changes {
 
     /// Adds a keyspace event to the latest transaction, if Redis has one of this name.
     pub(crate) fn notify(&mut self, key: &Bytes, name: &str) {
-        if let Some(event) = Event::new(name, self.notices.events.len()) {
+        if self.notices.is_on
+            && let Some(event) = Event::new(name, self.notices.events.len())
+        {
             self.notices.events.push((key.clone(), event));
             self.written_bytes += EVENT_BYTES;
         }

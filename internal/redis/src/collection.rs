@@ -26,6 +26,13 @@ pub(crate) mod tag {
     pub(crate) const STREAM_CONSUMER: u8 = b'n';
     pub(crate) const STREAM_PENDING: u8 = b'p';
 
+    /// Holds the deadline of a written field until the commit, which stores it in the field's row. It is the lowest tag.
+    pub(crate) const UNCOMMITTED_DEADLINE: u8 = 0;
+
+    pub(crate) fn deadline_of(subkey: &[u8]) -> bytes::Bytes {
+        [&[UNCOMMITTED_DEADLINE], subkey].concat().into()
+    }
+
     /// The subkeys with a tag.
     pub(crate) fn all(tag: u8) -> std::ops::Range<bytes::Bytes> {
         vec![tag].into()..vec![tag + 1].into()
@@ -40,6 +47,7 @@ pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Abo
 pub(crate) struct Collection {
     pub(crate) key: Bytes,
     pub(crate) kind: Kind,
+    /// It includes the fields of a hash that are due.
     pub(crate) count: u64,
     /// The type's own fields. They are empty in a new collection.
     pub(crate) fields: Bytes,
@@ -137,15 +145,30 @@ impl Db<'_> {
     }
 
     pub(crate) fn row(&self, of: &Collection, subkey: &[u8]) -> Result<Option<Bytes>, Abort> {
+        Ok(self.row_with_deadline(of, subkey)?.map(|(value, _)| value))
+    }
+
+    /// A row's value and its deadline, even if that has passed.
+    pub(crate) fn row_with_deadline(
+        &self,
+        of: &Collection,
+        subkey: &[u8],
+    ) -> Result<Option<(Bytes, u64)>, Abort> {
         if let Some(rows) = self.changes.rows.get(&of.key) {
             match rows.writes.get(subkey) {
-                Some(written) => return Ok(written.clone()),
+                Some(written) => {
+                    let deadline_ms =
+                        if of.deadlines().count > 0 { rows.deadline_of(subkey) } else { 0 };
+                    return Ok(written.clone().map(|value| (value, deadline_ms)));
+                }
                 None if rows.is_new => return Ok(None),
                 None => {}
             }
         }
         let stored = self.storage.row(&of.key, subkey)?;
-        Ok(stored.filter(|row| row.timestamp > of.cleared_at).map(|row| row.value))
+        Ok(stored
+            .filter(|row| row.timestamp > of.cleared_at)
+            .map(|row| (row.value, row.expires_at_ms)))
     }
 
     /// The subkeys with a tag, if the store has an index of them and few have been written since.
@@ -164,7 +187,7 @@ impl Db<'_> {
         Some(subkeys)
     }
 
-    /// Reads a range lazily. Deleted rows slow it down until the store has an index, so the range should be tight. A caller
+    /// Reads a range lazily, without the fields that are due. Deleted rows slow it down until the store has an index, so the range should be tight. A caller
     /// that keeps the rows counts them with [`Db::check_size`].
     pub(crate) fn rows(
         &self,
@@ -179,8 +202,12 @@ impl Db<'_> {
         let is_stored = changed.is_none_or(|rows| !rows.is_new);
         let stored = is_stored.then(|| self.storage.rows(&of.key, &subkeys, is_reverse));
         let stored = stored.into_iter().flatten();
+        let time_ms = if of.deadlines().count > 0 { self.storage.time_ms(&of.key) } else { 0 };
         let mut stored = stored
-            .filter(move |row| !row.as_ref().is_ok_and(|(_, row)| row.timestamp <= cleared_at))
+            .filter(move |row| {
+                !row.as_ref()
+                    .is_ok_and(|(_, row)| row.timestamp <= cleared_at || row.is_expired_at(time_ms))
+            })
             .peekable();
         let mut written = changed.map(|rows| rows.writes.range(subkeys)).unwrap_or_default();
         let mut written =

@@ -164,7 +164,10 @@ impl<'a> Db<'a> {
     }
 
     fn note_expiry(&mut self, key: &Bytes, record: &Record) {
-        if (1..=self.now_ms.unsigned_abs()).contains(&record.expires_at_ms) {
+        let (now_ms, fields) = (self.now_ms.unsigned_abs(), record.deadlines());
+        if record.is_expired_at(now_ms)
+            || (fields.are_due(now_ms) && fields.last_ms > self.storage.time_ms(key))
+        {
             self.changes.overdue = Some(key.clone());
         }
     }

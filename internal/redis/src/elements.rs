@@ -7,6 +7,7 @@
 //! state, then its entries, groups, consumers and pending entries.
 
 mod decode;
+mod edit;
 mod load;
 mod page;
 #[cfg(test)]
@@ -14,6 +15,7 @@ mod tests;
 
 pub use crate::commands::streams::id::StreamId;
 pub use decode::Decoder;
+pub use edit::{EDIT, Edit};
 pub use load::{Batch, load};
 pub use page::read_page;
 
@@ -29,6 +31,8 @@ pub enum Element {
         name: Bytes,
         /// Its value.
         value: Bytes,
+        /// 0 for never. A [`Decoder`] sees only values, and leaves this to its caller.
+        expires_at_ms: u64,
     },
     /// An item of a list.
     Item(Bytes),
@@ -113,7 +117,7 @@ impl Element {
                 | Element::Member(name)
                 | Element::Scored { member: name, .. }
                 | Element::Group { name, .. } => name.len(),
-                Element::Field { name, value: other }
+                Element::Field { name, value: other, .. }
                 | Element::Consumer { name, group: other, .. }
                 | Element::Pending { consumer: name, group: other, .. } => name.len() + other.len(),
                 Element::Entry { fields, .. } => {

@@ -15,7 +15,7 @@
 //! | [`db`], [`changes`] | a running transaction, and its reads and writes |
 //! | [`monitoring`] | hits, misses and tracked reads, and the text for `MONITOR` |
 //! | [`notices`] | the keyspace events of each command |
-//! | [`collection`], [`members`] | the headers and rows of collections |
+//! | [`collection`], [`members`], [`fields`] | the headers and rows of collections |
 //! | [`elements`] | the contents of collections, for export, import and viewers |
 //! | [`storage`] | the traits that a store implements |
 //! | [`memory`] | those traits over a map, for tests and for checking libraries |
@@ -28,6 +28,7 @@ pub mod commands;
 pub mod cursors;
 pub mod db;
 pub mod elements;
+mod fields;
 pub mod float;
 pub mod glob;
 mod members;

@@ -56,12 +56,18 @@ impl Memory {
                 self.records.remove(&key);
                 continue;
             };
-            let rows = changes.rows.remove(&key).unwrap_or_default();
+            let mut rows = changes.rows.remove(&key).unwrap_or_default();
             if let Some(header) = Header::decode(bytes.clone()).filter(|_| rows.is_new) {
                 bytes = Header { cleared_at: Timestamp(self.version - 1), ..header }.encode();
             }
-            for (subkey, value) in rows.writes {
-                let row = |value| Record { kind: Kind::Row, timestamp, value, ..Record::default() };
+            for (subkey, value, expires_at_ms) in rows.take_writes() {
+                let row = |value| Record {
+                    kind: Kind::Row,
+                    timestamp,
+                    value,
+                    expires_at_ms,
+                    ..Record::default()
+                };
                 match value {
                     Some(value) => self.rows.insert(row_key(&key, &subkey), row(value)),
                     None => self.rows.remove(&row_key(&key, &subkey)),
@@ -80,7 +86,7 @@ impl Memory {
     }
 
     fn is_live(&self, record: &Record) -> bool {
-        !(1..=self.now_ms.unsigned_abs()).contains(&record.expires_at_ms)
+        !record.is_expired_at(self.now_ms.unsigned_abs())
     }
 }
 
@@ -91,6 +97,10 @@ impl Storage for Memory {
 
     fn require(&self, _: Needs) -> Result<(), Abort> {
         Ok(())
+    }
+
+    fn time_ms(&self, _: &[u8]) -> u64 {
+        self.now_ms.unsigned_abs()
     }
 
     fn default_ttl_ms(&self) -> Option<i64> {

@@ -1,6 +1,7 @@
 //! What a transaction reports to `INFO`, `MONITOR` and `CLIENT TRACKING`.
 
 use crate::changes::Read;
+use crate::collection::Collection;
 use crate::command::{Command, Handler};
 use crate::db::Db;
 use crate::reply::Abort;
@@ -31,7 +32,7 @@ pub struct Activity {
 pub struct Seen {
     /// 0 for a missing key. If the value is not determined by its version, this differs from every version.
     pub version: u64,
-    /// 0 for never.
+    /// The next expiry of the key or one of its fields, or 0.
     pub expires_at_ms: u64,
 }
 
@@ -96,16 +97,28 @@ impl Db<'_> {
         if !self.is_tracked {
             return Ok(());
         }
-        let seen = match self.changes.writes.contains_key(key) {
-            // An uncommitted value may never appear as a change, so it is treated as expired.
-            true => Seen { version: u64::MAX, expires_at_ms: 1 },
-            false => self.storage.get(key)?.map_or_else(Seen::default, |it| Seen {
-                version: it.change_tag(),
-                expires_at_ms: it.expires_at_ms,
-            }),
+        // An uncommitted value may never appear as a change, so it is treated as expired.
+        let is_written = self.changes.writes.contains_key(key);
+        let seen = if is_written {
+            Seen { version: u64::MAX, expires_at_ms: 1 }
+        } else {
+            self.stored_state(key)?
         };
         self.activity.tracked.insert(key.clone(), seen);
         Ok(())
+    }
+
+    fn stored_state(&mut self, key: &Bytes) -> Result<Seen, Abort> {
+        let Some(record) = self.storage.get(key)? else { return Ok(Seen::default()) };
+        let mut seen = Seen { version: record.change_tag(), expires_at_ms: record.expires_at_ms };
+        if record.deadlines().count > 0
+            && let Some(hash) = self.read(key)?
+            && let Some(at_ms) = self.next_deadline(&Collection::of(key, hash)?)?
+            && !(1..at_ms).contains(&seen.expires_at_ms)
+        {
+            seen.expires_at_ms = at_ms;
+        }
+        Ok(seen)
     }
 
     fn count_lookup(&mut self, is_hit: bool) {

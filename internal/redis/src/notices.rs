@@ -71,6 +71,8 @@ impl<'a> Write<'a> {
             "rename" | "renamenx" => {
                 return vec![if is_first_key { "rename_from" } else { "rename_to" }];
             }
+            // These record their own events, and only share the names.
+            "hexpire" | "hpersist" => return Vec::from_iter(is_deleted.then_some("del")),
             // An eventual namespace writes even then.
             "hdel" | "sadd" | "srem" | "zrem" if *reply == Reply::Integer(0) => return Vec::new(),
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {

@@ -67,12 +67,20 @@ pub trait Storage {
     fn require_sketches(&self) -> Result<(), Abort> {
         Ok(())
     }
+    /// Fails unless every store knows the deadlines of fields.
+    fn require_field_expiry(&self) -> Result<(), Abort> {
+        Ok(())
+    }
+    /// The Unix time that decides which of a hash's fields are due.
+    fn time_ms(&self, _key: &[u8]) -> u64 {
+        0
+    }
     /// The first live key that is at least `from`, if the caller may list all keys.
     fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
         let mut keys = self.scan(&[])?.map(|found| found.map(|(key, _)| key));
         keys.find(|key| !key.as_ref().is_ok_and(|key| &key[..] < from)).transpose()
     }
-    /// A row of a collection whose header the caller has read, even if that header hides it.
+    /// A row of a collection whose header the caller has read, even if that header hides it or it is due.
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort>;
     /// Like [`Storage::row`], for a range of subkeys that is not empty. It yields subkeys.
     fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_>;

@@ -20,6 +20,7 @@ static TABLES: &[&[Command]] = &[
     GENERAL,
     bits::COMMANDS,
     hashes::COMMANDS,
+    hashes::expiry::COMMANDS,
     lcs::COMMANDS,
     lists::COMMANDS,
     keys::object::COMMANDS,
@@ -118,10 +119,6 @@ static GENERAL: &[Command] = &[
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("debugging commands", "pfdebug pfselftest"),
-    (
-        "per-field expiry",
-        "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
-    ),
     ("Redis's serialization format", "dump migrate restore restore-asking"),
     ("moving keys between databases", "move swapdb"),
     ("JSON", "json."),

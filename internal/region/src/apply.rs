@@ -1,6 +1,6 @@
 //! Applies Raft log entries to a region: a function from (state, entry) to (rows, response).
 //!
-//! Dispatches each command, expires records, and keeps the digest and counts. The submodules have the rules of the commands.
+//! Dispatches each command, and keeps the digest and counts. The submodules have the rules of the commands.
 //! Rows are collected in a [`WriteBatch`] that the caller writes atomically.
 //!
 //! # Invariants
@@ -13,14 +13,12 @@ use crate::change::{At, Change, Kind as ChangeKind};
 use crate::dropping;
 use crate::eventual::EventualState;
 use crate::eventual::conflicts::ConflictChanges;
-use crate::expiring;
 use crate::layout;
 use crate::meta;
 use crate::owned;
 use crate::request_ids::FreshIds;
 use crate::sharding::stage::Totals;
 use crate::state::{NamespaceState, RegionState};
-use crate::sweep::{self, Sweep};
 use bytes::Bytes;
 use foldhash::HashMap;
 use rdb_proto::convert;
@@ -33,11 +31,6 @@ use rdb_types::collection::Kind as RecordKind;
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// The most records that one tick removes, so that a mass expiry does not make it large.
-pub(crate) const EXPIRED_PER_TICK: usize = 1000;
-/// The most value bytes that one tick removes. The last record may exceed it.
-const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
 
 /// Applies entries in order to a state and a view, and collects their changes in a batch.
 pub struct Applier<'a> {
@@ -375,20 +368,14 @@ impl<'a> Applier<'a> {
         }
         if let Some(old) = &old {
             self.batch.note_replaced(Family::Data, old.size_bytes(&key));
-        }
-        if let Some(old) = old.as_ref().filter(|old| old.expires_at_ms != 0) {
-            self.batch.delete(Family::Expiry, layout::expiring(region, old.expires_at_ms, global));
+            layout::expiry_rows(region, global, old)
+                .for_each(|row| self.batch.delete(Family::Expiry, row));
         }
         match &new {
             Some(new) => {
                 self.batch.put_with(Family::Data, global.as_bytes(), |out| new.encode_into(out));
-                if new.expires_at_ms != 0 {
-                    self.batch.put(
-                        Family::Expiry,
-                        layout::expiring(region, new.expires_at_ms, global),
-                        Bytes::new(),
-                    );
-                }
+                layout::expiry_rows(region, global, new)
+                    .for_each(|row| self.batch.put(Family::Expiry, row, []));
             }
             // Also delete an unswept dead record from an eventual period, which would hide this removal's note.
             None if old.is_some() || self.state.unswept.contains(&namespace) => {
@@ -400,54 +387,6 @@ impl<'a> Applier<'a> {
             true => self.fresh_rows.insert(global.as_bytes().clone(), new),
             false => self.fresh.insert(global.clone(), new),
         };
-    }
-
-    fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
-        let now = timestamp.at_least_after(self.state.last_timestamp);
-        self.state.last_timestamp = now;
-        let region = self.state.home();
-        assert!(self.fresh.is_empty(), "a tick starts its batch");
-        self.sweep_budget = sweep::SLICE;
-        let mut due = Vec::new();
-        let first_owned = |from| self.state.namespaces.range(from..).next().map(|(id, _)| *id);
-        for first in expiring::earliest_per_namespace(self.view, region, first_owned) {
-            let (namespace, at_ms) = first?;
-            if at_ms > now.unix_ms() || !self.state.is_strong(namespace) {
-                continue;
-            }
-            let range = layout::expiring_through(region, namespace, now.unix_ms());
-            let remaining = EXPIRED_PER_TICK - due.len();
-            for item in self.view.scan(Family::Expiry, &range, false).take(remaining) {
-                due.push(item?.0);
-            }
-        }
-        let mut bytes = 0;
-        for stored in due {
-            // Each record is read for the digest while writers wait. The next tick continues from here.
-            if bytes >= EXPIRED_BYTES_PER_TICK {
-                break;
-            }
-            let Some((expires_at_ms, global)) = layout::parse_expiring(&stored) else {
-                return Err(StorageError::corruption(
-                    format!("expiry of region {region}"),
-                    "a key is too short",
-                ));
-            };
-            match self.record(&global)? {
-                Some(record) if record.expires_at_ms == expires_at_ms && record.is_expired(now) => {
-                    if let Some(sweep) = Sweep::of_marker(&global, &record) {
-                        self.continue_sweep(&global, record, sweep)?;
-                        continue;
-                    }
-                    bytes += record.value.len();
-                    self.changed(ChangeKind::Expire, &global, &record);
-                    self.replace_whole(&global, Some(record), None)?;
-                }
-                // The index row has no matching record, so delete only the row.
-                _ => self.batch.delete(Family::Expiry, stored),
-            }
-        }
-        self.tick_deferred(now).map(|()| done())
     }
 
     fn install_namespace(&mut self, install: &raft::InstallNamespace) -> Answer {
@@ -594,6 +533,7 @@ pub mod restore;
 mod clear;
 mod deferred;
 mod jobs;
+mod tick;
 
 mod txn;
 

@@ -93,7 +93,7 @@ impl<'a> Deferred<'a> {
     }
 
     /// The record that a row becomes.
-    pub(crate) fn record(self, value: Bytes) -> Record {
+    pub(crate) fn record(self, value: Bytes, expires_at_ms: u64) -> Record {
         let (timestamp, epoch) = (Timestamp(self.rows.timestamp), Epoch(self.rows.epoch));
         Record {
             kind: Kind::Row,
@@ -101,6 +101,7 @@ impl<'a> Deferred<'a> {
             revision: self.rows.revision,
             epoch,
             value,
+            expires_at_ms,
             ..Record::default()
         }
     }
@@ -121,7 +122,7 @@ impl<'a> Deferred<'a> {
             return Ok(None);
         };
         let row = decode(chunk?.1)?.into_iter().find(|row| row.subkey == subkey);
-        Ok(row.map(|row| row.value.map(|value| self.record(value))))
+        Ok(row.map(|row| row.value.map(|value| self.record(value, row.expires_at_ms))))
     }
 
     /// The stored chunks that may have rows in a range.
@@ -182,8 +183,8 @@ impl<'a> Deferred<'a> {
                     Ordering::Greater => {}
                 }
                 match written.next()? {
-                    Ok(Row { subkey, value: Some(value) }) => {
-                        return Some(Ok((subkey, self.record(value))));
+                    Ok(Row { subkey, value: Some(value), expires_at_ms }) => {
+                        return Some(Ok((subkey, self.record(value, expires_at_ms))));
                     }
                     Ok(_) => {}
                     Err(error) => return Some(Err(error)),

@@ -23,9 +23,10 @@ pub mod ranges;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::raft::{RegionDescriptor, Shard, WriteOp};
 use rdb_storage::{Family, KeyRange};
-use rdb_types::collection::PREFIX;
+use rdb_types::collection::{Kind, PREFIX, parse_row_key, row_key};
+use rdb_types::deadlines;
 use rdb_types::key::PREFIX_BYTES;
-use rdb_types::{Dot, GlobalKey, NamespaceId, RegionId, StoreId};
+use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId};
 use std::collections::BTreeSet;
 
 /// The id that prefixes a region's namespace rows, and that clients see.
@@ -113,6 +114,42 @@ pub fn expiring(region: RegionId, expires_at_ms: u64, global: &GlobalKey) -> Byt
     key.put_u64(expires_at_ms);
     key.put_slice(bytes);
     key.freeze()
+}
+
+/// The index rows of a live record. The fields of a hash share one, which belongs to the header.
+pub fn expiry_rows(
+    region: RegionId,
+    global: &GlobalKey,
+    record: &Record,
+) -> impl Iterator<Item = Bytes> + use<> {
+    let is_field = || record.kind == Kind::Row && parse_row_key(&global.user_key()).is_some();
+    let own = (record.expires_at_ms != 0 && !is_field())
+        .then(|| expiring(region, record.expires_at_ms, global));
+    let first_ms = record.deadlines().first_ms;
+    own.into_iter().chain((first_ms != 0).then(|| expiring_fields(region, first_ms, global)))
+}
+
+/// The index row that has a hash's fields checked at a time. Its key is under the prefix of the rows, so it is no user's.
+pub(crate) fn expiring_fields(region: RegionId, at_ms: u64, hash: &GlobalKey) -> Bytes {
+    let key = row_key(&hash.user_key(), &deadlines::subkey(at_ms, &[]));
+    expiring(region, at_ms, &GlobalKey::new(hash.namespace(), &key))
+}
+
+/// The time and the hash in the global key of [`expiring_fields`]. `None` for that of any other index row.
+pub(crate) fn parse_expiring_fields(global: &GlobalKey) -> Option<(u64, GlobalKey)> {
+    let (hash, subkey) = parse_row_key(&global.user_key())?;
+    Some((deadlines::parse_subkey(&subkey)?.0, GlobalKey::new(global.namespace(), &hash)))
+}
+
+/// The global keys of a range of a collection's subkeys.
+pub(crate) fn subkey_range(owner: &GlobalKey, subkeys: &std::ops::Range<Bytes>) -> KeyRange {
+    let key = |subkey| row_key(&owner.user_key(), subkey);
+    global_range(owner.namespace(), &KeyRange::new(key(&subkeys.start), key(&subkeys.end)))
+}
+
+/// The global key of a row.
+pub(crate) fn row_of(owner: &GlobalKey, subkey: &[u8]) -> GlobalKey {
+    GlobalKey::new(owner.namespace(), &row_key(&owner.user_key(), subkey))
 }
 
 /// The records of a namespace that expire up to and including `through_ms`.

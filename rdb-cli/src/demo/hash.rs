@@ -40,7 +40,7 @@ pub(super) async fn set(
     fields: [(&'static str, &'static str); 2],
 ) -> Result<(), ClientError> {
     let elements = fields.map(|(name, value)| Element {
-        kind: Some(Kind::Field(Field { name: name.into(), value: value.into() })),
+        kind: Some(Kind::Field(Field { name: name.into(), value: value.into(), expires_at_ms: 0 })),
     });
     let request = LoadRequest {
         key: KEY.into(),

@@ -18,7 +18,7 @@ pub(super) fn parse(kind: Kind, element: &RawValue) -> Result<Element, String> {
         _ => Fields::parse(element.get())?,
     };
     let contents = match kind {
-        Kind::Hash => Contents::Field(field(&fields)?),
+        Kind::Hash => Contents::Field(field(only(&fields, "field, value, expires_at_ms")?)?),
         Kind::List => Contents::Item(only(&fields, "value")?.bytes("value")?),
         Kind::Set => Contents::Member(only(&fields, "member")?.bytes("member")?),
         Kind::SortedSet => Contents::Scored(Scored {
@@ -45,8 +45,9 @@ fn only<'f, 'a>(fields: &'f Fields<'a>, names: &str) -> Result<&'f Fields<'a>, S
 }
 
 fn field(fields: &Fields<'_>) -> Result<Field, String> {
-    only(fields, "field, value")?;
-    Ok(Field { name: fields.bytes("field")?, value: fields.bytes("value")? })
+    let expires_at_ms =
+        fields.optional("expires_at_ms", COUNT, |text| text.parse().ok())?.unwrap_or(0);
+    Ok(Field { name: fields.bytes("field")?, value: fields.bytes("value")?, expires_at_ms })
 }
 
 /// Like Redis, rejects a number that is too large for a double.
@@ -68,7 +69,7 @@ fn of_stream(fields: &Fields<'_>) -> Result<Contents, String> {
     Ok(match fields.text("kind")?.as_deref().unwrap_or("entry") {
         "entry" => {
             let pairs = only(fields, "kind, id, fields")?.array("fields")?.into_iter();
-            let pairs = pairs.map(|pair| field(&Fields::parse(pair.get())?));
+            let pairs = pairs.map(|pair| field(only(&Fields::parse(pair.get())?, "field, value")?));
             Contents::Entry(Entry { id: id("id")?, fields: pairs.collect::<Result<_, _>>()? })
         }
         "state" => {
@@ -119,6 +120,7 @@ mod tests {
     fn every_element_reads_back_as_it_was_written() {
         for (kind, text) in [
             (Kind::Hash, r#"{"field":"","value_base64":"/w=="}"#),
+            (Kind::Hash, r#"{"field":"a","value":"1","expires_at_ms":"4000000000000"}"#),
             (Kind::List, r#"{"value":"a\u0000"}"#),
             (Kind::Set, r#"{"member_base64":"/w=="}"#),
             (Kind::SortedSet, r#"{"member":"a","score":"-inf"}"#),

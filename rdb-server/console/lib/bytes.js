@@ -28,6 +28,9 @@ const fromBinary = (binary) => Uint8Array.from(binary, (char) => char.charCodeAt
  */
 export const bytesOf = (text, base64) => (base64 ? fromBinary(atob(base64)) : fromText(text ?? ""));
 
+/** @param {Bytes} bytes */
+export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+
 /** @param {Pair} pair */
 export const keyOf = (pair) => bytesOf(pair.key, pair.key_base64);
 

@@ -1,9 +1,11 @@
-// Shows a hash, list, set, sorted set or stream, a page at a time. It cannot be edited here.
+// Shows a hash, list, set, sorted set or stream, a page at a time.
 
 import { call, keyPath } from "../lib/api.js";
 import { bytesOf, shortLabel } from "../lib/bytes.js";
 import { h, update } from "../lib/dom.js";
 import { count, origin, plural, time } from "../lib/format.js";
+import { may } from "../lib/session.js";
+import { elementEditor } from "./element-editor.js";
 import { badge, button, empty, facts, failure, modeBadge, pager, staleNotice, table } from "./widgets.js";
 
 const PAGE_ELEMENTS = 25;
@@ -41,7 +43,7 @@ function details(element) {
 
 /** @type {Record<string, [string[], (element: CollectionElement) => Child[]]>} the columns and the cells of each type */
 const LAYOUTS = {
-  hash: [["Field", "Value"], (it) => [cell(it, "field"), cell(it, "value")]],
+  hash: [["Field", "Value"], (it) => [cell(it, "field"), [cell(it, "value"), it.expires_at_ms && h("div", { class: "muted" }, `expires ${time(it.expires_at_ms)}`)]]],
   list: [["Value"], (it) => [cell(it, "value")]],
   set: [["Member"], (it) => [cell(it, "member")]],
   zset: [["Member", ">Score"], (it) => [cell(it, "member"), it.score]],
@@ -50,7 +52,7 @@ const LAYOUTS = {
 
 export class CollectionView {
   view = h("div", { class: "stack" });
-  /** @type {string[]} the cursor of each page after the first, up to the shown one */
+  /** @type {{ cursor: string, index: number }[]} the start of each page after the first, up to the shown one */
   #cursors = [];
   #type = "";
   #turn = 0;
@@ -58,8 +60,10 @@ export class CollectionView {
   /**
    * @param {string} namespace
    * @param {Bytes} key
+   * @param {(message: Child) => Promise<unknown>} onchange is called after the user has tried a change
    */
-  constructor(namespace, key) {
+  constructor(namespace, key, onchange) {
+    this.onchange = onchange;
     this.namespace = namespace;
     this.key = key;
   }
@@ -72,25 +76,28 @@ export class CollectionView {
   async load(consistency, type = this.#type) {
     if (type !== this.#type) [this.#type, this.#cursors] = [type, []];
     const [turn, cursors] = [++this.#turn, this.#cursors];
-    /** @param {string[]} to */
+    /** @param {typeof cursors} to */
     const go = (to) => () => {
       this.#cursors = to;
       void this.load(consistency);
     };
-    const path = `${keyPath(this.namespace, this.key, "collections")}?limit=${PAGE_ELEMENTS}&consistency=${consistency}&cursor=${cursors.at(-1) ?? ""}`;
+    const path = `${keyPath(this.namespace, this.key, "collections")}?limit=${PAGE_ELEMENTS}&consistency=${consistency}&cursor=${cursors.at(-1)?.cursor ?? ""}`;
     /** @type {CollectionPage | Node} */
     const page = await call(path).catch((error) => failure(error, button("Retry", go([]))));
     if (turn !== this.#turn) return;
     if (page instanceof Node) return update(this.view, page);
     const [columns, cells] = LAYOUTS[page.type];
-    const rows = page.elements.map((element, index) => ({ key: index, cells: cells(element) }));
+    const [editor, first, mayWrite] = [elementEditor(this, page.type), cursors.at(-1)?.index ?? 0, may("write", this.namespace, this.key)];
+    const mayEdit = mayWrite && (page.receipt.mode === "strong" || !["list", "stream"].includes(page.type));
+    const rows = page.elements.map((element, index) => ({ key: index, cells: [...cells(element), ...(mayEdit ? [editor.actions(element, first + index)] : [])] }));
     const expires = Number(page.expires_at_ms) ? time(page.expires_at_ms) : "never";
     update(this.view,
       staleNotice("This key", Number(page.receipt.staleness_bound_ms)),
       facts([["Type", page.type], ["Elements", count(page.count)], ["Version", page.version], ["Written", origin(page.version)], ["Expires", expires], ["Mode", modeBadge(page.receipt.mode)]]),
-      rows.length ? table("Elements", columns, rows) : empty("There are no more elements."),
+      rows.length ? table("Elements", mayEdit ? [...columns, "Actions"] : columns, rows) : empty("There are no more elements."),
       (cursors.length > 0 || page.next_cursor !== null) &&
-        pager(`Page ${cursors.length + 1}`, cursors.length > 0 && go(cursors.slice(0, -1)), page.next_cursor !== null && go([...cursors, page.next_cursor])),
-      h("p", { class: "muted" }, "To change a collection, use a Redis client."));
+        pager(`Page ${cursors.length + 1}`, cursors.length > 0 && go(cursors.slice(0, -1)), page.next_cursor !== null && go([...cursors, { cursor: page.next_cursor, index: first + rows.length }])),
+      mayWrite && h("div", { class: "row" }, mayEdit && editor.add, editor.remove),
+      !mayEdit && h("p", { class: "muted" }, `Read-only: editing needs ${mayWrite ? "a strong namespace" : `the grant write:${this.namespace}`}.`));
   }
 }

@@ -1,5 +1,6 @@
 // Form controls, and a dialog around them.
 
+import { fromHex, fromText, toHex, toText } from "../lib/bytes.js";
 import { h, show } from "../lib/dom.js";
 import { openDialog } from "./dialog.js";
 import { button, failure, prose } from "./widgets.js";
@@ -22,6 +23,37 @@ export function field(name, control, hint) {
  * @param {string} [selected] by default, the first
  */
 export const choice = (options, selected) => h("select", {}, options.map(([value, name]) => h("option", { value, selected: value === selected }, name)));
+
+/**
+ * The value as text, or null if a text area would alter it. It turns carriage returns into line feeds.
+ * @param {Bytes} value
+ */
+const editableText = (value) => (value.includes(13) || value.includes(0) ? null : toText(value));
+
+/**
+ * Edits bytes as text or as hex.
+ * @param {string} name
+ * @param {Bytes} value
+ * @param {number} rows
+ */
+export function bytesInput(name, value, rows) {
+  const [text, result] = [editableText(value), h("div")];
+  const area = h("textarea", { rows, spellcheck: "false", autocapitalize: "off" }, text ?? toHex(value));
+  const isHex = h("input", { type: "checkbox", checked: text === null });
+  isHex.onchange = () => {
+    try {
+      const converted = isHex.checked ? toHex(fromText(area.value)) : editableText(fromHex(area.value));
+      if (converted === null) throw new Error("Editing these bytes as text would change them.");
+      area.value = converted;
+      show(result);
+    } catch (error) {
+      isHex.checked = true;
+      show(result, failure(error));
+    }
+  };
+  const view = [h("label", { class: "field" }, name, area), h("label", { class: "row" }, isHex, "Edit as hex"), result];
+  return { area, view, read: () => (isHex.checked ? fromHex(area.value) : fromText(area.value)) };
+}
 
 export const NAME_RULE = "Up to 64 lower-case letters, digits, `_`, `.` and `-`, starting with a letter.";
 

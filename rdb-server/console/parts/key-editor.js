@@ -1,4 +1,4 @@
-// The panel that shows, edits, creates and deletes one key. A collection is only shown.
+// The panel that shows, edits, creates and deletes one key. `collection.js` does that for a collection.
 //
 // Invariants:
 // - A change applies only to the version that the user saw. In a strong namespace, it is a compare-and-swap. An
@@ -6,21 +6,15 @@
 // - A failed save keeps the draft.
 
 import { ApiError, call, failedWith, keyPath, readKey, request } from "../lib/api.js";
-import { fromHex, fromText, label, toHex, toText } from "../lib/bytes.js";
+import { fromText, label, toText } from "../lib/bytes.js";
 import { h, show, update } from "../lib/dom.js";
 import { duration, origin } from "../lib/format.js";
 import { may } from "../lib/session.js";
 import { CollectionView } from "./collection.js";
 import { confirm } from "./dialog.js";
-import { parseTtl } from "./form.js";
+import { bytesInput, parseTtl } from "./form.js";
 import { ValueView } from "./value.js";
 import { button, empty, facts, failure, loading, modeBadge, notice, staleNotice } from "./widgets.js";
-
-/**
- * The value as text, or null if a text area would alter it. It turns carriage returns into line feeds.
- * @param {Bytes} value
- */
-const editableText = (value) => (value.includes(13) || value.includes(0) ? null : toText(value));
 
 export class KeyEditor {
   view = h("div", { class: "stack", tabindex: -1 }, empty("Select a key to see its value."));
@@ -74,7 +68,14 @@ export class KeyEditor {
       (error instanceof ApiError && error.problem.metadata?.type) || failure(error, button("Retry", () => this.open(key))));
     if (turn !== this.#turn) return;
     if (typeof stored === "string") {
-      if (!this.#collection) show(parts.facts, (this.#collection = new CollectionView(this.namespace, key)).view);
+      /** @param {Child} message */
+      const onchange = async (message) => {
+        if (parts !== this.#parts) return;
+        show(parts.result, message);
+        this.onwrite(key);
+        await this.refresh(key);
+      };
+      if (!this.#collection) show(parts.facts, (this.#collection = new CollectionView(this.namespace, key, onchange)).view);
       [parts.stale, parts.value.view, parts.actions].forEach((part) => show(part));
       return this.#collection.load(this.consistency, stored);
     }
@@ -114,10 +115,8 @@ export class KeyEditor {
   edit(key, value = new Uint8Array(), version = "0", expiresAt = 0) {
     this.#turn++;
     [this.isEditing, this.#isDirty] = [true, false];
-    const text = editableText(value);
     const name = h("input", { required: true, spellcheck: "false", autocapitalize: "off" });
-    const area = h("textarea", { rows: 10, spellcheck: "false", autocapitalize: "off" }, text ?? toHex(value));
-    const isHex = h("input", { type: "checkbox", checked: text === null });
+    const input = bytesInput("Value", value, 10);
     const ttl = h("input", { placeholder: expiresAt ? "unchanged" : "none" });
     const ttlNote = h("div");
     // Without a quorum, the policy cannot be read.
@@ -129,25 +128,13 @@ export class KeyEditor {
     const save = h("button", { class: "primary" }, "Save");
     const result = h("div");
 
-    isHex.onchange = () => {
-      try {
-        const converted = isHex.checked ? toHex(fromText(area.value)) : editableText(fromHex(area.value));
-        if (converted === null) throw new Error("Editing these bytes as text would change them.");
-        area.value = converted;
-        show(result);
-      } catch (error) {
-        isHex.checked = true;
-        show(result, failure(error));
-      }
-    };
     /** @param {Event} event */
     const onsubmit = async (event) => {
       event.preventDefault();
       save.disabled = true;
       try {
         const ttlMs = parseTtl(ttl.value) ?? (expiresAt && Math.max(Math.round(expiresAt - performance.now()), 1));
-        const body = isHex.checked ? fromHex(area.value) : fromText(area.value);
-        await this.#write(key ?? fromText(name.value), version, "PUT", `?ttl_ms=${encodeURIComponent(ttlMs)}`, body, "Saved.");
+        await this.#write(key ?? fromText(name.value), version, "PUT", `?ttl_ms=${encodeURIComponent(ttlMs)}`, input.read(), "Saved.");
       } catch (error) {
         show(result, failure(error));
         save.disabled = false;
@@ -164,13 +151,12 @@ export class KeyEditor {
     show(this.view, h("h3", { class: "key" }, key ? label(key) : "New key"), key && this.#parts.stale,
       h("form", { class: "stack", onsubmit, oninput: () => (this.#isDirty = true) },
         !key && h("label", { class: "field" }, "Key", name),
-        h("label", { class: "field" }, "Value", area),
-        h("label", { class: "row" }, isHex, "Edit as hex"),
+        input.view,
         h("label", { class: "field" }, "Time to live, such as 90s, 1h or none", ttl),
         ttlNote,
         result,
         h("div", { class: "row" }, save, button("Cancel", cancel))));
-    (key ? area : name).focus();
+    (key ? input.area : name).focus();
   }
 
   /**

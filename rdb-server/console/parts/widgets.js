@@ -126,7 +126,7 @@ export const pager = (position, previous, next) =>
  * @param {Child[]} more
  */
 export function namespaceHeader(namespace, ...more) {
-  const tabs = [["Summary", ""], ["Keys", "/keys"], ["Conflicts", "/conflicts"]].map(([name, tail]) => {
+  const tabs = [["Summary", ""], ["Keys", "/keys"], ["Search", "/search"], ["Conflicts", "/conflicts"]].map(([name, tail]) => {
     const href = `/ui/namespaces/${namespace}${tail}`;
     return h("a", { href, "aria-current": href === location.pathname.replace(/\/$/, "") && "page" }, name);
   });

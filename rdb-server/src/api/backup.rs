@@ -296,7 +296,8 @@ impl Sender {
     }
 
     async fn send_records(&mut self, records: Vec<backup::Record>) -> Result<(), Error> {
-        let rows = records.iter().filter(|record| record.kind == RecordKind::Row as u32).count();
+        let rows =
+            records.iter().filter(|record| record.stored_kind() == RecordKind::Row as u32).count();
         self.totals.rows += rows as u64;
         self.totals.records += (records.len() - rows) as u64;
         self.send(Kind::Records(backup::Records { records })).await
@@ -323,6 +324,7 @@ impl Sender {
                     expires_at_ms: row.expires_at_ms,
                     quarantined: row.quarantined,
                     reason: row.reason,
+                    is_field_expiry: row.is_field_expiry,
                 });
             }
             if !conflicts.is_empty() {

@@ -1,4 +1,4 @@
-//! Admits the loads of collections behind `flaredb import`. The Redis server runs them.
+//! Admits the loads of collections behind `flaredb import`, and the console's edits. The Redis server runs them.
 
 use super::access::Access;
 use super::gate::Gate;
@@ -6,8 +6,10 @@ use super::handles::Handles;
 use super::kv::KeyService;
 use super::{ApiError, ApiResult};
 use crate::namespace::Namespaces;
+use bytes::Bytes;
 use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::LoadRequest;
+use rdb_redis::elements::Edit;
 use rdb_redis_server::{Redis, kind_of};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
@@ -56,6 +58,24 @@ impl LoadService {
         result
     }
 
+    /// Changes one element, and returns whether it was as expected.
+    pub(crate) async fn edit_element(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        key: Bytes,
+        edit: Edit,
+    ) -> ApiResult<bool> {
+        let work = async {
+            let (_, deadline) =
+                self.gate.admit(context, &Operation::Put.on(namespace).prefix(&key))?;
+            self.keys.check_new_record(&key, &[])?;
+            self.namespaces.find(name_of(namespace), deadline).await?;
+            self.redis.edit(context, namespace, key, edit).await
+        };
+        work.await.map_err(|error| failure(error, false))
+    }
+
     async fn load_elements(&self, context: &RequestContext, request: LoadRequest) -> ApiResult<()> {
         let prepare = async {
             let call = Operation::Put.on(&request.namespace).prefix(&request.key);
@@ -76,10 +96,7 @@ impl LoadService {
 
         let has_id = !request.request_id.is_empty();
         let loaded = self.redis.load(context, request).await;
-        loaded.map_err(|error| match error.is_unknown() {
-            true => ApiError::new(error, has_id),
-            false => ApiError::new(error.outcome(Outcome::NotApplied), has_id),
-        })
+        loaded.map_err(|error| failure(error, has_id))
     }
 
     /// Creates the namespace as a first write does. The commit of a job with an id never does.
@@ -103,4 +120,11 @@ impl LoadService {
         }
         Ok(())
     }
+}
+
+fn failure(error: Error, is_idempotent: bool) -> ApiError {
+    ApiError::new(
+        if error.is_unknown() { error } else { error.outcome(Outcome::NotApplied) },
+        is_idempotent,
+    )
 }

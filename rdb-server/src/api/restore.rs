@@ -149,6 +149,12 @@ impl RestoreService {
             if has_collections(step) {
                 require_collections(&tables)?;
             }
+            if has_field_expiry(step) {
+                tables.require_wire_minor(
+                    rdb_proto::WIRE_MINOR_FIELD_EXPIRY,
+                    "restore fields with an expiry",
+                )?;
+            }
             let row = find_row(&tables, explicit_name(name)?.as_str())?;
             let reply = self.restore_anywhere(row, Some(request), deadline).await?;
             Ok(reply.response.unwrap_or_default())
@@ -239,6 +245,21 @@ fn has_collections(step: &Step) -> bool {
             batch.conflicts.iter().any(|it| Element::of_key(&it.key).is_some())
         }
         Step::Begin(_) | Step::Finish(_) => false,
+    }
+}
+
+fn has_field_expiry(step: &Step) -> bool {
+    use rdb_types::collection::{Header, Kind};
+    let has_deadlines = |it: &backup::Record| {
+        it.kind == Kind::Hash as u32
+            && Header::decode(it.value.clone()).is_some_and(|it| !it.fields.is_empty())
+    };
+    match step {
+        Step::Records(batch) => {
+            batch.records.iter().any(|it| it.kind != it.stored_kind() || has_deadlines(it))
+        }
+        Step::Conflicts(batch) => batch.conflicts.iter().any(|it| it.is_field_expiry),
+        _ => false,
     }
 }
 

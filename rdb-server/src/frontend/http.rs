@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`folders`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`], [`tokens`], [`event_log`], [`diagnostics`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`folders`], [`search`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`], [`tokens`], [`event_log`], [`diagnostics`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
@@ -40,6 +40,7 @@ mod problem;
 mod query;
 mod request;
 mod scan;
+mod search;
 mod tokens;
 mod txn;
 mod watch;
@@ -63,7 +64,8 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
         .route("/v1/folders/{ns}", get(folders::list))
-        .route("/v1/collections/{ns}/{*key}", get(collections::read))
+        .route("/v1/collections/{ns}/{*key}", get(collections::read).post(collections::edit))
+        .route("/v1/search/{ns}", get(search::page))
         .route("/v1/watch/{ns}", get(watch::stream))
         .route("/v1/txn/{ns}", axum::routing::post(txn::run))
         .route("/v1/namespaces", get(namespaces::list).post(namespaces::create))

@@ -117,6 +117,11 @@ impl Snapshot {
         self.part(key).1.receipt.epoch
     }
 
+    /// The Unix time that decides whether a key or one of its fields has expired.
+    pub(crate) fn time_ms(&self, key: &[u8]) -> u64 {
+        self.part(key).1.now.unix_ms()
+    }
+
     fn part(&self, key: &[u8]) -> (GlobalKey, &Part) {
         let global = GlobalKey::new(self.namespace, key);
         let after = self.parts.partition_point(|part| part.range.start <= global.as_bytes());
@@ -262,8 +267,9 @@ impl Part {
         Record::decode(stored).map_err(|error| self.peer.corruption().record(kind, &error))
     }
 
+    /// A writer needs the rows of fields that are due.
     fn is_live(&self, record: &Record) -> bool {
-        !record.tombstone && !record.is_expired(self.now)
+        !record.tombstone && (record.kind == Kind::Row || !record.is_expired(self.now))
     }
 
     fn decode_live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {

@@ -49,6 +49,13 @@ pub struct Assignment {
     pub expires_at_ms: u64,
 }
 
+impl Assignment {
+    /// Whether it removes a field that was due. Such a delete keeps the deadline.
+    pub fn is_expiry(&self) -> bool {
+        self.value.is_none() && self.expires_at_ms != 0
+    }
+}
+
 /// The join of the writes to a key or to an element.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MergeState {
@@ -240,12 +247,14 @@ impl MergeState {
     /// The record of an element, in a collection whose elements are visible above a timestamp.
     pub fn element_record(&self, epoch: Epoch, number: Number, visible_above: Timestamp) -> Record {
         if self.is_plain() {
-            return self.record(epoch, Kind::Row, self.assigned.value.clone());
+            let Assignment { value, expires_at_ms, .. } = self.assigned.clone();
+            return Record { expires_at_ms, ..self.record(epoch, Kind::Row, value) };
         }
         let mut visible = self.clone();
         visible.clear(visible_above);
         let record = self.record(epoch, Kind::Row, visible.value(number));
-        Record { merge_state: self.encode(Some(&record.value)), ..record }
+        let expires_at_ms = visible.assigned.value.map_or(0, |_| visible.assigned.expires_at_ms);
+        Record { merge_state: self.encode(Some(&record.value)), expires_at_ms, ..record }
     }
 
     /// Whether the newest write is a put or a delete.

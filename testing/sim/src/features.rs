@@ -52,6 +52,8 @@ pub enum Feature {
     Sketches,
     /// Keyspace notifications and client-side caching.
     Feeds,
+    /// Fields of hashes that expire.
+    Fields,
 
     /// Backups of several regions.
     Backups,
@@ -99,7 +101,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds];
+const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields];
 
 impl Feature {
     /// Every feature.
@@ -123,7 +125,7 @@ impl Feature {
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks => (30, 3, &[]),
-            Caches | Sketches | Feeds => (30, 1, &[]),
+            Caches | Sketches | Feeds | Fields => (30, 1, &[]),
             Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),

@@ -14,6 +14,7 @@
 //! | [`waiters`] | blocked Redis clients |
 //! | [`caches`] | a namespace that evicts |
 //! | [`feeds`] | keyspace notifications and client-side caching |
+//! | [`fields`] | the expiry of a hash's fields in both modes |
 //! | [`sketches`] | HyperLogLog in both modes |
 //! | [`chain`], [`restores`] | backups, restores and exports |
 //! | [`ledger`], [`registers`] | the history of strong clients |
@@ -31,6 +32,7 @@ pub(crate) mod chain;
 pub mod collections;
 pub mod eventual;
 pub(crate) mod feeds;
+pub(crate) mod fields;
 pub(crate) mod keys;
 pub mod ledger;
 pub(crate) mod library;

@@ -164,6 +164,7 @@ struct World {
     counts: Counts,
     pinned: crate::workload::caches::Pinned,
     feeds: crate::workload::feeds::Shared,
+    renewed: crate::workload::fields::Renewed,
     sketches: crate::workload::sketches::History,
     trace: Trace,
     restarts: u64,
@@ -259,6 +260,7 @@ impl World {
             counts,
             pinned: Default::default(),
             feeds: Default::default(),
+            renewed: Default::default(),
             sketches: Default::default(),
             trace,
         }

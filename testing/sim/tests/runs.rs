@@ -79,8 +79,8 @@ fn transactions_and_redis_commands_survive_switches_and_membership_changes() {
 }
 
 #[test]
-fn caches_sketches_and_feeds_survive_switches_and_splits() {
-    check(1, 4, &[Caches, Sketches, Feeds, Switches, Shards]);
+fn caches_sketches_feeds_and_fields_survive_switches_and_splits() {
+    check(1, 4, &[Caches, Sketches, Feeds, Fields, Switches, Shards]);
 }
 
 #[test]

@@ -126,6 +126,7 @@ impl Work {
             may_block: sent.may_block,
             is_monitored: sent.is_monitored,
             is_tracked: sent.is_tracked,
+            database: sent.database,
             writer: sent.writer,
             waiter: sent.waiter,
             is_transaction: !sent.is_single,

@@ -126,6 +126,7 @@ impl LeaderForm {
             may_block: *may_block,
             is_monitored: self.parsed.is_monitored,
             is_tracked: self.parsed.is_tracked,
+            database: self.parsed.database,
             writer: self.parsed.writer,
             is_single: !self.parsed.is_transaction,
             caller: self.caller.to_wire(),

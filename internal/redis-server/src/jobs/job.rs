@@ -21,6 +21,7 @@ use rdb_redis::storage::{Budget, Server};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
 use rdb_types::Reason;
+use rdb_types::counter::parse_integer;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -47,6 +48,8 @@ pub(crate) struct Job {
     pub(crate) is_tracked: bool,
     /// Its connection if that has asked for `NOLOOP`, or 0.
     pub(crate) writer: u64,
+    /// The number that its client has selected. The store that runs it may map the numbers differently.
+    pub(crate) database: Option<i64>,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
     /// The shard that gave the waiter its turn.
@@ -132,7 +135,10 @@ impl Job {
         let channels =
             Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
         let earlier = |id| redis.known_cursor(id, namespace);
-        let is_selected = |database: &[u8]| redis.is_database_of(database, namespace);
+        let is_selected = |given: &[u8]| {
+            given == namespace.as_bytes()
+                || parse_integer(given).is_some_and(|it| Some(it) == self.database)
+        };
         changes.notices.is_on |= self.may_write() && snapshot.notifies();
         changes.notices.writer = self.writer;
         let mut db = Db::new(server, snapshot, budget, changes);

@@ -1,6 +1,6 @@
-//! Loads elements into a collection, as a job whose command is in no table.
+//! Loads and edits the elements of a collection, as jobs whose commands are in no table.
 //!
-//! Invariant: the job's id is a digest of the whole request, so a retry is applied at most once. In an eventual
+//! Invariant: a load's id is a digest of the whole request, so a retry is applied at most once. In an eventual
 //! namespace, that holds on the stores that have received the first attempt.
 
 use super::{Client, Done, Job};
@@ -12,7 +12,7 @@ use rdb_proto::collections::element::{self, Kind as Contents};
 use rdb_proto::collections::{self, LoadRequest};
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::db::Db;
-use rdb_redis::elements::{self, Batch, Element, StreamId};
+use rdb_redis::elements::{self, Batch, EDIT, Edit, Element, StreamId};
 use rdb_redis::reply::{self, Abort, Reply};
 use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
@@ -56,6 +56,29 @@ impl Redis {
                 }
                 _ => Ok(()),
             })
+        })
+    }
+
+    /// Changes one element, and returns whether it was as expected. The request has been admitted.
+    pub fn edit<'a>(
+        self: &'a Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        key: Bytes,
+        edit: Edit,
+    ) -> Pending<'a, bool> {
+        let client = self.client_without_connection(context, ShardRef::whole(namespace));
+        Box::pin(async move {
+            match self
+                .run_job(&client, Job::of(vec![(&EDIT, edit.into_args(key))]))
+                .await?
+                .into_reply()
+            {
+                Reply::Error(text) if text.starts_with("ERR ") => {
+                    Err(Error::invalid("body", &text[4..]))
+                }
+                reply => Ok(reply == true.into()),
+            }
         })
     }
 
@@ -105,7 +128,9 @@ fn from_message(message: collections::Element) -> Option<Element> {
         id.map_or_else(StreamId::default, |id| StreamId { ms: id.ms, sequence: id.sequence })
     };
     Some(match message.kind? {
-        Contents::Field(element::Field { name, value }) => Element::Field { name, value },
+        Contents::Field(element::Field { name, value, expires_at_ms }) => {
+            Element::Field { name, value, expires_at_ms }
+        }
         Contents::Item(item) => Element::Item(item),
         Contents::Member(member) => Element::Member(member),
         Contents::Scored(element::Scored { member, score }) => Element::Scored { member, score },

@@ -30,7 +30,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The commands that are in no table, because clients cannot call them.
-static INTERNAL: [&Command; 3] = [&load::LOAD, &across::READ, &across::WRITE];
+static INTERNAL: [&Command; 4] =
+    [&load::LOAD, &rdb_redis::elements::EDIT, &across::READ, &across::WRITE];
 
 /// The arguments with which a command gives the same reply on a store that has other scripts.
 fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Arguments {
@@ -126,6 +127,7 @@ impl Redis {
             may_block: job.may_block,
             is_monitored: job.is_monitored,
             is_tracked: job.is_tracked,
+            database: job.database,
             writer: job.writer,
             waiter: job.waiter,
             ..raft::Job::default()
@@ -171,6 +173,7 @@ impl Redis {
                 may_block: sent.may_block,
                 is_monitored: sent.is_monitored,
                 is_tracked: sent.is_tracked,
+                database: sent.database,
                 writer: sent.writer,
                 waiter: sent.waiter,
                 request_id: request.request_id,

@@ -17,7 +17,7 @@ use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks::in_place;
 use rdb_types::Expiry;
-use rdb_types::collection::{Kind, SORTED_BY_SCORE};
+use rdb_types::collection::{Kind, is_index};
 use rdb_types::keyspace::key_id;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -159,16 +159,18 @@ fn build_commit(mut changes: Changes, form: Form) -> Write {
         let kind = value.as_ref().map(|value| value.kind);
         let mut rows = changes.rows.remove(key).unwrap_or_default();
         if form == Form::Merging {
-            rows.writes.retain(|subkey, _| subkey.first() != Some(&SORTED_BY_SCORE));
+            rows.writes.retain(|subkey, _| !is_index(subkey));
         }
         collection_write(key, kind, rows)
     });
     let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
-    match writes.is_empty() && listings.is_empty() && notices.is_empty() && form == Form::Strong {
+    let valid_before_ms = changes.valid_before_ms.unwrap_or(0);
+    let collections = CollectionWrites { writes, edits, listings, notices, valid_before_ms };
+    match collections == CollectionWrites::default() && form == Form::Strong {
         true => Write::Txn(txn),
-        false => Write::Collections(txn, CollectionWrites { writes, edits, listings, notices }),
+        false => Write::Collections(txn, collections),
     }
 }
 
@@ -195,8 +197,9 @@ fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
 }
 
 /// `kind` is `None` for a delete. Returns `None` if an ordinary put or delete does all that is needed.
-fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<CollectionWrite> {
-    let Rows { is_new, is_emptied, discarded, writes, .. } = rows;
+fn collection_write(key: &Bytes, kind: Option<Kind>, mut rows: Rows) -> Option<CollectionWrite> {
+    let writes = rows.take_writes();
+    let Rows { is_new, is_emptied, discarded, .. } = rows;
     let discarded =
         discarded.into_iter().map(|Range { start, end }| collection_write::Range { start, end });
     kind.map_or(is_emptied, Kind::is_collection).then(|| CollectionWrite {
@@ -206,8 +209,11 @@ fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<Colle
         is_emptied,
         discarded: discarded.collect(),
         rows: writes
-            .into_iter()
-            .map(|(subkey, value)| collection_write::Row { subkey, value })
+            .map(|(subkey, value, expires_at_ms)| collection_write::Row {
+                subkey,
+                value,
+                expires_at_ms,
+            })
             .collect(),
         ..CollectionWrite::default()
     })

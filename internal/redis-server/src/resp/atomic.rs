@@ -93,6 +93,11 @@ pub(super) async fn submit_all(
 }
 
 async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
+    // A namespace without a number is shown as database 0.
+    let is_numbered =
+        || session.database != 0 || session.shared.redis.is_database_of(b"0", &session.namespace);
+    let has_script = job.commands.iter().any(|(it, _)| it.is_script() || it.is_fcall());
+    job.database = (has_script && is_numbered()).then_some(session.database);
     job.is_monitored = session.shared.redis.monitors.is_active();
     let mut writes = Writes::default();
     if let Some(tracking) = &session.tracking {

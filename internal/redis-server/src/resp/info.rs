@@ -14,7 +14,7 @@ use rdb_runtime::permits::Kind;
 use std::fmt::Display;
 
 /// The Redis release whose commands these are. Clients choose features by it.
-pub(super) const REDIS_VERSION: &str = "7.2.4";
+pub(super) const REDIS_VERSION: &str = "7.4.0";
 
 /// Titles, and the lines under each.
 type Sections = Vec<(&'static str, String)>;

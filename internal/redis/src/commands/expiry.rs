@@ -27,7 +27,7 @@ impl Unit {
         Some(Unit { milliseconds, is_absolute })
     }
 
-    fn of(command: &str) -> Unit {
+    pub(super) fn of(command: &str) -> Unit {
         Unit::named(command).unwrap_or_else(|| unreachable!("{command} has a unit"))
     }
 
@@ -43,6 +43,20 @@ impl Unit {
         }
     }
 
+    /// Parses the deadline of a field, in Unix milliseconds. It is never 0.
+    pub(super) fn deadline(self, amount: &[u8], command: &str, now_ms: u64) -> Outcome<u64> {
+        let ms = integer(amount)?.checked_mul(self.milliseconds).filter(|ms| *ms >= 0);
+        let at_ms =
+            ms.and_then(|ms| ms.checked_add_unsigned(if self.is_absolute { 0 } else { now_ms }));
+        at_ms.map_or_else(|| invalid(command), |at_ms| Ok(at_ms.unsigned_abs().max(1)))
+    }
+
+    /// A deadline, or the time until it, rounded to this unit.
+    pub(super) fn show(self, at_ms: i64, now_ms: i64) -> i64 {
+        let ms = if self.is_absolute { at_ms } else { (at_ms - now_ms).max(0) };
+        ms.saturating_add(self.milliseconds / 2) / self.milliseconds
+    }
+
     /// Parses the expiry of a command that stores a value.
     pub(crate) fn positive(self, amount: &[u8], command: &str, now_ms: i64) -> Outcome<Expiry> {
         match integer(amount)? {
@@ -56,39 +70,55 @@ fn invalid<T>(command: &str) -> Outcome<T> {
     err(format_args!("invalid expire time in '{command}' command"))
 }
 
-pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let mut given = [false; 4];
-    for option in &args[3..] {
-        match ["nx", "xx", "gt", "lt"].iter().position(|name| *name == word(option)) {
-            Some(at) => given[at] = true,
-            None => {
-                return err(format_args!(
-                    "Unsupported option {}",
-                    String::from_utf8_lossy(&option[..option.len().min(128)])
-                ));
+/// Whether `NX`, `XX`, `GT` and `LT` were given.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) struct Condition([bool; 4]);
+
+impl Condition {
+    pub(super) fn parse(options: &[Bytes]) -> Outcome<Condition> {
+        let mut given = [false; 4];
+        for option in options {
+            match ["nx", "xx", "gt", "lt"].iter().position(|name| *name == word(option)) {
+                Some(at) => given[at] = true,
+                None => {
+                    return err(format_args!(
+                        "Unsupported option {}",
+                        String::from_utf8_lossy(&option[..option.len().min(128)])
+                    ));
+                }
             }
         }
+        let [nx, xx, gt, lt] = given;
+        if nx && (xx || gt || lt) {
+            return err("NX and XX, GT or LT options at the same time are not compatible");
+        }
+        if gt && lt {
+            return err("GT and LT options at the same time are not compatible");
+        }
+        Ok(Condition(given))
     }
-    let [nx, xx, gt, lt] = given;
-    if nx && (xx || gt || lt) {
-        return err("NX and XX, GT or LT options at the same time are not compatible");
+
+    /// Whether it prevents this change of a deadline.
+    pub(super) fn skips<T: PartialOrd>(self, before: Option<T>, after: Option<T>) -> bool {
+        let [nx, xx, gt, lt] = self.0;
+        match before {
+            None => xx || gt,
+            Some(_) => nx || (gt && after <= before) || (lt && after >= before),
+        }
     }
-    if gt && lt {
-        return err("GT and LT options at the same time are not compatible");
-    }
+}
+
+pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let condition = Condition::parse(&args[3..])?;
     let name = word(&args[0]);
     let expiry = Unit::of(&name).expiry(integer(&args[2])?, &name, db.now_ms)?;
-    if given.contains(&true) {
+    if condition != Condition::default() {
         db.require(Needs::Atomics)?;
     }
     let Some(old) = db.get_any(&args[1])? else {
         return Ok(false.into());
     };
-    let (before, after) = (db.expires_at(old.expiry), db.expires_at(expiry));
-    let is_skipped = match before {
-        None => xx || gt,
-        Some(_) => nx || (gt && after <= before) || (lt && after >= before),
-    };
+    let is_skipped = condition.skips(db.expires_at(old.expiry), db.expires_at(expiry));
     if !is_skipped {
         db.expire(&args[1], old, expiry)?;
     }
@@ -104,13 +134,9 @@ pub(crate) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let Unit { milliseconds, is_absolute } = Unit::of(&word(&args[0]));
     Ok(Reply::Integer(match db.get_any(&args[1])?.map(|value| db.expires_at(value.expiry)) {
         None => -2,
         Some(None) => -1,
-        Some(Some(at_ms)) => {
-            let ms = if is_absolute { at_ms } else { (at_ms - db.now_ms).max(0) };
-            ms.saturating_add(milliseconds / 2) / milliseconds
-        }
+        Some(Some(at_ms)) => Unit::of(&word(&args[0])).show(at_ms, db.now_ms),
     }))
 }

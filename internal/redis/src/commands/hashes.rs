@@ -1,16 +1,19 @@
 //! Commands on hashes. Each field is a row of [`members`], and holds its value.
 
+pub(crate) mod expiry;
+
 use super::strings::{add_floats, parse_float};
 use crate::args::{integer, negatable, word};
 use crate::changes::{Intent, Needs};
-use crate::collection::{Collection, tag::HASH_FIELD};
+use crate::collection::tag::HASH_FIELD;
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
+use crate::fields::Field;
 use crate::members::{self, Scan};
 use crate::reply::strings::{MANY, Shape};
-use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
+use crate::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
-use rdb_types::collection::{Kind, member_subkey};
+use rdb_types::collection::Kind;
 
 pub(crate) static COMMANDS: &[Command] = &[
     read("hget", 3, ONE, |db, args| Ok(field(db, args)?.into())),
@@ -31,40 +34,36 @@ pub(crate) static COMMANDS: &[Command] = &[
     write("hincrbyfloat", 4, ONE, hincrbyfloat),
 ];
 
-pub(super) fn get(
-    db: &Db,
-    hash: Option<&Collection>,
-    field: &[u8],
-) -> Result<Option<Bytes>, Abort> {
-    hash.map_or(Ok(None), |hash| db.row(hash, &member_subkey(HASH_FIELD, field)))
+/// The field that the arguments name.
+fn entry(db: &mut Db, args: &[Bytes]) -> Outcome<Option<Field>> {
+    let hash = db.open(&args[1], Kind::Hash)?;
+    Ok(db.field(hash.as_ref(), &args[2])?)
 }
 
-/// The value of the field that the arguments name.
 fn field(db: &mut Db, args: &[Bytes]) -> Outcome<Option<Bytes>> {
-    let hash = db.open(&args[1], Kind::Hash)?;
-    Ok(get(db, hash.as_ref(), &args[2])?)
+    Ok(entry(db, args)?.map(|(value, _)| value))
 }
 
 /// Writes fields, and returns the number of new ones.
-fn put(db: &mut Db, key: &Bytes, pairs: &[[Bytes; 2]], intent: Intent) -> Outcome<u64> {
-    let mut hash = db.open_or_create(key, Kind::Hash)?;
-    let before = hash.count;
-    for [field, value] in pairs {
-        db.check_element(field)?;
-        db.check_element(value)?;
-        let subkey = member_subkey(HASH_FIELD, field);
-        hash.count += u64::from(db.row(&hash, &subkey)?.is_none());
-        db.write_row(&hash, subkey, value.clone(), intent)?;
+pub(crate) fn put<'a>(
+    db: &mut Db,
+    key: &Bytes,
+    fields: impl IntoIterator<Item = (&'a Bytes, Field)>,
+    intent: Intent,
+) -> Outcome<u64> {
+    let (mut hash, mut added) = (db.open_or_create(key, Kind::Hash)?, 0);
+    for (name, field) in fields {
+        added += u64::from(!db.write_field(&mut hash, name, Some(field), intent)?);
     }
-    db.save(&hash)?;
-    Ok(hash.count - before)
+    db.save_hash(hash)?;
+    Ok(added)
 }
 
 fn hmget(db: &mut Db, args: &[Bytes]) -> Outcome {
     let hash = db.open(&args[1], Kind::Hash)?;
     let (mut values, mut bytes) = (Vec::new(), 0);
     for field in &args[2..] {
-        let value = Reply::from(get(db, hash.as_ref(), field)?);
+        let value = Reply::from(db.field(hash.as_ref(), field)?.map(|(value, _)| value));
         bytes += value.size();
         db.check_size(bytes)?;
         values.push(value);
@@ -73,7 +72,7 @@ fn hmget(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hlen(db: &mut Db, args: &[Bytes]) -> Outcome {
-    Ok(db.open(&args[1], Kind::Hash)?.map_or(0, |hash| hash.count).into())
+    Ok(db.open(&args[1], Kind::Hash)?.map_or(Ok(0), |hash| db.count_fields(&hash))?.into())
 }
 
 fn bulk_pair((field, value): members::Member) -> (Reply, Reply) {
@@ -110,7 +109,10 @@ fn hrandfield(db: &mut Db, args: &[Bytes]) -> Outcome {
         return err("value is out of range");
     }
     let chosen = match db.open(&args[1], Kind::Hash)? {
-        Some(hash) => members::random(db, &hash, HASH_FIELD, wanted.unsigned_abs(), wanted < 0)?,
+        Some(mut hash) => {
+            hash.count = db.count_fields(&hash)?;
+            members::random(db, &hash, HASH_FIELD, wanted.unsigned_abs(), wanted < 0)?
+        }
         None => Vec::new(),
     };
     let mut chosen = chosen.into_iter();
@@ -135,7 +137,10 @@ fn hscan(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 fn hset(db: &mut Db, args: &[Bytes]) -> Outcome {
     match args[2..].as_chunks() {
-        (pairs, []) => Ok(put(db, &args[1], pairs, Intent::Overwrite)?.into()),
+        (pairs, []) => {
+            let fields = pairs.iter().map(|[name, value]| (name, (value.clone(), 0)));
+            Ok(put(db, &args[1], fields, Intent::Overwrite)?.into())
+        }
         _ => wrong_arity(&word(&args[0])),
     }
 }
@@ -149,17 +154,31 @@ fn hsetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hdel(db: &mut Db, args: &[Bytes]) -> Outcome {
-    Ok(super::sets::remove(db, &args[1], (Kind::Hash, HASH_FIELD), &args[2..])?.into())
+    db.require(Needs::Merging)?;
+    let mut removed = 0_u64;
+    let Some(mut hash) = db.open(&args[1], Kind::Hash)? else {
+        db.remove_absent(&args[1], HASH_FIELD, &args[2..])?;
+        return Ok(removed.into());
+    };
+    let stored = hash.count;
+    for name in &args[2..] {
+        removed += u64::from(db.write_field(&mut hash, name, None, Intent::Overwrite)?);
+    }
+    if hash.count < stored || db.merges() {
+        db.save_hash(hash)?;
+    }
+    Ok(removed.into())
 }
 
 fn hincrby(db: &mut Db, args: &[Bytes]) -> Outcome {
     let by = integer(&args[3])?;
     db.require(Needs::Increments)?;
-    let old = field(db, args)?.map_or(Ok(0), |old| integer(&old));
+    let (old, deadline_ms) =
+        entry(db, args)?.map_or((Ok(0), 0), |(old, at_ms)| (integer(&old), at_ms));
     let Some(sum) = old.or_else(|_| err("hash value is not an integer"))?.checked_add(by) else {
         return err("increment or decrement would overflow");
     };
-    put(db, &args[1], &[[args[2].clone(), sum.to_string().into()]], Intent::Increment)?;
+    put(db, &args[1], [(&args[2], (sum.to_string().into(), deadline_ms))], Intent::Increment)?;
     Ok(Reply::Integer(sum))
 }
 
@@ -169,8 +188,9 @@ fn hincrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
         return err("value is NaN or Infinity");
     }
     db.require(Needs::Increments)?;
-    let old = field(db, args)?.map_or(Ok(0.0), |old| parse_float(&old));
+    let (old, deadline_ms) =
+        entry(db, args)?.map_or((Ok(0.0), 0), |(old, at_ms)| (parse_float(&old), at_ms));
     let sum = add_floats(old.or_else(|_| err("hash value is not a float"))?, by)?;
-    put(db, &args[1], &[[args[2].clone(), sum.clone()]], Intent::Increment)?;
+    put(db, &args[1], [(&args[2], (sum.clone(), deadline_ms))], Intent::Increment)?;
     Ok(Reply::Bulk(sum))
 }

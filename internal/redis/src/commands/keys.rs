@@ -12,7 +12,9 @@ use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
 use crate::storage::Value;
 use bytes::Bytes;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, MEMBER_AT};
+use rdb_types::deadlines::parse_subkey;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub(crate) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
@@ -40,6 +42,9 @@ pub(crate) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
 /// The ranges of subkeys that hold a collection, without its trimmed elements. The last holds each element once.
 fn live_ranges(of: &Collection) -> Result<Vec<Range<Bytes>>, Abort> {
     Ok(match of.kind {
+        Kind::Hash if of.deadlines().count > 0 => {
+            vec![of.deadlines().subkeys_through(u64::MAX), tag::all(tag::HASH_FIELD)]
+        }
         Kind::Hash => vec![tag::all(tag::HASH_FIELD)],
         Kind::Set => vec![tag::all(tag::SET_MEMBER)],
         Kind::SortedSet => [tag::SORTED_BY_SCORE, tag::SORTED_MEMBER].map(tag::all).to_vec(),
@@ -92,7 +97,20 @@ fn store(db: &mut Db, to: &Bytes, value: Value, rows: Vec<(Bytes, Bytes)>) -> Ou
     }
     let Collection { kind, count, fields, expiry, .. } = Collection::of(to, value)?;
     let mut copy = db.create(to, kind)?;
-    (copy.count, copy.fields, copy.expiry) = (count, fields, expiry);
+    copy.expiry = expiry;
+    if kind == Kind::Hash && !fields.is_empty() {
+        let deadlines = BTreeMap::from_iter(
+            rows.iter()
+                .map_while(|(subkey, _)| parse_subkey(subkey))
+                .map(|(at_ms, field)| (field, at_ms)),
+        );
+        for (subkey, value) in rows.into_iter().skip(deadlines.len()) {
+            let field = (value, deadlines.get(&subkey).copied().unwrap_or(0));
+            db.write_field(&mut copy, &subkey[MEMBER_AT..], Some(field), Intent::Overwrite)?;
+        }
+        return Ok(db.save_hash(copy)?);
+    }
+    (copy.count, copy.fields) = (count, fields);
     rows.into_iter().try_for_each(|(subkey, value)| db.put_row(&copy, subkey, value))?;
     Ok(db.save(&copy)?)
 }

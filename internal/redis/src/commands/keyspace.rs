@@ -56,7 +56,7 @@ impl Scan {
 }
 
 fn kind_named(name: &[u8]) -> Outcome<Kind> {
-    let kind = Kind::ALL.into_iter().find(|it| *it != Kind::Row && it.as_str() == word(name));
+    let kind = Kind::named(word(name).as_bytes());
     kind.map_or_else(|| err(format_args!("unknown type name {}", quoted(name))), Ok)
 }
 

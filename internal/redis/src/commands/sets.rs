@@ -24,15 +24,13 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("sdiff", -2, ALL, |db, args| reply(db, args, difference)),
     read("sintercard", -3, NONE, sintercard).with_keys(counted_keys::<1>),
     write("sadd", -3, ONE, |db, args| Ok(add(db, &args[1], &args[2..])?.into())),
-    write("srem", -3, ONE, |db, args| Ok(remove(db, &args[1], SET, &args[2..])?.into())),
+    write("srem", -3, ONE, |db, args| Ok(remove(db, &args[1], &args[2..])?.into())),
     write("smove", 4, TWO, smove),
     write("spop", -2, ONE, spop),
     write("sunionstore", -3, ALL, sunionstore),
     write("sinterstore", -3, ALL, |db, args| store(db, args, intersection)),
     write("sdiffstore", -3, ALL, |db, args| store(db, args, difference)),
 ];
-
-const SET: (Kind, u8) = (Kind::Set, SET_MEMBER);
 
 /// The subkeys of a result, computed as they are read. A union can repeat one.
 type Subkeys<'a> = Box<dyn Iterator<Item = Result<Bytes, Abort>> + 'a>;
@@ -62,20 +60,15 @@ fn add(db: &mut Db, key: &Bytes, names: &[Bytes]) -> Outcome<u64> {
     Ok(added)
 }
 
-/// Removes members of a set or fields of a hash, and returns the number that existed.
-pub(super) fn remove(
-    db: &mut Db,
-    key: &Bytes,
-    (kind, tag): (Kind, u8),
-    names: &[Bytes],
-) -> Outcome<u64> {
+/// Removes members, and returns the number that existed.
+fn remove(db: &mut Db, key: &Bytes, names: &[Bytes]) -> Outcome<u64> {
     db.require(Needs::Merging)?;
-    let Some(mut collection) = db.open(key, kind)? else {
-        db.remove_absent(key, tag, names)?;
+    let Some(mut collection) = db.open(key, Kind::Set)? else {
+        db.remove_absent(key, SET_MEMBER, names)?;
         return Ok(0);
     };
     let mut removed = 0;
-    for subkey in names.iter().map(|name| member_subkey(tag, name)) {
+    for subkey in names.iter().map(|name| member_subkey(SET_MEMBER, name)) {
         let exists = db.row(&collection, &subkey)?.is_some();
         if exists || db.merges() {
             db.delete_row(&collection, subkey)?;
@@ -122,7 +115,7 @@ fn smove(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.open(&args[2], Kind::Set)?;
     let is_member = contains(db, Some(&source), &args[3])?;
     if is_member && args[1] != args[2] {
-        remove(db, &args[1], SET, &args[3..])?;
+        remove(db, &args[1], &args[3..])?;
         add(db, &args[2], &args[3..])?;
     }
     Ok(is_member.into())
@@ -162,7 +155,7 @@ fn spop(db: &mut Db, args: &[Bytes]) -> Outcome {
         // A delete costs one write at any size. The store must then search for the rows, which a queue avoids.
         match count >= set.count && set.count > 1024 {
             true => db.delete(&args[1])?,
-            false => drop(remove(db, &args[1], SET, &chosen)?),
+            false => drop(remove(db, &args[1], &chosen)?),
         }
     }
     Ok(if args.len() == 2 { chosen.pop().into() } else { set_reply(chosen) })

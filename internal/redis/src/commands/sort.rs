@@ -2,7 +2,7 @@
 
 use super::lists::list::List;
 use super::ordered::End;
-use super::{hashes, sorted_sets};
+use super::sorted_sets;
 use crate::args::{integer, word};
 use crate::changes::Needs;
 use crate::collection::{Collection, tag::SET_MEMBER};
@@ -66,7 +66,7 @@ fn look_up(db: &mut Db, pattern: &[u8], element: &Bytes) -> Outcome<Option<Bytes
     Ok(match (db.get_any(&key)?, arrow) {
         (Some(value), None) if value.kind == Kind::String => Some(value.bytes),
         (Some(value), Some(at)) if value.kind == Kind::Hash => {
-            hashes::get(db, Some(&Collection::of(&key, value)?), &end[at + 2..])?
+            db.field(Some(&Collection::of(&key, value)?), &end[at + 2..])?.map(|(value, _)| value)
         }
         _ => None,
     })

@@ -74,7 +74,7 @@ impl Decoder {
         Ok(Some(match self.kind {
             Kind::Hash => {
                 let (name, value) = member_of((subkey, value));
-                Element::Field { name, value }
+                Element::Field { name, value, expires_at_ms: 0 }
             }
             Kind::List => Element::Item(value),
             Kind::Set => Element::Member(member_of((subkey, value)).0),

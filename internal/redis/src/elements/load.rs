@@ -1,7 +1,8 @@
 //! Writes elements to a key.
 
 use super::{Element, StreamId};
-use crate::changes::Needs;
+use crate::changes::{Intent, Needs};
+use crate::commands::hashes;
 use crate::commands::streams::format::encode_entry;
 use crate::commands::streams::group::Group;
 use crate::commands::streams::stream::Stream;
@@ -51,6 +52,16 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
     match kind {
         Kind::Stream => elements.iter().try_for_each(|it| load_into_stream(db, key, it))?,
         _ if elements.is_empty() => {}
+        Kind::Hash => {
+            let fields = elements.iter().filter_map(|it| match it {
+                Element::Field { name, value, expires_at_ms } => {
+                    Some((name, (value.clone(), i64::MAX.unsigned_abs().min(*expires_at_ms))))
+                }
+                _ => None,
+            });
+            hashes::put(db, key, fields, Intent::Overwrite)?;
+            db.changes.notify(key, "hset");
+        }
         _ => load_with_command(db, key, kind, elements)?,
     }
     if let Some(expiry) = expiry
@@ -63,7 +74,6 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
 
 fn load_with_command(db: &mut Db, key: &Bytes, kind: Kind, elements: &[Element]) -> Outcome<()> {
     let name = match kind {
-        Kind::Hash => "hset",
         Kind::List => "rpush",
         Kind::Set => "sadd",
         _ => "zadd",
@@ -71,7 +81,6 @@ fn load_with_command(db: &mut Db, key: &Bytes, kind: Kind, elements: &[Element])
     let mut args = vec![name.into(), key.clone()];
     for element in elements.iter().cloned() {
         match element {
-            Element::Field { name, value } => args.extend([name, value]),
             Element::Item(value) | Element::Member(value) => args.push(value),
             Element::Scored { member, score } => args.extend([float::format(score).into(), member]),
             _ => {}

@@ -156,8 +156,11 @@ impl Applier<'_> {
         let row = Record { kind: Kind::Row, timestamp, revision, epoch, ..Record::default() };
         for write in written.rows {
             let key = GlobalKey::new(global.namespace(), &row_key(&written.key, &write.subkey));
-            let new =
-                write.value.filter(|_| is_header).map(|value| Record { value, ..row.clone() });
+            let new = write.value.filter(|_| is_header).map(|value| Record {
+                value,
+                expires_at_ms: write.expires_at_ms,
+                ..row.clone()
+            });
             let old = self.record(&key)?;
             self.replace(&key, old, new);
         }

@@ -192,7 +192,11 @@ impl Applier<'_> {
                 budget = budget.saturating_sub(1 + row.encoded_len() / BYTES_PER_UNIT);
                 let key = GlobalKey::new(namespace, &row_key(owner, &row.subkey));
                 let old = self.record(&key)?;
-                self.replace(&key, old, row.value.map(|value| deferred.record(value)));
+                self.replace(
+                    &key,
+                    old,
+                    row.value.map(|value| deferred.record(value, row.expires_at_ms)),
+                );
             }
             (keys.start, after.chunks) = (layout::eventual::key_after(&key), after.chunks - 1);
             self.batch.delete(Family::Expiry, &key);

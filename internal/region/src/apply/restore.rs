@@ -25,7 +25,8 @@ use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
-use rdb_types::collection::{Header, Kind};
+use rdb_types::collection::{Header, Kind, parse_row_key, row_key};
+use rdb_types::deadlines::parse_subkey;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 
 /// One entry clears at most this many records, or about this many bytes.
@@ -109,6 +110,18 @@ impl Applier<'_> {
             None if record.kind == Kind::Row && record.is_expired(time) => return Ok(Ok(applied)),
             None if record.kind == Kind::Row && is_row_key => {
                 (record.timestamp, record.expires_at_ms) = (ROW_TIMESTAMP, 0);
+                // The index row of a field with a deadline stands for both rows.
+                if let Some((owner, subkey)) = parse_row_key(&op.key)
+                    && let Some((expires_at_ms, field)) = parse_subkey(&subkey)
+                {
+                    let field = GlobalKey::new(global.namespace(), &row_key(&owner, &field));
+                    let (old, value) = (self.record(&field)?, std::mem::take(&mut record.value));
+                    self.replace(
+                        &field,
+                        old,
+                        Some(Record { value, expires_at_ms, ..record.clone() }),
+                    );
+                }
             }
             Some(header) if !is_row_key => {
                 self.state.revision += 1;

@@ -1,6 +1,7 @@
 //! Tests apply on the memory engine and against a reference model.
 
 use super::*;
+use crate::sweep;
 use proptest::prelude::*;
 use rdb_proto::raft::WriteOp;
 use rdb_proto::raft::write_op::Kind;

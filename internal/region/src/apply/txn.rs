@@ -35,11 +35,12 @@ impl Current<'_> {
     fn evaluate(
         &self,
         request: &TxnRequest,
-        (collections, listings): (&Collections, &[Listing]),
+        (collections, listings, valid_before_ms): (&Collections, &[Listing], u64),
         commit: Commit,
     ) -> Result<(TxnResponse, Writes), Failure> {
         let mut uploaded = collections.values().filter(|it| it.uploaded_chunks > 0);
         if uploaded.any(|it| self.applier.upload_of(self.namespace, it).is_none())
+            || rdb_types::deadlines::is_due(valid_before_ms, self.time.unix_ms())
             || !txn::listings_hold(self, listings)?
         {
             return Ok(Default::default());
@@ -92,7 +93,7 @@ impl Applier<'_> {
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| unknown_to_this_build("transaction"))?;
-        let CollectionWrites { writes: collections, listings, notices, .. } =
+        let CollectionWrites { writes: collections, listings, notices, valid_before_ms, .. } =
             op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
@@ -115,7 +116,7 @@ impl Applier<'_> {
         };
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) =
-            match current.evaluate(&request, (&collections, &listings), commit) {
+            match current.evaluate(&request, (&collections, &listings, valid_before_ms), commit) {
                 Ok(evaluated) => evaluated,
                 Err(Failure::Rejected(error)) => return Ok(Err(error)),
                 Err(Failure::Storage(error)) => return Err(error),

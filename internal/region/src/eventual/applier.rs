@@ -9,6 +9,7 @@
 //! | [`joining`], [`sweeps`] | merge counters and collections, and remove hidden rows |
 //! | [`causality`], [`losers`] | detect conflicts |
 //! | [`anti_entropy`] | merges synced records |
+//! | [`fields`] | the deadlines of a hash's fields |
 //! | [`gc`] | expiry and garbage collection |
 //!
 //! # Invariants
@@ -22,6 +23,7 @@
 mod accepting;
 mod anti_entropy;
 mod causality;
+mod fields;
 mod gc;
 mod joining;
 mod losers;
@@ -548,17 +550,14 @@ impl<'a> EventualApplier<'a> {
             } else if live {
                 state.uncount(key, record);
             }
-            let index = if live && record.expires_at_ms > 0 {
-                Some((rows::expiring(region, record.expires_at_ms, &global), Bytes::new()))
-            } else if live {
-                None
-            } else {
-                gc::dead_row(region, &global, record).map(|row| (row, global.as_bytes().clone()))
+            let mut index = |row: Bytes, value: &[u8]| match is_new {
+                true => self.batch.put(Family::Expiry, row, value),
+                false => self.batch.delete(Family::Expiry, row),
             };
-            match index {
-                Some((row, value)) if is_new => self.batch.put(Family::Expiry, row, value),
-                Some((row, _)) => self.batch.delete(Family::Expiry, row),
-                None => {}
+            if live {
+                rows::expiry_rows(region, &global, record).for_each(|row| index(row, &[]));
+            } else if let Some(row) = gc::dead_row(region, &global, record) {
+                index(row, global.as_bytes());
             }
         }
         if let Some(old) = &old {

@@ -444,7 +444,11 @@ fn restoring_an_element_to_another_type_is_rejected_and_can_be_repeated() {
     let write = CollectionWrite {
         key: "k".into(),
         r#type: collection::Kind::Hash as i32,
-        rows: vec![Row { subkey: member_subkey(HASH_FIELD, b"f"), value: Some("lost".into()) }],
+        rows: vec![Row {
+            subkey: member_subkey(HASH_FIELD, b"f"),
+            value: Some("lost".into()),
+            expires_at_ms: 0,
+        }],
         ..CollectionWrite::default()
     };
     let writes = CollectionWrites { writes: vec![write], ..Default::default() };

@@ -75,6 +75,8 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
         request_id: Bytes::new(),
         epoch: loser.epoch.0,
         from_backup: false,
+        is_field_expiry: loser.expires_at_ms != 0
+            && rdb_types::element::Element::of_key(key).is_some(),
     }
 }
 

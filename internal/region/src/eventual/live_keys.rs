@@ -3,6 +3,7 @@
 use super::EventualState;
 use crate::layout;
 use rdb_storage::{Family, StorageError, View};
+use rdb_types::deadlines::is_due;
 use rdb_types::{NamespaceId, Record, RegionId, Timestamp};
 
 /// The number of keys, without those that have expired by `now`. [`EventualState::keys`] includes an expired collection
@@ -20,10 +21,20 @@ pub fn live_keys(
     let (due, mut expired) = (layout::expiring_through(region, namespace, now.unix_ms()), 0);
     for row in view.scan(Family::Expiry, &due, false) {
         let Some((at_ms, key)) = layout::parse_expiring(&row?.0) else { continue };
+        let hash = layout::parse_expiring_fields(&key).map(|(_, hash)| hash);
+        let key = hash.as_ref().unwrap_or(&key);
         let Some(stored) = view.get(Family::Data, key.as_bytes())? else { continue };
         let record = Record::decode(stored)
             .map_err(|error| StorageError::corruption("data", error.to_string()))?;
-        if record.expires_at_ms == at_ms && record.is_counted(state.expired_through_ms) {
+        let has_expired = match hash {
+            Some(_) => {
+                record.deadlines().first_ms == at_ms
+                    && record.is_expired(now)
+                    && !is_due(record.expires_at_ms, now.unix_ms())
+            }
+            None => record.expires_at_ms == at_ms,
+        };
+        if has_expired && record.is_counted(state.expired_through_ms) {
             expired += record.key_count();
         }
     }

@@ -1,7 +1,7 @@
 //! Splits origin log entries and records into writes that can be restored one by one.
 //!
 //! A write is a put, a delete, an element, or a store's increments, for which its last result stands. A new expiry of a
-//! string is a put of its value. An element has the expiry of its collection. Headers, index rows and markers are left out.
+//! string is a put of its value. An element without a deadline has the expiry of its collection. Headers, index rows and markers are left out.
 
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
@@ -52,7 +52,10 @@ impl Writes {
             };
             let (hidden_through, expires_at_ms) = self.owner(view, &element.owner)?;
             parts.retain(|(write, ..)| write.timestamp > hidden_through);
-            parts.iter_mut().for_each(|part| part.2 = expires_at_ms);
+            return Ok(parts
+                .into_iter()
+                .map(|part| inherit(row(key.clone(), record.epoch, part), expires_at_ms))
+                .collect());
         }
         Ok(parts.into_iter().map(|part| row(key.clone(), record.epoch, part)).collect())
     }
@@ -89,10 +92,12 @@ impl Writes {
         }
         let (_, expires_at_ms) = self.owner(view, &key)?;
         let elements = entry.elements.into_iter().filter(|it| it.merge_state.is_empty());
-        rows.extend(
-            elements
-                .map(|it| row(row_key(&key, &it.subkey), epoch, (write, it.value, expires_at_ms))),
-        );
+        rows.extend(elements.map(|it| {
+            inherit(
+                row(row_key(&key, &it.subkey), epoch, (write, it.value, it.expires_at_ms)),
+                expires_at_ms,
+            )
+        }));
         Ok(rows)
     }
 
@@ -130,7 +135,10 @@ pub(super) fn decode(region: RegionId, stored: Bytes) -> Result<Record, StorageE
 /// The writes in a record's state, oldest first.
 fn parts(record: &Record, state: &MergeState) -> Vec<Part> {
     let MergeState { assigned, increments, newest, .. } = state;
-    let mut parts = vec![(assigned.write, assigned.value.clone(), assigned.expires_at_ms)];
+    let mut parts = Vec::from_iter(
+        (!assigned.is_expiry())
+            .then(|| (assigned.write, assigned.value.clone(), assigned.expires_at_ms)),
+    );
     parts.extend(
         increments.iter().map(|it| (it.write, Some(state.result_of(it)), record.expires_at_ms)),
     );
@@ -141,6 +149,11 @@ fn parts(record: &Record, state: &MergeState) -> Vec<Part> {
     parts.sort_by_key(|(write, ..)| *write);
     parts.dedup_by_key(|(write, ..)| *write);
     parts
+}
+
+/// Gives the write of an element the expiry of its collection, unless it has its own.
+fn inherit(row: ConflictRow, expires_at_ms: u64) -> ConflictRow {
+    if row.deletion || row.is_field_expiry { row } else { ConflictRow { expires_at_ms, ..row } }
 }
 
 fn row(key: Bytes, epoch: Epoch, (write, value, expires_at_ms): Part) -> ConflictRow {

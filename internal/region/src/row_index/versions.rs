@@ -53,9 +53,9 @@ impl Header {
     }
 }
 
-/// The timestamp of a row, if it is live. The outer `None` is for a row whose visibility cannot be known in advance.
+/// The timestamp of a row, if it is live. The outer `None` is for a corrupt row.
 fn live_since(stored: Bytes) -> Option<Option<Timestamp>> {
-    let row = Record::decode(stored).ok().filter(|row| row.tombstone || row.expires_at_ms == 0)?;
+    let row = Record::decode(stored).ok()?;
     Some((!row.tombstone).then_some(row.timestamp))
 }
 

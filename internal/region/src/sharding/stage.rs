@@ -189,9 +189,8 @@ impl Stage {
         self.totals.bytes += record.size_bytes(&key);
         self.totals.collections += u64::from(record.kind.is_collection());
         batch.put(Family::Data, global.as_bytes(), value);
-        if record.expires_at_ms != 0 {
-            batch.put(Family::Expiry, layout::expiring(region, record.expires_at_ms, &global), []);
-        }
+        layout::expiry_rows(region, &global, &record)
+            .for_each(|row| batch.put(Family::Expiry, row, []));
         Ok(())
     }
 
@@ -209,12 +208,8 @@ impl Stage {
         self.totals.bytes -= record.size_bytes(&key);
         self.totals.collections -= u64::from(record.kind.is_collection());
         batch.delete(Family::Data, global.as_bytes());
-        if record.expires_at_ms != 0 {
-            batch.delete(
-                Family::Expiry,
-                layout::expiring(self.child().0, record.expires_at_ms, global),
-            );
-        }
+        layout::expiry_rows(self.child().0, global, &record)
+            .for_each(|row| batch.delete(Family::Expiry, row));
         Ok(())
     }
 }

@@ -113,7 +113,7 @@ impl Checker {
 impl Summary {
     fn add(&mut self, record: &Record, has_kinds: bool) -> Result<(), String> {
         let invalid = |what| Err(format!("its namespace {} has {what}", self.namespace.name));
-        let kind = RecordKind::from_number(record.kind);
+        let kind = RecordKind::from_number(record.stored_kind());
         let Some(kind) = kind.filter(|kind| has_kinds || *kind == RecordKind::String) else {
             return invalid("a record of an unknown kind");
         };

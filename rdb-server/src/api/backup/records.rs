@@ -13,6 +13,7 @@ use rdb_region::sweep::PendingSweeps;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Record;
+use rdb_types::deadlines::{BACKUP_KIND, BY_DEADLINE, parse_subkey};
 use std::collections::VecDeque;
 
 /// Yields pages of records. Every namespace has at least one.
@@ -68,7 +69,7 @@ impl Block {
             value: record.value,
             expires_at_ms,
             version: record.timestamp.0,
-            kind: record.kind as u32,
+            kind: if subkey.starts_with(&[BY_DEADLINE]) { BACKUP_KIND } else { record.kind as u32 },
             subkey,
         };
         self.bytes += size_of_val(&record) + record.encoded_len();
@@ -100,10 +101,15 @@ impl Page for Block {
             if self.is_full() {
                 return Ok(Some(subkey));
             }
+            // A field with a deadline takes the place of its index row.
             if row.timestamp > header.cleared_at
+                && row.expires_at_ms == 0
                 && !self.sweeps.removes(key, &subkey, row.timestamp)
             {
-                self.push(key, record.expires_at_ms, subkey, row);
+                let field = parse_subkey(&subkey)
+                    .map(|(_, field)| snapshot.row(key, &field))
+                    .transpose()?;
+                self.push(key, record.expires_at_ms, subkey, field.flatten().unwrap_or(row));
             }
         }
         Ok(None)

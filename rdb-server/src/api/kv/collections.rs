@@ -34,6 +34,7 @@ use rdb_types::{Reason, Record};
 use tokio::time::Instant;
 
 const DEFAULT_ELEMENTS: usize = 100;
+const SAMPLED_ELEMENTS: usize = 16;
 const MAX_ELEMENTS: u32 = 10_000;
 /// The most elements in one part of an export.
 const PART_ELEMENTS: usize = 1000;
@@ -192,23 +193,32 @@ fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse,
     let Some(record) = snapshot.get(key)? else {
         return Ok(ReadResponse { receipt, ..ReadResponse::default() });
     };
-    let Some(header) = record.header() else {
+    if !record.kind.is_collection() {
         let error =
             Error::invalid("key", "the key holds a string, not a collection: read it with get");
         return Err(error.kind(Kind::WrongType).with("type", record.kind.as_str()));
-    };
+    }
     let limit = if *limit == 0 { DEFAULT_ELEMENTS } else { *limit as usize };
     let (elements, next_cursor) = elements::read(snapshot, key, &record, cursor, limit)?;
     Ok(ReadResponse {
         found: true,
         r#type: record.kind.as_str().to_owned(),
-        count: header.count,
+        count: elements::count(snapshot, key, &record)?,
         version: record.timestamp.0,
         expires_at_ms: expires_at_ms(&record),
         elements,
         next_cursor,
         receipt,
     })
+}
+
+/// The size of a string, or an estimate of a collection's from its first elements.
+pub(super) fn estimate_bytes(snapshot: &Snapshot, key: &Bytes) -> Result<u64, Error> {
+    let record = snapshot.get(key)?.unwrap_or_default();
+    let Some(header) = record.header() else { return Ok(record.value.len() as u64) };
+    let (sample, _) = elements::read(snapshot, key, &record, &Bytes::new(), SAMPLED_ELEMENTS)?;
+    let bytes = sample.iter().map(Message::encoded_len).sum::<usize>() as u64;
+    Ok(bytes.saturating_mul(header.count) / header.count.min(sample.len() as u64).max(1))
 }
 
 fn expires_at_ms(record: &Record) -> i64 {

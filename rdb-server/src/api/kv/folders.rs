@@ -2,6 +2,7 @@
 //!
 //! Invariant: a page costs one seek for each folder, however many keys the folder holds.
 
+use super::collections::estimate_bytes;
 use super::validate::check_len;
 use super::{KeyService, inherit_session};
 use crate::api::walk::PAGE_BYTES;
@@ -41,6 +42,7 @@ pub(crate) struct FolderRequest {
     pub(crate) after: Option<Bytes>,
     /// The most keys and folders together. At least 1.
     pub(crate) limit: usize,
+    pub(crate) with_sizes: bool,
     pub(crate) read: Option<kv::ReadOptions>,
 }
 
@@ -113,6 +115,7 @@ impl KeyService {
                 read,
                 start: start.clone(),
                 end: None,
+                with_sizes: request.with_sizes,
             };
             let read = |shard: NamespaceRow| async move {
                 let folder = &Folder { end: shards::range(&shard).end, ..folder.clone() };
@@ -131,7 +134,14 @@ impl KeyService {
                 part.folders.last().into_iter().chain(part.entries.last().map(|it| &it.key)).max();
             after = last.cloned().or(after);
             page.folders.extend(part.folders);
+            if request.with_sizes && part.sizes.len() != part.entries.len() {
+                return Err(Error::new(
+                    Reason::NotReady,
+                    "a search needs this release on every store",
+                ));
+            }
             page.entries.extend(part.entries);
+            page.sizes.extend(part.sizes);
             (page.receipt, page.resume_after) = (part.receipt, part.resume_after);
             match shards::range(&shard).end.filter(|_| page.resume_after.is_none()) {
                 Some(end) => from = end,
@@ -147,7 +157,7 @@ impl KeyService {
         folder: Folder,
         deadline: Instant,
     ) -> Result<FolderPage, Error> {
-        let Folder { prefix, separators, after, limit, read, start, end } = folder;
+        let Folder { prefix, separators, after, limit, read, start, end, with_sizes } = folder;
         let spec = self.spec_of(&prefix, read.clone())?;
         let within = overlap(&KeyRange { start, end }, &KeyRange::prefix(&prefix));
         let spec = ScanSpec { start: within.start.clone(), end: within.end.clone(), ..spec };
@@ -158,10 +168,20 @@ impl KeyService {
             separators,
             after,
             limit: limit as usize,
+            with_sizes,
             read,
         };
         let (receipt, mut unread) = (Some(snapshot.receipt(&request.prefix)), Some(request));
-        let read = move || unread.take().map(|it| it.read_page(&snapshot, &within)).transpose();
+        let read = move || {
+            let Some(request) = unread.take() else { return Ok(None) };
+            let page = request.read_page(&snapshot, &within)?;
+            let sizes = page
+                .entries
+                .iter()
+                .take_while(|_| with_sizes)
+                .map(|it| estimate_bytes(&snapshot, &it.key));
+            Ok(Some(FolderPage { sizes: sizes.collect::<Result<_, _>>()?, ..page }))
+        };
         let mut pages = self.router.stream(read, spec.reader_timeout)?;
         let page = pages.next().during(Phase::Execution).await;
         let page = page.ok_or_else(|| Error::new(Reason::NotReady, "no response"))??;
@@ -208,7 +228,8 @@ impl FolderRequest {
                 let folder = self.folder_of(&key);
                 // A slice could keep the buffer of the value in memory.
                 let name = Bytes::copy_from_slice(folder.as_ref().unwrap_or(&key));
-                bytes += name.len();
+                // Measuring reads each value again.
+                bytes += name.len() + if self.with_sizes { record.value.len() / 64 } else { 0 };
                 last = Some(name.clone());
                 if folder.is_some() {
                     page.folders.push(name);

@@ -41,7 +41,7 @@ impl RestoreService {
             Some(Step::Records(Records { mut records })) => {
                 left_out = records
                     .extract_if(.., |it| !is_wanted(&it.key))
-                    .filter(|it| it.kind != Kind::Row as u32)
+                    .filter(|it| it.stored_kind() != Kind::Row as u32)
                     .count();
                 let items = records.into_iter().map(|it| (it.key.clone(), it)).collect();
                 self.load_shards(

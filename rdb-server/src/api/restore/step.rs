@@ -133,7 +133,7 @@ impl RestoreStep<'_> {
     async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
         let now_ms = self.service.router.unix_ms();
         let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
-        let is_row = |record: &backup::Record| record.kind == Kind::Row as u32;
+        let is_row = |record: &backup::Record| record.stored_kind() == Kind::Row as u32;
         let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;
         records.retain(|record| record.kind != Kind::String as u32 || !is_expired(record));
         let context = self.service.store.context();
@@ -150,6 +150,7 @@ impl RestoreStep<'_> {
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,
                 epoch,
+                restored_kind: record.stored_kind(),
                 key: if is_row(&record) {
                     row_key(&record.key, &record.subkey)
                 } else {
@@ -157,7 +158,6 @@ impl RestoreStep<'_> {
                 },
                 value: record.value,
                 restore_id: self.id,
-                restored_kind: record.kind,
                 expires_at_ms: record.expires_at_ms,
                 ..WriteOp::default()
             });
@@ -187,6 +187,7 @@ impl RestoreStep<'_> {
                 quarantined: conflict.quarantined,
                 reason: conflict.reason,
                 from_backup: true,
+                is_field_expiry: conflict.is_field_expiry,
                 ..Default::default()
             });
             let command = command::Kind::QuarantineWrites(raft::QuarantineWrites {

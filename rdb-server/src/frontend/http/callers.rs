@@ -97,7 +97,7 @@ fn authenticate(api: &Api, request: &Request, credentials: &Credentials) -> Resu
 fn grpc_method(method: &Method, path: &str) -> &'static str {
     let mut parts = path.split('/').skip(2);
     match (parts.next(), parts.nth(1), method.as_str()) {
-        (Some("kv" | "folders"), None, _) => "Scan",
+        (Some("kv" | "folders" | "search"), None, _) => "Scan",
         (Some("kv"), _, "PUT") => "Put",
         (Some("kv"), _, "DELETE") => "Delete",
         (Some("kv"), ..) => "Get",

@@ -73,6 +73,7 @@ fn parse(call: &mut HttpRequest) -> Result<FolderRequest, Error> {
         namespace: call.namespace.clone(),
         prefix: query.bytes("prefix").unwrap_or_default(),
         separators,
+        with_sizes: false,
         after: query.bytes("after"),
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT) as usize,
         read: Some(kv::ReadOptions { consistency: query.consistency()?, ..Default::default() }),

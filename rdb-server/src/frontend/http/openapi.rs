@@ -29,6 +29,8 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::collections::read,
         super::scan::list,
         super::folders::list,
+        super::search::page,
+        super::collections::edit,
         super::watch::stream,
         super::txn::run,
         super::namespaces::list,

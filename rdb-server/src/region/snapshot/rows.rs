@@ -23,7 +23,7 @@ impl Snapshot {
         })
     }
 
-    /// A live row, even if its header hides it.
+    /// A row, even if its header hides it or it is due.
     pub(crate) fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Error> {
         if let Some(deferred) = self.deferred(owner) {
             self.budget.spend(LOOKUP_BYTES)?;

@@ -74,6 +74,7 @@ async fn dump(redis: &mut Resp, database: u32) -> Vec<String> {
         "GET string",
         "HGETALL hash",
         "HLEN hash",
+        "HPEXPIRETIME hash FIELDS 3 0 2 4",
         "PEXPIRETIME hash",
         "LRANGE list 0 -1",
         "SMEMBERS set",
@@ -98,6 +99,7 @@ async fn every_type_survives_a_backup_and_an_export() {
     assert_eq!(json(&at, &["backup", "create", &backup])["format"], 1);
 
     fill(&mut redis).await;
+    run_all(&mut redis, &["HPEXPIREAT hash 3900000000000 FIELDS 2 0 4"]).await;
     let created = json(&at, &["backup", "create", &backup]);
     assert_eq!(created, json(&at, &["backup", "verify", &backup]));
     assert_eq!(created["format"], 2);
@@ -143,6 +145,41 @@ async fn every_type_survives_a_backup_and_an_export() {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fields_that_have_expired_since_a_backup_are_removed_after_its_restore() {
+    let (cluster, _ports, mut redis) = start(1).await;
+    let (at, backup) = (endpoints(&cluster), cluster.dir().join("backup").display().to_string());
+    json(&at, &["ns", "create", "db1", "--mode", "eventual"]);
+    for database in ["SELECT 0", "SELECT 1"] {
+        run_all(&mut redis, &[database, "HSET h kept v", "HSETEX gone EX 3 FIELDS 1 f v"]).await;
+        assert_eq!(
+            redis
+                .run_with(&format!("HSETEX h EX 3 FIELDS {MANY}"), 0..MANY, |at| format!("{at} v"))
+                .await,
+            ":1"
+        );
+    }
+    json(&at, &["backup", "create", &backup]);
+    redis.until_within("HLEN h", 1..=1).await;
+    for (from, to) in [("default", "db2"), ("db1", "db3")] {
+        json(&at, &["backup", "restore", &backup, "-n", from, "--as", to]);
+        redis
+            .expect(&[
+                (&format!("SELECT {to}"), "+OK"),
+                ("HKEYS h", r#"["kept"]"#),
+                ("KEYS *", r#"["h"]"#),
+            ])
+            .await;
+    }
+    for name in ["db2", "db3"] {
+        let is_small = async || {
+            let found = client(&cluster).describe_namespace(name).await.unwrap();
+            ensure(found.keys == 1 && found.bytes < 100, format!("{found:?}"))
+        };
+        eventually(TIMEOUT, "the rows are removed", is_small).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

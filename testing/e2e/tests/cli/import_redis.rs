@@ -205,14 +205,13 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         "eee: the key has 9001 bytes",
         "later: it expires in more than 100 years",
         "long: it holds 2049 bytes",
-        "kept-hash: the expiry times of its fields",
     ];
     run_all(&mut target, &["RPUSH long old"]).await;
     for flags in [&["--dry-run"][..], &[]] {
         let ran = run(&at, &[&["import", &url], flags].concat());
         assert_eq!(ran.code, 1, "{}", ran.err);
         assert!(
-            ran.out().contains(r#""not_copied":"8","records":"4""#),
+            ran.out().contains(r#""not_copied":"7","records":"4""#),
             "{}{}",
             ran.out(),
             ran.err
@@ -222,7 +221,11 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         }
     }
     target
-        .expect(&[("DBSIZE", ":5"), ("LRANGE long 0 -1", r#"["old"]"#), ("HLEN kept-hash", ":2")])
+        .expect(&[
+            ("DBSIZE", ":5"),
+            ("LRANGE long 0 -1", r#"["old"]"#),
+            ("HPERSIST kept-hash FIELDS 2 a b", "[:-1, :1]"),
+        ])
         .await;
 
     json(&at, &["ns", "create", "cart", "--mode", "eventual", "--ttl", "1h"]);

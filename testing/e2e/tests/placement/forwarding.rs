@@ -127,6 +127,7 @@ async fn check_collections(cluster: &Cluster, store: usize, namespace: &str) {
     for (path, part) in [
         (format!("/v1/kv/{namespace}/b"), "3"),
         (format!("/v1/collections/{namespace}/h"), "hash"),
+        (format!("/v1/search/{namespace}?pattern=b*&largest=1"), "big/"),
         (format!("/v1/folders/{namespace}?separators=/"), "big/"),
     ] {
         let response = http::send(cluster.http_addr(store), "GET", &path, &[], &[]).await.unwrap();

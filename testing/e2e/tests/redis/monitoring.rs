@@ -9,7 +9,7 @@ use rdb_testkit::wait::ensure;
 async fn info_counts_expiries_lookups_and_calls_in_both_modes() {
     let redis = Redis::start(1, &[]).await;
     redis.allow_atomics().await;
-    for (database, own, other) in [("0", "0", "1"), ("1", "'cart'", "0")] {
+    for (database, own, other) in [("0", "0", "1"), ("1", "1", "0")] {
         let mut resp = redis.select(0, database).await;
         resp.expect(&[
             ("CONFIG RESETSTAT", "+OK"),

@@ -6,6 +6,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from redis import Redis
+from redis.cache import CacheConfig
 from redis.client import Pipeline
 from redis.exceptions import LockNotOwnedError, ResponseError, WatchError
 
@@ -142,6 +143,16 @@ class RedisPy(unittest.TestCase):
         self.assertIsNone(self.redis.get("a"))
         self.assertRaisesRegex(ResponseError, "^WRONGMODE", cart.incr, "a")
         self.assertRaisesRegex(ResponseError, "^WRONGMODE", cart.lock("lock").acquire)
+
+    def test_the_client_cache_sees_a_field_expire(self) -> None:
+        cached = self.enter(Redis.from_url(URL, protocol=3, cache_config=CacheConfig()))
+        self.redis.hset("h", mapping={"a": 1, "b": 2})
+        self.assertEqual(cached.hget("h", "a"), b"1")
+        self.assertEqual(cached.get_cache().size, 1)
+        self.assertEqual(self.redis.hpexpire("h", 300, "a"), [1])
+        deadline = time.monotonic() + 30
+        while cached.hget("h", "a") is not None:
+            self.assertLess(time.monotonic(), deadline)
 
     def test_an_unsupported_type(self) -> None:
         self.assertRaisesRegex(ResponseError, "does not support search", self.redis.execute_command, "FT.INFO", "i")

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, peer_request, peer_response};
 use rdb_storage::{Family, Op, View, WriteBatch};
-use rdb_types::collection::{Kind, SORTED_BY_SCORE, parse_row_key};
+use rdb_types::collection::{Kind, PREFIX, SORTED_BY_SCORE, parse_row_key};
 use rdb_types::merge::{MergeState, Number};
 use rdb_types::{GlobalKey, Record};
 
@@ -19,6 +19,9 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
     let mut rewritten = WriteBatch::new();
     for op in batch.ops() {
         match op {
+            Op::Put { family: Family::Expiry, key, value: [] }
+                if bug == Bug::FieldsNeverRemoved
+                    && key.windows(PREFIX.len()).any(|it| it == PREFIX) => {}
             Op::Put { family, key, value } => match forged(bug, family, value) {
                 Some(value) => rewritten.put(family, key, value),
                 None => rewritten.push(op),

@@ -147,6 +147,8 @@ pub enum Bug {
     EvictionSentAsDelete,
     /// An addition to a sketch replicates as a put of its result.
     SketchSentAsPut,
+    /// The expiry index lacks the deadlines of fields, so nothing removes them.
+    FieldsNeverRemoved,
     /// The removal of an element does not replicate.
     ElementRemovalNotSent,
     /// An eventual delete neither hides nor removes the older elements.

@@ -17,6 +17,7 @@ impl Bug {
             FeedResumesFromNow | ReadNotTracked => &[Feeds, Placement],
             _ if self.is_about_collections() => &[Collections],
             EvictionSentAsDelete => &[Caches, Switches],
+            FieldsNeverRemoved => &[Fields],
             SketchSentAsPut => &[Sketches],
             _ if self.is_about_merging() => &[Merging, Switches],
             JournalWatermarkIgnored => &[Registers, Journal, Corruption],

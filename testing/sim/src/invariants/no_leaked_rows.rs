@@ -1,9 +1,10 @@
-//! Once the sweeps have ended, a namespace holds one row for each element, an index row for each member of a sorted set,
-//! and no others.
+//! Once the sweeps have ended, a namespace holds one row for each element, an index row for each member of a sorted set
+//! and each field with a deadline, and no others.
 
 use bytes::Bytes;
 use rdb_types::Record;
-use rdb_types::collection::{Kind, MEMBER_AT, SORTED_BY_SCORE, index_subkey, parse_row_key};
+use rdb_types::collection::{Kind, index_of, is_index, parse_row_key};
+use rdb_types::deadlines::Deadlines;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The invariant's name in reports.
@@ -19,7 +20,7 @@ pub fn is_marker(key: &Bytes, record: &Record) -> bool {
 /// # Errors
 /// A row belongs to no collection, a header has the wrong count, or an index does not match its members.
 pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
-    let mut rows: BTreeMap<Bytes, u64> = BTreeMap::new();
+    let mut rows: BTreeMap<Bytes, (u64, Deadlines)> = BTreeMap::new();
     let (mut indexed, mut scored) = (BTreeSet::new(), BTreeSet::new());
     for (key, row) in records {
         let Some((owner, subkey)) = parse_row_key(key) else { continue };
@@ -27,15 +28,15 @@ pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
         if header.is_none_or(|header| row.timestamp <= header.cleared_at) {
             return Err(format!("a row of an earlier value of {} remains", owner.escape_ascii()));
         }
-        if records.get(&owner).is_some_and(|header| header.kind == Kind::SortedSet) {
-            if subkey.first() == Some(&SORTED_BY_SCORE) {
-                indexed.insert((owner, subkey));
-                continue;
-            }
-            let member = subkey.get(MEMBER_AT..).unwrap_or_default();
-            scored.insert((owner.clone(), index_subkey(&row.value, member)));
+        if is_index(&subkey) {
+            indexed.insert((owner, subkey));
+            continue;
         }
-        *rows.entry(owner).or_default() += 1;
+        scored
+            .extend(index_of(&subkey, &row.value, row.expires_at_ms).map(|it| (owner.clone(), it)));
+        let (count, deadlines) = rows.entry(owner).or_default();
+        *count += 1;
+        deadlines.replace(0, row.expires_at_ms);
     }
     if let Some(row) = indexed.symmetric_difference(&scored).next() {
         let (owner, subkey) = (row.0.escape_ascii(), row.1.escape_ascii());
@@ -43,7 +44,14 @@ pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
         return Err(format!("index row {subkey} of {owner} is {state}"));
     }
     for (key, record) in records {
-        let found = rows.get(key).copied().unwrap_or(0);
+        let (found, deadlines) = rows.get(key).copied().unwrap_or_default();
+        if deadlines != record.deadlines() {
+            return Err(format!(
+                "{} has {deadlines:?}, but its header says {:?}",
+                key.escape_ascii(),
+                record.deadlines()
+            ));
+        }
         if let Some(header) = record.header().filter(|header| header.count != found) {
             let (key, count) = (key.escape_ascii(), header.count);
             return Err(format!("{key} has {found} rows, but its header counts {count}"));
@@ -56,7 +64,9 @@ pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
 mod tests {
     use super::*;
     use rdb_types::Timestamp;
-    use rdb_types::collection::{Header, SORTED_MEMBER, encode_score, member_subkey, row_key};
+    use rdb_types::collection::{
+        Header, SORTED_MEMBER, encode_score, index_subkey, member_subkey, row_key,
+    };
 
     #[test]
     fn detects_an_old_orphaned_or_missing_row() {

@@ -9,6 +9,7 @@ use crate::workload::caches::Caches;
 use crate::workload::collections::{self, Collections, WORK};
 use crate::workload::eventual::{self, Eventual};
 use crate::workload::feeds::Feeds;
+use crate::workload::fields::Fields;
 use crate::workload::keys::{self, KEYED, Keys, WATCHED};
 use crate::workload::library::{self, Library};
 use crate::workload::listings::Listings;
@@ -129,6 +130,10 @@ impl World {
         for client in clients(Feature::Sketches, &chain::PROFILE, 3, 25) {
             let operator = options.has(Feature::Switches).then(|| self.operator.clone());
             tasks.spawn_local(client.run(Sketches { history: self.sketches.clone(), operator }));
+        }
+        for client in clients(Feature::Fields, &chain::PROFILE, 3, 25) {
+            let operator = options.has(Feature::Switches).then(|| self.operator.clone());
+            tasks.spawn_local(client.run(Fields { renewed: self.renewed.clone(), operator }));
         }
         for client in clients(Feature::Feeds, &chain::PROFILE, 2, 20) {
             let (history, operator) = (self.feeds.clone(), self.operator.clone());

@@ -5,7 +5,8 @@ use crate::features::Feature;
 use crate::invariants::kept::Writes;
 use crate::invariants::merging::{Call, Faults};
 use crate::workload::merging::{History, LEASE_PREFIX, MERGED, durability};
-use crate::workload::sketches;
+use crate::workload::{fields, sketches};
+use rdb_redis::reply::Reply;
 use rdb_types::{Durability, NamespaceId, StoreId};
 
 /// The most commands in one job of the final reads.
@@ -43,6 +44,25 @@ impl World {
                 );
             }
             self.counts.exercise(Feature::Sketches);
+        }
+        Some(())
+    }
+
+    /// Like [`World::check_merging`], for fields that expire.
+    pub(super) async fn check_fields(&mut self) -> Option<()> {
+        let clocks_are_right = self.eventual_ledger.with_writes(Writes::clocks_are_right);
+        self.check_rows(fields::FIELDS, clocks_are_right.then_some(fields::VOLATILE_PREFIX))
+            .await?;
+        let renewed =
+            if self.may_lose_eventual_writes() { Vec::new() } else { self.renewed.lock().clone() };
+        for (field, store) in renewed.into_iter().zip(self.ids().into_iter().cycle()) {
+            let found = self.run_job(fields::FIELDS, store, &format!("HGET {field}")).await?;
+            let verdict = (found == [Reply::text(1)]).then_some(());
+            self.findings.check(
+                fields::NAME,
+                verdict.ok_or(format!("{field} is {found:?} at store {store}")),
+            );
+            self.counts.exercise(Feature::Fields);
         }
         Some(())
     }

@@ -15,6 +15,7 @@ use crate::workload::chain::CHAIN;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
 use crate::workload::feeds::{NOTIFYING, TRACKED};
+use crate::workload::fields::FIELDS;
 use crate::workload::keys::{CART, FEED, FLAGS, LEASES, MIXED, QUIET};
 use crate::workload::listings::LISTED;
 use crate::workload::merging::{self, MERGED};
@@ -40,7 +41,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 23] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 24] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -64,6 +65,7 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 23] = [
     (VISITS, Eventual, &[Feature::Sketches]),
     (NOTIFYING, Strong, &[Feature::Feeds]),
     (TRACKED, Eventual, &[Feature::Feeds]),
+    (FIELDS, Eventual, &[Feature::Fields]),
 ];
 
 /// A namespace of a run.
@@ -87,7 +89,7 @@ pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
         };
         let mut config =
             NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
-        if options.has(Feature::Merging) && [MERGED, SWITCHED].contains(&name) {
+        if name == FIELDS || (options.has(Feature::Merging) && [MERGED, SWITCHED].contains(&name)) {
             config.atomics = Atomics::Local;
         }
         Namespace {

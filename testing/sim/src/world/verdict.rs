@@ -50,6 +50,9 @@ impl World {
         if self.convergence.held == 0 {
             self.check_merging().await?;
             self.check_sketches().await?;
+            if self.has(Feature::Fields) && self.skewed.is_empty() {
+                self.check_fields().await?;
+            }
             if self.has(Feature::Feeds) && self.skewed.is_empty() {
                 self.check_feeds().await?;
             }

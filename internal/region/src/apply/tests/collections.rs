@@ -17,7 +17,11 @@ pub(super) fn subkey(number: u32) -> Bytes {
 
 /// A write of the hash `key` that stores the rows in `numbers`.
 pub(super) fn hash(key: &'static str, is_new: bool, numbers: Range<u32>) -> CollectionWrite {
-    let row = |number| collection_write::Row { subkey: subkey(number), value: Some("v".into()) };
+    let row = |number| collection_write::Row {
+        subkey: subkey(number),
+        value: Some("v".into()),
+        expires_at_ms: 0,
+    };
     CollectionWrite {
         key: key.into(),
         r#type: ValueType::Hash.into(),
@@ -197,7 +201,11 @@ fn a_small_trim_and_an_emptied_collection_leave_no_marker() {
     region.write(1, create("h", 1000)).unwrap();
     region.write(2, commit(discarding(0..2, hash("h", false, 0..0)), 998, None)).unwrap();
     assert_eq!(region.rows_and_markers(), (Vec::from_iter(2..1000), 0));
-    let rows = (2..1000).map(|it| collection_write::Row { subkey: subkey(it), value: None });
+    let rows = (2..1000).map(|it| collection_write::Row {
+        subkey: subkey(it),
+        value: None,
+        expires_at_ms: 0,
+    });
     let emptied = CollectionWrite {
         key: "h".into(),
         is_emptied: true,
@@ -278,7 +286,11 @@ fn the_stored_rows_do_not_depend_on_how_entries_are_batched() {
 #[test]
 fn a_full_disk_accepts_only_the_commits_that_shrink_a_collection() {
     let popping = |mut write: CollectionWrite| {
-        write.rows.push(collection_write::Row { subkey: subkey(99), value: None });
+        write.rows.push(collection_write::Row {
+            subkey: subkey(99),
+            value: None,
+            expires_at_ms: 0,
+        });
         write
     };
     let writes = [

@@ -96,7 +96,7 @@ impl EventualApplier<'_> {
         if due.is_empty() {
             return Ok(true);
         }
-        let mut reached = 0;
+        let (mut reached, mut has_fields) = (0, false);
         for (at_ms, global) in due {
             reached = at_ms;
             if let Some(state) = self.states.get(&namespace) {
@@ -104,7 +104,12 @@ impl EventualApplier<'_> {
             }
             let is_due = |record: &Record| record.expires_at_ms == at_ms && !record.tombstone;
             let Some(record) = self.record(&global)?.filter(is_due) else {
-                self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global));
+                match rows::parse_expiring_fields(&global) {
+                    Some(_) => has_fields = true,
+                    None => self
+                        .batch
+                        .delete(Family::Expiry, rows::expiring(self.region, at_ms, &global)),
+                }
                 continue;
             };
             if record.kind == Kind::String {
@@ -114,6 +119,10 @@ impl EventualApplier<'_> {
         }
         if let Some(state) = self.change(namespace) {
             state.expired_through_ms = reached;
+        }
+        // The index has only the first deadline of a hash.
+        if has_fields {
+            self.expired_elsewhere(namespace, limit_ms);
         }
         Ok(is_complete)
     }

@@ -4,17 +4,18 @@
 //!
 //! - A header's count is the number of its visible member rows.
 //! - A header's change tag changes whenever one of its elements does, because jobs compare only the header.
-//! - Each live member row of a sorted set has one index row, with its timestamp. Index rows are never replicated.
+//! - Each live member row of a sorted set, and each field with a deadline, has one index row, with its timestamp. Index rows are never replicated.
 //! - Rows that a merge hides for good are removed, or left to a sweep.
 
 use super::losers::{Hider, is_increment};
 use super::{EventualApplier, Source, corrupt, reason_for};
 use crate::change::{At, Kind as ChangeKind};
-use crate::layout;
+use crate::layout::{self, row_of};
 use bytes::Bytes;
 use rdb_proto::raft::OriginEntry;
 use rdb_storage::{KeyRange, StorageError};
-use rdb_types::collection::{Kind, MEMBER_AT, index_subkey, parse_row_key, row_key};
+use rdb_types::collection::{Kind, index_of, parse_row_key, row_key};
+use rdb_types::deadlines::Deadlines;
 use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
 
@@ -43,7 +44,8 @@ impl Incoming {
         };
         let elements = entry.elements.iter().map(|element| {
             Kind::of_member(&element.subkey)?;
-            let state = state_of(&element.merge_state, element.value.clone(), 0)?;
+            let state =
+                state_of(&element.merge_state, element.value.clone(), element.expires_at_ms)?;
             Some((element.subkey.clone(), state))
         });
         let value = (!entry.deletion).then(|| entry.value.clone());
@@ -66,10 +68,6 @@ pub(super) fn number_in(subkey: &[u8]) -> Number {
         Some(Kind::SortedSet) => Number::Score,
         _ => Number::Text,
     }
-}
-
-pub(super) fn row_of(owner: &GlobalKey, subkey: &[u8]) -> GlobalKey {
-    GlobalKey::new(owner.namespace(), &row_key(&owner.user_key(), subkey))
 }
 
 impl EventualApplier<'_> {
@@ -165,16 +163,24 @@ impl EventualApplier<'_> {
             (None, Source::Sync { .. }) => self.recount(&global, (&new, hider), source)?,
             _ => self.hide_elements(&global, (&old, hider), count, source)?,
         };
+        let visible_above = new.visible_above();
+        let mut deadlines = match &current {
+            _ if count == 0 || new.collection() != Some(Kind::Hash) => Deadlines::default(),
+            Some(current) if old.visible_above() == visible_above => current.deadlines(),
+            _ => self.count_deadlines(&global, visible_above)?,
+        };
         for (subkey, element) in &incoming.elements {
-            let added =
-                self.join_element(&global, hider, (subkey, element), incoming.epoch, source);
-            count = count.saturating_add_signed(added?);
+            let [before, after] =
+                self.join_element(&global, hider, (subkey, element), incoming.epoch, source)?;
+            count = (count + u64::from(after.is_some())).saturating_sub(before.is_some().into());
+            deadlines.replace(before.unwrap_or(0), after.unwrap_or(0));
         }
+        self.tighten(&mut deadlines, &global, visible_above)?;
         self.track_provisional_expiry(&global, &old, &new);
 
         let fields = header.filter(|_| !new.added_kind.merges()).map(|header| header.fields);
         let epoch = current.as_ref().map_or(incoming.epoch, |it| it.epoch.max(incoming.epoch));
-        let mut record = new.key_record(epoch, count, fields.unwrap_or_default());
+        let mut record = new.key_record(epoch, count, fields.unwrap_or_else(|| deadlines.encode()));
         // A third store's entry has already brought this write's state, but not its elements.
         if let Some(current) = current.as_ref().filter(|_| new == old) {
             record.renew_change_tag(current);
@@ -204,7 +210,7 @@ impl EventualApplier<'_> {
         }
     }
 
-    /// Returns the change of the collection's count.
+    /// If the element changes, returns its deadline before and after, or `None` where it is not visible.
     fn join_element(
         &mut self,
         owner: &GlobalKey,
@@ -212,7 +218,7 @@ impl EventualApplier<'_> {
         (subkey, incoming): (&Bytes, &MergeState),
         epoch: Epoch,
         source: &Source<'_>,
-    ) -> Result<i64, StorageError> {
+    ) -> Result<[Option<u64>; 2], StorageError> {
         let (key, global) = (hider.key, row_of(owner, subkey));
         let current = self.record(&global)?;
         let mut old = self.merge_state_of(owner.namespace(), current.as_ref())?;
@@ -222,17 +228,18 @@ impl EventualApplier<'_> {
         let hider = Hider { element: Kind::of_member(subkey).map(|kind| (kind, &new)), ..hider };
         self.list_losers(&global, (&old, incoming), hider, source)?;
         if new == old || new.newest.timestamp <= key.hidden_through() {
-            return Ok(0);
+            return Ok([None; 2]);
         }
         let epoch = current.as_ref().map_or(epoch, |it| it.epoch.max(epoch));
         let row = new.element_record(epoch, number_in(subkey), key.visible_above());
-        let counts =
-            |row: &Record| i64::from(!row.tombstone && row.timestamp > key.visible_above());
-        let added = counts(&row) - current.as_ref().map_or(0, counts);
-        self.replace_member(owner, subkey, current, row).map(|()| added)
+        let deadline = |row: &Record| {
+            (!row.tombstone && row.timestamp > key.visible_above()).then_some(row.expires_at_ms)
+        };
+        let change = [current.as_ref().and_then(deadline), deadline(&row)];
+        self.replace_member(owner, subkey, current, row).map(|()| change)
     }
 
-    /// Replaces a member row, and a sorted set's index row.
+    /// Replaces a member row and its index row.
     fn replace_member(
         &mut self,
         owner: &GlobalKey,
@@ -240,15 +247,18 @@ impl EventualApplier<'_> {
         old: Option<Record>,
         new: Record,
     ) -> Result<(), StorageError> {
-        if Kind::of_member(subkey) == Some(Kind::SortedSet) {
-            let Record { timestamp, epoch, .. } = new;
-            let indexed = Record { kind: Kind::Row, timestamp, epoch, ..Record::default() };
-            for (member, index_row) in [(old.as_ref(), None), (Some(&new), Some(indexed))] {
-                let Some(member) = member.filter(|member| !member.tombstone) else { continue };
-                let index = row_of(owner, &index_subkey(&member.value, &subkey[MEMBER_AT..]));
-                let stored = self.record(&index)?;
-                self.replace(index, stored, index_row);
-            }
+        let Record { timestamp, epoch, .. } = new;
+        let indexed = Record { kind: Kind::Row, timestamp, epoch, ..Record::default() };
+        for (member, index_row) in [(old.as_ref(), None), (Some(&new), Some(indexed))] {
+            let Some(index) = member
+                .filter(|it| !it.tombstone)
+                .and_then(|it| index_of(subkey, &it.value, it.expires_at_ms))
+            else {
+                continue;
+            };
+            let index = row_of(owner, &index);
+            let stored = self.record(&index)?;
+            self.replace(index, stored, index_row);
         }
         self.replace(row_of(owner, subkey), old, Some(new));
         Ok(())
@@ -313,7 +323,9 @@ impl EventualApplier<'_> {
             if !state.is_plain() && row.timestamp > new.hidden_through() {
                 let subkey = key.slice(prefix.len() - 1..);
                 let view = state.element_record(row.epoch, number_in(&subkey), visible_above);
-                if (view.tombstone, &view.value) != (row.tombstone, &row.value) {
+                if (view.tombstone, view.expires_at_ms, &view.value)
+                    != (row.tombstone, row.expires_at_ms, &row.value)
+                {
                     changed.push((subkey, std::mem::replace(&mut row, view.clone()), view));
                 }
             }

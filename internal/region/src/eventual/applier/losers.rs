@@ -48,7 +48,8 @@ impl Hider<'_> {
 
     /// The puts, deletes and totals that are visible in `state` and hidden now, each with the write that hides it.
     fn losers(self, state: &MergeState) -> impl Iterator<Item = (Record, Record)> {
-        let assigned = assignment(&state.assigned).filter(|it| it.timestamp > state.cleared_at);
+        let assigned = assignment(&state.assigned)
+            .filter(|it| it.timestamp > state.cleared_at && !state.assigned.is_expiry());
         let assigned = assigned.and_then(|loser| {
             let winner = self.winner_over(&loser, loser.timestamp).or(self.clearer_of(&loser))?;
             Some((loser, winner))

@@ -154,14 +154,19 @@ impl EventualApplier<'_> {
         through_ms: u64,
         (epoch, timestamp): (Epoch, Timestamp),
     ) -> Result<bool, StorageError> {
+        // A sync may have delivered an element, but not yet the header that extends the deadline.
+        if self.state(global.namespace()).is_some_and(|it| !it.partial.is_empty()) {
+            return Ok(false);
+        }
+        if let Some(due) = layout::parse_expiring_fields(&global) {
+            return self.expire_fields(due, through_ms, (epoch, timestamp));
+        }
         let (namespace, current) = (global.namespace(), self.record(&global)?);
         let mut state = self.merge_state_of(namespace, current.as_ref())?;
         let has_expired = current.as_ref().is_some_and(|record| {
             record.kind.is_collection() && (1..=through_ms).contains(&record.expires_at_ms)
         });
-        // A sync may have delivered an element, but not yet the header that extends the deadline.
-        let is_syncing = self.state(namespace).is_some_and(|it| !it.partial.is_empty());
-        if is_syncing || !(has_expired || is_provisional(&state)) {
+        if !(has_expired || is_provisional(&state)) {
             return Ok(false);
         }
         // Clearing no further than the last element spares a new value from a store whose clock is behind.

@@ -5,9 +5,10 @@
 
 use super::EventualApplier;
 use super::accepting::{KeyWrite, Moment, entry};
-use super::joining::{number_in, row_of};
+use super::joining::number_in;
 use crate::apply::prefix_in_use;
 use crate::eventual::conflicts::restored_by;
+use crate::layout::row_of;
 use crate::txn::{self, Commit, Entries, Failure, Records};
 use crate::{layout, notices};
 use bytes::Bytes;
@@ -20,7 +21,8 @@ use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, OriginEntry, WriteOp};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
-use rdb_types::collection::{Kind, PREFIX, SORTED_BY_SCORE};
+use rdb_types::collection::{Kind, PREFIX, is_index};
+use rdb_types::deadlines::is_due;
 use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -157,9 +159,10 @@ impl EventualApplier<'_> {
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
-        let CollectionWrites { writes: collections, mut edits, listings, notices } =
+        let CollectionWrites { writes: collections, mut edits, listings, notices, valid_before_ms } =
             op.collection_writes().ok_or_else(malformed)?;
-        let (mut response, writes) = match txn::listings_hold(&records, &listings)? {
+        let is_valid = !is_due(valid_before_ms, moment.time.unix_ms());
+        let (mut response, writes) = match is_valid && txn::listings_hold(&records, &listings)? {
             true => txn::evaluate(&records, &request, commit)?,
             false => Default::default(),
         };
@@ -266,11 +269,14 @@ impl EventualApplier<'_> {
             return Err(needs_strong());
         }
         let incremented: BTreeSet<_> = edit.incremented.into_iter().collect();
-        for row in written.rows.into_iter().filter(|it| it.subkey.first() != Some(&SORTED_BY_SCORE))
-        {
+        for row in written.rows.into_iter().filter(|it| !is_index(&it.subkey)) {
             let kind = Kind::of_member(&row.subkey).ok_or_else(needs_strong)?;
-            let mut element =
-                Element { subkey: row.subkey, value: row.value, ..Element::default() };
+            let mut element = Element {
+                subkey: row.subkey,
+                value: row.value,
+                expires_at_ms: row.expires_at_ms,
+                ..Element::default()
+            };
             if element.value.is_some() {
                 state.add(write, kind);
             }
@@ -278,6 +284,10 @@ impl EventualApplier<'_> {
                 let stored = self.record(&row_of(global, &element.subkey))?;
                 let mut sum = self.merge_state_of(global.namespace(), stored.as_ref())?;
                 sum.clear(state.hidden_through());
+                // The job has found the field to be due, and starts from 0.
+                if let Some(due) = stored.filter(|it| it.expires_at_ms != row.expires_at_ms) {
+                    sum.clear(due.timestamp);
+                }
                 sum.increment(write, number_in(&element.subkey), result);
                 element.merge_state = sum.encode(None);
             }
@@ -306,7 +316,10 @@ impl EventualApplier<'_> {
         }
         match current {
             None => state.clear(collected),
-            Some(record) if record.is_expired(moment.time) => state.clear_expired(moment.timestamp),
+            // Fields that are due are removed one by one, even if the hash has no others.
+            Some(record) if is_due(record.expires_at_ms, moment.time.unix_ms()) => {
+                state.clear_expired(moment.timestamp)
+            }
             Some(_) if state.collection().is_some() => state.clear(state.visible_above()),
             Some(_) => {}
         }

@@ -154,7 +154,11 @@ fn scanned(kind: Kind, items: Reply) -> Result<Vec<Contents>, Failure> {
         return items.array()?.into_iter().map(|it| it.bytes().map(Contents::Member)).collect();
     }
     let decode = |(name, value): (Reply, Reply)| match kind {
-        Kind::Hash => Ok(Contents::Field(Field { name: name.bytes()?, value: value.bytes()? })),
+        Kind::Hash => Ok(Contents::Field(Field {
+            name: name.bytes()?,
+            value: value.bytes()?,
+            expires_at_ms: 0,
+        })),
         _ => {
             let score = value.text()?.parse().map_err(|_| unexpected())?;
             Ok(Contents::Scored(Scored { member: name.bytes()?, score }))

@@ -41,8 +41,6 @@ pub(super) enum Event {
     Part(Record),
     /// A key that is not copied, with the reason. Without one, it has expired or was deleted.
     Omitted(Bytes, Option<String>),
-    /// A key that is copied with this loss.
-    Altered(Bytes, String),
     /// The last event of a complete scan.
     Done,
     Failed(String),
@@ -213,12 +211,12 @@ impl Scan {
         };
         let capacity = request_capacity(&key, self.target.limits.max_request_bytes);
         let (mut elements, mut bytes, mut spool) = (Vec::new(), 0, Spool::new());
-        let (mut first, mut loss) = (Some(first), None);
+        let mut first = Some(first);
         let (mut page_count, mut digest) = (0, Digest::default());
-        while let Some(page) = pages.next(&mut self.connection, first.take())? {
+        while let Some(mut page) = pages.next(&mut self.connection, first.take())? {
             page_count += 1;
-            if kind == Kind::Hash && self.has_field_expiry && loss.is_none() && !page.is_empty() {
-                loss = self.field_expiry(&key, &page)?;
+            if kind == Kind::Hash && self.has_field_expiry && !page.is_empty() {
+                page = self.with_deadlines(&key, page)?;
             }
             for element in page {
                 self.check(&key, &element)?;
@@ -261,7 +259,6 @@ impl Scan {
             self.send(Event::Part(last))?;
             source?;
         }
-        loss.map_or(Ok(()), |loss| self.send(Event::Altered(key, loss.to_owned())))?;
         Ok(None)
     }
 
@@ -276,21 +273,25 @@ impl Scan {
         checked.map_err(|why| Failure::Key(format!("an element is too large: {why}")))
     }
 
-    /// Describes the loss if one of these fields expires.
-    fn field_expiry(
-        &mut self,
-        key: &[u8],
-        page: &[Element],
-    ) -> Result<Option<&'static str>, Failure> {
+    /// Gives fields their deadlines, and drops those that are gone.
+    fn with_deadlines(&mut self, key: &[u8], page: Vec<Element>) -> Result<Vec<Element>, Failure> {
         let count = page.len().to_string();
         let mut command: Vec<&[u8]> = vec![b"HPTTL", key, b"FIELDS", count.as_bytes()];
         command.extend(page.iter().filter_map(|element| match &element.kind {
             Some(Contents::Field(field)) => Some(&field.name[..]),
             _ => None,
         }));
-        let ttls = self.connection.call(&command)?.array()?;
-        let expires = ttls.iter().any(|ttl| matches!(ttl, Reply::Integer(0..)));
-        Ok(expires.then_some("the expiry times of its fields, which FlareDB does not support"))
+        let (ttls, now_ms) = (self.connection.call(&command)?.array()?, now_ms());
+        let mut kept = Vec::new();
+        for (mut element, ttl) in page.into_iter().zip(ttls) {
+            match (&mut element.kind, expiry(ttl, now_ms)) {
+                (_, Err(Failure::Gone)) => continue,
+                (Some(Contents::Field(field)), at_ms) => field.expires_at_ms = at_ms?,
+                _ => {}
+            }
+            kept.push(element);
+        }
+        Ok(kept)
     }
 
     fn add(&mut self, bytes: usize, record: Record) -> Result<(), Failure> {

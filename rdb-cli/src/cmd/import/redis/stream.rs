@@ -141,8 +141,9 @@ fn group(mut info: Named) -> Result<Group, Failure> {
 
 fn entry(reply: Reply) -> Result<Contents, Failure> {
     let [entry_id, fields] = reply.tuple()?;
-    let field =
-        |(name, value): (Reply, Reply)| Ok(Field { name: name.bytes()?, value: value.bytes()? });
+    let field = |(name, value): (Reply, Reply)| {
+        Ok(Field { name: name.bytes()?, value: value.bytes()?, expires_at_ms: 0 })
+    };
     let fields = fields.pairs()?.into_iter().map(field).collect::<Result<_, _>>()?;
     Ok(Contents::Entry(Entry { id: id(entry_id)?, fields }))
 }

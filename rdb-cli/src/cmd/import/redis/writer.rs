@@ -88,7 +88,7 @@ impl Writer {
                 }
                 Event::Part(record) => self.part(record).await?,
                 Event::Omitted(_, None) => self.progress.expired += 1,
-                Event::Omitted(key, Some(why)) | Event::Altered(key, why) => {
+                Event::Omitted(key, Some(why)) => {
                     self.progress.list(&key, &why);
                 }
                 Event::Done => return self.drain().await,

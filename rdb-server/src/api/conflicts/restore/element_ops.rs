@@ -12,7 +12,7 @@ use rdb_proto::raft::{
 };
 use rdb_region::eventual::conflicts::restore_id;
 use rdb_types::Record;
-use rdb_types::collection::{Header, Kind, MEMBER_AT, index_subkey};
+use rdb_types::collection::{Header, Kind, index_of};
 use rdb_types::element::Element;
 use std::collections::BTreeMap;
 
@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 /// checks the key's type, because a compare that fails would use up the request id.
 pub(super) fn eventual_op(element: &Element, row: &ConflictRow, epoch: u64) -> WriteOp {
     let (key, count) = (&element.owner, u64::from(!row.deletion));
-    let rows = vec![Row { subkey: element.subkey.clone(), value: value_of(row) }];
-    let expiry = Some(row.expires_at_ms).filter(|at_ms| *at_ms != 0);
-    let (ops, write) = header_write(key, element.kind, count, expiry);
+    let rows = vec![write_of(element, row)];
+    let (ops, write) =
+        header_write(key, element.kind, &Header { count, ..Header::default() }, expiry_of_key(row));
     let op = op(key, TxnRequest::when([], ops), vec![CollectionWrite { rows, ..write }]);
     WriteOp { epoch, request_id: restore_id(row).into(), ..op }
 }
@@ -34,8 +34,8 @@ pub(super) struct StrongWrite {
     header: Option<Record>,
     epoch: u64,
     expiry: Option<u64>,
-    /// The stored and the new value, by subkey.
-    changes: BTreeMap<Bytes, (Option<Bytes>, Option<Bytes>)>,
+    /// The stored row and its write, by subkey.
+    changes: BTreeMap<Bytes, (Option<Record>, Row)>,
     jobs: Vec<JobRecord>,
 }
 
@@ -53,32 +53,39 @@ impl StrongWrite {
         }
     }
 
-    /// Adds the write of an element that now has the value `stored`.
-    pub(super) fn add(&mut self, element: &Element, row: &ConflictRow, stored: Option<Bytes>) {
-        self.changes.insert(element.subkey.clone(), (stored, value_of(row)));
-        self.expiry = self.expiry.or(Some(row.expires_at_ms).filter(|at_ms| *at_ms != 0));
+    /// Adds the write of an element that now has the row `stored`.
+    pub(super) fn add(&mut self, element: &Element, row: &ConflictRow, stored: Option<Record>) {
+        self.changes.insert(element.subkey.clone(), (stored, write_of(element, row)));
+        self.expiry = self.expiry.or(expiry_of_key(row));
         self.jobs.push(JobRecord { id: restore_id(row).into(), result: Bytes::new() });
     }
 
     pub(super) fn into_op(self) -> WriteOp {
         let StrongWrite { key, kind, header, epoch, expiry, changes, jobs } = self;
         let mut count = header.as_ref().and_then(Record::header).map_or(0, |header| header.count);
-        let mut rows = Vec::new();
+        let (mut rows, mut deadlines) =
+            (Vec::new(), header.as_ref().map(Record::deadlines).unwrap_or_default());
         for (subkey, (old, new)) in changes {
-            count = (count + u64::from(new.is_some())).saturating_sub(u64::from(old.is_some()));
-            if kind == Kind::SortedSet {
-                let index = |score: &Bytes| index_subkey(score, &subkey[MEMBER_AT..]);
-                rows.extend(old.iter().map(|it| Row { subkey: index(it), value: None }));
-                rows.extend(
-                    new.iter().map(|it| Row { subkey: index(it), value: Some(Bytes::new()) }),
-                );
+            count =
+                (count + u64::from(new.value.is_some())).saturating_sub(u64::from(old.is_some()));
+            deadlines.replace(old.as_ref().map_or(0, |it| it.expires_at_ms), new.expires_at_ms);
+            let old_index = old.and_then(|it| index_of(&subkey, &it.value, it.expires_at_ms));
+            let new_index =
+                new.value.as_ref().and_then(|it| index_of(&subkey, it, new.expires_at_ms));
+            for (index, value) in [(old_index, None), (new_index, Some(Bytes::new()))] {
+                rows.extend(index.map(|subkey| Row { subkey, value, expires_at_ms: 0 }));
             }
-            rows.push(Row { subkey, value: new });
+            rows.push(new);
         }
         let version = header.as_ref().map_or(0, |header| header.timestamp.0);
         let (mut ops, mut writes) = (Vec::new(), Vec::new());
         if header.is_some() || count > 0 {
-            let (header_ops, write) = header_write(&key, kind, count, expiry);
+            let (header_ops, write) = header_write(
+                &key,
+                kind,
+                &Header { count, fields: deadlines.encode(), ..Header::default() },
+                expiry,
+            );
             ops = header_ops;
             let (is_new, is_emptied) = (header.is_none(), header.is_none() || write.is_emptied);
             writes.push(CollectionWrite { rows, is_new, is_emptied, ..write });
@@ -88,22 +95,31 @@ impl StrongWrite {
     }
 }
 
-fn value_of(row: &ConflictRow) -> Option<Bytes> {
-    (!row.deletion).then(|| row.value.clone())
+fn write_of(element: &Element, row: &ConflictRow) -> Row {
+    let expires_at_ms = if row.is_field_expiry { row.expires_at_ms } else { 0 };
+    Row {
+        subkey: element.subkey.clone(),
+        value: (!row.deletion).then(|| row.value.clone()),
+        expires_at_ms,
+    }
 }
 
-/// Stores a header, or deletes it if `count` is 0. Its empty fields mean that a sorted set's bounds are unknown.
+fn expiry_of_key(row: &ConflictRow) -> Option<u64> {
+    Some(row.expires_at_ms).filter(|at_ms| *at_ms != 0 && !row.is_field_expiry)
+}
+
+/// Stores a header, or deletes it if its count is 0. Its empty fields mean that a sorted set's bounds are unknown.
 fn header_write(
     key: &Bytes,
     kind: Kind,
-    count: u64,
+    header: &Header,
     expires_at_ms: Option<u64>,
 ) -> (Vec<TxnOp>, CollectionWrite) {
     let write = CollectionWrite { key: key.clone(), ..CollectionWrite::default() };
-    if count == 0 {
+    if header.count == 0 {
         return (vec![TxnOp::delete(key.clone())], CollectionWrite { is_emptied: true, ..write });
     }
-    let value = Header { count, ..Header::default() }.encode();
+    let value = header.encode();
     let mut ops: Vec<TxnOp> = vec![Op::Put(Put { key: key.clone(), value, ttl_ms: 0 }).into()];
     if let Some(at_ms) = expires_at_ms {
         let expires_at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
@@ -136,7 +152,7 @@ mod tests {
         let value = new.unwrap_or_default().into();
         let row = ConflictRow { value, deletion: new.is_none(), ..ConflictRow::default() };
         let mut write = StrongWrite::new(&element, header, 1);
-        write.add(&element, &row, old.map(Bytes::from));
+        write.add(&element, &row, old.map(|it| Record { value: it.into(), ..Record::default() }));
         write.into_op()
     }
 

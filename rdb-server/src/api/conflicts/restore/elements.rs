@@ -98,7 +98,9 @@ impl Restore<'_> {
                     element.kind.as_str(),
                     kind.as_str()
                 )),
-                None if (1..=self.router.unix_ms()).contains(&row.expires_at_ms) => {
+                _ if (kind.is_none() || row.is_field_expiry)
+                    && (1..=self.router.unix_ms()).contains(&row.expires_at_ms) =>
+                {
                     Some("it has expired".to_owned())
                 }
                 _ if self.if_untouched => self
@@ -117,7 +119,7 @@ impl Restore<'_> {
                 let (write, group) = by_owner
                     .entry(element.owner.clone())
                     .or_insert_with(|| (StrongWrite::new(&element, owner, epoch), Vec::new()));
-                write.add(&element, row, stored.map(|it| it.value));
+                write.add(&element, row, stored);
                 group.push((merged, element));
             } else {
                 let op = eventual_op(&element, row, epoch);

@@ -9,6 +9,7 @@ use rdb_redis::elements::{Element, StreamId, read_page};
 use rdb_redis::reply::Abort;
 use rdb_redis_server::from_abort;
 use rdb_runtime::error::Error;
+use rdb_types::collection::{HASH_FIELD, member_subkey};
 use rdb_types::{Reason, Record};
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,26 +25,48 @@ pub(super) fn read(
     let corrupt = |text| Error::new(Reason::Corruption, text);
     let header =
         record.header().ok_or_else(|| corrupt("the stored header is corrupt".to_owned()))?;
+    let time_ms = snapshot.time_ms(key);
     let rows = |subkeys: Range<Bytes>| {
         let rows = (!subkeys.is_empty()).then(|| snapshot.visible_rows(key, &subkeys, false));
         rows.into_iter().flatten().filter_map(|found| match found {
-            Ok((subkey, row)) => {
-                (row.timestamp > header.cleared_at).then_some(Ok((subkey, row.value)))
-            }
+            Ok((subkey, row)) => (row.timestamp > header.cleared_at && !row.is_expired_at(time_ms))
+                .then_some(Ok((subkey, row.value))),
             Err(error) => Some(Err(Abort::Storage(Arc::new(error)))),
         })
     };
-    match read_page(record.kind, &header, rows, cursor, (limit, PAGE_BYTES)) {
-        Ok((elements, next)) => Ok((elements.into_iter().map(to_message).collect(), next)),
-        Err(abort @ Abort::Storage(_)) => Err(from_abort(abort)),
-        Err(abort) => Err(corrupt(abort.to_string())),
+    let (mut elements, next) = read_page(record.kind, &header, rows, cursor, (limit, PAGE_BYTES))
+        .map_err(|abort| match abort {
+        Abort::Storage(_) => from_abort(abort),
+        _ => corrupt(abort.to_string()),
+    })?;
+    for element in elements.iter_mut().take_while(|_| record.deadlines().count > 0) {
+        if let Element::Field { name, expires_at_ms, .. } = element {
+            *expires_at_ms = snapshot
+                .row(key, &member_subkey(HASH_FIELD, name))?
+                .map_or(0, |row| row.expires_at_ms);
+        }
     }
+    Ok((elements.into_iter().map(to_message).collect(), next))
+}
+
+/// The number of a collection's elements, without the fields that are due.
+pub(super) fn count(snapshot: &Snapshot, key: &Bytes, record: &Record) -> Result<u64, Error> {
+    let (header, deadlines, time_ms) =
+        (record.header().unwrap_or_default(), record.deadlines(), snapshot.time_ms(key));
+    let due = deadlines
+        .are_due(time_ms)
+        .then(|| snapshot.visible_rows(key, &deadlines.subkeys_through(time_ms), false));
+    due.into_iter().flatten().try_fold(header.count, |count, row| {
+        Ok(count.saturating_sub((row?.1.timestamp > header.cleared_at).into()))
+    })
 }
 
 fn to_message(element: Element) -> Message {
     let wire = |StreamId { ms, sequence }| Some(element::StreamId { ms, sequence });
     let kind = match element {
-        Element::Field { name, value } => Kind::Field(element::Field { name, value }),
+        Element::Field { name, value, expires_at_ms } => {
+            Kind::Field(element::Field { name, value, expires_at_ms })
+        }
         Element::Item(item) => Kind::Item(item),
         Element::Member(member) => Kind::Member(member),
         Element::Scored { member, score } => Kind::Scored(element::Scored { member, score }),
@@ -52,7 +75,11 @@ fn to_message(element: Element) -> Message {
             Kind::State(element::StreamState { last_id, max_deleted_id, entries_added })
         }
         Element::Entry { id, fields } => {
-            let fields = fields.into_iter().map(|(name, value)| element::Field { name, value });
+            let fields = fields.into_iter().map(|(name, value)| element::Field {
+                name,
+                value,
+                expires_at_ms: 0,
+            });
             Kind::Entry(element::Entry { id: wire(id), fields: fields.collect() })
         }
         Element::Group { name, last_delivered_id, entries_read } => {

@@ -109,6 +109,17 @@ impl Storage for Snapshot {
         tables.require_wire_minor(rdb_proto::WIRE_MINOR_SKETCHES, what).map_err(to_abort)
     }
 
+    fn require_field_expiry(&self) -> Result<(), Abort> {
+        let tables = self.service.namespaces.tables();
+        tables
+            .require_wire_minor(rdb_proto::WIRE_MINOR_FIELD_EXPIRY, "give a field an expiry")
+            .map_err(to_abort)
+    }
+
+    fn time_ms(&self, key: &[u8]) -> u64 {
+        self.records.as_ref().map_or_else(|| self.service.router.unix_ms(), |it| it.time_ms(key))
+    }
+
     fn scan_from(&self, prefix: &[u8], from: &Bytes) -> Result<Records<'_>, Abort> {
         Ok(Box::new(
             self.scan(prefix, from).map_err(to_abort)?.map(|found| found.map_err(to_abort)),

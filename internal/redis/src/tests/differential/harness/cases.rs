@@ -1,6 +1,7 @@
 //! The case files, and the word classes that they share.
 
 mod bits;
+mod fields;
 mod geo;
 mod hashes;
 mod keys;
@@ -30,6 +31,7 @@ pub(super) const FILES: &[Cases] = &[
     sketches::CASES,
     geo::CASES,
     sort::CASES,
+    fields::CASES,
 ];
 
 /// Classes of words, by name.

@@ -1,0 +1,174 @@
+//! Applies a tick, which removes the keys and fields that are due, and continues sweeps.
+
+use super::{Answer, Applier, ChangeKind, done};
+use crate::sweep::{self, Sweep};
+use crate::{deferred, expiring, layout, notices};
+use bytes::Bytes;
+use rdb_storage::{Family, StorageError};
+use rdb_types::collection::{Header, parse_row_key};
+use rdb_types::deadlines::{is_due, parse_subkey};
+use rdb_types::{GlobalKey, Record, Timestamp};
+
+/// The most records that one tick removes, so that a mass expiry does not make it large.
+const EXPIRED_PER_TICK: usize = 1000;
+/// The most value bytes that one tick removes. The last record may exceed it.
+const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
+/// How often a restore puts off the removal of a hash's fields, whose rows may not have arrived.
+const RESTORE_DELAY_MS: u64 = 10_000;
+
+/// What a tick may still remove.
+struct Budget {
+    fields: usize,
+    bytes: usize,
+}
+
+impl Applier<'_> {
+    pub(super) fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
+        let now = timestamp.at_least_after(self.state.last_timestamp);
+        self.state.last_timestamp = now;
+        let region = self.state.home();
+        assert!(self.fresh.is_empty(), "a tick starts its batch");
+        self.sweep_budget = sweep::SLICE;
+        let mut due = Vec::new();
+        let first_owned = |from| self.state.namespaces.range(from..).next().map(|(id, _)| *id);
+        for first in expiring::earliest_per_namespace(self.view, region, first_owned) {
+            let (namespace, at_ms) = first?;
+            if at_ms > now.unix_ms() || !self.state.is_strong(namespace) {
+                continue;
+            }
+            let range = layout::expiring_through(region, namespace, now.unix_ms());
+            let remaining = EXPIRED_PER_TICK - due.len();
+            for item in self.view.scan(Family::Expiry, &range, false).take(remaining) {
+                due.push(item?.0);
+            }
+        }
+        let mut left = Budget { fields: EXPIRED_PER_TICK, bytes: EXPIRED_BYTES_PER_TICK };
+        for stored in due {
+            // Each record is read for the digest while writers wait. The next tick continues from here.
+            if left.bytes == 0 {
+                break;
+            }
+            let Some((expires_at_ms, global)) = layout::parse_expiring(&stored) else {
+                return Err(StorageError::corruption(
+                    format!("expiry of region {region}"),
+                    "a key is too short",
+                ));
+            };
+            match self.record(&global)? {
+                Some(record) if record.expires_at_ms == expires_at_ms && record.is_expired(now) => {
+                    if let Some(sweep) = Sweep::of_marker(&global, &record) {
+                        self.continue_sweep(&global, record, sweep)?;
+                        continue;
+                    }
+                    left.bytes = left.bytes.saturating_sub(record.value.len());
+                    self.changed(ChangeKind::Expire, &global, &record);
+                    self.replace_whole(&global, Some(record), None)?;
+                }
+                _ => match layout::parse_expiring_fields(&global) {
+                    Some((_, hash)) => self.expire_fields(&hash, stored, &mut left)?,
+                    // The index row has no matching record, so delete only the row.
+                    None => self.batch.delete(Family::Expiry, stored),
+                },
+            }
+        }
+        self.tick_deferred(now).map(|()| done())
+    }
+
+    /// Handles the index row of a hash's fields. A row that stays makes the leader propose the next tick at once.
+    fn expire_fields(
+        &mut self,
+        hash: &GlobalKey,
+        index_row: Bytes,
+        left: &mut Budget,
+    ) -> Result<(), StorageError> {
+        let (namespace, now) = (hash.namespace(), self.state.last_timestamp);
+        if left.fields == 0
+            || deferred::of_key(self.deferred(namespace), &hash.user_key()).is_some()
+        {
+            return Ok(());
+        }
+        self.batch.delete(Family::Expiry, index_row);
+        let has_work = |it: &Record| {
+            it.deadlines().are_due(now.unix_ms()) && !is_due(it.expires_at_ms, now.unix_ms())
+        };
+        let Some((old, state)) =
+            self.record(hash)?.filter(has_work).zip(self.state.namespaces.get(&namespace))
+        else {
+            return Ok(());
+        };
+        if state.is_restoring() {
+            let later =
+                layout::expiring_fields(self.state.home(), now.unix_ms() + RESTORE_DELAY_MS, hash);
+            self.batch.put(Family::Expiry, later, []);
+            return Ok(());
+        }
+        let (epoch, before) = (state.epoch, old.header().unwrap_or_default());
+        let after = if old.is_expired(now) {
+            Header::default()
+        } else {
+            self.remove_due(hash, &old, left)?
+        };
+        if after.count == 0 {
+            self.changed(ChangeKind::Expire, hash, &old);
+            self.describe_change(Some(notices::named(&["hexpired", "del"])));
+            return self.replace_whole(hash, Some(old), None);
+        }
+        // Jobs compare the header's version.
+        self.state.revision += 1;
+        let (revision, value) = (self.state.revision, after.encode());
+        let new = Record {
+            timestamp: now,
+            origin_sequence: 0,
+            epoch,
+            revision,
+            value,
+            merge_state: Bytes::new(),
+            ..old
+        };
+        self.changed(ChangeKind::Put, hash, &new);
+        self.describe_change(Some(notices::named(if after.count < before.count {
+            &["hexpired"]
+        } else {
+            &[]
+        })));
+        self.replace(hash, Some(old), Some(new));
+        Ok(())
+    }
+
+    /// Removes the earliest fields that are due, and returns the new header.
+    fn remove_due(
+        &mut self,
+        hash: &GlobalKey,
+        old: &Record,
+        left: &mut Budget,
+    ) -> Result<Header, StorageError> {
+        let (mut header, mut deadlines, mut rows) =
+            (old.header().unwrap_or_default(), old.deadlines(), Vec::new());
+        for found in self.scan(&layout::subkey_range(hash, &deadlines.subkeys_through(u64::MAX))) {
+            let (key, index) = found?;
+            let parsed = parse_row_key(&key).and_then(|(_, subkey)| parse_subkey(&subkey));
+            let Some((at_ms, field)) = parsed.filter(|_| index.timestamp > header.cleared_at)
+            else {
+                continue;
+            };
+            deadlines.first_ms = at_ms;
+            if at_ms > self.state.last_timestamp.unix_ms() || left.fields == 0 || left.bytes == 0 {
+                break;
+            }
+            let field = layout::row_of(hash, &field);
+            let row = self.record(&field)?;
+            debug_assert_eq!(
+                row.as_ref().map(|it| it.expires_at_ms),
+                Some(at_ms),
+                "an index row has its field"
+            );
+            left.bytes =
+                left.bytes.saturating_sub(key.len() + row.as_ref().map_or(0, |it| it.value.len()));
+            (left.fields, header.count) = (left.fields - 1, header.count.saturating_sub(1));
+            deadlines.replace(at_ms, 0);
+            rows.extend([(field, row), (GlobalKey::new(hash.namespace(), &key), Some(index))]);
+        }
+        rows.into_iter().for_each(|(key, row)| self.replace(&key, row, None));
+        Ok(Header { fields: deadlines.encode(), ..header })
+    }
+}
