@@ -24,7 +24,7 @@ enum Content {
 type Model = BTreeMap<Bytes, Content>;
 
 fn subkey(index: u8) -> Bytes {
-    vec![index].into()
+    vec![b'l', index].into()
 }
 
 /// Makes one random change to both.
@@ -73,12 +73,12 @@ fn read(db: &mut Db) -> Model {
             return Some((key, Content::String));
         }
         let of = Collection::of(&key, value).unwrap();
-        let first = of.fields[0];
+        let first = of.fields[1];
         let [forwards, mut backwards] = [false, true].map(|is_reverse| {
             db.collect_rows(&of, subkey(first)..subkey(END), is_reverse, usize::MAX).unwrap()
         });
         backwards.reverse();
-        let singly = (first..END).filter_map(|at| Some((subkey(at), db.row(&of, &[at]).unwrap()?)));
+        let singly = (first..END).filter_map(|at| Some((subkey(at), db.row(&of, &subkey(at)).unwrap()?)));
         assert_eq!([&backwards, &Vec::from_iter(singly)], [&forwards; 2]);
         assert_eq!(of.count, forwards.len() as u64);
         Some((key, Content::Rows { first, rows: forwards.into_iter().collect() }))

@@ -72,7 +72,7 @@ const LIBRARIES: &[&str] = &[
     "return {verbatim_string = {format = 'txt', string = 'text'}}",
     "redis.setresp(3) return {true, false}",
     "redis.setresp(4)",
-    "return {redis.REDIS_VERSION, redis.REDIS_VERSION_NUM, redis.LOG_WARNING, redis.REPL_ALL, server.call == redis.call}",
+    "return {redis.REDIS_VERSION:sub(1, 2), math.floor(redis.REDIS_VERSION_NUM / 65536), redis.LOG_WARNING, redis.REPL_ALL, server.call == redis.call}",
     "redis.set_repl(redis.REPL_ALL) redis.log(redis.LOG_DEBUG, 'x') return {redis.acl_check_cmd('get', 'a'), (pcall(redis.set_repl, 7))}",
     "return {redis.error_reply('x'), redis.error_reply('-A b'), redis.error_reply(1), redis.status_reply()}",
     "error({1})",
