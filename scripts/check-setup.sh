@@ -28,7 +28,7 @@ case "$name $*" in
   'apt-get download '*) log "$@" && touch package.deb ;;
   'apt-get '*' jq') [[ -z ${FAKE_TERMINATE:-} ]] || kill -TERM "$FAKE_TERMINATE" ;&
   'apt-get '*) log "offline=${SYSTEMD_OFFLINE:-} $*" && [[ -z ${FAKE_FAILURE:-} ]] ;;
-  'dpkg-deb '*) for file in etcd promtool prometheus-redis-exporter; do program "$3/usr/bin/$file"; done ;;
+  'dpkg-deb '*) for file in age age-keygen etcd promtool prometheus-redis-exporter; do program "$3/usr/bin/$file"; done ;;
   'dpkg-query '*) printf '/lib/systemd/system/%s.service\n' "${@:2}" ;;
   'systemctl is-enabled '*) echo enabled ;;
   'micromamba '*)

@@ -51,6 +51,9 @@ type -P kill >/dev/null || want_apt procps
 has_faketime || want_apt libfaketime
 # Backups to S3.
 want_conda seaweedfs=4.18 weed
+# Encrypted backups.
+want_unpacked age age
+want_unpacked age age-keygen
 # TLS.
 have openssl || want_apt openssl
 want_conda grpcurl=1.9.3 grpcurl
@@ -73,6 +76,7 @@ fi
 
 has_faketime || skipped "clock skew is not tested on real stores" "libfaketime is not installed"
 have weed || skipped "backups to S3 are not tested" "SeaweedFS (weed) is not installed"
+have age || skipped "encrypted backups are not tested" "age is not installed"
 have grpcurl || skipped "grpcurl is not tested" "it is not installed"
 have python-grpcio || skipped "Python's grpcio is not tested" "it is not installed"
 have valkey-server && have redis-cli \

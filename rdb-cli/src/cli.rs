@@ -151,19 +151,20 @@ enum Command {
     /// Create, verify or restore a backup
     #[command(subcommand)]
     Backup(cmd::backup::Backup),
-    /// Write a namespace's records as JSON Lines or CSV
+    /// Write records as JSON Lines, CSV or RDB, or to a running Redis or Valkey
     ///
     /// Unlike a backup, an export has no mode, policies or conflicts. The export of a strong namespace
     /// is one point in time, or the command fails.
+    ///
+    /// Without -n, an RDB file or a server gets the namespaces default, db1, db2 and so on, as its databases.
     Export(cmd::export::Export),
     /// Copy a file or a running Redis or Valkey into a namespace
     ///
-    /// Overwrites existing keys. A file holds JSON or CSV records, or the output of `etcdctl get -w json`
-    /// or `consul kv export`, and may be gzipped. A bad record is reported with its line, and nothing
-    /// is imported.
+    /// Overwrites existing keys. A file is an RDB file, holds JSON or CSV records, or is the output of
+    /// `etcdctl get -w json` or `consul kv export`. It may be gzipped. If it is damaged, nothing is imported.
     ///
-    /// The copy of a server is not a snapshot, so stop its writers first. Whatever cannot be copied
-    /// is listed on stderr, and the exit code is then 1.
+    /// The copy of a server is not a snapshot, so stop its writers first, or use --follow. Whatever
+    /// cannot be copied is listed on stderr, and the exit code is then 1.
     Import(cmd::import::Import),
     /// Reload the configuration of each store in --endpoints, like SIGHUP
     Reload,

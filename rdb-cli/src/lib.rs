@@ -14,6 +14,7 @@ mod cmd;
 mod demo;
 mod exit;
 mod location;
+mod migration;
 mod output;
 mod records;
 mod signals;

@@ -3,7 +3,10 @@
 //! Invariant: a regular file or an S3 object appears, or replaces an earlier one, only when it is
 //! complete and durable.
 
+mod encryption;
 mod s3;
+
+pub(crate) use encryption::{Identities, Input, Recipients};
 
 use crate::exit::Error;
 use crate::signals::Signals;
@@ -59,16 +62,27 @@ impl fmt::Display for Location {
 }
 
 impl Location {
-    /// The file name extension, in lower case.
+    /// The name in lower case, without the `.age` of an encrypted file.
+    pub(crate) fn plain_name(&self) -> String {
+        self.to_string().to_lowercase().trim_end_matches(".age").to_owned()
+    }
+
+    /// The extension of that name.
     pub(crate) fn extension(&self) -> Option<String> {
-        let name = self.to_string().to_lowercase();
+        let name = self.plain_name();
         Some(Path::new(&name).extension()?.to_str()?.to_owned())
     }
 
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
     /// first copied to an unnamed temporary file.
-    pub(crate) async fn open(&self) -> Result<File, Error> {
-        self.try_open().await.map_err(|error| Error::Io(format!("cannot read {self}: {error}")))
+    pub(crate) async fn open(&self, identities: &Identities) -> Result<Input, Error> {
+        let identities = identities.load()?;
+        let input = self
+            .try_open()
+            .await
+            .map_err(|error| error.to_string())
+            .and_then(|file| Input::new(file, identities));
+        input.map_err(|why| Error::Io(format!("cannot read {self}: {why}")))
     }
 
     async fn try_open(&self) -> io::Result<File> {
@@ -103,19 +117,24 @@ impl Location {
     /// Writes the contents that `fill` produces. If it fails or a signal arrives, they are discarded.
     pub(crate) async fn write<T>(
         &self,
+        recipients: &Recipients,
         fill: impl AsyncFnOnce(&mut Writer<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        let cipher = recipients.cipher(self)?;
         let sink = self.create().await.map_err(|error| self.write_failed(&error))?;
         // A stream has nothing to clean up, and a blocked write to it must stay interruptible.
         let mut signals = match sink {
             Sink::Stream(_) => None,
             _ => Some(Signals::listen()?),
         };
-        let mut writer = Writer { location: self, sink };
+        let mut writer = Writer { location: self, sink, cipher };
         let failed = |error| self.write_failed(&error);
         let written = async {
             let prepare = async {
                 let filled = fill(&mut writer).await?;
+                if let Some(cipher) = writer.cipher.take() {
+                    writer.write(&cipher.finish().map_err(failed)?).await?;
+                }
                 writer.sink.flush().await.map_err(failed)?;
                 Ok::<_, Error>(filled)
             };
@@ -190,10 +209,14 @@ async fn unless_interrupted<T>(
 pub(crate) struct Writer<'a> {
     location: &'a Location,
     sink: Sink,
+    cipher: Option<encryption::Cipher>,
 }
 
 impl Writer<'_> {
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let encrypted = self.cipher.as_mut().map(|it| it.encrypt(bytes)).transpose();
+        let encrypted = encrypted.map_err(|error| self.location.write_failed(&error))?;
+        let bytes = encrypted.as_deref().unwrap_or(bytes);
         let written = match &mut self.sink {
             Sink::Stream(out) => out.write_all(bytes),
             Sink::File(out, _) => out.write_all(bytes),

@@ -12,7 +12,7 @@ mod open;
 mod rows;
 mod scanner;
 
-pub(crate) use open::read;
+pub(crate) use open::{decompress, read};
 
 use crate::location::Location;
 use bytes::Bytes;
@@ -31,6 +31,8 @@ pub(crate) enum FileFormat {
     Jsonl,
     /// Comma-separated values, with a header row
     Csv,
+    /// The snapshot format of Redis and Valkey
+    Rdb,
 }
 
 impl FileFormat {
@@ -41,6 +43,7 @@ impl FileFormat {
 
     pub(crate) fn of_extension(extension: &str) -> Option<FileFormat> {
         match extension {
+            "rdb" => Some(FileFormat::Rdb),
             "csv" => Some(FileFormat::Csv),
             "json" | "jsonl" | "ndjson" => Some(FileFormat::Jsonl),
             _ => None,
@@ -71,6 +74,19 @@ pub(crate) struct Part {
 }
 
 impl Record {
+    pub(crate) fn kind(&self) -> Kind {
+        self.part.as_ref().map_or(Kind::String, |part| part.kind)
+    }
+
+    pub(crate) fn elements(&self) -> &[Element] {
+        self.part.as_ref().map_or(&[], |part| &part.elements)
+    }
+
+    /// Whether the next record continues its collection.
+    pub(crate) fn has_more(&self) -> bool {
+        self.part.as_ref().is_some_and(|part| part.more)
+    }
+
     /// Whether it continues the collection of the previous record.
     pub(crate) fn is_continuation(&self) -> bool {
         self.part.as_ref().is_some_and(|part| part.number > 1)

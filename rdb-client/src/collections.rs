@@ -10,8 +10,9 @@ use crate::options::{ReadOptions, WriteOptions};
 use crate::session::Scope;
 use bytes::Bytes;
 use rdb_proto::collections::collections_client::CollectionsClient;
+use rdb_proto::collections::functions_client::FunctionsClient;
 use rdb_proto::collections::{
-    ExportRequest, ExportResponse, LoadRequest, ReadRequest, ReadResponse,
+    ExportRequest, ExportResponse, ListLibrariesRequest, LoadRequest, ReadRequest, ReadResponse,
 };
 use std::time::Duration;
 use tonic::Streaming;
@@ -109,6 +110,24 @@ impl Client {
         });
         let timeout = read.timeout.unwrap_or(self.options().request_timeout).min(LONGEST_TIMEOUT);
         Ok(ExportPages { pages: pages.await?, timeout })
+    }
+
+    /// Returns the code of a namespace's libraries of Redis functions.
+    ///
+    /// # Errors
+    /// The code is `Unimplemented` if the store runs release 0.3.0 or an earlier one.
+    pub async fn libraries(&self, namespace: &str) -> Result<Vec<Bytes>, ClientError> {
+        let (call, request) = (
+            Call::read("listing libraries", namespace, None),
+            ListLibrariesRequest { namespace: namespace.to_owned() },
+        );
+        let listed = self.call_service(
+            call,
+            FunctionsClient::new,
+            request,
+            |mut client, request| async move { client.list_libraries(request).await },
+        );
+        Ok(listed.await?.sources)
     }
 
     /// Writes elements to one key of a strong namespace, atomically and at most once. The arguments replace the

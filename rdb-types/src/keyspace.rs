@@ -18,7 +18,7 @@ const EVENTS: &[(char, &str)] = &[
     ('z', "zdiffstore"), ('z', "georadiusstore"), ('z', "geosearchstore"),
     ('t', "xadd"), ('t', "xdel"), ('t', "xtrim"), ('t', "xsetid"), ('t', "xgroup-create"), ('t', "xgroup-createconsumer"),
     ('t', "xgroup-delconsumer"), ('t', "xgroup-destroy"), ('t', "xgroup-setid"),
-    ('h', "hexpire"), ('h', "hpersist"), ('x', "hexpired"),
+    ('h', "hexpire"), ('h', "hpersist"), ('x', "hexpired"), ('g', "restore"),
 ];
 
 /// The letter of each bit of [`Classes`].

@@ -47,6 +47,7 @@ class Rendering(unittest.TestCase):
             ("auth.rootTokenSecret=root", "needs TLS"),
             ("tls.secretName=tls,tls.certManager.enabled=true", "not both"),
             ("backup.enabled=true", "one destination"),
+            ("backup.encryptTo={AGE-SECRET-KEY-1Q}", "encryptTo"),
             ("backup.enabled=true,backup.s3=s3://bucket,backup.existingClaim=claim", "one destination"),
             (f"{RULES},tls.secretName=tls,auth.rootTokenSecret=root", "monitor grant"),
             (f"{RULES},metrics.rules.disabled={{Typo}}", "names no alert: Typo"),
@@ -64,6 +65,10 @@ class Rendering(unittest.TestCase):
         for values in ["replicas=3", "redis.sentinel=null,redis.cluster=null"]:
             self.assertNotRegex(render(values), "sentinel|resp-cluster|redis-cluster")
         self.assertNotIn("--sentinel-name", render("redis.sentinel.enabled=true,redis.sentinel.name=null"))
+
+    def test_encryption_is_optional(self) -> None:
+        self.assertIn('value: "age1q,age1p"', render(EVERYTHING + ",backup.encryptTo={age1q,age1p}", "backup"))
+        self.assertNotIn("name: BACKUP_ENCRYPT_TO", render(EVERYTHING + ",backup.encryptTo=null", "backup"))
 
     def test_the_longest_release_name_fits_a_cron_job(self) -> None:
         name = re.findall(r"(?m)^  name: (.*)", render(EVERYTHING, "backup", release="x" * 53))[0]

@@ -115,6 +115,8 @@ backup:
   existingClaim: ""
   # A format of date(1). A backup replaces the file of the same name, so the default keeps one per weekday.
   fileName: flaredb-%a.backup
+  # Public keys of age (age1...). The secret key of any of them decrypts a backup; keep those outside the cluster.
+  encryptTo: []
   # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
   # More environment variables, as in a container's `env`.

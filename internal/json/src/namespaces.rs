@@ -191,6 +191,9 @@ pub struct Namespace {
     sharded: bool,
     /// A restore from a backup began and has not finished, so reads and writes are rejected.
     restoring: bool,
+    /// The Redis setting `notify-keyspace-events`, unless it is empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keyspace_events: Option<String>,
 }
 
 impl From<raft::Namespace> for Namespace {
@@ -220,6 +223,7 @@ impl From<raft::Namespace> for Namespace {
             missing_regions: it.missing_regions,
             replicas: Replicas(it.replicas),
             sharded: it.sharded,
+            keyspace_events: Some(it.keyspace_events).filter(|it| !it.is_empty()),
             restoring: it.restoring,
         }
     }

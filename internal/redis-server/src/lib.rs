@@ -14,6 +14,7 @@
 mod caches;
 mod channels;
 pub mod clients;
+pub mod elements;
 mod feeds;
 mod jobs;
 mod keyspace;
@@ -25,7 +26,7 @@ mod tests;
 pub mod topology;
 
 pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
-pub use resp::{Port, serve};
+pub use resp::{Port, library_of, serve, slot_of};
 
 use clients::Clients;
 use pubsub::Hub;

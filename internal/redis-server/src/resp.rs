@@ -43,6 +43,9 @@ pub(crate) use databases::known as known_databases;
 pub(crate) use monitor::Monitors;
 pub(crate) use stats::Stats;
 
+pub use cluster::slot_of;
+pub use functions::library_of;
+
 use crate::Redis;
 use futures::future::BoxFuture;
 use rdb_redis::script_cache::Scripts;

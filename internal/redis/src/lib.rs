@@ -17,6 +17,7 @@
 //! | [`notices`] | the keyspace events of each command |
 //! | [`collection`], [`members`], [`fields`] | the headers and rows of collections |
 //! | [`elements`] | the contents of collections, for export, import and viewers |
+//! | [`dump`] | Redis's serialization format, for RDB files, `DUMP` and `RESTORE` |
 //! | [`storage`] | the traits that a store implements |
 //! | [`memory`] | those traits over a map, for tests and for checking libraries |
 
@@ -27,6 +28,7 @@ pub mod command;
 pub mod commands;
 pub mod cursors;
 pub mod db;
+pub mod dump;
 pub mod elements;
 mod fields;
 pub mod float;

@@ -107,6 +107,7 @@ impl<'a> Write<'a> {
             "getex" | "pexpire" | "expireat" | "pexpireat" => "expire",
             "incr" | "decr" | "decrby" => "incrby",
             "bitfield" => "setbit",
+            "restore-asking" => "restore",
             "pfmerge" => "pfadd",
             "copy" | "copy|write" => "copy_to",
             "lpushx" | "rpushx" => name.trim_end_matches('x'),

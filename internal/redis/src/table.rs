@@ -25,6 +25,7 @@ static TABLES: &[&[Command]] = &[
     lists::COMMANDS,
     keys::object::COMMANDS,
     keys::random::COMMANDS,
+    keys::serialized::COMMANDS,
     crate::pubsub::COMMANDS,
     sets::COMMANDS,
     sketches::COMMANDS,
@@ -119,7 +120,7 @@ static GENERAL: &[Command] = &[
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("debugging commands", "pfdebug pfselftest"),
-    ("Redis's serialization format", "dump migrate restore restore-asking"),
+    ("sending keys to another server; use DUMP and RESTORE, or flaredb export", "migrate"),
     ("moving keys between databases", "move swapdb"),
     ("JSON", "json."),
     ("Bloom filters and other probabilistic modules", "bf. cf. cms. tdigest. topk."),
@@ -158,7 +159,7 @@ pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",
         "config" => "get resetstat set",
-        "function" => "delete flush help kill list load stats",
+        "function" => "delete dump flush help kill list load restore stats",
         "memory" => "usage",
         "object" => "encoding freq help idletime refcount",
         "pubsub" => "channels help numpat numsub shardchannels shardnumsub",

@@ -8,14 +8,13 @@ mod restore;
 use crate::args::{Format, Shared};
 use crate::cmd::status::fetch;
 use crate::exit::{self, Error};
-use crate::location::Location;
+use crate::location::{Identities, Input, Location};
 use crate::output;
 use clap::{Args, Subcommand};
 use contents::Contents;
 pub(crate) use format::MAGIC;
 use rdb_client::Client;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::BufReader;
 use std::process::ExitCode;
 
@@ -31,6 +30,8 @@ pub(crate) enum Backup {
         file: Location,
         #[command(flatten)]
         missing: Missing,
+        #[command(flatten)]
+        identities: Identities,
     },
     /// Restore all namespaces, or the one given with -n, into a running cluster
     ///
@@ -44,8 +45,8 @@ impl Backup {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match self {
             Backup::Create(create) => create.run(shared).await?,
-            Backup::Verify { file, missing } => {
-                let contents = verify(&file, &file.open().await?)?;
+            Backup::Verify { file, missing, identities } => {
+                let contents = verify(&file, &file.open(&identities).await?)?;
                 output::line(&report(shared, &contents))?;
                 missing.check(&contents, None, "is intact")?;
             }
@@ -87,9 +88,9 @@ async fn client_of_one_cluster(shared: &Shared) -> Result<Client, Error> {
     Ok(client)
 }
 
-/// Reads the whole file from its current position.
-fn verify(location: &Location, file: &File) -> Result<Contents, Error> {
-    let contents = Contents::read(BufReader::new(file));
+/// Reads the whole file.
+fn verify(location: &Location, file: &Input) -> Result<Contents, Error> {
+    let contents = file.reader().and_then(|it| Contents::read(BufReader::new(it)));
     contents.map_err(|why| unusable(location, &why))
 }
 

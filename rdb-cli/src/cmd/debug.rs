@@ -49,7 +49,8 @@ impl Debug {
         let name = format!("flaredb-debug-{time}");
         let file = file.unwrap_or_else(|| Location::Path(format!("{name}.tar.gz").into()));
         check_target(&file, force)?;
-        let written = file.write(async |out| {
+        let unencrypted = crate::location::Recipients::default();
+        let written = file.write(&unencrypted, async |out| {
             let archive = collect::collect(shared).await?;
             let packed = archive.pack(&name, now_ms);
             out.write(&packed.map_err(|error| Error::io("cannot pack the bundle", &error))?)

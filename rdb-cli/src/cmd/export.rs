@@ -1,31 +1,51 @@
-//! `flaredb export`: writes the records of one namespace as JSON Lines or CSV.
+//! `flaredb export`: writes records to a file, or to a running Redis or Valkey.
 //!
-//! Invariant: the export of a strong namespace is one snapshot, or the command fails.
+//! Invariant: in a file, a strong namespace is one snapshot, or the command fails.
 
+mod compression;
 mod name;
-mod source;
+mod rdb;
+pub(crate) mod source;
 
 use super::receipt;
-use crate::args::Shared;
+use crate::args::{Shared, path};
 use crate::exit::{self, Error};
-use crate::location::Location;
+use crate::location::{Location, Recipients};
+use crate::migration::redis::{Access, Address, Role};
+use crate::migration::side::database_of;
+use crate::migration::{Migration, Mode};
 use crate::records::{FileFormat, csv, jsonl};
 use crate::text;
 use clap::Args;
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use compression::Sink;
+use rdb::RdbExport;
 use rdb_client::{ReadOptions, ScanOptions};
 use source::Source;
-use std::io::Write;
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Arguments of `export`.
 #[derive(Args, Debug)]
 pub(crate) struct Export {
-    /// A path, - for stdout, or s3://BUCKET/KEY; a name that ends in .gz is compressed
+    /// A path, - for stdout, s3://BUCKET/KEY, or `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DB]`
+    ///
+    /// A name that ends in .gz is compressed. Prefer FLAREDB_TARGET_PASSWORD to a password in the URL.
+    // Not parsed by clap, whose errors would repeat a password.
     #[arg(default_value = "-")]
-    file: Location,
-    /// The format [default: csv for a FILE that ends in .csv or .csv.gz, otherwise jsonl]
+    target: String,
+    /// Read the store's local data, even without a quorum, and report the staleness bound
+    #[arg(long)]
+    stale: bool,
+    #[command(flatten)]
+    file: FileFlags,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+struct FileFlags {
+    /// The format [default: csv or rdb for a name that ends so, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Only keys with this prefix
@@ -34,25 +54,150 @@ pub(crate) struct Export {
     /// Decode --prefix from base64
     #[arg(long, requires = "prefix")]
     base64_key: bool,
-    /// Read the store's local data, even without a quorum, and report the staleness bound
-    #[arg(long)]
-    stale: bool,
+    /// Whose RDB format to use if fields expire, because no format suits both [default: valkey]
+    #[arg(long, value_enum, value_name = "SERVER")]
+    rdb_for: Option<rdb::Dialect>,
+    #[command(flatten)]
+    recipients: Recipients,
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+struct Server {
+    #[command(flatten)]
+    mode: Mode,
+    /// Trust the CA certificates in this PEM file for rediss:// [default: the system's]
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    target_ca: Option<PathBuf>,
+    /// A client certificate for rediss://
+    #[arg(long, value_name = "FILE", value_parser = path(), requires = "target_key")]
+    target_cert: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, value_name = "FILE", value_parser = path(), requires = "target_cert")]
+    target_key: Option<PathBuf>,
+}
+
+fn usage(why: &str) -> Error {
+    Error::Usage(format!("invalid TARGET: {why}"))
+}
+
+/// Names the namespaces that an export of all databases leaves out.
+async fn note_unnumbered(shared: &Shared) -> Result<(), Error> {
+    let others = shared
+        .client()?
+        .list_namespaces()
+        .await?
+        .into_iter()
+        .filter(|it| it.keys > 0 && database_of(&it.name).is_none());
+    let names = Vec::from_iter(others.map(|it| it.name)).join(", ");
+    if !names.is_empty() {
+        exit::note(&format!(
+            "flaredb: these namespaces have no database number, and need an export of their own with -n: {names}"
+        ));
+    }
+    Ok(())
 }
 
 impl Export {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let (format, is_gzip) = name::encoding(&self.file, self.format)?;
-        let is_csv = format == FileFormat::Csv;
+        match Address::parse(&self.target).map_err(usage)? {
+            Some(_) if self.file != FileFlags::default() => {
+                Err(usage("--format, --prefix, --rdb-for and --encrypt-to apply only to a file"))
+            }
+            Some(address) => self.export_to_server(address, shared).await,
+            None if self.server != Server::default() => Err(usage(
+                "--follow, --verify and the other flags for a server apply only to a Redis URL",
+            )),
+            None => {
+                let file = if self.target.contains(":/") {
+                    super::import::location(&self.target)
+                } else {
+                    self.target.parse()
+                };
+                self.export_to_file(&file.map_err(|why| usage(&why))?, shared)
+                    .await
+                    .map(|()| ExitCode::SUCCESS)
+            }
+        }
+    }
+
+    async fn export_to_server(self, address: Address, shared: &Shared) -> Result<ExitCode, Error> {
+        let Server { mode, target_ca: ca, target_cert, target_key } = self.server;
+        let takes_all = address.database.is_none() && shared.given_namespace().is_none();
+        if takes_all {
+            note_unnumbered(shared).await?;
+        }
+        let access = Access {
+            address,
+            role: Role::Target,
+            ca,
+            certificate: target_cert.zip(target_key),
+            sentinel_primary: mode.sentinel_primary.clone(),
+            cluster_node: false,
+            stale: self.stale,
+            timeout: shared.timeout,
+        };
+        Migration { access, mode, takes_all, dry_run: false, shared: shared.clone() }.run().await
+    }
+
+    async fn export_to_file(&self, file: &Location, shared: &Shared) -> Result<(), Error> {
+        let FileFlags { format, prefix, base64_key, rdb_for, recipients } = &self.file;
+        let (format, is_gzip) = name::encoding(file, *format)?;
+        if (format == FileFormat::Rdb || !recipients.is_empty())
+            && *file == Location::Standard
+            && io::stdout().is_terminal()
+        {
+            return Err(usage("this export is binary: redirect the output, or name a file"));
+        }
         let mut options = ScanOptions::default();
-        if let Some(prefix) = &self.prefix {
-            options.prefix = text::argument("--prefix", prefix, self.base64_key)?;
+        if let Some(prefix) = prefix {
+            options.prefix = text::argument("--prefix", prefix, *base64_key)?;
         }
         if self.stale {
             options.read = ReadOptions::stale();
         }
+        let count = match format {
+            FileFormat::Rdb => {
+                if shared.given_namespace().is_none() {
+                    note_unnumbered(shared).await?;
+                }
+                let export = RdbExport::plan(shared, options, *rdb_for).await?;
+                self.write(file, is_gzip, async |out| export.write(out).await).await?
+            }
+            _ if rdb_for.is_some() => return Err(usage("--rdb-for applies only to an RDB file")),
+            _ => {
+                self.write_text(file, (format == FileFormat::Csv, is_gzip), options, shared).await?
+            }
+        };
+        if *file != Location::Standard {
+            exit::note(&format!("flaredb: exported {count} records to {file}"));
+        }
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        file: &Location,
+        is_gzip: bool,
+        fill: impl AsyncFnOnce(&mut Sink<'_, '_>) -> Result<usize, Error>,
+    ) -> Result<usize, Error> {
+        let written = file.write(&self.file.recipients, async |out| {
+            let mut sink = Sink::new(out, is_gzip);
+            let count = fill(&mut sink).await?;
+            sink.finish().await.map(|()| count)
+        });
+        written.await
+    }
+
+    async fn write_text(
+        &self,
+        file: &Location,
+        (is_csv, is_gzip): (bool, bool),
+        options: ScanOptions,
+        shared: &Shared,
+    ) -> Result<usize, Error> {
         let (client, namespace) = (shared.client()?, shared.namespace.as_str());
         // A file is replaced only at the end, but what went to stdout cannot be taken back.
-        if is_csv && self.file == Location::Standard {
+        if is_csv && *file == Location::Standard {
             let keys = ScanOptions { keys_only: true, ..options.clone() };
             let mut keys = client.scanner(namespace, keys).single_snapshot();
             while let Some(page) = keys.next().await {
@@ -60,18 +205,12 @@ impl Export {
             }
         }
         // A namespace that cannot be read produces no output at all.
-        let (mut source, receipt) = Source::open(client, namespace, options, is_csv).await?;
-        let written = self.file.write(async |out| {
-            let mut gzip = is_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
-            let failed = |error| Error::io("cannot compress", &error);
-            let mut write = async |text: &[u8]| {
-                let Some(gzip) = &mut gzip else { return out.write(text).await };
-                gzip.write_all(text).map_err(failed)?;
-                out.write(&std::mem::take(gzip.get_mut())).await
-            };
+        let (mut source, receipt) =
+            Source::open(client.clone(), namespace, options, is_csv).await?;
+        let written = self.write(file, is_gzip, async |out| {
             let mut count = 0;
             if is_csv {
-                write(csv::HEADER).await?;
+                out.write(csv::HEADER).await?;
             }
             while let Some(records) = source.next().await? {
                 count += records.iter().filter(|record| !record.is_continuation()).count();
@@ -80,21 +219,21 @@ impl Export {
                         .map_err(|error| Error::io("cannot encode CSV", &error))?,
                     false => jsonl::encode(&records),
                 };
-                write(&text).await?;
-            }
-            if let Some(gzip) = gzip {
-                out.write(&gzip.finish().map_err(failed)?).await?;
+                out.write(&text).await?;
             }
             Ok(count)
         });
         let count = written.await?;
         if let Some(receipt) = source.stalest(receipt).filter(|_| self.stale) {
-            let staleness = receipt::staleness(&receipt);
-            exit::note(&format!("flaredb: {staleness}"));
+            exit::note(&format!("flaredb: {}", receipt::staleness(&receipt)));
         }
-        if self.file != Location::Standard {
-            exit::note(&format!("flaredb: exported {count} records to {}", self.file));
+        if self.file.prefix.is_none()
+            && client.libraries(namespace).await.is_ok_and(|it| !it.is_empty())
+        {
+            exit::note(
+                "flaredb: the namespace has functions, which only a backup or an RDB file holds",
+            );
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(count)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-const RDB: &str = "this is an RDB file of Redis or Valkey, which import does not read. Serve it with `valkey-server --bind 127.0.0.1 --port 6390 --dir DIR --dbfilename NAME` (or redis-server), then run `flaredb import redis://127.0.0.1:6390`";
 const AOF: &str = "this belongs to an append-only file (AOF) of Redis or Valkey, which import does not read. Serve a copy of the server's directory with `valkey-server --bind 127.0.0.1 --port 6390 --dir DIR --appendonly yes` (or redis-server), then run `flaredb import redis://127.0.0.1:6390`";
 const ETCD: &str = "this is an etcd snapshot, which import does not read. Restore it with `etcdutl snapshot restore FILE --data-dir DIR`, start `etcd --data-dir DIR`, then run `etcdctl get '' --prefix -w json | flaredb import -`";
 const CONSUL: &str = "this is a Consul snapshot, which import does not read. Restore it to a scratch agent with `consul snapshot restore FILE`, then run `consul kv export | flaredb import -`";
@@ -21,7 +20,6 @@ pub(super) fn advice(head: &[u8]) -> Option<String> {
     };
     let advice = match () {
         () if has(0, crate::cmd::backup::MAGIC) => "this is a backup; use `flaredb backup restore`",
-        () if is_rdb(head) => RDB,
         () if is_aof(head) => AOF,
         () if has(0, &[0; 8]) && has(16, &BOLT_MAGIC) => ETCD,
         () if has(0, b"meta.json\0") => CONSUL,
@@ -37,15 +35,6 @@ pub(super) fn advice(head: &[u8]) -> Option<String> {
 pub(crate) fn advice_for_directory(path: &Path) -> Option<&'static str> {
     let mut entries = path.read_dir().ok()?.flatten();
     entries.any(|it| it.file_name().to_string_lossy().ends_with(".aof.manifest")).then_some(AOF)
-}
-
-/// A name and a version in nine bytes, then an opcode. No UTF-8 text has such a byte.
-fn is_rdb(head: &[u8]) -> bool {
-    let Some((magic, [0xF5..=0xFF, ..])) = head.split_at_checked(9) else {
-        return false;
-    };
-    let version = magic.strip_prefix(b"REDIS").or(magic.strip_prefix(b"VALKEY"));
-    version.is_some_and(|digits| digits.iter().all(u8::is_ascii_digit))
 }
 
 /// A command in the Redis protocol, which may follow a timestamp, or the manifest that lists such files.
@@ -68,9 +57,7 @@ mod tests {
     fn each_format_is_named() {
         let bolt = b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed\x02\0\0\0";
         for (head, name) in [
-            (&b"REDIS0009\xfa\x09redis-ver"[..], "RDB"),
-            (b"VALKEY080\xfa", "RDB"),
-            (b"*2\r\n$6\r\nSELECT\r\n", "AOF"),
+            (&b"*2\r\n$6\r\nSELECT\r\n"[..], "AOF"),
             (b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "AOF"),
             (b"file appendonly.aof.1.base.rdb seq 1 type b\n", "AOF"),
             (bolt, "etcd snapshot"),
@@ -84,7 +71,8 @@ mod tests {
     #[test]
     fn a_title_above_a_csv_header_is_not_mistaken_for_one() {
         for title in ["", "REDIS0011", "REDIS2024 keys", "*2", "file of keys", "PK"] {
-            assert_eq!(advice(format!("{title}\r\nkey,value\r\n").as_bytes()), None, "{title}");
+            let head = format!("{title}\r\nkey,value\r\n").into_bytes();
+            assert!(advice(&head).is_none() && !rdb_redis::dump::is_file(&head), "{title}");
         }
     }
 }

@@ -3,27 +3,26 @@
 use super::{FileFormat, Parsed, csv, etcd, foreign, jsonl};
 use crate::location::Location;
 use flate2::read::MultiGzDecoder;
-use std::io::{self, BufReader, Cursor, Read, Seek};
+use std::io::{self, BufReader, Cursor, Read};
+
+type Contents<'a> = Box<dyn Read + 'a>;
 
 const GZIP_MAGIC: &[u8] = b"\x1F\x8B\x08";
 /// The format is recognized from this many bytes.
 const HEAD_BYTES: u64 = 8 << 10;
 
-/// Reads a file from its start, and passes `note` a message for each thing that is not imported. The caller must stop at
+/// Reads a text file, and passes `note` a message for each thing that is not imported. The caller must stop at
 /// the first error.
 pub(crate) fn read<'a>(
-    mut file: impl Read + Seek + 'a,
+    file: impl Read + 'a,
     name: &Location,
     format: Option<FileFormat>,
     note: impl Fn(String) + 'a,
 ) -> Result<Box<dyn Iterator<Item = Parsed> + 'a>, String> {
-    file.rewind().map_err(|error| error.to_string())?;
-    let (mut head, mut input) = peek(Box::new(file))?;
+    let (head, input, is_gzip) = decompress(Box::new(file))?;
     let mut format = format.or(FileFormat::of(name));
-    // The name does not decide this: up to release 0.3.0, `export` wrote plain JSON to one that ends in .gz.
-    if head.starts_with(GZIP_MAGIC) {
-        (head, input) = peek(Box::new(Gzip(MultiGzDecoder::new(input))))?;
-        let name = name.to_string().to_lowercase();
+    if is_gzip {
+        let name = name.plain_name();
         let inner = name.strip_suffix(".gz").and_then(|name| name.rsplit_once('.'));
         format = format.or(inner.and_then(|(_, it)| FileFormat::of_extension(it)));
     }
@@ -33,7 +32,10 @@ pub(crate) fn read<'a>(
     let first = head.iter().find(|byte| byte.is_ascii_graphic());
     let looks_like_json = first.is_none_or(|byte| b"{[".contains(byte));
     let input = BufReader::new(input);
-    if !format.map_or(looks_like_json, |format| format == FileFormat::Jsonl) {
+    if !format
+        .filter(|it| *it != FileFormat::Rdb)
+        .map_or(looks_like_json, |format| format == FileFormat::Jsonl)
+    {
         let mut reader = csv::Reader::new(input)?;
         reader.notes.drain(..).for_each(note);
         return Ok(Box::new(reader));
@@ -42,6 +44,19 @@ pub(crate) fn read<'a>(
         true => Box::new(etcd::read(input, note)),
         false => Box::new(jsonl::read(input, note)),
     })
+}
+
+/// Returns the first bytes of a file's contents, all of them, and whether they were compressed. The name does not decide that: up to
+/// release 0.3.0, `export` wrote plain JSON to one that ends in .gz.
+pub(crate) fn decompress<'a>(
+    file: Box<dyn Read + 'a>,
+) -> Result<(Vec<u8>, Contents<'a>, bool), String> {
+    let (head, input) = peek(file)?;
+    match head.starts_with(GZIP_MAGIC) {
+        true => peek(Box::new(Gzip(MultiGzDecoder::new(input))))
+            .map(|(head, input)| (head, input, true)),
+        false => Ok((head, input, false)),
+    }
 }
 
 /// Returns the first bytes of the input, and all of it.
@@ -101,7 +116,6 @@ pub(super) mod tests {
         ] {
             assert_eq!(read_all(name, file).unwrap().last().unwrap(), "a=b", "{name}");
         }
-        assert!(read_all("dump.rdb.gz", gzip(b"REDIS0011\xfa")).unwrap_err().contains("RDB"));
     }
 
     #[test]

@@ -76,6 +76,25 @@ impl LoadService {
         work.await.map_err(|error| failure(error, false))
     }
 
+    /// The code of a namespace's libraries. Like an export of all its keys, it needs the grant to read them.
+    pub(crate) async fn libraries(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> ApiResult<Vec<Bytes>> {
+        let work = async |deadline| {
+            self.namespaces.find(name_of(namespace), deadline).await?;
+            Ok(self
+                .namespaces
+                .tables()
+                .libraries_of(name_of(namespace))
+                .iter()
+                .map(|it| it.source.clone())
+                .collect())
+        };
+        self.gate.run(context, Operation::Scan.on(namespace).prefix(&[]), work).await
+    }
+
     async fn load_elements(&self, context: &RequestContext, request: LoadRequest) -> ApiResult<()> {
         let prepare = async {
             let call = Operation::Put.on(&request.namespace).prefix(&request.key);

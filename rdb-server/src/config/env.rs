@@ -18,11 +18,12 @@ pub(crate) const PREFIX: &str = "FLAREDB_";
 /// Names the configuration file, as `--config` does.
 pub(crate) const CONFIG_FILE: &str = "FLAREDB_CONFIG";
 /// Variables that the `flaredb` client reads.
-const CLIENT_VARIABLES: [&str; 7] = [
+const CLIENT_VARIABLES: [&str; 8] = [
     "FLAREDB_FENCING_TOKEN",
     "FLAREDB_ENDPOINTS",
     "FLAREDB_CLUSTER_ID",
     "FLAREDB_SOURCE_PASSWORD",
+    "FLAREDB_TARGET_PASSWORD",
     "FLAREDB_TLS_CA",
     "FLAREDB_TOKEN",
     "FLAREDB_TOKEN_FILE",

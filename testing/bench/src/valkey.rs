@@ -127,6 +127,22 @@ impl Primary {
     pub(crate) fn addr(&self) -> SocketAddr {
         self.cluster.addr(0)
     }
+
+    pub(crate) async fn run(&self, commands: &redis::Pipeline) -> Result<(), Error> {
+        let mut connection = self.connection.0.clone();
+        connection.set_response_timeout(std::time::Duration::from_mins(10));
+        commands
+            .exec_async(&mut connection)
+            .await
+            .map_err(|error| Error::because("a command has failed", error))
+    }
+
+    /// Writes an RDB file, and returns its path.
+    pub(crate) async fn save_as(&self, name: &str) -> Result<std::path::PathBuf, Error> {
+        self.run(redis::pipe().cmd("SAVE")).await?;
+        let [saved, path] = ["dump.rdb", name].map(|it| self.cluster.node(0).data_dir().join(it));
+        std::fs::rename(saved, &path).map(|()| path).map_err(|error| Error::because(name, error))
+    }
 }
 
 /// Opens `count` connections to a database of any server of the Redis protocol.

@@ -212,4 +212,5 @@ fn the_import_run_reports_its_floor() {
     let [out, err] = [run.stdout, run.stderr].map(|it| String::from_utf8(it).unwrap());
     assert!(run.status.success(), "{out}\n{err}");
     assert!(out.contains("import of 1600 keys, over pipelined SET: "), "{out}");
+    assert!(out.contains("RDB file, over pipelined SET: ") && out.contains("drain: "), "{out}");
 }

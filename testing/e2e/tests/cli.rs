@@ -6,6 +6,7 @@ mod caches;
 mod collections;
 mod credentials;
 mod debug;
+mod encryption;
 mod events;
 mod export;
 mod fixtures;

@@ -3,6 +3,8 @@
 //!
 //! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
 
+mod migration;
+
 use rdb_e2e::repository;
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
@@ -368,36 +370,6 @@ fn the_membership_examples_add_change_and_remove_a_store() {
 fn the_transaction_examples_run() {
     let output = rehearse("docs/develop/transactions.md", &[]);
     assert!(output.contains(r#""succeeded":true"#), "{output}");
-}
-
-/// A Valkey with a password, in place of the page's `old.internal`, and recorded output of `etcdctl` and `consul`.
-const OLD_STORES: &str = r#"
-valkey-server --bind 127.0.0.1 --port $OLD_PORT --requirepass secret --save '' >old.log &
-old() { valkey-cli -e -p $OLD_PORT -a secret --no-auth-warning "$@"; }
-until old ping; do sleep 0.1; done
-old set greeting hello; old -n 1 hset user:1 name Ada; old save; mkdir saved; mv dump.rdb saved
-echo secret >redis.password
-etcdctl() { echo '{"header":{"revision":2},"kvs":[{"key":"YS9i","create_revision":2,"mod_revision":2,"version":1,"value":"eA=="}],"count":1}'; }
-consul() { echo '[{"key":"a/b","flags":0,"value":"eQ=="}]'; }
-"#;
-
-#[test]
-fn the_migration_examples_copy_from_valkey_etcd_and_consul() {
-    if rdb_testkit::process::find_on_path("valkey-server").is_none() {
-        return println!("\nSKIPPED: valkey-server is not installed (scripts/test-setup.sh)\n");
-    }
-    let ports = [(); 2].map(|()| rdb_testkit::ports::Port::take().unwrap());
-    let [old, scratch] = ports.each_ref().map(|port| port.addr().port().to_string());
-    let page = std::fs::read_to_string(repository().join("docs/start/migration.md")).unwrap();
-    let page =
-        page.replace("old.internal:6379", &format!("127.0.0.1:{old}")).replace("6390", &scratch);
-    let page_file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&page_file, page).unwrap();
-    let last = r#"echo "copied $(flaredb get greeting) $(flaredb -n restored get greeting) $(flaredb -n config get a/b) $(flaredb -n services get a/b)"
-flaredb -n db1 get user:1"#;
-    let steps = [("Redis and Valkey", &*OLD_STORES.replace("$OLD_PORT", &old)), ("", last)];
-    let output = rehearse(page_file.path().to_str().unwrap(), &steps);
-    assert!(output.contains("copied hello hello x y") && output.contains("Ada"), "{output}");
 }
 
 /// Commands that kill these stores and delete their directories.

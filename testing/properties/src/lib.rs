@@ -16,6 +16,7 @@ mod records;
 
 use bytes::{Buf, Bytes, BytesMut};
 use pattern::Search;
+use rdb_redis::dump::{FileReader, Item, Payload, Version};
 use rdb_redis::memory::Memory;
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid, Parser};
@@ -156,4 +157,36 @@ pub fn sketch(input: &[u8]) -> bool {
     sketch.merge(&copy);
     assert_eq!(sketch, copy);
     true
+}
+
+/// Any RDB file ends or fails. A payload that `RESTORE` accepts can be read, and its `DUMP` restores to the same value.
+pub fn dump(input: &[u8]) -> bool {
+    let file = [b"REDIS0004", input].concat();
+    let mut reader = FileReader::new(&file[..], 1 << 16).unwrap();
+    while let Ok(Some(item)) = reader.item() {
+        if matches!(item, Item::Key { .. }) && reader.value(&mut |_| Ok(())).is_err() {
+            break;
+        }
+    }
+    let restored = |payload: Bytes| {
+        let mut memory = Memory::default();
+        (memory.execute(&["restore".into(), "k".into(), "0".into(), payload]) == Reply::ok())
+            .then_some(())?;
+        let mut run =
+            |line: &'static str| memory.execute(&Vec::from_iter(line.split(' ').map(Bytes::from)));
+        let Reply::Bulk(payload) = run("dump k") else { return None };
+        let _ = [
+            "xinfo stream k full",
+            "xadd k * a b",
+            "xreadgroup group g c streams k >",
+            "xautoclaim k g c 0 0",
+            "httl k fields 1 a",
+        ]
+        .map(run);
+        Some(payload)
+    };
+    let dumps = [Version::REDIS_7_4, Version::VALKEY_9]
+        .map(|it| restored(Payload::seal(input.to_vec(), it)));
+    dumps.iter().flatten().for_each(|it| assert_eq!(restored(it.clone()).as_ref(), Some(it)));
+    dumps.iter().any(Option::is_some)
 }

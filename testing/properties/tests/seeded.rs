@@ -58,3 +58,8 @@ fn csv() {
 fn sketch() {
     check(rdb_properties::sketch, include_str!("../tokens/sketch.dict"));
 }
+
+#[test]
+fn dump() {
+    check(rdb_properties::dump, include_str!("../tokens/dump.dict"));
+}

@@ -38,6 +38,10 @@ spec:
                   value: {{ $backup.s3 | trimSuffix "/" | default "/backups" | replace "$" "$$" | quote }}
                 - name: BACKUP_NAME
                   value: {{ $backup.fileName | replace "$" "$$" | quote }}
+                {{- with $backup.encryptTo }}
+                - name: BACKUP_ENCRYPT_TO
+                  value: {{ join "," . | quote }}
+                {{- end }}
                 - name: FLAREDB_ENDPOINTS
                   value: {{ include "flaredb.addresses" . }}
                 {{- include "flaredb.credentialsEnv" . | trim | nindent 16 }}

@@ -5,14 +5,14 @@
 
 use super::{Client, Done, Job};
 use crate::Redis;
+use crate::elements::from_message;
 use crate::store::Pending;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::collections::element::{self, Kind as Contents};
-use rdb_proto::collections::{self, LoadRequest};
+use rdb_proto::collections::LoadRequest;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::db::Db;
-use rdb_redis::elements::{self, Batch, EDIT, Edit, Element, StreamId};
+use rdb_redis::elements::{self, Batch, EDIT, Edit, Element};
 use rdb_redis::reply::{self, Abort, Reply};
 use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
@@ -121,39 +121,4 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
     let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(request.expires_at_ms));
     let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
     elements::load(db, &args[1], batch).map(|()| Reply::ok())
-}
-
-fn from_message(message: collections::Element) -> Option<Element> {
-    let id_of = |id: Option<element::StreamId>| {
-        id.map_or_else(StreamId::default, |id| StreamId { ms: id.ms, sequence: id.sequence })
-    };
-    Some(match message.kind? {
-        Contents::Field(element::Field { name, value, expires_at_ms }) => {
-            Element::Field { name, value, expires_at_ms }
-        }
-        Contents::Item(item) => Element::Item(item),
-        Contents::Member(member) => Element::Member(member),
-        Contents::Scored(element::Scored { member, score }) => Element::Scored { member, score },
-        Contents::State(element::StreamState { last_id, max_deleted_id, entries_added }) => {
-            let (last_id, max_deleted_id) = (id_of(last_id), id_of(max_deleted_id));
-            Element::State { last_id, max_deleted_id, entries_added }
-        }
-        Contents::Entry(element::Entry { id, fields }) => {
-            let fields = fields.into_iter().map(|field| (field.name, field.value)).collect();
-            Element::Entry { id: id_of(id), fields }
-        }
-        Contents::Group(element::Group { name, last_delivered_id, entries_read }) => {
-            Element::Group { name, last_delivered_id: id_of(last_delivered_id), entries_read }
-        }
-        Contents::Consumer(element::Consumer { group, name, seen_at_ms, active_at_ms }) => {
-            Element::Consumer { group, name, seen_at_ms, active_at_ms }
-        }
-        Contents::Pending(element::Pending {
-            group,
-            id,
-            consumer,
-            delivered_at_ms,
-            deliveries,
-        }) => Element::Pending { group, id: id_of(id), consumer, delivered_at_ms, deliveries },
-    })
 }

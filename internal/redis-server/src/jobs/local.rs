@@ -38,6 +38,8 @@ const BACKOFF_STEP: Duration = Duration::from_millis(2);
 const INLINE_ARGUMENTS: usize = 256;
 /// So does a scan of a collection with a longer pattern. Matching can take its length times that of the members.
 const INLINE_PATTERN_BYTES: usize = 16;
+/// So does a `RESTORE` of a longer payload, which may be compressed.
+const INLINE_PAYLOAD_BYTES: usize = 1 << 10;
 /// How long after its deadline a read may still wait for other clients to take their replies.
 const MAX_READ_WAIT: Duration = Duration::from_secs(60);
 
@@ -84,6 +86,7 @@ impl Job {
             "hscan" | "sscan" | "zscan" => {
                 args.iter().skip(3).any(|it| it.len() > INLINE_PATTERN_BYTES)
             }
+            "restore" | "restore-asking" => args[3].len() > INLINE_PAYLOAD_BYTES,
             name => name == "lcs" || command.finds_keys_as_it_runs(),
         };
         arguments + self.watched.len() > INLINE_ARGUMENTS || self.commands.iter().any(computes)

@@ -22,7 +22,7 @@ const HELP: &[&str] = &[
 ];
 
 /// The CRC-16/XMODEM of a key's hash tag, or else of the key.
-fn slot_of(key: &[u8]) -> u16 {
+pub fn slot_of(key: &[u8]) -> u16 {
     let rest = key.iter().position(|it| *it == b'{').map(|at| &key[at + 1..]);
     let tag = rest.and_then(|rest| Some(&rest[..rest.iter().position(|it| *it == b'}')?]));
     let shift = |crc: u16, _| (crc << 1) ^ ((crc >> 15) * 0x1021);

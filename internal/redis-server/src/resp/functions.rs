@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rdb_proto::raft::{ChangeLibraries, Library, library::Function};
 use rdb_redis::args::word;
 use rdb_redis::commands::keyspace::check_flush_options;
+use rdb_redis::dump::{Payload, Version, put_library};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
 use rdb_redis::script::functions::{inspect, script_of};
@@ -21,13 +22,25 @@ use std::sync::Arc;
 
 /// A job that goes to another store may carry the library once for each call.
 const MAX_JOB_SCRIPT_BYTES: usize = 8 << 20;
+const MAX_RESTORED_BYTES: usize = 1 << 20;
 
 const HELP: &[&str] = &[
-    "LOAD [REPLACE] <code> | DELETE <library> | FLUSH [ASYNC|SYNC]",
+    "LOAD [REPLACE] <code> | DELETE <library> | FLUSH [ASYNC|SYNC] | RESTORE <payload> [FLUSH|APPEND|REPLACE]",
     "    Change the libraries of the selected database, on all stores.",
-    "LIST [LIBRARYNAME <pattern>] [WITHCODE] | STATS",
+    "LIST [LIBRARYNAME <pattern>] [WITHCODE] | STATS | DUMP",
     "    Describe them.",
 ];
+
+/// Runs a library's code to find its functions. Blocks.
+pub fn library_of(source: &[u8]) -> rdb_redis::reply::Outcome<Library> {
+    let (name, functions) = inspect(source)?;
+    let functions = functions.into_iter().map(|(name, description, flags)| Function {
+        name,
+        description,
+        flags,
+    });
+    Ok(Library { name, source: Bytes::copy_from_slice(source), functions: functions.collect() })
+}
 
 fn find<'a>(libraries: &'a [Library], name: &[u8]) -> Option<(&'a Library, &'a Function)> {
     let mut all =
@@ -156,10 +169,24 @@ impl Session {
                         .to_owned(),
                 ));
             }
-            ("dump" | "restore", _) => {
-                return err(
-                    "FlareDB does not support Redis's serialization format: use FUNCTION LIST WITHCODE and FUNCTION LOAD",
-                );
+            ("dump", []) => {
+                let mut body = Vec::new();
+                self.libraries().await?.iter().for_each(|it| put_library(&mut body, &it.source));
+                return Ok(Reply::Bulk(Payload::seal(body, Version::REDIS_7)));
+            }
+            ("restore", [payload, policy @ ..]) if policy.len() <= 1 => {
+                (change.flush, change.replace) = match policy.first().map(|it| word(it)).as_deref()
+                {
+                    None | Some("append") => (false, false),
+                    Some("flush") => (true, false),
+                    Some("replace") => (false, true),
+                    _ => {
+                        return err(
+                            "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+                        );
+                    }
+                };
+                change.add = self.check_payload(payload).await?;
             }
             ("help", []) => return Ok(help("FUNCTION", HELP)),
             _ => return Ok(unknown_subcommand(args)?),
@@ -172,13 +199,22 @@ impl Session {
         let (redis, context, code) = (&self.shared.redis, self.context(), source.clone());
         let (caller, deadline) = redis.store.admit_retrying(&context, &self.namespace).await?;
         redis.access.check(&context, &caller, &Operation::UpdateNamespace.on(&self.namespace))?;
-        let (name, functions) = tasks::costly(deadline, move || inspect(&code)).await??;
-        let functions = functions.into_iter().map(|(name, description, flags)| Function {
-            name,
-            description,
-            flags,
-        });
-        Ok(Library { name, source: Bytes::copy_from_slice(source), functions: functions.collect() })
+        Ok(tasks::costly(deadline, move || library_of(&code)).await??)
+    }
+
+    async fn check_payload(&self, payload: &[u8]) -> Outcome<Vec<Library>> {
+        let Some(mut payload) = Payload::open(payload, MAX_RESTORED_BYTES as u64) else {
+            return err("DUMP payload version or checksum are wrong");
+        };
+        let (mut libraries, mut bytes) = (Vec::new(), 0);
+        while let Some(source) = payload.library().or_else(err)? {
+            bytes += source.len();
+            if bytes > MAX_RESTORED_BYTES {
+                return err("a database may have 1 MiB of libraries");
+            }
+            libraries.push(self.check_library(&source).await?);
+        }
+        Ok(libraries)
     }
 
     async fn libraries(&self) -> Outcome<Arc<[Library]>> {

@@ -78,7 +78,8 @@ fn read(db: &mut Db) -> Model {
             db.collect_rows(&of, subkey(first)..subkey(END), is_reverse, usize::MAX).unwrap()
         });
         backwards.reverse();
-        let singly = (first..END).filter_map(|at| Some((subkey(at), db.row(&of, &subkey(at)).unwrap()?)));
+        let singly =
+            (first..END).filter_map(|at| Some((subkey(at), db.row(&of, &subkey(at)).unwrap()?)));
         assert_eq!([&backwards, &Vec::from_iter(singly)], [&forwards; 2]);
         assert_eq!(of.count, forwards.len() as u64);
         Some((key, Content::Rows { first, rows: forwards.into_iter().collect() }))

@@ -3,6 +3,7 @@
 pub mod across;
 pub(crate) mod object;
 pub(crate) mod random;
+pub(crate) mod serialized;
 
 use super::lists::list::List;
 use super::streams::{format::State, id::StreamId};

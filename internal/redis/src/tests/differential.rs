@@ -201,3 +201,55 @@ fn sketches_have_the_counts_and_bytes_of_valkey_and_move_both_ways() {
         assert_eq!(valkey.send(&[&set(&changed[3]), &counted[1]])[1], changed[2]);
     }
 }
+
+#[test]
+fn payloads_of_every_encoding_move_both_ways() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let mut ours = Session::default();
+    valkey.send(&[&words("CONFIG SET sanitize-dump-payload yes")]);
+    let groups = "XGROUP CREATE k g 0; XREADGROUP GROUP g a COUNT 3 STREAMS k >; XGROUP CREATECONSUMER k g b; XDEL k 2-5";
+    for (add, then, reads) in [
+        ("SET k @", "PING", "GET k"),
+        ("RPUSH k @ #", "PING", "LRANGE k 0 -1"),
+        ("SADD k @ -#", "PING", "SORT_RO k ALPHA"),
+        ("ZADD k #.5 #@ -inf @", "PING", "ZRANGE k 0 -1 WITHSCORES"),
+        ("HSET k # @", "PING", "HMGET k 1 2 300; HLEN k"),
+        (
+            "HSET k # @",
+            "HPEXPIREAT k 4000000000000 FIELDS 1 2",
+            "HMGET k 1 2; HPEXPIRETIME k FIELDS 2 1 2",
+        ),
+        (
+            "XADD k #-5 a @; XADD k #-6 b @ c #",
+            groups,
+            "XREVRANGE k + -; XINFO GROUPS k; XPENDING k g",
+        ),
+    ] {
+        let numbers =
+            [7, -100, -4000, 30_000, -8_000_000, 1 << 30, i64::MIN].map(|it| (3, it.to_string()));
+        let texts = [(3, 40), (600, 1), (3, 125), (3, 5000), (3, 16_378), (3, 70_000)]
+            .map(|(count, length)| (count, "x".repeat(length)));
+        for (count, value) in numbers.into_iter().chain(texts) {
+            let run = |server: &mut dyn Target, lines: &str| {
+                server.send(&Vec::from_iter(&Vec::from_iter(lines.split("; ").map(words))))
+            };
+            let adds = String::from_iter(
+                (1..=count).map(|at| add.replace('#', &at.to_string()).replace('@', &value) + "; "),
+            );
+            run(&mut valkey, &format!("DEL k; {adds}{then}"));
+            let expected = run(&mut valkey, reads);
+            let copy = |from: &mut dyn Target, to: &mut dyn Target| {
+                let restore = [
+                    words("RESTORE k 0"),
+                    vec![run(from, "DUMP k")[0].bytes().to_vec()],
+                    words("REPLACE"),
+                ]
+                .concat();
+                assert_eq!(to.send(&[&restore])[0].error(), None, "{add}: {} bytes", value.len());
+                assert!(run(to, reads) == expected, "{add}: {count} of {value:.20}");
+            };
+            copy(&mut valkey, &mut ours);
+            copy(&mut ours, &mut valkey);
+        }
+    }
+}

@@ -4,7 +4,7 @@ use super::contents::{Checker, Contents};
 use super::{Missing, client_of_one_cluster, format, report};
 use crate::args::{self, Shared};
 use crate::exit::{self, Error};
-use crate::location::{Location, Writer};
+use crate::location::{Location, Recipients, Writer};
 use crate::output;
 use crate::signals::Signals;
 use clap::Args;
@@ -28,6 +28,8 @@ pub(crate) struct Create {
     wait: Option<Duration>,
     #[command(flatten)]
     missing: Missing,
+    #[command(flatten)]
+    recipients: Recipients,
 }
 
 impl Create {
@@ -38,7 +40,7 @@ impl Create {
                 "a backup is binary: redirect the output, or name a file".to_owned(),
             ));
         }
-        let written = self.file.write(async |out| {
+        let written = self.file.write(&self.recipients, async |out| {
             let (client, blocks) = self.start_when_available(shared).await?;
             Ok((client, copy(blocks, out).await?))
         });

@@ -10,7 +10,7 @@ use super::format::Decoder;
 use super::{Missing, client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
 use crate::exit::{self, Error};
-use crate::location::Location;
+use crate::location::{Identities, Location};
 use crate::output::{Item, Output};
 use clap::Args;
 use prost::Message;
@@ -21,7 +21,7 @@ use rdb_status::text::mode;
 use rdb_types::{Mode, Reason};
 use run::Run;
 use serde_json::json;
-use std::io::{BufReader, Seek};
+use std::io::BufReader;
 use xxhash_rust::xxh3::xxh3_64;
 
 const MAX_BATCH_BYTES: u64 = 256 << 10;
@@ -48,6 +48,8 @@ pub(crate) struct Restore {
     abort: bool,
     #[command(flatten)]
     missing: Missing,
+    #[command(flatten)]
+    identities: Identities,
 }
 
 impl Restore {
@@ -62,7 +64,7 @@ impl Restore {
         if self.new_name.is_some() && shared.given_namespace().is_none() {
             return Err(Error::Usage("--as renames one namespace: name it with -n".to_owned()));
         }
-        let mut file = location.open().await?;
+        let file = location.open(&self.identities).await?;
         let contents = verify(location, &file)?;
         warn(&contents);
         let client = client_of_one_cluster(shared).await?;
@@ -98,9 +100,10 @@ impl Restore {
             );
         }
 
-        file.rewind().map_err(|error| Error::io("cannot read the backup again", &error))?;
-        let mut decoder =
-            Decoder::new(BufReader::new(file)).map_err(|why| unusable(location, &why))?;
+        let mut decoder = file
+            .reader()
+            .and_then(|it| Decoder::new(BufReader::new(it)))
+            .map_err(|why| unusable(location, &why))?;
         let blocks = std::iter::from_fn(|| match decoder.next() {
             Ok(Some(block)) => Some(Ok(block)),
             Ok(None) => Some(Err(unusable(location, "it changed during the restore"))),

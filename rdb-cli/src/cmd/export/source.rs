@@ -117,20 +117,28 @@ impl Source {
     }
 
     fn record(&mut self, part: collections::Part) -> Result<Record, Error> {
-        let collections::Part { key, r#type, expires_at_ms, value, elements, more } = part;
-        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == r#type);
-        let Some(kind) = kind.filter(|_| elements.iter().all(|it| it.kind.is_some())) else {
-            let key = text::cell(&key);
-            return Err(Error::Io(format!("{key} has an unknown type: use a newer flaredb")));
-        };
-        if self.is_csv && kind.is_collection() {
-            return Err(not_for_csv(&key, kind.as_str()));
+        match record_of(part, &mut self.parts)? {
+            record if self.is_csv && record.part.is_some() => {
+                Err(not_for_csv(&record.key, record.kind().as_str()))
+            }
+            record => Ok(record),
         }
-        let number = self.parts + 1;
-        self.parts = if more { number } else { 0 };
-        let part = kind.is_collection().then_some(Part { kind, number, more, elements });
-        Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part })
     }
+}
+
+/// Converts the next part of an export. `parts` counts those of the current collection so far.
+pub(crate) fn record_of(part: collections::Part, parts: &mut u64) -> Result<Record, Error> {
+    let collections::Part { key, r#type, expires_at_ms, value, elements, more } = part;
+    let Some(kind) =
+        Kind::named(r#type.as_bytes()).filter(|_| elements.iter().all(|it| it.kind.is_some()))
+    else {
+        let key = text::cell(&key);
+        return Err(Error::Io(format!("{key} has an unknown type: use a newer flaredb")));
+    };
+    let number = *parts + 1;
+    *parts = if more { number } else { 0 };
+    let part = kind.is_collection().then_some(Part { kind, number, more, elements });
+    Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part })
 }
 
 impl Scan {

@@ -19,11 +19,11 @@ const REQUEST_BYTES: u64 = 256 << 10;
 /// The most that a request holds beside its key and elements.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 /// The most items of a list in a gRPC request.
-pub(super) const MAX_ENTRY_FIELDS: usize = 1 << 16;
+pub(crate) const MAX_ENTRY_FIELDS: usize = 1 << 16;
 
 /// Checks that the records of each collection are complete, and that a store will accept them.
 #[derive(Default)]
-pub(super) struct Checker {
+pub(crate) struct Checker {
     /// The collection that the next record must continue.
     open: Option<Open>,
 }
@@ -39,7 +39,7 @@ struct Open {
 
 impl Checker {
     /// Errors are messages for the user.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         record: &Record,
         limits: Option<&InspectResponse>,
@@ -85,7 +85,7 @@ impl Checker {
     }
 
     /// Fails if a collection lacks its last record.
-    pub(super) fn finish(&self) -> Result<(), String> {
+    pub(crate) fn finish(&self) -> Result<(), String> {
         self.open.as_ref().map_or(Ok(()), |open| {
             let key = text::cell(&open.identity.0);
             Err(format!("part {} of {key} is missing", open.parts + 1))
@@ -126,7 +126,7 @@ impl Open {
 }
 
 /// Fails if an element exceeds the cluster's limits.
-pub(super) fn check_size(
+pub(crate) fn check_size(
     key: &[u8],
     element: &Element,
     limits: &InspectResponse,
@@ -155,7 +155,7 @@ pub(super) fn check_size(
 }
 
 /// Fails if the cluster or the namespace cannot take collections.
-pub(super) async fn check_target(
+pub(crate) async fn check_target(
     client: &Client,
     namespace: &str,
     needs_strong: bool,
@@ -179,18 +179,18 @@ pub(super) async fn check_target(
 }
 
 /// An estimate of the memory that an element takes, which is also above its size in a request.
-pub(super) fn footprint(element: &Element) -> usize {
+pub(crate) fn footprint(element: &Element) -> usize {
     size_of_val(element) + element.encoded_len()
 }
 
 /// The total [`footprint`] of the elements that share one request.
-pub(super) fn request_capacity(key: &[u8], max_request_bytes: u64) -> usize {
+pub(crate) fn request_capacity(key: &[u8], max_request_bytes: u64) -> usize {
     let max_bytes = REQUEST_BYTES.min(max_request_bytes) as usize;
     max_bytes.saturating_sub(key.len() + REQUEST_OVERHEAD_BYTES)
 }
 
 /// Splits a collection's record into requests, to be sent in order.
-pub(super) fn requests(record: Record, max_request_bytes: u64) -> Vec<LoadRequest> {
+pub(crate) fn requests(record: Record, max_request_bytes: u64) -> Vec<LoadRequest> {
     let Some(part) = record.part else {
         return Vec::new();
     };

@@ -9,9 +9,9 @@ use super::skipped::{self, Lines};
 use super::write::{ttl_of, write};
 use crate::args::Shared;
 use crate::exit::{self, Error};
-use crate::location::Location;
+use crate::location::{Input, Location};
 use crate::output::{Item, Output};
-use crate::records::{self, FileFormat, Parsed, Record, foreign};
+use crate::records::{self, FileFormat, Parsed, Record};
 use crate::text;
 use bytes::Bytes;
 use rdb_client::{Client, ClientError};
@@ -19,7 +19,6 @@ use rdb_proto::backup::InspectResponse;
 use rdb_types::namespace::MAX_TTL_MS;
 use serde_json::json;
 use std::collections::{BTreeMap, HashMap};
-use std::fs::File;
 use std::process::ExitCode;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
@@ -78,17 +77,11 @@ impl Counts {
 }
 
 impl FileImport {
-    pub(super) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
-        if let Location::Path(path) = &self.file
-            && let Some(advice) = foreign::advice_for_directory(path)
-        {
-            return Err(Error::Io(format!("{}: {advice}. Nothing was imported", self.file)));
-        }
-        let file = self.file.open().await?;
+    pub(super) async fn run(self, file: &Input, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.bulk_client()?;
         // A dry run needs no cluster, and a 0.1.0 store does not report its limits.
         let limits = client.inspect_restore(Vec::new()).await.ok();
-        let mut counts = self.check(&file, limits.as_ref())?;
+        let mut counts = self.check(file, limits.as_ref())?;
         if counts.has_collections && (limits.is_some() || !self.dry_run) {
             collections::check_target(&client, &shared.namespace, counts.needs_strong).await?;
         }
@@ -98,7 +91,7 @@ impl FileImport {
             // The session orders two writes of one key, even in an eventual namespace.
             let (client, namespace) = (client.session(), &shared.namespace);
             let max_bytes = limits.as_ref().map_or(u64::MAX, |it| it.max_request_bytes);
-            counts = self.write(&file, counts.expired_on, &client, namespace, max_bytes).await?;
+            counts = self.write(file, counts.expired_on, &client, namespace, max_bytes).await?;
         } else if limits.is_none() {
             exit::note("flaredb: no store reported its size limits, so they were not checked");
         }
@@ -119,7 +112,7 @@ impl FileImport {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn check(&self, file: &File, limits: Option<&InspectResponse>) -> Result<Counts, Error> {
+    fn check(&self, file: &Input, limits: Option<&InspectResponse>) -> Result<Counts, Error> {
         let invalid =
             |why: String| Error::Io(format!("{}: {why}. Nothing was imported", self.file));
         let mut counts = Counts::default();
@@ -152,7 +145,7 @@ impl FileImport {
 
     async fn write(
         &self,
-        file: &File,
+        file: &Input,
         expired_on: HashMap<u128, u64>,
         client: &Client,
         namespace: &str,
@@ -201,11 +194,11 @@ impl FileImport {
     /// Reads the file from its start.
     fn records<'f>(
         &'f self,
-        file: &'f File,
+        file: &'f Input,
         report_ignored: bool,
     ) -> Result<Box<dyn Iterator<Item = Parsed> + 'f>, String> {
         let note = move |note| self.report(report_ignored.then_some(note));
-        records::read(file, &self.file, self.format, note)
+        records::read(file.reader()?, &self.file, self.format, note)
     }
 }
 

@@ -3,10 +3,12 @@
 use super::collections;
 use crate::records::Record;
 use rdb_client::{Client, ClientError, Outcome, PutOptions, WriteOptions};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+const MAX_EXPIRY_DRIFT: Duration = Duration::from_millis(1500);
 
 /// Writes a record. A collection's record may take several requests.
-pub(super) async fn write(
+pub(crate) async fn write(
     client: &Client,
     namespace: &str,
     record: Record,
@@ -18,7 +20,15 @@ pub(super) async fn write(
             let options = PutOptions { ttl, ..PutOptions::default() };
             client.put(namespace, record.key.clone(), record.value.clone(), options)
         };
-        return within_rate(true, put).await.map(drop);
+        // A TTL counts from when the write is applied, so one that was delayed by an election is repeated.
+        for _ in 0..3 {
+            let began = Instant::now();
+            within_rate(true, put).await?;
+            if record.expires_at_ms == 0 || began.elapsed() < MAX_EXPIRY_DRIFT {
+                break;
+            }
+        }
+        return Ok(());
     }
     for request in collections::requests(record, max_request_bytes) {
         within_rate(false, || {
@@ -30,7 +40,7 @@ pub(super) async fn write(
 }
 
 /// Repeats a write while the namespace's rate limit rejects it.
-async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
+pub(crate) async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
     is_idempotent: bool,
     write: impl Fn() -> F,
 ) -> Result<T, ClientError> {
@@ -49,13 +59,13 @@ async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
 }
 
 /// The time until the record expires, which is zero if it has. `None` if it never does.
-pub(super) fn ttl_of(record: &Record) -> Option<Duration> {
+pub(crate) fn ttl_of(record: &Record) -> Option<Duration> {
     (record.expires_at_ms > 0)
         .then(|| Duration::from_millis(record.expires_at_ms.saturating_sub(now_ms())))
 }
 
 /// This machine's Unix time.
 #[expect(clippy::disallowed_methods, reason = "a command reads this machine's clock")]
-pub(super) fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -1,10 +1,12 @@
-//! The `Collections` gRPC service.
+//! The `Collections` and `Functions` gRPC services.
 
 use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
 use rdb_proto::collections::collections_server::Collections;
+use rdb_proto::collections::functions_server::Functions;
 use rdb_proto::collections::{
-    ExportRequest, ExportResponse, LoadRequest, LoadResponse, ReadRequest, ReadResponse,
+    ExportRequest, ExportResponse, ListLibrariesRequest, ListLibrariesResponse, LoadRequest,
+    LoadResponse, ReadRequest, ReadResponse,
 };
 use tonic::Request;
 
@@ -24,5 +26,12 @@ type ExportStream = ReplyStream<ExportResponse>;
     async fn load(services: &Services, request: Request<LoadRequest>) -> Reply<LoadResponse> {
         let (context, request) = accept(request);
         reply(services.api().loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
+    }
+});
+
+service!(impl Functions for Services {
+    async fn list_libraries(services: &Services, request: Request<ListLibrariesRequest>) -> Reply<ListLibrariesResponse> {
+        let (context, request) = accept(request);
+        reply(services.api().loads.libraries(&context, &request.namespace).await.map(|sources| ListLibrariesResponse { sources }))
     }
 });

@@ -9,6 +9,7 @@ use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::auth::auth_server::AuthServer;
 use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::collections::collections_server::CollectionsServer;
+use rdb_proto::collections::functions_server::FunctionsServer;
 use rdb_proto::diagnostics::diagnostics_server::DiagnosticsServer;
 use rdb_proto::events::events_server::EventsServer;
 use rdb_proto::kv::kv_server::KvServer;
@@ -69,6 +70,7 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(CollectionsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(DiagnosticsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(EventsServer::new(all.clone()).max_decoding_message_size(limit));
+    routes.add_service(FunctionsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(PlacementServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(ScrubServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(SlowLogServer::new(all.clone()).max_decoding_message_size(limit));

@@ -1,7 +1,10 @@
-//! Imports from a real Valkey. Its replies are the reference for those of the store.
+//! Imports from a real Valkey, and exports to one. Its replies are the reference for those of the store.
 
 mod changing;
 mod connecting;
+mod failover;
+mod following;
+mod rdb_files;
 
 use super::collections::{fill, run_all};
 use super::real_stores::{TIMEOUT, endpoints, json, prepare};
@@ -23,9 +26,13 @@ struct Valkey {
 }
 
 impl Valkey {
-    /// Reports the test as skipped if Valkey is missing.
-    #[allow(clippy::print_stdout, reason = "the test runner shows this line")]
     async fn start(flags: &[(&str, &str)]) -> Option<Valkey> {
+        Valkey::start_as(&[], flags).await
+    }
+
+    /// `first` precedes the flags. Reports the test as skipped if Valkey is missing.
+    #[allow(clippy::print_stdout, reason = "the test runner shows this line")]
+    async fn start_as(first: &[String], flags: &[(&str, &str)]) -> Option<Valkey> {
         let Some(program) = find_on_path("valkey-server") else {
             println!("\nSKIPPED: valkey-server is not installed (scripts/test-setup.sh)\n");
             return None;
@@ -40,11 +47,20 @@ impl Valkey {
             ("--cluster-port", &bus),
             ("--dir", path),
             ("--save", ""),
+            ("--repl-diskless-sync-delay", "0"),
+            ("--enable-debug-command", "yes"),
         ];
-        node.replace_flags(&[&ours, flags].concat());
+        node.replace_flags(&[]);
+        node.add_args(first);
+        ours.iter().chain(flags).for_each(|(flag, value)| node.set_flag(flag, value));
         node.launch().unwrap();
         let listens = eventually(TIMEOUT, "Valkey is ready", async || {
-            ensure(node.log().contains("Ready to accept connections"), node.log())
+            ensure(
+                ["Ready to accept connections", "Sentinel ID is"]
+                    .iter()
+                    .any(|it| node.log().contains(it)),
+                node.log(),
+            )
         });
         listens.await.unwrap();
         Some(Valkey { redis: Resp::connect(node.addr()).await, node, dir })
@@ -97,12 +113,8 @@ fn number(reply: &str) -> i64 {
     reply.trim_start_matches(':').parse().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_type_is_copied_with_its_expiry() {
-    let Some(mut source) = Valkey::start(&[]).await else { return };
-    let (cluster, _ports, mut target) = start(&[]).await;
-    let (at, url) = (endpoints(&cluster), format!("{}/2", source.url()));
-    run_all(&mut source.redis, &["SET elsewhere 1", "SELECT 2"]).await;
+/// Writes every type, small and large, and a library.
+async fn fill_all(source: &mut Valkey) {
     fill(&mut source.redis).await;
     source
         .lua(
@@ -119,28 +131,24 @@ async fn every_type_is_copied_with_its_expiry() {
         "XREADGROUP GROUP g ada COUNT 350 STREAMS log >",
         "XCLAIM stream workers bob 0 3-0 IDLE 86400000 RETRYCOUNT 5",
         "ZADD zset inf top",
+        "HSET fields kept 1 expiring 2",
+        "HPEXPIREAT fields 4000000000000 FIELDS 1 expiring",
         "PEXPIREAT string 4000000000000",
         "PEXPIREAT log 4000000000000",
     ];
     run_all(&mut source.redis, &commands).await;
-    let total = source.redis.run("DBSIZE").await[1..].to_owned();
+    source.redis.load_library().await;
+}
 
-    run_all(&mut target, &["SET list old", "SADD set old", "SADD string old"]).await;
-    let dry = run(&at, &["import", &url, "--dry-run"]);
-    let counts =
-        format!(r#"{{"dry_run":true,"expired":"0","not_copied":"0","records":"{total}"}}"#);
-    assert_eq!((dry.code, dry.json()), (0, counts), "{}", dry.err);
-    for note in ["not a snapshot", "of their own: 0 (1 key)", "use -n db2", "already has 3 keys"] {
-        assert!(dry.err.contains(note), "{}", dry.err);
-    }
-    target.expect(&[("DBSIZE", ":3"), ("GET list", "\"old\"")]).await;
-
-    assert_eq!(json(&at, &["import", &url])["records"], total);
+/// Checks a copy of what [`fill_all`] wrote.
+async fn assert_same(source: &mut Resp, target: &mut Resp) {
     for command in [
         "DBSIZE",
         "MGET string blank key:1 key:1500",
         "PTTL key:1",
         "HGETALL hash",
+        "HTTL fields FIELDS 1 kept",
+        "FCALL_RO get 1 string",
         "PTTL list",
         "LRANGE list 0 -1",
         "LRANGE items 0 -1",
@@ -161,9 +169,9 @@ async fn every_type_is_copied_with_its_expiry() {
         "XINFO STREAM empty",
         "XINFO GROUPS empty",
     ] {
-        let expected = timeless(&mut source.redis, command).await;
+        let expected = timeless(source, command).await;
         assert!(
-            timeless(&mut target, command).await == expected,
+            timeless(target, command).await == expected,
             "{command}: {:.300}",
             expected.join(" ")
         );
@@ -174,7 +182,55 @@ async fn every_type_is_copied_with_its_expiry() {
         let drift = number(&target.run(&format!("PEXPIRETIME {key}")).await) - 4_000_000_000_000;
         assert!(drift.abs() < 60_000, "{key}: {drift}");
     }
+    let deadline = number(&timeless(target, "HPEXPIRETIME fields FIELDS 1 expiring").await[0]);
+    assert!((deadline - 4_000_000_000_000).abs() < 60_000, "{deadline}");
     target.expect(&[("XPENDING stream workers IDLE 86000000 - + 10", "[[\"3-0\", \"bob\"")]).await;
+}
+
+/// Waits until the reply contains `part`.
+async fn until(redis: &mut Resp, command: &str, part: &str) {
+    let replied = eventually(TIMEOUT, command, async || {
+        let reply = redis.run(command).await;
+        ensure(reply.contains(part), reply)
+    });
+    replied.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_type_is_copied_in_and_out_with_its_expiry() {
+    let Some(mut source) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut target) = start(&[]).await;
+    let (at, url) = (endpoints(&cluster), format!("{}/2", source.url()));
+    run_all(&mut source.redis, &["SET elsewhere 1", "SELECT 2"]).await;
+    fill_all(&mut source).await;
+    let total = source.redis.run("DBSIZE").await[1..].to_owned();
+
+    run_all(&mut target, &["SET list old", "SADD set old", "SADD string old"]).await;
+    let dry = run(&at, &["import", &url, "--dry-run"]);
+    let counts =
+        format!(r#"{{"dry_run":true,"expired":"0","not_copied":"0","records":"{total}"}}"#);
+    assert_eq!((dry.code, dry.json()), (0, counts), "{}", dry.err);
+    for note in ["not a snapshot", "of their own: 0 (1 key)", "use -n db2", "already has 3 keys"] {
+        assert!(dry.err.contains(note), "{}", dry.err);
+    }
+    target.expect(&[("DBSIZE", ":3"), ("GET list", "\"old\"")]).await;
+
+    assert_eq!(json(&at, &["import", &url])["records"], total);
+    assert_same(&mut source.redis, &mut target).await;
+
+    let mut back = Valkey::start(&[]).await.unwrap();
+    run_all(&mut back.redis, &["SET list old", "SADD set old", "XADD stream 9-9 a b"]).await;
+    assert_eq!(json(&at, &["export", &back.url()])["records"], total);
+    assert_same(&mut source.redis, &mut back.redis).await;
+    for (command, url) in [("import", url), ("export", back.url())] {
+        let ran = run(&at, &[command, &url, "--verify"]);
+        assert!(
+            ran.code == 0 && ran.err.contains(&format!("equal: {total} keys")),
+            "{}{}",
+            ran.out(),
+            ran.err
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -304,9 +360,14 @@ async fn an_import_that_stops_early_says_so_and_can_be_run_again() {
     check(child, 130, "interrupted after 0 keys");
 
     let child = start(&mut command).await;
-    source.redis.expect(&[("CLIENT KILL TYPE normal", ":1")]).await;
+    // The import reconnects, unless it cannot log in.
+    source
+        .redis
+        .expect(&[("CONFIG SET requirepass new", "+OK"), ("CLIENT KILL TYPE normal", ":1")])
+        .await;
     json(&at, &["ns", "update", "slow", "--max-rate", "none"]);
-    check(child, 1, "the server closed the connection");
+    check(child, 1, "failed after");
+    run_all(&mut source.redis, &["ACL SETUSER default nopass"]).await;
     let expected = [("SELECT slow", "+OK"), ("LLEN list", ":80"), ("LINDEX list 79", "\"80x")];
     target.expect(&expected).await;
 
@@ -315,11 +376,10 @@ async fn an_import_that_stops_early_says_so_and_can_be_run_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_files_of_valkey_are_recognized() {
+async fn append_only_files_are_recognized() {
     let Some(mut source) = Valkey::start(&[("--appendonly", "yes")]).await else { return };
     run_all(&mut source.redis, &["SET a b", "SAVE"]).await;
     for (name, format) in [
-        ("dump.rdb", "RDB file"),
         ("appendonlydir", "(AOF)"),
         ("appendonlydir/appendonly.aof.manifest", "(AOF)"),
         ("appendonlydir/appendonly.aof.1.incr.aof", "(AOF)"),

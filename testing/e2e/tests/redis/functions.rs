@@ -34,6 +34,24 @@ async fn a_library_belongs_to_its_database_on_all_stores_and_outlasts_their_rest
     redis.allow_atomics().await;
     let mut cart = redis.select(2, "1").await;
     cart.pipeline(&[("FCALL put 1 k v", "+OK"), ("FCALL_RO get 1 k", r#""v""#)]).await;
+    let mut binary = redis::Client::open(format!("redis://{}/1", redis.addr(2))).unwrap();
+    let payload: Vec<u8> = tokio::task::block_in_place(|| {
+        redis::cmd("FUNCTION").arg("DUMP").query(&mut binary).unwrap()
+    });
+    let mut other = redis.connect(1).await;
+    for (policy, reply) in [
+        ("APPEND", "+OK"),
+        ("APPEND", "-ERR Library 'lib' already"),
+        ("REPLACE", "+OK"),
+        ("FLUSH", "+OK"),
+    ] {
+        let restored =
+            other.call(&[&b"FUNCTION"[..], b"RESTORE", &payload, policy.as_bytes()]).await;
+        assert!(restored.starts_with(reply), "{restored}");
+    }
+    other
+        .expect(&[("FUNCTION RESTORE junk FLUSH", "-ERR DUMP payload"), ("FCALL put 1 k v", "+OK")])
+        .await;
     for name in ["a", "b", "c", "d", "e"] {
         let code = format!(
             "#!lua name={name}\nredis.register_function('{name}', type){}",

@@ -170,6 +170,7 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Collections/Export", message!(rdb_proto::collections::ExportRequest { namespace: "shop", prefix: "k" }), READ_KEY),
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "1" }), WRITE_ALL),
+        ("Functions/ListLibraries", message!(rdb_proto::collections::ListLibrariesRequest { namespace: "shop" }), READ_ALL),
         ("Scrub/Poll", message!(scrub::PollRequest { namespace: "gone" }), ADMIN),
         ("SlowLog/ListSlowRequests", vec![], ANY_TOKEN),
         ("SlowLog/ResetSlowLog", vec![], ROOT),

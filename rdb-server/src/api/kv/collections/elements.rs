@@ -4,9 +4,9 @@ use crate::api::walk::PAGE_BYTES;
 use crate::region::Snapshot;
 use bytes::Bytes;
 use rdb_proto::collections::Element as Message;
-use rdb_proto::collections::element::{self, Kind};
-use rdb_redis::elements::{Element, StreamId, read_page};
+use rdb_redis::elements::{Element, read_page};
 use rdb_redis::reply::Abort;
+use rdb_redis_server::elements::to_message;
 use rdb_redis_server::from_abort;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{HASH_FIELD, member_subkey};
@@ -59,40 +59,4 @@ pub(super) fn count(snapshot: &Snapshot, key: &Bytes, record: &Record) -> Result
     due.into_iter().flatten().try_fold(header.count, |count, row| {
         Ok(count.saturating_sub((row?.1.timestamp > header.cleared_at).into()))
     })
-}
-
-fn to_message(element: Element) -> Message {
-    let wire = |StreamId { ms, sequence }| Some(element::StreamId { ms, sequence });
-    let kind = match element {
-        Element::Field { name, value, expires_at_ms } => {
-            Kind::Field(element::Field { name, value, expires_at_ms })
-        }
-        Element::Item(item) => Kind::Item(item),
-        Element::Member(member) => Kind::Member(member),
-        Element::Scored { member, score } => Kind::Scored(element::Scored { member, score }),
-        Element::State { last_id, max_deleted_id, entries_added } => {
-            let (last_id, max_deleted_id) = (wire(last_id), wire(max_deleted_id));
-            Kind::State(element::StreamState { last_id, max_deleted_id, entries_added })
-        }
-        Element::Entry { id, fields } => {
-            let fields = fields.into_iter().map(|(name, value)| element::Field {
-                name,
-                value,
-                expires_at_ms: 0,
-            });
-            Kind::Entry(element::Entry { id: wire(id), fields: fields.collect() })
-        }
-        Element::Group { name, last_delivered_id, entries_read } => {
-            let last_delivered_id = wire(last_delivered_id);
-            Kind::Group(element::Group { name, last_delivered_id, entries_read })
-        }
-        Element::Consumer { group, name, seen_at_ms, active_at_ms } => {
-            Kind::Consumer(element::Consumer { group, name, seen_at_ms, active_at_ms })
-        }
-        Element::Pending { group, id, consumer, delivered_at_ms, deliveries } => {
-            let id = wire(id);
-            Kind::Pending(element::Pending { group, id, consumer, delivered_at_ms, deliveries })
-        }
-    };
-    Message { kind: Some(kind) }
 }

@@ -94,7 +94,7 @@ async fn tls_verifies_the_server_and_presents_a_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_node_is_copied_only_on_request() {
+async fn a_cluster_is_copied_only_if_its_primaries_are_known() {
     let flags = [("--cluster-enabled", "yes"), ("--cluster-announce-ip", "127.0.0.1")];
     let Some(mut source) = Valkey::start(&flags).await else { return };
     run_all(&mut source.redis, &["CLUSTER ADDSLOTSRANGE 0 16383"]).await;
@@ -105,7 +105,7 @@ async fn a_cluster_node_is_copied_only_on_request() {
     written.await.unwrap();
     run_all(&mut source.redis, &["SET b 1", "ACL SETUSER reader on >pw ~* +@read"]).await;
     let url = source.url();
-    expect(&[&url], "", 1, &format!("once for each primary: {}", source.node.addr()));
+    expect(&[&url], "", 0, r#""records":"2""#);
     expect(&[&url.replace("//", "//reader:pw@")], "", 1, "Redis Cluster");
     expect(&[&url, "--cluster-node"], "", 0, r#""records":"2""#);
 }

@@ -8,6 +8,7 @@ mod keys;
 mod lists;
 mod pubsub;
 mod scripts;
+mod serialized;
 mod sets;
 mod sketches;
 mod sort;
@@ -32,6 +33,7 @@ pub(super) const FILES: &[Cases] = &[
     geo::CASES,
     sort::CASES,
     fields::CASES,
+    serialized::CASES,
 ];
 
 /// Classes of words, by name.

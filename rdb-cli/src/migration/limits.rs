@@ -1,11 +1,12 @@
 //! What the cluster and its namespace accept. The reader checks each key against this, so a dry run lists the same keys
 //! as an import.
 
-use super::reply::Failure;
+use crate::cmd::import::collections::{MAX_ENTRY_FIELDS, check_size};
 use crate::exit::Error;
 use crate::text;
 use rdb_client::Client;
 use rdb_proto::backup::InspectResponse;
+use rdb_proto::collections::{Element, element};
 use rdb_proto::kv::Mode;
 use rdb_server::config::LimitsConfig;
 use rdb_types::Reason;
@@ -15,19 +16,20 @@ use rdb_types::grant::{Grant, Keys, Level};
 /// The backup format from which a cluster holds collections.
 const COLLECTIONS_FORMAT: u32 = 2;
 
-pub(super) struct Target {
-    pub(super) limits: InspectResponse,
+#[derive(Clone)]
+pub(crate) struct Limits {
+    pub(crate) cluster: InspectResponse,
     is_eventual: bool,
 }
 
-impl Target {
-    /// Returns the target, and warnings about copying `source_keys` keys to it. A dry run needs no cluster.
-    pub(super) async fn inspect(
+impl Limits {
+    /// Returns the limits, and warnings about copying `source_keys` keys to it. A dry run needs no cluster.
+    pub(crate) async fn inspect(
         client: &Client,
         namespace: &str,
         source_keys: Option<u64>,
         dry_run: bool,
-    ) -> Result<(Target, Vec<String>), Error> {
+    ) -> Result<(Limits, Vec<String>), Error> {
         let limits = match client.inspect_restore(Vec::new()).await {
             Ok(limits) => limits,
             // A store of release 0.1.0.
@@ -35,7 +37,7 @@ impl Target {
             Err(_) if dry_run => {
                 let note = "no store reported its limits, so this assumes the default ones and a strong namespace";
                 let target =
-                    Target { limits: default_limits(COLLECTIONS_FORMAT), is_eventual: false };
+                    Limits { cluster: default_limits(COLLECTIONS_FORMAT), is_eventual: false };
                 return Ok((target, vec![note.to_owned()]));
             }
             Err(error) => return Err(error.into()),
@@ -45,12 +47,6 @@ impl Target {
             found => found?,
         };
         let mut notes = Vec::new();
-        if found.keys > 0 {
-            notes.push(format!(
-                "namespace {namespace} already has {}; those that the source has are overwritten, and the others stay",
-                super::keys(found.keys)
-            ));
-        }
         if found.policies.is_some_and(|it| it.ttl_ms > 0) {
             notes.push(format!(
                 "keys without an expiry get the default TTL of namespace {namespace}"
@@ -73,12 +69,11 @@ impl Target {
         // A store of release 0.1.0 has no tokens.
         let token = client.auth_status().await.ok().and_then(|status| status.caller);
         notes.extend(token.and_then(|token| missing_grant(&token.grants, namespace)));
-        Ok((Target { limits, is_eventual: found.mode == Mode::Eventual as i32 }, notes))
+        Ok((Limits { cluster: limits, is_eventual: found.mode == Mode::Eventual as i32 }, notes))
     }
 
-    /// `key` may be only the start of one that has `length` bytes.
-    pub(super) fn check_key(&self, key: &[u8], length: u64) -> Result<(), String> {
-        let limit = self.limits.max_key_bytes;
+    pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), String> {
+        let (length, limit) = (key.len() as u64, self.cluster.max_key_bytes);
         match length {
             0 => Err("the key is empty".to_owned()),
             _ if length > limit => {
@@ -92,23 +87,36 @@ impl Target {
     }
 
     /// Returns the length if a value may have it.
-    pub(super) fn check_value(&self, length: u64) -> Result<u64, Failure> {
-        match self.limits.max_value_bytes {
-            limit if length > limit => Err(Failure::Key(format!(
-                "the value has {length} bytes, and limits.max_value is {limit}"
-            ))),
+    pub(crate) fn check_value(&self, length: u64) -> Result<u64, String> {
+        match self.cluster.max_value_bytes {
+            limit if length > limit => {
+                Err(format!("the value has {length} bytes, and limits.max_value is {limit}"))
+            }
             _ => Ok(length),
         }
     }
 
+    pub(crate) fn check_element(&self, key: &[u8], element: &Element) -> Result<(), String> {
+        let checked = match &element.kind {
+            Some(element::Kind::Entry(it)) if it.fields.len() > MAX_ENTRY_FIELDS => {
+                Err(format!("it has more than {MAX_ENTRY_FIELDS} fields"))
+            }
+            _ => check_size(key, element, &self.cluster),
+        };
+        checked.map_err(|why| format!("an element is too large: {why}"))
+    }
+
+    /// The limits of what the namespace can hold. An eventual one keeps its lists and streams.
+    pub(super) fn for_reading(&self) -> Limits {
+        Limits { is_eventual: false, ..self.clone() }
+    }
+
     /// The kind of a key, from the reply to `TYPE`.
-    pub(super) fn kind_of(&self, name: &[u8]) -> Result<Kind, Failure> {
-        let mut kinds = Kind::ALL.into_iter().filter(|it| *it != Kind::Row);
-        let why = match kinds.find(|it| it.as_str().as_bytes() == name) {
-            None if name == b"none" => return Err(Failure::Gone),
+    pub(crate) fn kind_of(&self, name: &[u8]) -> Result<Kind, String> {
+        let why = match Kind::named(name) {
             None => format!("FlareDB does not have the type {}", text::cell(name)),
             Some(Kind::String) => return Ok(Kind::String),
-            Some(kind) if self.limits.max_format < COLLECTIONS_FORMAT => {
+            Some(kind) if self.cluster.max_format < COLLECTIONS_FORMAT => {
                 format!("a {} needs a newer release on every store", kind.as_str())
             }
             Some(kind) if self.is_eventual && !kind.merges() => {
@@ -116,7 +124,7 @@ impl Target {
             }
             Some(kind) => return Ok(kind),
         };
-        Err(Failure::Key(why))
+        Err(why)
     }
 }
 
@@ -154,12 +162,11 @@ mod tests {
 
     #[test]
     fn a_type_that_the_cluster_lacks_is_named() {
-        let old = Target { limits: default_limits(1), is_eventual: false };
+        let old = Limits { cluster: default_limits(1), is_eventual: false };
         assert_eq!(old.kind_of(b"string"), Ok(Kind::String));
-        assert_eq!(old.kind_of(b"none"), Err(Failure::Gone));
         for (name, why) in [("ReJSON-RL", "the type ReJSON-RL"), ("hash", "newer release")] {
             let failure = old.kind_of(name.as_bytes());
-            assert!(matches!(&failure, Err(Failure::Key(it)) if it.contains(why)), "{failure:?}");
+            assert!(matches!(&failure, Err(it) if it.contains(why)), "{failure:?}");
         }
     }
 }

@@ -7,13 +7,13 @@ use std::fmt;
 
 const DEFAULT_PORT: u16 = 6379;
 
-#[derive(Clone)]
-pub(in crate::cmd::import) struct Address {
-    pub(super) is_tls: bool,
+#[derive(Clone, PartialEq)]
+pub(crate) struct Address {
+    pub(crate) is_tls: bool,
     /// An IPv6 address has no brackets.
-    pub(super) host: String,
-    pub(super) port: u16,
-    pub(super) database: u32,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) database: Option<u32>,
     user: Vec<u8>,
     /// `None` if the URL has no colon before its `@`.
     password: Option<Vec<u8>>,
@@ -23,7 +23,7 @@ impl Address {
     /// Returns `None` if the text does not start with a Redis scheme.
     ///
     /// The host follows the last `@`, so a password needs no percent-encoding except for `%`.
-    pub(in crate::cmd::import) fn parse(text: &str) -> Result<Option<Address>, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Option<Address>, &'static str> {
         let Some((scheme, rest)) = text.trim().split_once("://") else {
             return Ok(None);
         };
@@ -51,8 +51,8 @@ impl Address {
             _ => return Err("expected one host name or address, with an IPv6 address in brackets"),
         };
         let database = match database.trim_end_matches('/') {
-            "" => 0,
-            number => number.parse().map_err(|_| "the database is not a number")?,
+            "" => None,
+            number => Some(number.parse().map_err(|_| "the database is not a number")?),
         };
         let decode = |text| Vec::from_iter(percent_decode_str(text));
         let (user, password) = match login.split_once(':') {
@@ -62,9 +62,20 @@ impl Address {
         Ok(Some(Address { is_tls, host: host.to_owned(), port, database, user, password }))
     }
 
+    pub(crate) fn of_database(&self, database: u32) -> Address {
+        Address { database: Some(database), ..self.clone() }
+    }
+
+    /// Another node, with the same login. A node that does not know its host leaves it empty.
+    pub(super) fn of_node(&self, host: &str, port: &str) -> Option<Address> {
+        let host =
+            if host.is_empty() { self.host.clone() } else { host.escape_default().to_string() };
+        Some(Address { host, port: port.parse().ok()?, ..self.clone() })
+    }
+
     /// The arguments of `AUTH`, or none. `fallback` is the password for a URL that has none. Without either, a single
     /// word before the `@` is the password, as it is for `redis-cli`.
-    pub(super) fn login(&self, fallback: Option<Vec<u8>>) -> Vec<Vec<u8>> {
+    pub(crate) fn login(&self, fallback: Option<Vec<u8>>) -> Vec<Vec<u8>> {
         let user = Some(self.user.clone()).filter(|user| !user.is_empty());
         let given = self.password.clone().filter(|password| !password.is_empty());
         // A user with `nopass` accepts an empty password.
@@ -75,7 +86,7 @@ impl Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Address { host, port, database, .. } = self;
+        let (Address { host, port, .. }, database) = (self, self.database.unwrap_or(0));
         let scheme = if self.is_tls { "rediss" } else { "redis" };
         match host.contains(':') {
             true => write!(f, "{scheme}://[{host}]:{port}/{database}"),

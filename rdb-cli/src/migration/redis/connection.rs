@@ -1,9 +1,10 @@
-//! A blocking, pipelined connection to the source.
+//! A blocking, pipelined connection to a server.
 //!
-//! It never reconnects: a cursor means nothing to a server that has restarted or failed over, and keys would be missed.
+//! It reconnects only to the same run of the server. A cursor means nothing after a restart or a failover, and keys would be missed.
 
 use super::reply::{self, Budget, Failure, Reply};
-use super::{Address, Flags};
+use super::server::Node;
+use super::{Access, Address};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -16,7 +17,7 @@ use std::time::Duration;
 /// The memory for the replies of one pipeline.
 const PIPELINE_BYTES: u64 = 8 << 20;
 /// The memory for a reply that cannot be requested in smaller parts.
-const INDIVISIBLE_BYTES: u64 = 64 << 20;
+pub(super) const INDIVISIBLE_BYTES: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 
 trait Stream: Read + Write + Send {}
@@ -28,26 +29,32 @@ pub(super) struct Connection {
     queued: (Vec<u8>, usize),
     /// A longer string is not kept.
     pub(super) max_string_bytes: u64,
+    database: u32,
+    /// How to reconnect, and the server's `run_id`.
+    pub(super) origin: Option<(Access, String)>,
 }
 
 impl Connection {
-    /// `timeout` limits each wait for the server. Errors are messages for the user.
-    pub(super) fn open(
-        address: &Address,
-        flags: &Flags,
-        timeout: Duration,
-    ) -> Result<Connection, String> {
-        let config = address.is_tls.then(|| tls_config(flags)).transpose()?;
+    /// Errors are messages for the user.
+    pub(super) fn open(access: &Access) -> Result<Connection, String> {
+        let (address, timeout, role) = (&access.address, access.timeout, access.role);
+        let config = address.is_tls.then(|| tls_config(access)).transpose()?;
         let socket =
             connect(address, timeout).map_err(|error| format!("cannot connect: {error}"))?;
         let stream: Box<dyn Stream> = match config {
             None => Box::new(socket),
             Some(config) => Box::new(handshake(config, address, socket).map_err(|error| {
-                format!("TLS failed: {}. Check that the port uses TLS, that its certificate names this host, and --source-ca", explain(&error))
+                format!("TLS failed: {}. Check that the port uses TLS, that its certificate names this host, and --{role}-ca", explain(&error))
             })?),
         };
         let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
-        Ok(Connection { stream, queued: (Vec::new(), 0), max_string_bytes: INDIVISIBLE_BYTES })
+        Ok(Connection {
+            stream,
+            queued: (Vec::new(), 0),
+            max_string_bytes: INDIVISIBLE_BYTES,
+            database: 0,
+            origin: None,
+        })
     }
 
     /// Adds a command to the next pipeline.
@@ -74,13 +81,69 @@ impl Connection {
         self.exchange(INDIVISIBLE_BYTES)?.pop().ok_or_else(reply::unexpected)
     }
 
-    /// A server buffers its replies while it reads, so writing everything first cannot deadlock.
+    pub(super) fn select(&mut self, database: u32) -> Result<(), Failure> {
+        if database != self.database
+            && let Reply::Error(text) = self.call(&[b"SELECT", database.to_string().as_bytes()])?
+        {
+            return Err(Failure::Fatal(format!(
+                "cannot select database {database}: the server replied: {text}"
+            )));
+        }
+        self.database = database;
+        Ok(())
+    }
+
+    /// Drops the queued commands.
+    pub(super) fn discard(&mut self) {
+        self.queued = Default::default();
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queued.0.len()
+    }
+
+    /// Sends the queued commands at most once, and fails if one of them does.
+    pub(super) fn commit(&mut self) -> Result<(), Failure> {
+        let (bytes, count @ 1..) = std::mem::take(&mut self.queued) else { return Ok(()) };
+        // This reopens a connection that has been idle for too long.
+        self.call(&[b"PING"])?;
+        self.send(&bytes, count, INDIVISIBLE_BYTES)?.into_iter().try_for_each(Reply::check)
+    }
+
+    /// Reads one more reply, or a push.
+    pub(super) fn receive(&mut self) -> Result<Reply, Failure> {
+        self.send(&[], 1, INDIVISIBLE_BYTES)?.pop().ok_or_else(reply::unexpected)
+    }
+
+    /// Runs queued commands that can be repeated.
     fn exchange(&mut self, budget_bytes: u64) -> Result<Vec<Reply>, Failure> {
         let (bytes, count) = std::mem::take(&mut self.queued);
+        self.send(&bytes, count, budget_bytes).or_else(|failure| {
+            self.reopen().ok_or(failure)?;
+            self.send(&bytes, count, budget_bytes)
+        })
+    }
+
+    fn reopen(&mut self) -> Option<()> {
+        let (access, run_id) = self.origin.as_ref()?;
+        let mut new = Node::open(access.clone()).ok()?.connection;
+        new.origin.take().filter(|(_, id)| id == run_id)?;
+        new.select(self.database).ok()?;
+        self.stream = new.stream;
+        Some(())
+    }
+
+    /// A server buffers its replies while it reads, so writing everything first cannot deadlock.
+    fn send(
+        &mut self,
+        bytes: &[u8],
+        count: usize,
+        budget_bytes: u64,
+    ) -> Result<Vec<Reply>, Failure> {
         let mut budget =
             Budget { max_string_bytes: self.max_string_bytes, left_bytes: Some(budget_bytes) };
         let mut exchange = || -> io::Result<Vec<Reply>> {
-            self.stream.get_mut().write_all(&bytes)?;
+            self.stream.get_mut().write_all(bytes)?;
             self.stream.get_mut().flush()?;
             (0..count).map(|_| reply::read(&mut self.stream, &mut budget)).collect()
         };
@@ -125,7 +188,7 @@ fn handshake(
     Ok(StreamOwned::new(session, socket))
 }
 
-fn tls_config(flags: &Flags) -> Result<ClientConfig, String> {
+fn tls_config(Access { ca, certificate, role, .. }: &Access) -> Result<ClientConfig, String> {
     let unreadable =
         |path: &Path, error: pem::Error| format!("cannot read {}: {error}", path.display());
     let certificates = |path: &Path| {
@@ -134,12 +197,12 @@ fn tls_config(flags: &Flags) -> Result<ClientConfig, String> {
         all.map_err(|error| unreadable(path, error))
     };
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &flags.source_ca {
+    roots.add_parsable_certificates(match ca {
         Some(path) => certificates(path)?,
         None => rustls_native_certs::load_native_certs().certs,
     });
     if roots.is_empty() {
-        return Err("found no CA certificate; give a PEM file with --source-ca".to_owned());
+        return Err(format!("found no CA certificate; give a PEM file with --{role}-ca"));
     }
     #[expect(
         deprecated,
@@ -149,10 +212,10 @@ fn tls_config(flags: &Flags) -> Result<ClientConfig, String> {
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?.with_root_certificates(roots);
-    let Some((cert, key)) = flags.source_cert.as_ref().zip(flags.source_key.as_ref()) else {
+    let Some((cert, key)) = certificate else {
         return Ok(builder.with_no_client_auth());
     };
     let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable(key, error))?;
     let config = builder.with_client_auth_cert(certificates(cert)?, key);
-    config.map_err(|error| format!("cannot use --source-cert and --source-key: {error}"))
+    config.map_err(|error| format!("cannot use --{role}-cert and --{role}-key: {error}"))
 }

@@ -1,4 +1,4 @@
-//! Reads RESP2 replies within a memory budget.
+//! Reads RESP2 replies, and the part of RESP3 that tracking needs, within a memory budget.
 //!
 //! A client library buffers each reply whole, and a source's values can have 512 MiB. This reader passes over what it
 //! cannot keep, so the connection stays usable.
@@ -67,11 +67,11 @@ fn read_nested(
         (b'+', _) => Reply::Text(Bytes::copy_from_slice(text)),
         (b'-', _) => Reply::Error(crate::text::cell(String::from_utf8_lossy(text).as_bytes())),
         (b':', Some(number)) => Reply::Integer(number),
-        (b'$' | b'*', Some(-1)) => Reply::Nil,
+        (b'$' | b'*', Some(-1)) | (b'_', _) => Reply::Nil,
         (b'$', Some(length @ 0..)) => read_string(input, budget, length.unsigned_abs())?,
-        (b'*', Some(count @ 0..)) if depth < MAX_DEPTH => {
+        (&kind @ (b'*' | b'>' | b'%'), Some(count @ 0..)) if depth < MAX_DEPTH => {
             let mut items = Vec::new();
-            for _ in 0..count {
+            for _ in 0..count.unsigned_abs() << u8::from(kind == b'%') {
                 let item = read_nested(input, budget, line, depth + 1)?;
                 items.extend(budget.left_bytes.map(|_| item));
             }
@@ -125,6 +125,24 @@ impl Reply {
             Reply::Text(bytes) => Ok(bytes),
             other => Err(other.failure()),
         }
+    }
+
+    /// Fails for an error, also among the replies of `EXEC`.
+    pub(super) fn check(self) -> Result<(), Failure> {
+        match self {
+            Reply::Error(text) => Err(Failure::Fatal(format!("the server replied: {text}"))),
+            Reply::Array(items) => items.into_iter().try_for_each(Reply::check),
+            _ => Ok(()),
+        }
+    }
+
+    /// The value with a name, in an array of pairs.
+    pub(super) fn field(&self, name: &str) -> Option<&Bytes> {
+        let Reply::Array(items) = self else { return None };
+        items.chunks(2).find_map(|pair| match pair {
+            [Reply::Text(found), Reply::Text(value)] if found == name => Some(value),
+            _ => None,
+        })
     }
 
     pub(super) fn text(self) -> Result<String, Failure> {

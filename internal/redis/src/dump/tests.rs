@@ -1,0 +1,98 @@
+//! Tests the encodings that Valkey 9 does not write. The differential tests cover those that it does.
+
+use super::*;
+
+fn shown(body: &[u8]) -> io::Result<String> {
+    let (payload, mut words) = (Payload::seal(body.to_vec(), Version(14)), Vec::new());
+    let contents = Payload::open(&payload, 1000).unwrap().value(&mut |element| {
+        words.push(match element {
+            Element::Item(it) => it.escape_ascii().to_string(),
+            Element::Field { name, value, expires_at_ms } => {
+                format!("{}={}@{expires_at_ms}", name.escape_ascii(), value.escape_ascii())
+            }
+            Element::Scored { member, score } => format!("{}={score}", member.escape_ascii()),
+            Element::Pending { id, consumer, .. } => format!("{id}@{}", consumer.escape_ascii()),
+            _ => "-".to_owned(),
+        });
+        Ok(())
+    })?;
+    Ok(if let Contents::Skipped(why) = contents { why } else { words.join(" ") })
+}
+
+#[test]
+fn old_and_new_encodings_of_redis_are_read_and_no_truncation_is() {
+    let ziplist =
+        b"\x19\x19\0\0\0\x16\0\0\0\x04\0\0\x01a\x03\xf0\xfe\xff\xff\x05\xc0\x01\x01\x04\xf3\xff";
+    let id = &[0, 0, 0, 0, 0, 0, 0, 1].repeat(2)[..];
+    let cases: [(&[&[u8]], &str); 12] = [
+        (&[b"\x03\x02\x01a\x031.5\x01b\xff"], "a=1.5 b=-inf"),
+        (&[b"\x09\x09\x01\x01a\x01\x02bxx\xff"], "a=b@0"),
+        (&[b"\x0a", ziplist], "a -2 257 2"),
+        (&[b"\x0c", ziplist], "a=-2 257=2"),
+        (&[b"\x0d", ziplist], "a=-2@0 257=2@0"),
+        (&[b"\x0e\x02", ziplist, ziplist], "a -2 257 2 a -2 257 2"),
+        (&[b"\x18\x64\0\0\0\0\0\0\0\x02\x03\x01a\x01b\0\x01c\x01d"], "a=b@102 c=d@0"),
+        (&[b"\x19\x64\0\0\0\0\0\0\0\x0f\x0f\0\0\0\x03\0\x81a\x02\x81b\x02\x64\x01\xff"], "a=b@100"),
+        (
+            &[
+                b"\x1b\0\0\x01\x01\0\0\0\0\x01\x01\x01g\x01\x01\x01\x01",
+                id,
+                &[0; 8],
+                b"\x01\0\x01",
+                id,
+                b"@d@d\x01\x01p\x01\x01i\x01\x01\x01\0",
+            ],
+            "- - 1-1@",
+        ),
+        (
+            &[b"\x07\x81\xbd\xe7-\xa2\xbb\x1e\xb4\0\x02\x02\x05\x01e\0"],
+            "FlareDB does not have the type vectorset",
+        ),
+        (&[b"\x1c\x01\x01\0\0\x03\x01x"], "FlareDB does not have the type array"),
+        (
+            &[b"\x10\xc3\x01\x80\xff\xff\xff\xff\0"],
+            "it holds 4294967295 bytes in one string, which exceeds limits.max_value",
+        ),
+    ];
+    for (parts, expected) in cases {
+        let body = parts.concat();
+        assert_eq!(shown(&body).unwrap(), expected);
+        assert!((0..body.len()).all(|length| shown(&body[..length]).is_err()), "{expected}");
+    }
+}
+
+#[test]
+fn a_length_that_the_input_cannot_hold_is_an_error() {
+    for code in 0..=u8::MAX {
+        assert!(shown(&[&[code, 0x81][..], &[0x7f; 8], b"\x01a"].concat()).is_err(), "{code}");
+    }
+}
+
+#[test]
+fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
+    let mut writer = FileWriter::new(Version::REDIS_7);
+    put_library(&mut writer.buffer, b"code");
+    writer.select(3);
+    writer.key(b"key", 0, 77);
+    put_string(&mut writer.buffer, b"value");
+    let read = |file: &[u8]| -> io::Result<Vec<_>> {
+        let (mut reader, mut keys) = (FileReader::new(file, 100)?, Vec::new());
+        while let Some(item) = reader.item()? {
+            if let Item::Key { database, expires_at_ms, .. } = item {
+                keys.push((database, expires_at_ms, reader.value(&mut |_| Ok(()))?));
+            }
+        }
+        Ok(keys)
+    };
+    let file = writer.finish();
+    assert_eq!(read(&file).unwrap(), [(3, 77, Contents::String("value".into()))]);
+    for at in 0..file.len() {
+        let changed = [&file[..at], &[file[at] ^ 1], &file[at + 1..]].concat();
+        assert!(
+            [&changed, &file[..at], &[&file, &file[at..]].concat()]
+                .iter()
+                .all(|it| read(it).is_err()),
+            "{at}"
+        );
+    }
+}

@@ -1,0 +1,213 @@
+//! Imports an RDB file, each database into its own namespace.
+//!
+//! Invariant: the whole file is decoded, and its checksum checked, before the first write.
+
+use super::collections::request_capacity;
+use super::write::now_ms;
+use crate::args::Shared;
+use crate::exit::Error;
+use crate::location::{Input, Location};
+use crate::migration::cluster::Cluster;
+use crate::migration::limits::Limits;
+use crate::migration::progress::Status;
+use crate::migration::side::{Pair, Side, namespace_of};
+use crate::migration::spool::Spool;
+use crate::migration::{keys, report, supervise};
+use crate::records::{self, Record};
+use bytes::Bytes;
+use rdb_redis::dump::{Contents, FileReader, Item};
+use rdb_redis::elements::Element;
+use rdb_redis_server::elements::to_message;
+use rdb_types::deadlines::is_due;
+use rdb_types::namespace::MAX_TTL_MS;
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, Read};
+use std::process::ExitCode;
+
+/// A longer string is not read into memory. No store accepts one.
+const MAX_STRING_BYTES: u64 = 64 << 20;
+const BUFFER_BYTES: usize = 256 << 10;
+
+type Reader<'a> = FileReader<BufReader<Box<dyn Read + 'a>>>;
+
+pub(super) struct RdbImport {
+    pub(super) file: Location,
+    pub(super) input: Input,
+    pub(super) database: Option<u32>,
+    pub(super) dry_run: bool,
+    pub(super) shared: Shared,
+}
+
+/// What the first pass finds.
+#[derive(Default)]
+struct Survey {
+    /// The number of keys, by database.
+    databases: BTreeMap<u32, u64>,
+    libraries: Vec<Bytes>,
+}
+
+/// What the second pass does with a key.
+enum Verdict {
+    String(Bytes),
+    Collection(rdb_types::collection::Kind, Spool),
+    Expired,
+    Omitted(String),
+}
+
+fn describe(error: &io::Error, offset: u64) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => {
+            format!("the RDB file is truncated: it ends at byte {offset}")
+        }
+        _ => format!("the RDB file is damaged or unsupported at byte {offset}: {error}"),
+    }
+}
+
+impl RdbImport {
+    pub(super) async fn run(self) -> Result<ExitCode, Error> {
+        supervise(false, move |status| self.import(status)).await
+    }
+
+    fn open(&self) -> Result<Reader<'_>, String> {
+        let (_, input, _) = records::decompress(self.input.reader()?)?;
+        FileReader::new(BufReader::with_capacity(BUFFER_BYTES, input), MAX_STRING_BYTES)
+            .map_err(|error| describe(&error, 0))
+    }
+
+    fn import(&self, status: &Status) -> Result<ExitCode, Error> {
+        status.lock().begin("checked ", None);
+        let survey = self.open().and_then(|mut reader| {
+            survey(&mut reader, status).map_err(|error| describe(&error, reader.offset()))
+        });
+        let survey = survey
+            .map_err(|why| Error::Io(format!("{}: {why}. Nothing was imported", self.file)))?;
+        let (mut cluster, mut pairs) =
+            (Cluster::new(&self.shared, status.clone(), self.dry_run, false)?, BTreeMap::new());
+        let databases = self.select(survey.databases)?;
+        for (&number, &count) in &databases {
+            let namespace =
+                self.shared.given_namespace().map_or_else(|| namespace_of(number), str::to_owned);
+            let (pair, mut notes) = cluster.pair(number, namespace, Some(count))?;
+            let (name, earlier) =
+                (&pair.namespace, cluster.count(&pair).filter(|it| *it > 0).map(keys));
+            notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
+            notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; those that the file has are overwritten, and the others stay")));
+            notes.iter().for_each(|it| status.lock().note(it));
+            pairs.insert(number, pair);
+        }
+        status.lock().begin("", Some(databases.values().sum()));
+        status.lock().is_writing = !self.dry_run;
+        self.write(&mut cluster, &pairs, status)?;
+        for pair in pairs.values() {
+            if let Err(error) = cluster.load_libraries(pair, &survey.libraries) {
+                status.lock().list(
+                    format!("the functions, to {}", pair.namespace).as_bytes(),
+                    &error.to_string(),
+                );
+            }
+        }
+        report(status, true, self.dry_run, &self.shared)
+    }
+
+    /// The databases that the flags select. There is at least one, for the functions.
+    fn select(&self, mut all: BTreeMap<u32, u64>) -> Result<BTreeMap<u32, u64>, Error> {
+        let found =
+            format!("{} has keys in the databases {:?}", self.file, Vec::from_iter(all.keys()));
+        all.retain(|number, _| self.database.is_none_or(|it| it == *number));
+        match (all.len(), self.database) {
+            (0, Some(number)) => Err(Error::Usage(format!("{found}, and none in {number}"))),
+            (0, None) => Ok([(0, 0)].into()),
+            (2.., _) if self.shared.given_namespace().is_some() => Err(Error::Usage(format!(
+                "{found}: choose one with --database, or leave out -n to give each its own namespace"
+            ))),
+            _ => Ok(all),
+        }
+    }
+
+    fn write(
+        &self,
+        cluster: &mut Cluster,
+        pairs: &BTreeMap<u32, Pair>,
+        status: &Status,
+    ) -> Result<(), Error> {
+        let changed =
+            |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
+        let (mut reader, mut current) = (self.open().map_err(changed)?, None::<&Pair>);
+        let changed = |error: io::Error| changed(error.to_string());
+        while let Some(item) = reader.item().map_err(changed)? {
+            let Item::Key { database, name: key, expires_at_ms } = item else { continue };
+            let Some(pair) = pairs.get(&database) else {
+                reader.value(&mut |_| Ok(())).map_err(changed)?;
+                continue;
+            };
+            if let Some(earlier) = current.replace(pair).filter(|it| it.database != database) {
+                cluster.flush(earlier)?;
+            }
+            match read_key(&mut reader, &key, expires_at_ms, &pair.limits).map_err(changed)? {
+                Verdict::String(value) => {
+                    cluster.write(pair, Record { key, value, expires_at_ms, part: None })?
+                }
+                Verdict::Collection(kind, spool) => spool
+                    .records(key, kind, expires_at_ms)
+                    .try_for_each(|it| cluster.write(pair, it?))?,
+                Verdict::Expired => status.lock().expired += 1,
+                Verdict::Omitted(why) => {
+                    status.lock().list(&key, &format!("{why} (database {database})"))
+                }
+            }
+        }
+        current.map_or(Ok(()), |pair| cluster.flush(pair))
+    }
+}
+
+fn survey(reader: &mut Reader, status: &Status) -> io::Result<Survey> {
+    let mut survey = Survey::default();
+    while let Some(item) = reader.item()? {
+        match item {
+            Item::Key { database, .. } => {
+                reader.value(&mut |_| Ok(()))?;
+                *survey.databases.entry(database).or_default() += 1;
+                status.lock().compared += 1;
+            }
+            Item::Library(source) => survey.libraries.push(source),
+            Item::Property(name, value) if name == "aof-base" && value == "1" => {
+                status.lock().note("this is the base of an append-only file (AOF), and lacks the writes since its last rewrite");
+            }
+            Item::Property(..) => {}
+        }
+    }
+    Ok(survey)
+}
+
+fn read_key(
+    reader: &mut Reader,
+    key: &[u8],
+    expires_at_ms: u64,
+    limits: &Limits,
+) -> io::Result<Verdict> {
+    let (now_ms, capacity) = (now_ms(), request_capacity(key, limits.cluster.max_request_bytes));
+    let (mut spool, mut fits) = (Spool::new(), limits.check_key(key));
+    let contents = reader.value(&mut |element| {
+        if fits.is_ok() && !matches!(element, Element::Field { expires_at_ms, .. } if is_due(expires_at_ms, now_ms)) {
+            let element = to_message(element);
+            fits = limits.check_element(key, &element);
+            spool.push(element, capacity);
+        }
+        Ok(())
+    })?;
+    let verdict = match fits.map(|()| contents) {
+        _ if is_due(expires_at_ms, now_ms) => Ok(Verdict::Expired),
+        _ if expires_at_ms > now_ms + MAX_TTL_MS.unsigned_abs() => {
+            Err("it expires in more than 100 years".to_owned())
+        }
+        Err(why) | Ok(Contents::Skipped(why)) => Err(why),
+        Ok(Contents::String(value)) => {
+            limits.check_value(value.len() as u64).map(|_| Verdict::String(value))
+        }
+        Ok(Contents::Collection(_)) if spool.is_empty() => Ok(Verdict::Expired),
+        Ok(Contents::Collection(kind)) => {
+            limits.kind_of(kind.as_str().as_bytes()).map(|_| Verdict::Collection(kind, spool))
+        }
+    };
+    Ok(verdict.unwrap_or_else(Verdict::Omitted))
+}
