@@ -148,7 +148,7 @@ impl Redis {
     }
 
     async fn run_feed(self: Arc<Self>, namespace: String, feed: Arc<Mutex<Feed>>) {
-        let (mut token, mut watch) = (Bytes::new(), None::<Messages>);
+        let (mut token, mut watch, mut lost_at) = (Bytes::new(), None::<Messages>, None);
         while !self.retire_feed(&namespace, &feed) {
             let next = async {
                 let watch = match &mut watch {
@@ -186,7 +186,10 @@ impl Redis {
                             | Reason::SessionLost
                     );
                     // A watch that has ended may resume elsewhere, and one that cannot start has tried that.
-                    if watch.take().is_none() && is_lost {
+                    // A sharded one can start, and then fail at the same position again.
+                    let is_repeated = is_lost
+                        && lost_at.replace(Instant::now()).is_some_and(|it| it.elapsed() < SILENCE);
+                    if (watch.take().is_none() && is_lost) || is_repeated {
                         (token, feed.lock().has_gap) = (Bytes::new(), true);
                     }
                     sleep(TICK).await;

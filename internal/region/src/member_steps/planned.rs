@@ -123,6 +123,8 @@ impl View<'_> {
         let Region { members, retired, fences_due, data_replicas, .. } = self.region;
         if let Some(replicas) = data_replicas {
             return match replicas.contains(&store) {
+                // It was elected during its own demotion. Its replicas may never learn of their removal.
+                true if store == self.region.me => self.region.demote(&self.wanted, store),
                 true => Err("the data regions must release it first".to_owned()),
                 false => Ok(Some(Step::RemoveLearner(store))),
             };

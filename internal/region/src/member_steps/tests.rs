@@ -162,3 +162,11 @@ fn a_leader_that_moves_hands_over_first() {
     region.health.insert(id(4), Health::CaughtUp);
     assert_eq!(planned_step(&tables, &region), Some(Step::TransferLeader(id(2))));
 }
+
+#[test]
+fn a_leaving_leader_without_a_vote_hands_over_the_meta_region() {
+    let (tables, mut region) = planned_move(1);
+    region.members = Members { voters: (2..=4).map(id).collect(), all: (1..=4).map(id).collect() };
+    region.data_replicas = Some(region.members.all.clone());
+    assert_eq!(planned_step(&tables, &region), Some(Step::TransferLeader(id(2))));
+}

@@ -6,6 +6,7 @@ use crate::operator::Operator;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+use rdb_redis::reply::Reply;
 use std::sync::Arc;
 
 pub(crate) const FIELDS: &str = "fields";
@@ -59,7 +60,10 @@ impl Workload for Fields {
             {
                 client.sleep_ms(ttl_ms / 2..ttl_ms + 300).await;
                 let result = send(client, second, "renew", &format!("HSET {key} {field} 1")).await;
-                self.renewed.lock().extend(result.map(|_| format!("{key} {field}")));
+                // A store that has not seen the lease may give the renewal an older timestamp.
+                if result.is_ok_and(|it| first == second || it == [Reply::Integer(0)]) {
+                    self.renewed.lock().push(format!("{key} {field}"));
+                }
             }
             return;
         }
