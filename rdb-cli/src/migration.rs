@@ -59,6 +59,9 @@ pub(crate) struct Mode {
     /// Also delete the keys that were in the target before, and that the source lacks
     #[arg(long)]
     delete: bool,
+    /// Let --delete empty a database in which the source has no keys
+    #[arg(long, requires = "delete")]
+    yes: bool,
     /// The name of the primary, if the URL is that of a Sentinel with several
     #[arg(long, value_name = "NAME")]
     pub(crate) sentinel_primary: Option<String>,
@@ -88,6 +91,15 @@ impl Migration {
             return Err(Error::Usage(format!(
                 "--{role}-ca and --{role}-cert need a rediss:// URL"
             )));
+        }
+        let (database, namespace) = (address.database, self.shared.given_namespace());
+        let is_ambiguous = match (database, namespace) {
+            (Some(number), None) => number > 0,
+            (None, Some(name)) => side::database_of(name) > Some(0),
+            _ => false,
+        };
+        if self.mode.delete && is_ambiguous {
+            return Err(Error::Usage("with --delete, name both the database in the URL and the namespace with -n, or neither".to_owned()));
         }
         supervise(self.mode.follow, move |status| {
             let mut copier = Copier::connect(self, status.clone())?;

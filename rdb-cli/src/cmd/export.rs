@@ -120,7 +120,12 @@ impl Export {
         }
     }
 
-    async fn export_to_server(self, address: Address, shared: &Shared) -> Result<ExitCode, Error> {
+    async fn export_to_server(
+        self,
+        mut address: Address,
+        shared: &Shared,
+    ) -> Result<ExitCode, Error> {
+        address.database = address.database.or(shared.given_namespace().and_then(database_of));
         let Server { mode, target_ca: ca, target_cert, target_key } = self.server;
         let takes_all = address.database.is_none() && shared.given_namespace().is_none();
         if takes_all {

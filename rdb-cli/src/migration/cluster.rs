@@ -110,8 +110,7 @@ impl Cluster {
         let mut pages = self
             .client
             .scanner(&pair.namespace, ScanOptions { keys_only: true, ..ScanOptions::default() });
-        while let Some(receipt) = wait(pages.next())
-            .transpose()?
+        while let Some(receipt) = or_empty(wait(pages.next()).transpose())?
             .and_then(|it| it.receipt)
             .filter(|it| it.mode() == Mode::Eventual)
         {
@@ -287,9 +286,11 @@ impl Side for Cluster {
         // It has its own connection, which an export that waits for the target cannot block.
         let mut watch =
             self.shared.waiting_client()?.watch(&pair.namespace, WatchOptions::default());
-        let (first, changes, database) =
-            (wait(watch.next()).transpose()?, changes.clone(), pair.database);
-        let mut watch = stream::iter(first.map(Ok)).chain(watch);
+        let Some(first) = or_empty(wait(watch.next()).transpose())? else { return Ok(()) };
+        // The namespace may have been missing at the last attempt.
+        changes.lose();
+        let (mut watch, changes, database) =
+            (stream::iter([Ok(first)]).chain(watch), changes.clone(), pair.database);
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = watch.next().await {
                 for event in message.events {

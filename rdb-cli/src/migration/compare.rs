@@ -200,7 +200,7 @@ impl Comparison {
             return Ok(ExitCode::SUCCESS);
         }
         exit::note(&format!(
-            "flaredb: the sides are not equal: {differing} of {keys} differ. A copy with --delete makes the target match the source"
+            "flaredb: the sides are not equal: {keys} compared, {differing} listed above. A copy with --delete updates the target, and warns of what it cannot keep"
         ));
         Ok(ExitCode::from(exit::ERROR))
     }

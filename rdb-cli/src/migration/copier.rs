@@ -11,7 +11,7 @@ use super::{Migration, keys};
 use crate::exit::Error;
 use bytes::Bytes;
 use rdb_types::collection::Kind;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) struct Copier {
@@ -67,9 +67,11 @@ impl Copier {
         copier.add(database, namespace)?;
         if takes_all {
             copier.add_new_databases()?;
+            copier.add_emptied_databases()?;
         } else if copier.is_import() {
             copier.note_other_databases(database);
         }
+        copier.check_emptying()?;
         copier.status.lock().is_writing =
             !copier.migration.mode.verify && !copier.migration.dry_run;
         Ok(copier)
@@ -114,6 +116,35 @@ impl Copier {
         for number in found.into_keys() {
             if self.databases.iter().all(|it| it.pair.database != number) {
                 self.add(number, namespace_of(number))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the databases in which only the target has keys, because those keys are differences too.
+    fn add_emptied_databases(&mut self) -> Result<(), Error> {
+        if !self.migration.mode.is_beyond_copy() {
+            return Ok(());
+        }
+        for number in self.sides().1.databases()?.into_keys() {
+            if self.databases.iter().all(|it| it.pair.database != number)
+                && self.redis.has_database(number)?
+            {
+                self.add(number, namespace_of(number))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if `--delete` would empty a database, which is what the wrong direction or address looks like.
+    fn check_emptying(&mut self) -> Result<(), Error> {
+        let (mode, (source, target, databases)) = (self.migration.mode.clone(), self.sides());
+        for Database { pair, .. } in databases.iter().filter(|_| mode.delete && !mode.yes) {
+            if let (None | Some(0), Some(count @ 1..)) = (source.count(pair), target.count(pair)) {
+                let (Pair { database, namespace, .. }, keys) = (pair, keys(count));
+                return Err(Error::Usage(format!(
+                    "the source has no keys for database {database} (namespace {namespace}), so --delete would remove all that the target has there: {keys}. If you intend that, add --yes. Nothing was changed"
+                )));
             }
         }
         Ok(())
@@ -181,6 +212,13 @@ impl Copier {
                 target.list(&pair, &mut |key| {
                     surplus.extend(is_surplus(&key).then(|| Bytes::copy_from_slice(&key)))
                 })?;
+                if !surplus.is_empty() {
+                    status.lock().note(&format!(
+                        "deleting {} that only the target has (database {})",
+                        keys(surplus.len() as u64),
+                        pair.database
+                    ));
+                }
                 database.copy(source, target, &status, &surplus)?;
             }
         }
@@ -206,8 +244,23 @@ impl Copier {
         // Release 0.3.0 copies no functions, so its users may lack the permissions.
         let is_optional = self.is_import() && !self.migration.mode.is_beyond_copy();
         let (status, (source, target, databases)) = (self.status.clone(), self.sides());
-        for Database { pair, .. } in databases {
-            match source.libraries(pair).and_then(|sources| target.load_libraries(pair, &sources)) {
+        let mut first = HashMap::new();
+        for Database { pair, .. } in &*databases {
+            // A Redis server has one library of a name for all its databases.
+            let mut is_consistent = |code: &Bytes| {
+                let Ok(library) = rdb_redis_server::library_of(code) else { return true };
+                let (kept, owner) =
+                    first.entry(library.name.clone()).or_insert((code.clone(), &pair.namespace));
+                if kept != code {
+                    let what = format!("library {} of namespace {}", library.name, pair.namespace);
+                    status.lock().list(what.as_bytes(), &format!("namespace {owner} has another version. Remove the outdated one with FUNCTION DELETE"));
+                }
+                kept == code
+            };
+            let sources = source
+                .libraries(pair)
+                .map(|all| Vec::from_iter(all.into_iter().filter(&mut is_consistent)));
+            match sources.and_then(|sources| target.load_libraries(pair, &sources)) {
                 Err(error) if is_optional => {
                     status.lock().note(&format!("the functions were not copied: {error}"))
                 }

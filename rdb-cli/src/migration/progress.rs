@@ -67,7 +67,7 @@ impl Progress {
         {
             let (keys, seconds) =
                 (super::keys(self.done() - done_before), started.elapsed().as_secs_f64());
-            self.note(&format!("copied {keys} in {seconds:.2} s; following changes. To finish, stop the writers, then press Ctrl-C"));
+            self.note(&format!("read {keys} in {seconds:.2} s; following changes. To finish, stop the writers, then press Ctrl-C"));
         }
         self.following = Some(changes.clone());
     }

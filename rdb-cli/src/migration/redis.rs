@@ -139,6 +139,16 @@ impl Redis {
         Ok(self.on_all(|node| node.count(database))?.into_iter().sum())
     }
 
+    pub(super) fn has_database(&mut self, database: u32) -> Result<bool, Error> {
+        self.on(0, |Node { connection, .. }| match connection.select(database) {
+            Ok(()) => Ok(true),
+            // This tells a refusal from a broken connection.
+            Err(_) => connection.call(&[b"PING"]).and_then(|it| {
+                (it.bytes()? == "PONG").then_some(false).ok_or_else(reply::unexpected)
+            }),
+        })
+    }
+
     /// Visits each page of `SCAN` with its node.
     fn pages(
         &mut self,
@@ -295,12 +305,17 @@ impl Side for Redis {
     }
 
     fn load_libraries(&mut self, _: &Pair, sources: &[Bytes]) -> Result<(), Error> {
-        let load = |node: &mut Node| {
-            sources.iter().try_for_each(|it| {
-                node.connection.call(&[b"FUNCTION", b"LOAD", b"REPLACE", it])?.check()
-            })
-        };
-        self.on_all(load).map(drop)
+        for code in sources {
+            let replies = self
+                .on_all(|node| node.connection.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code]))?;
+            if let Err(failure) = replies.into_iter().try_for_each(reply::Reply::check) {
+                let why = format!("the library does not load: {}", failure.into_message());
+                self.status
+                    .lock()
+                    .list(code.split(|it| *it == b'\n').next().unwrap_or_default(), &why);
+            }
+        }
+        Ok(())
     }
 
     fn follow(&mut self, _: &Pair, changes: &Changes) -> Result<(), Error> {

@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(read(&good).unwrap().namespaces[0].collections, 1);
         for (format, records, why) in [
             (0, vec![header.clone(), row.clone()], "unknown kind"),
-            (2, vec![Record { kind: 7, ..row.clone() }], "unknown kind"),
+            (2, vec![Record { kind: 8, ..row.clone() }], "unknown kind"),
             (2, vec![row.clone(), header.clone()], "does not follow"),
             (2, vec![header.clone(), record("c", RecordKind::Row)], "does not follow"),
             (2, vec![Record { value: "short".into(), ..header.clone() }, row], "malformed"),

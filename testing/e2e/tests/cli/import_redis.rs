@@ -250,7 +250,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         )
         .await;
     // The user that the manual suggests, except for some keys.
-    run_all(&mut source.redis, &["ACL SETUSER copier on >pw ~[kl]* +@read +@connection +info"])
+    run_all(&mut source.redis, &["ACL SETUSER copier on >pw ~[kl]* ~ +@read +@connection +info"])
         .await;
     let url = source.url().replace("//", "//copier:pw@");
     let listed = [

@@ -107,7 +107,13 @@ async fn following_moves_to_promoted_replicas_that_lack_writes() {
     source.node.kill();
     target.node.kill();
     run_all(&mut next_target.redis, &["REPLICAOF NO ONE", "DEL kept"]).await;
-    until(&mut next_source.redis, "SET new 1", "+OK").await;
+    until(
+        &mut sentinel.redis,
+        "SENTINEL GET-MASTER-ADDR-BY-NAME app",
+        &next_source.node.addr().port().to_string(),
+    )
+    .await;
+    run_all(&mut Resp::connect(next_source.node.addr()).await, &["SET new 1"]).await;
     until(&mut next_target.redis, "MGET kept lost new", r#"["1", $-1, "1"]"#).await;
     finish(followers, &mut next_source, &mut next_target).await;
 }

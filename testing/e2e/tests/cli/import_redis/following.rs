@@ -118,15 +118,28 @@ async fn earlier_keys_of_the_target_are_deleted_only_on_request() {
     let (cluster, _ports, mut store) = start(&[]).await;
     let (at, url) = (endpoints(&cluster), valkey.url());
     let (mut source, mut target) = (&mut valkey.redis, &mut store);
-    for command in ["import", "export"] {
+    for (command, database) in [("import", 2), ("export", 3)] {
         run_all(target, &["SET earlier 1"]).await;
         let follower = Follower::start(&at, &[command, &url]).await;
         // Redis reports a key without its database.
         run_all(source, &["SELECT 1", "SET earlier 2", "DEL earlier", "SELECT 0", "FLUSHDB"]).await;
         assert!(follower.finish(1).await.contains(r#"only in the target","key":"earlier""#));
         target.expect(&[("GET earlier", "\"1\"")]).await;
+        run_all(source, &["SET kept 1"]).await;
         Follower::start(&at, &[command, &url, "--delete"]).await.finish(0).await;
         target.expect(&[("EXISTS earlier", ":0")]).await;
+
+        run_all(target, &[&format!("SELECT {database}"), "RPUSH jobs done"]).await;
+        assert_eq!(run(&at, &[command, &url, "--verify", "-o", "raw"]).out().trim(), "jobs");
+        for (url, advice) in [(&url, "--yes"), (&format!("{url}/{database}"), "name both")] {
+            let ran = run(&at, &[command, url, "--delete"]);
+            assert!(ran.code == 2 && ran.err.contains(advice), "{}", ran.err);
+        }
+        target.expect(&[("EXISTS jobs", ":1")]).await;
+        let follower = Follower::start(&at, &[command, &url, "--delete", "--yes"]).await;
+        run_all(source, &[&format!("SELECT {database}"), "SET new 1", "SELECT 0"]).await;
+        follower.finish(0).await;
+        target.expect(&[("KEYS *", r#"["new"]"#), ("SELECT 0", "+OK")]).await;
         (source, target) = (target, source);
     }
 }
@@ -173,6 +186,7 @@ async fn following_continues_through_both_switches_and_a_split() {
     let mut back = Valkey::start(&[]).await.unwrap();
     let (cluster, _ports, _) = start(&[]).await;
     let at = endpoints(&cluster);
+    assert_eq!(run(&at, &["cluster", "enable-placement"]).code, 0);
     json(&at, &["ns", "create", "app", "--sharded"]);
     let import = Follower::start(&at, &["import", &source.url(), "-n", "app"]).await;
     let export = Follower::start(&at, &["export", &back.url(), "-n", "app"]).await;
@@ -187,4 +201,31 @@ async fn following_continues_through_both_switches_and_a_split() {
     import.finish(0).await;
     export.finish(0).await;
     assert_eq!(back.redis.run("DEBUG DIGEST").await, source.redis.run("DEBUG DIGEST").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_names_the_libraries_that_the_server_does_not_get() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let old = Valkey::start(&[("--rename-command FUNCTION", "ABSENT")]).await.unwrap();
+    let (cluster, _ports, mut store) = start(&[]).await;
+    for database in [0, 3] {
+        run_all(&mut store, &[&format!("SELECT {database}"), "SET k v"]).await;
+        let code = format!(
+            "#!lua name=lib\nredis.register_function('f', function() return {database} end)"
+        );
+        assert_eq!(store.call(&["FUNCTION", "LOAD", &code]).await, "\"lib\"");
+    }
+    let ran = run(&endpoints(&cluster), &["export", &valkey.url()]);
+    assert!(
+        ran.code == 1 && ran.err.contains("not copied: library lib of namespace db3"),
+        "{}",
+        ran.err
+    );
+    valkey.redis.expect(&[("FCALL f 0", ":0")]).await;
+    let ran = run(&endpoints(&cluster), &["export", &old.url(), "-n", "db3"]);
+    assert!(
+        ran.code == 1 && ran.err.contains("/3\n") && ran.err.contains("not copied: #!lua name=lib"),
+        "{}",
+        ran.err
+    );
 }
