@@ -13,11 +13,12 @@ use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient};
 use clap::Args;
 use parking_lot::Mutex;
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 const MAGIC: [&[u8]; 2] = [b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----"];
+const MAX_IDENTITY_BYTES: u64 = 16 << 20;
 
 type Keys = Vec<Box<dyn age::Identity + Send + Sync>>;
 
@@ -112,9 +113,15 @@ impl Identities {
                         .to_owned(),
                 ));
             }
-            let file =
-                File::open(path).and_then(|it| IdentityFile::from_buffer(BufReader::new(it)));
+            // A pasted key often has spaces around it.
+            let text =
+                File::open(path).and_then(|it| io::read_to_string(it.take(MAX_IDENTITY_BYTES)));
+            let text = text.map(|it| Vec::from_iter(it.lines().map(str::trim)).join("\n"));
+            let file = text.and_then(|it| IdentityFile::from_buffer(it.as_bytes()));
             let found = file.and_then(|it| it.into_identities().map_err(io::Error::other));
+            let found = found.and_then(|it| {
+                if it.is_empty() { Err(io::Error::other("it holds no key")) } else { Ok(it) }
+            });
             keys.extend(found.map_err(|error| {
                 Error::Io(format!("cannot use --identity {}: {error}", path.display()))
             })?);

@@ -142,7 +142,7 @@ impl Redis {
     pub(super) fn has_database(&mut self, database: u32) -> Result<bool, Error> {
         self.on(0, |Node { connection, .. }| match connection.select(database) {
             Ok(()) => Ok(true),
-            // This tells a refusal from a broken connection.
+            // This tells a rejection from a broken connection.
             Err(_) => connection.call(&[b"PING"]).and_then(|it| {
                 (it.bytes()? == "PONG").then_some(false).ok_or_else(reply::unexpected)
             }),

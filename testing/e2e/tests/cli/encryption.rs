@@ -66,6 +66,12 @@ async fn files_open_only_with_an_identity_and_whole() {
 
     let identity = std::fs::read_to_string(path("first")).unwrap();
     let secret_key = identity.lines().last().unwrap();
+    for (text, code, part) in
+        [(format!(" {secret_key} \r\n "), 0, "default"), (String::new(), 1, "no key")]
+    {
+        std::fs::write(path("pasted"), text).unwrap();
+        expect("backup verify data.backup.age --identity pasted", code, part);
+    }
     for line in ["export new.jsonl --encrypt-to", "backup verify data.backup.age --identity"] {
         let ran = run(&format!("{line} {secret_key}"));
         assert!(ran.code == 2 && !ran.err.contains(secret_key), "{}", ran.err);
