@@ -27,6 +27,7 @@ use std::process::ExitCode;
 /// A longer string is not read into memory. No store accepts one.
 const MAX_STRING_BYTES: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
+const SORTED_BYTES: usize = 16 << 20;
 
 type Reader<'a> = FileReader<BufReader<Box<dyn Read + 'a>>>;
 
@@ -52,6 +53,31 @@ enum Verdict {
     Collection(rdb_types::collection::Kind, Spool),
     Expired,
     Omitted(String),
+}
+
+/// Strings that wait to be written in key order, which costs a store less than the file's random order.
+#[derive(Default)]
+struct Sorter {
+    records: Vec<Record>,
+    bytes: usize,
+}
+
+impl Sorter {
+    fn add(&mut self, record: Record, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
+        self.bytes += size_of::<Record>() + record.key.len() + record.value.len();
+        self.records.push(record);
+        if self.bytes < SORTED_BYTES { Ok(()) } else { self.send(cluster, pair) }
+    }
+
+    fn send(&mut self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
+        self.bytes = 0;
+        self.records.sort_by(|a, b| a.key.cmp(&b.key));
+        self.records.drain(..).try_for_each(|it| cluster.write(pair, it))
+    }
+
+    fn flush(&mut self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
+        self.send(cluster, pair).and_then(|()| cluster.flush(pair))
+    }
 }
 
 fn describe(error: &io::Error, offset: u64) -> String {
@@ -134,6 +160,7 @@ impl RdbImport {
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let (mut reader, mut current) = (self.open().map_err(changed)?, None::<&Pair>);
         let changed = |error: io::Error| changed(error.to_string());
+        let mut strings = Sorter::default();
         while let Some(item) = reader.item().map_err(changed)? {
             let Item::Key { database, name: key, expires_at_ms } = item else { continue };
             let Some(pair) = pairs.get(&database) else {
@@ -141,11 +168,11 @@ impl RdbImport {
                 continue;
             };
             if let Some(earlier) = current.replace(pair).filter(|it| it.database != database) {
-                cluster.flush(earlier)?;
+                strings.flush(cluster, earlier)?;
             }
             match read_key(&mut reader, &key, expires_at_ms, &pair.limits).map_err(changed)? {
                 Verdict::String(value) => {
-                    cluster.write(pair, Record { key, value, expires_at_ms, part: None })?
+                    strings.add(Record { key, value, expires_at_ms, part: None }, cluster, pair)?
                 }
                 Verdict::Collection(kind, spool) => spool
                     .records(key, kind, expires_at_ms)
@@ -156,7 +183,7 @@ impl RdbImport {
                 }
             }
         }
-        current.map_or(Ok(()), |pair| cluster.flush(pair))
+        current.map_or(Ok(()), |pair| strings.flush(cluster, pair))
     }
 }
 
