@@ -20,7 +20,7 @@ use rdb_proto::PROBE_HEADER;
 use rdb_proto::admin::admin_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
-use rdb_proto::collections::collections_server;
+use rdb_proto::collections::{collections_server, functions_server};
 use rdb_proto::diagnostics::diagnostics_server;
 use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
@@ -51,12 +51,13 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 11] = [
+const SERVICES: [&str; 12] = [
     diagnostics_server::SERVICE_NAME,
     placement_server::SERVICE_NAME,
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
     collections_server::SERVICE_NAME,
+    functions_server::SERVICE_NAME,
     scrub_server::SERVICE_NAME,
     slow_log_server::SERVICE_NAME,
     events_server::SERVICE_NAME,
@@ -66,7 +67,8 @@ const SERVICES: [&str; 11] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 22] = [
+const READS: [&str; 23] = [
+    "ListLibraries",
     "GetStoreReport",
     "ListRegions",
     "Read",
