@@ -6,7 +6,7 @@
 
 use super::Location;
 use crate::args::path;
-use crate::exit::{self, Error};
+use crate::exit::Error;
 use age::armor::ArmoredReader;
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient};
@@ -44,10 +44,10 @@ impl Recipients {
 
     pub(super) fn cipher(&self, file: &Location) -> Result<Option<Cipher>, Error> {
         if self.is_empty() {
-            if file.to_string().ends_with(".age") {
-                exit::note(&format!(
-                    "flaredb: {file} is not encrypted, despite its name: give --encrypt-to"
-                ));
+            if file.to_string().to_lowercase().ends_with(".age") {
+                return Err(Error::Usage(format!(
+                    "{file} would not be encrypted: give --encrypt-to, or a name without .age"
+                )));
             }
             return Ok(None);
         }

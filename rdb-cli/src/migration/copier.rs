@@ -155,6 +155,16 @@ impl Copier {
             (self.migration.mode.clone(), self.is_import(), self.redis.count_in(database)?);
         let (pair, mut notes) = self.cluster.pair(database, namespace, count)?;
         notes.retain(|_| is_import && !mode.verify);
+        if is_import && pair.limits.has_default_ttl {
+            let name = &pair.namespace;
+            let why = format!(
+                "namespace {name} has a default TTL, so the copy of a key without an expiry expires, and differs from the source. Remove it for the migration with `flaredb ns update {name} --ttl none`"
+            );
+            if mode.follow {
+                return Err(Error::Usage(why));
+            }
+            notes.extend(mode.verify.then_some(why));
+        }
         let mut names = [
             self.migration.access.address.of_database(database).to_string(),
             format!("namespace {}", pair.namespace),

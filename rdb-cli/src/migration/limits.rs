@@ -20,9 +20,15 @@ const COLLECTIONS_FORMAT: u32 = 2;
 pub(crate) struct Limits {
     pub(crate) cluster: InspectResponse,
     is_eventual: bool,
+    pub(super) has_default_ttl: bool,
 }
 
 impl Limits {
+    /// The limits of a strong namespace without policies.
+    fn of(cluster: InspectResponse) -> Limits {
+        Limits { cluster, is_eventual: false, has_default_ttl: false }
+    }
+
     /// Returns the limits, and warnings about copying `source_keys` keys to it. A dry run needs no cluster.
     pub(crate) async fn inspect(
         client: &Client,
@@ -36,9 +42,7 @@ impl Limits {
             Err(error) if error.code == tonic::Code::Unimplemented => default_limits(1),
             Err(_) if dry_run => {
                 let note = "no store reported its limits, so this assumes the default ones and a strong namespace";
-                let target =
-                    Limits { cluster: default_limits(COLLECTIONS_FORMAT), is_eventual: false };
-                return Ok((target, vec![note.to_owned()]));
+                return Ok((Limits::of(default_limits(COLLECTIONS_FORMAT)), vec![note.to_owned()]));
             }
             Err(error) => return Err(error.into()),
         };
@@ -47,7 +51,8 @@ impl Limits {
             found => found?,
         };
         let mut notes = Vec::new();
-        if found.policies.is_some_and(|it| it.ttl_ms > 0) {
+        let has_default_ttl = found.policies.is_some_and(|it| it.ttl_ms > 0);
+        if has_default_ttl {
             notes.push(format!(
                 "keys without an expiry get the default TTL of namespace {namespace}"
             ));
@@ -69,7 +74,8 @@ impl Limits {
         // A store of release 0.1.0 has no tokens.
         let token = client.auth_status().await.ok().and_then(|status| status.caller);
         notes.extend(token.and_then(|token| missing_grant(&token.grants, namespace)));
-        Ok((Limits { cluster: limits, is_eventual: found.mode == Mode::Eventual as i32 }, notes))
+        let is_eventual = found.mode == Mode::Eventual as i32;
+        Ok((Limits { cluster: limits, is_eventual, has_default_ttl }, notes))
     }
 
     pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), String> {
@@ -162,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_type_that_the_cluster_lacks_is_named() {
-        let old = Limits { cluster: default_limits(1), is_eventual: false };
+        let old = Limits::of(default_limits(1));
         assert_eq!(old.kind_of(b"string"), Ok(Kind::String));
         for (name, why) in [("ReJSON-RL", "the type ReJSON-RL"), ("hash", "newer release")] {
             let failure = old.kind_of(name.as_bytes());

@@ -47,6 +47,7 @@ async fn files_open_only_with_an_identity_and_whole() {
     ] {
         let (file, name) = (format!("data.{format}.age"), &format[..3]);
         expect(&format!("{write} {file} --encrypt-to {} --encrypt-to {}", keys[0], keys[1]), 0, "");
+        expect(&format!("{write} {file}"), 2, "would not be encrypted");
         let bytes = std::fs::read(path(&file)).unwrap();
         assert!(!String::from_utf8_lossy(&bytes).contains(SECRET));
         std::fs::write(path("cut"), &bytes[..bytes.len() - 1]).unwrap();

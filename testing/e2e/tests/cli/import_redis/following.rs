@@ -229,3 +229,23 @@ async fn an_export_names_the_libraries_that_the_server_does_not_get() {
         ran.err
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_default_ttl_is_refused_before_anything_is_copied() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, url) = (endpoints(&cluster), valkey.url());
+    run_all(&mut valkey.redis, &["SET first 1", "SELECT 1", "SET second 1"]).await;
+    json(&at, &["ns", "create", "db1", "--ttl", "1h"]);
+    for (flag, code) in [("--verify", 1), ("--follow", 2)] {
+        let ran = run(&at, &["import", &url, flag]);
+        assert!(ran.code == code && ran.err.contains("ns update db1 --ttl none"), "{}", ran.err);
+    }
+    store.expect(&[("DBSIZE", ":0")]).await;
+
+    json(&at, &["ns", "update", "db1", "--ttl", "none"]);
+    Follower::start(&at, &["import", &url]).await.finish(0).await;
+    json(&at, &["ns", "update", "db1", "--ttl", "1h"]);
+    store.expect(&[("SELECT 1", "+OK"), ("TTL second", ":-1")]).await;
+    Follower::start(&at, &["export", &url]).await.finish(0).await;
+}
