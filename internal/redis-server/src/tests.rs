@@ -150,3 +150,13 @@ async fn a_job_whose_commit_loses_its_reply_publishes_once() {
         .await;
     subscriber.check("", "message c a message c b").await;
 }
+
+/// After a merge of regions, a watch could start at its old position and then fail there, for ever.
+#[tokio::test]
+async fn a_feed_gives_up_a_position_at_which_it_keeps_failing() {
+    let server = Server::start().await;
+    let (mut client, mut watches) = (server.connect().await, server.store.new_watches.subscribe());
+    client.check("CLIENT TRACKING ON", "").await;
+    let restart = watches.wait_for(|count| *count > 1);
+    assert!(tokio::time::timeout(Duration::from_secs(20), restart).await.is_ok());
+}

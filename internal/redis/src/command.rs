@@ -106,6 +106,11 @@ impl Command {
         Command { find_keys: Some(find), ..self }
     }
 
+    /// The step between the keys in the result of `find_keys`.
+    pub fn step_of_found_keys(&self) -> u8 {
+        if self.name == "msetex" { 2 } else { 1 }
+    }
+
     /// Whether the number of arguments is right.
     pub fn accepts(&self, args: &[Bytes]) -> bool {
         let count = args.len() as i64;
@@ -127,7 +132,11 @@ impl Command {
         let end = end.unwrap_or_else(|| args.len().saturating_add_signed(last as isize + 1));
         let fixed = args.get(first.max(1) as usize..end).unwrap_or_default();
         match self.find_keys {
-            Some(find) => [fixed, find(args)].concat().into(),
+            Some(find) => fixed
+                .iter()
+                .chain(find(args).iter().step_by(self.step_of_found_keys().into()))
+                .cloned()
+                .collect(),
             None if step > 1 => fixed.iter().step_by(step as usize).cloned().collect(),
             None => fixed.into(),
         }

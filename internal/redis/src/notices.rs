@@ -4,6 +4,7 @@ use crate::args::word;
 use crate::collection::Collection;
 use crate::commands::expiry::Unit;
 use crate::commands::streams::format::State;
+use crate::commands::strings::counted_pairs;
 use crate::db::Db;
 use crate::reply::{Abort, Reply};
 use crate::storage::Value;
@@ -73,6 +74,12 @@ impl<'a> Write<'a> {
             }
             // These record their own events, and only share the names.
             "hexpire" | "hpersist" => return Vec::from_iter(is_deleted.then_some("del")),
+            // The time has passed already.
+            "set" | "msetex" | "getex" | "expire" | "pexpire" | "expireat" | "pexpireat"
+                if is_deleted =>
+            {
+                return vec!["expired"];
+            }
             // An eventual namespace writes even then.
             "hdel" | "sadd" | "srem" | "zrem" if *reply == Reply::Integer(0) => return Vec::new(),
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
@@ -102,7 +109,8 @@ impl<'a> Write<'a> {
         vec![match name {
             "setex" | "psetex" => return vec!["set", "expire"],
             "set" if has_expiry(3) => return vec!["set", "expire"],
-            "getset" | "setnx" | "mset" | "msetnx" | "bitop" => "set",
+            "msetex" if has_expiry(2 + counted_pairs(args).len()) => return vec!["set", "expire"],
+            "getset" | "setnx" | "mset" | "msetex" | "msetnx" | "bitop" => "set",
             "getex" if !has_expiry(2) => "persist",
             "getex" | "pexpire" | "expireat" | "pexpireat" => "expire",
             "incr" | "decr" | "decrby" => "incrby",

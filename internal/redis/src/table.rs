@@ -48,6 +48,8 @@ static GENERAL: &[Command] = &[
     write("setnx", 3, ONE, strings::msetnx),
     write("mset", -3, PAIRS, strings::mset),
     write("msetnx", -3, PAIRS, strings::msetnx),
+    write("msetex", -4, NONE, strings::msetex).with_keys(strings::counted_pairs),
+    write("delifeq", 3, ONE, strings::delifeq),
     write("getdel", 2, ONE, strings::getdel),
     write("getex", -2, ONE, strings::getex),
     write("incr", 2, ONE, strings::incr),
@@ -154,7 +156,7 @@ pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
     let names = match command.name {
         "acl" => "whoami",
         "client" => {
-            "caching getname getredir help id info kill list no-evict no-touch setinfo setname tracking trackinginfo unblock"
+            "caching getname getredir help id info kill list no-evict no-touch reply setinfo setname tracking trackinginfo unblock"
         }
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
         "command" => "count getkeys info list",

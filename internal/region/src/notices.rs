@@ -91,8 +91,11 @@ fn complete(mut notice: Notice, before: Before, exists: bool) -> Notice {
         return notice;
     }
     let position = notice.events.first().map_or(0, |it| Event(*it).position());
-    let void =
-        notice.events.iter().take_while(|it| matches!(Event(**it).name(), "del" | "new")).count();
+    let void = notice
+        .events
+        .iter()
+        .take_while(|it| matches!(Event(**it).name(), "del" | "expired" | "new"))
+        .count();
     let is_created = void < notice.events.len();
     let added =
         &["expired", "new"][usize::from(before == Before::Missing)..=usize::from(is_created)];
@@ -111,6 +114,7 @@ mod tests {
             (&["set"], Before::Overdue, &["expired", "new", "set"]),
             (&["del"], Before::Overdue, &["expired"]),
             (&["del"], Before::Missing, &[]),
+            (&["expired"], Before::Missing, &[]),
             (&["del", "new", "sadd"], Before::Missing, &["new", "sadd"]),
         ] {
             assert_eq!(complete(named(given), before, true), named(expected), "{given:?}");

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use rdb_redis::monitoring::Seen;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Range};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Keys that share a stripe can cause a needless invalidation, if one changes while the other is being read.
@@ -20,6 +20,8 @@ pub(super) type Reader = (Bytes, u64);
 pub(super) struct Reads {
     entries: BTreeMap<Reader, Seen>,
     deadlines: BTreeSet<(u64, Reader)>,
+    /// The number of distinct keys.
+    pub(super) keys: usize,
     bytes: usize,
     /// Counts the changes.
     clock: u64,
@@ -58,14 +60,20 @@ impl Reads {
         self.bytes += ENTRY_BYTES + key.len();
         self.deadlines
             .extend((seen.expires_at_ms > 0).then(|| (seen.expires_at_ms, reader.clone())));
+        self.keys += usize::from(self.readers(&reader.0).next().is_none());
         self.entries.insert(reader, seen);
         true
+    }
+
+    fn readers(&self, key: &Bytes) -> Range<'_, Reader, Seen> {
+        self.entries.range((key.clone(), 0)..=(key.clone(), u64::MAX))
     }
 
     fn remove(&mut self, reader: &Reader) -> Option<Seen> {
         let seen = self.entries.remove(reader)?;
         self.deadlines.remove(&(seen.expires_at_ms, reader.clone()));
         self.bytes -= ENTRY_BYTES + reader.0.len();
+        self.keys -= usize::from(self.readers(&reader.0).next().is_none());
         Some(seen)
     }
 
@@ -79,9 +87,10 @@ impl Reads {
 
     /// Removes and returns some of the connections that have read a key.
     pub(super) fn take(&mut self, key: &Bytes, is_wanted: impl Fn(u64, &Seen) -> bool) -> Vec<u64> {
-        let readers = self.entries.range((key.clone(), 0)..=(key.clone(), u64::MAX));
         let ids = Vec::from_iter(
-            readers.filter(|((_, id), seen)| is_wanted(*id, seen)).map(|((_, id), _)| *id),
+            self.readers(key)
+                .filter(|((_, id), seen)| is_wanted(*id, seen))
+                .map(|((_, id), _)| *id),
         );
         ids.iter().for_each(|id| _ = self.remove(&(key.clone(), *id)));
         ids
@@ -132,8 +141,9 @@ mod tests {
         let mut reads = Reads::default();
         reads.add((KEY, 1), seen(1), 0);
         reads.add((KEY, 2), Seen { version: 1, expires_at_ms: 5 }, 0);
+        assert_eq!((reads.len(), reads.keys), (2, 1));
         let popped = [(4, 999), (5, 999), (5, 999), (5, 0)]
             .map(|(now_ms, limit)| reads.pop_excess(now_ms, limit).map(|it| it.1));
-        assert_eq!((popped, reads.bytes), ([None, Some(2), None, Some(1)], 0));
+        assert_eq!((popped, reads.bytes, reads.keys), ([None, Some(2), None, Some(1)], 0, 0));
     }
 }

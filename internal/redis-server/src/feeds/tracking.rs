@@ -62,7 +62,7 @@ impl Tracked {
     fn send(&self, id: u64, frame: &Arc<Frame>) {
         let Some(Some(Interest { mailbox, redirect, .. })) = self.clients.get(&id) else { return };
         let push = |to: &Mailbox, frame: &Arc<Frame>| _ = to.push(frame) || to.disconnect();
-        match redirect.as_ref().map(|(id, target)| (*id, target.upgrade())) {
+        match redirect.as_ref().map(|(id, target)| (*id, Mailbox::if_open(target))) {
             None => push(mailbox, frame),
             Some((_, Some(target))) => push(&target, frame),
             Some((id, None)) => {
@@ -230,12 +230,17 @@ impl Redis {
         self.tracked_feed(namespace).iter().for_each(|feed| feed.lock().tracked.invalidate_all());
     }
 
-    /// The numbers of tracking connections, of their keys, and of prefixes.
-    pub(crate) fn tracking_counts(&self) -> [usize; 3] {
+    /// The numbers of tracking connections, of their reads, of the distinct keys of those, and of prefixes.
+    pub(crate) fn tracking_counts(&self) -> [usize; 4] {
         let state = self.feeds.state.lock();
         let sum = |count: fn(&Tracked) -> usize| {
             state.feeds.values().map(|it| count(&it.lock().tracked)).sum()
         };
-        [self.feeds.trackers.load(Relaxed), sum(|it| it.reads.len()), sum(|it| it.prefixes.len())]
+        [
+            self.feeds.trackers.load(Relaxed),
+            sum(|it| it.reads.len()),
+            sum(|it| it.reads.keys),
+            sum(|it| it.prefixes.len()),
+        ]
     }
 }

@@ -64,7 +64,7 @@ fn is_blind(command: &Command) -> bool {
     !command.writes
         || matches!(
             command.name,
-            "set" | "setex" | "psetex" | "mset" | "del" | "unlink" | "flushdb"
+            "set" | "setex" | "psetex" | "mset" | "msetex" | "del" | "unlink" | "flushdb"
         )
 }
 

@@ -90,6 +90,7 @@ fn most_needs(command: &Command, args: &Args) -> Needs {
         "hset" | "hmset" | "hdel" | "sadd" | "srem" | "zrem" | "mset" | "del" | "unlink" => {
             Needs::Merging
         }
+        "msetex" if !has_option(&["nx", "xx", "keepttl"]) => Needs::Merging,
         "sort" if has_option(&["store"]) => Needs::Strong,
         "sort" | "georadius" | "georadiusbymember" if !has_option(&["store", "storedist"]) => {
             Needs::Nothing

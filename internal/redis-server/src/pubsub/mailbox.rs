@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_request::client_buffers::{Account, Charge};
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
 /// A subscriber that is further behind than this is disconnected. Valkey's default is the same.
@@ -62,6 +62,7 @@ pub(crate) struct Mailbox {
     account: Arc<Account>,
     state: Mutex<State>,
     arrived: Notify,
+    is_closed: AtomicBool,
 }
 
 struct State {
@@ -84,7 +85,13 @@ impl Mailbox {
         let (frames, charge) = (VecDeque::new(), account.charge(0));
         let state =
             Mutex::new(State { frames, taken: 0, bytes: 0, charge, is_disconnected: false });
-        Arc::new(Mailbox { id, account: account.clone(), state, arrived: Notify::new() })
+        Arc::new(Mailbox {
+            id,
+            account: account.clone(),
+            state,
+            arrived: Notify::new(),
+            is_closed: false.into(),
+        })
     }
 
     /// Returns false if the frame does not fit.
@@ -108,6 +115,16 @@ impl Mailbox {
         (state.frames, state.taken, state.bytes) = Default::default();
         self.account.evict();
         !std::mem::replace(&mut state.is_disconnected, true)
+    }
+
+    /// Records that the connection takes no more messages. It may still be sending its last replies.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the mailbox, unless its connection has ended or is ending.
+    pub(crate) fn if_open(mailbox: &Weak<Mailbox>) -> Option<Arc<Mailbox>> {
+        mailbox.upgrade().filter(|it| !it.is_closed.load(Ordering::Relaxed))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -8,7 +8,7 @@ use crate::clients::{Settings, passes};
 use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::pubsub::Kind;
-use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
+use rdb_redis::reply::{Reply, help, quoted, syntax_error, unknown_subcommand};
 use rdb_types::counter::parse_integer;
 
 const MAX_NAME_BYTES: usize = 1024;
@@ -24,6 +24,8 @@ const HELP: &[&str] = &[
     "    optional prefix NOT-: ID, TYPE, USER, ADDR, LADDR, IP, NAME, LIB-NAME, LIB-VER, DB and FLAGS.",
     "NO-EVICT (ON|OFF) | NO-TOUCH (ON|OFF)",
     "    Accepted, with no effect.",
+    "REPLY (ON|OFF|SKIP)",
+    "    Send replies, send none, or leave out that of the next command.",
     "SETINFO (LIB-NAME|LIB-VER) <value> | SETNAME <name>",
     "    Label this connection.",
     "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN|OPTOUT] [NOLOOP]",
@@ -39,6 +41,27 @@ pub(super) struct Names {
     pub(super) client: String,
     library: String,
     library_version: String,
+}
+
+/// The setting of `CLIENT REPLY`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replies {
+    /// They are sent after this many have been left out.
+    After(u8),
+    Off,
+}
+
+impl Replies {
+    pub(super) const ON: Replies = Replies::After(0);
+
+    /// Counts a reply, and returns whether it is sent.
+    pub(super) fn pass(&mut self) -> bool {
+        let is_on = *self == Replies::ON;
+        if let Replies::After(count @ 1..) = self {
+            *count -= 1;
+        }
+        is_on
+    }
 }
 
 /// Checks a name. `what` is the subject of the error.
@@ -94,6 +117,15 @@ impl Session {
             ("trackinginfo", []) => return Ok(self.tracking_info()),
             ("getredir", []) => {
                 return Ok(Reply::Integer(self.tracking.as_ref().map_or(-1, |it| it.redirect())));
+            }
+            ("reply", [mode]) => {
+                self.replies = match &*word(mode) {
+                    "on" => Replies::ON,
+                    // This command gets no reply either.
+                    "skip" if self.replies != Replies::Off => Replies::After(2),
+                    "off" | "skip" => Replies::Off,
+                    _ => syntax_error()?,
+                }
             }
             ("no-evict" | "no-touch", [_]) => {}
             _ => return Ok(unknown_subcommand(args)?),

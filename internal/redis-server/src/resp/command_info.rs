@@ -98,8 +98,10 @@ fn key_specs(command: &Command) -> Vec<Reply> {
     let range = |last, step, limit| {
         numbers("range", &[("lastkey", last), ("keystep", step), ("limit", limit)])
     };
-    let counted =
-        |at| (index(at), numbers("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]));
+    let step = command.step_of_found_keys().into();
+    let counted = |at| {
+        (index(at), numbers("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", step)]))
+    };
     let streams = |from| {
         let keyword = [("keyword", Reply::text("STREAMS")), ("startfrom", Reply::Integer(from))];
         (typed("keyword", Reply::named(keyword)), range(-1, 1, 2))

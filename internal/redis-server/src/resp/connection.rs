@@ -148,6 +148,7 @@ pub(super) async fn serve(
         }
     }
     drop(blocked);
+    listing.invalidations().close();
     let is_flushed = sender.is_flushed;
     let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
     let close = async {

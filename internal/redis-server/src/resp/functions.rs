@@ -149,7 +149,10 @@ impl Session {
                 (change.add, change.replace) = (vec![library], !options.is_empty());
             }
             ("delete", [name]) => change.delete = Some(String::from_utf8_lossy(name).into_owned()),
-            ("flush", _) => change.flush = check_flush_options(&args[1..]).map(|()| true)?,
+            ("flush", [] | [_]) => match check_flush_options(&args[1..]) {
+                Ok(()) => change.flush = true,
+                Err(_) => return err("FUNCTION FLUSH only supports SYNC|ASYNC option"),
+            },
             ("list", options) => return self.list_functions(options).await,
             ("stats", []) => {
                 let all = self.libraries().await?;
@@ -232,7 +235,12 @@ impl Session {
                     Some(given) => pattern = Some(Glob::new(&given.to_ascii_lowercase().into())?),
                     None => return err("library name argument was not given"),
                 },
-                _ => return err(format_args!("Unknown argument {}", quoted(option))),
+                _ => {
+                    return err(format_args!(
+                        "Unknown argument {}",
+                        quoted(option).trim_matches('\'')
+                    ));
+                }
             }
         }
         let is_wanted = |it: &&Library| {

@@ -6,7 +6,7 @@ mod pipeline;
 mod shedding;
 
 use super::atomic::{self, Blocked};
-use super::clients::Names;
+use super::clients::{Names, Replies};
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
 use super::{Port, Shared, direct, server_commands};
@@ -52,6 +52,7 @@ pub(super) struct Session {
     pub(super) tracking: Option<Box<super::tracking::Tracking>>,
     pub(super) calls: calls::Calls,
     pub(super) is_resp3: bool,
+    pub(super) replies: Replies,
     /// Whether a Cluster client has sent `READONLY`.
     pub(super) reads_replicas: bool,
     /// Whether this store may still be relaying messages of this connection.
@@ -128,6 +129,7 @@ impl Session {
             calls: calls::Calls::default(),
             is_described: false,
             is_resp3: false,
+            replies: Replies::ON,
             reads_replicas: false,
             has_published: false,
             output: Output::default(),
@@ -192,9 +194,14 @@ impl Session {
             self.error_code = self.error_code.or(Some(self.shared.redis.stats.count_error(text)));
         }
         self.report(&reply);
+        let is_sent = self.replies.pass() || matches!(reply, Reply::Push(_));
         let is_large = Reply::are_large(std::slice::from_ref(&reply));
         // Dropping it takes as long as encoding it.
-        tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
+        tasks::in_place(is_large, move || {
+            if is_sent {
+                reply.encode(self.is_resp3, &mut self.output);
+            }
+        });
     }
 
     /// Ends the connection after invalid input.

@@ -5,7 +5,7 @@
 use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::feeds::tracking::{Interest, Tracker};
-use crate::pubsub::Guard;
+use crate::pubsub::{Guard, Mailbox};
 use bytes::Bytes;
 use rdb_redis::args::{integer, word};
 use rdb_redis::reply::{Reply, quoted, syntax_error};
@@ -206,7 +206,7 @@ impl Session {
                 ("noloop", *skips_own),
                 (
                     "broken_redirect",
-                    redirect.as_ref().is_some_and(|(_, it)| it.strong_count() == 0),
+                    redirect.as_ref().is_some_and(|(_, it)| Mailbox::if_open(it).is_none()),
                 ),
             ]
         });

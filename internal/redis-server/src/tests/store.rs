@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult, WatchResponse};
 use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
@@ -29,7 +29,7 @@ use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Record};
+use rdb_types::{Atomics, Reason, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -43,6 +43,8 @@ pub(super) struct MapStore {
     pub(super) before_commit: Mutex<Option<Write>>,
     /// Whether the leader's next reply is lost.
     pub(super) loses_reply: AtomicBool,
+    /// The number of watches that have started without a position.
+    pub(super) new_watches: watch::Sender<u32>,
     last_id: AtomicU64,
 }
 
@@ -422,13 +424,17 @@ impl Watch for watch::Receiver<Map> {
 
 impl crate::store::Following for MapStore {
     fn require_notices(&self, _: &str) -> Result<(), Error> {
-        unreachable!()
+        Ok(())
     }
     fn refresh_metadata(&self, _: Instant) -> Pending<'_, ()> {
         unreachable!()
     }
-    fn follow<'a>(&'a self, _: &'a str, _: Bytes) -> Pending<'a, crate::store::Messages> {
-        unreachable!()
+    /// Each watch starts, and then finds that its history is gone.
+    fn follow<'a>(&'a self, _: &'a str, token: Bytes) -> Pending<'a, crate::store::Messages> {
+        self.new_watches.send_modify(|count| *count += u32::from(token.is_empty()));
+        let first = WatchResponse { session: "position".into(), ..Default::default() };
+        let messages = [Ok(first), Err(Error::new(Reason::Compacted, "the history is gone"))];
+        ready(Ok(Box::pin(futures::stream::iter(messages)) as Messages))
     }
     fn set_keyspace_events<'a>(
         &'a self,

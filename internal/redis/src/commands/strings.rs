@@ -3,6 +3,7 @@
 use super::expiry::Unit;
 use crate::args::{integer, word};
 use crate::changes::Needs;
+use crate::command::counted_keys;
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
@@ -69,15 +70,14 @@ fn choose<T: PartialEq>(chosen: &mut Option<T>, option: T) -> Outcome<()> {
 }
 
 impl Set {
+    fn plain(value: Bytes) -> Set {
+        Set { value, expiry: Some(Expiry::Default), condition: None, returns_old: false }
+    }
+
     /// Parses the arguments, including the name.
     pub fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Set> {
         let name = word(&args[0]);
-        let mut set = Set {
-            value: args[2].clone(),
-            expiry: Some(Expiry::Default),
-            condition: None,
-            returns_old: name == "getset",
-        };
+        let set = Set { returns_old: name == "getset", ..Set::plain(args[2].clone()) };
         if let Some(unit) = Unit::named(&name) {
             return Ok(Set {
                 value: args[3].clone(),
@@ -85,14 +85,19 @@ impl Set {
                 ..set
             });
         }
-        let (mut options, mut expiry_option, mut amount) = (args[3..].iter(), None, None);
+        set.with_options(&args[3..], &name, now_ms)
+    }
+
+    fn with_options(mut self, options: &[Bytes], name: &str, now_ms: i64) -> Outcome<Set> {
+        let (mut options, mut expiry_option, mut amount) = (options.iter(), None, None);
         while let Some(option) = options.next().map(|option| word(option)) {
             let mut argument = || options.next().map_or_else(syntax_error, Ok);
             match &*option {
-                "nx" => choose(&mut set.condition, Condition::Missing)?,
-                "xx" => choose(&mut set.condition, Condition::Exists)?,
-                "ifeq" => choose(&mut set.condition, Condition::Equals(argument()?.clone()))?,
-                "get" => set.returns_old = true,
+                "nx" => choose(&mut self.condition, Condition::Missing)?,
+                "xx" => choose(&mut self.condition, Condition::Exists)?,
+                "ifeq" | "get" if name == "msetex" => return syntax_error(),
+                "ifeq" => choose(&mut self.condition, Condition::Equals(argument()?.clone()))?,
+                "get" => self.returns_old = true,
                 "keepttl" => choose(&mut expiry_option, option)?,
                 "ex" | "px" | "exat" | "pxat" => {
                     amount = Some(argument()?);
@@ -103,15 +108,35 @@ impl Set {
         }
         if let Some(option) = expiry_option {
             let given = Unit::named(&option).zip(amount);
-            set.expiry =
-                given.map(|(unit, amount)| unit.positive(amount, &name, now_ms)).transpose()?;
+            self.expiry =
+                given.map(|(unit, amount)| unit.positive(amount, name, now_ms)).transpose()?;
         }
-        Ok(set)
+        Ok(self)
     }
 
     /// Whether the command needs no read.
     pub fn is_unconditional(&self) -> bool {
         self.condition.is_none() && !self.returns_old && self.expiry.is_some()
+    }
+
+    fn allows(&self, db: &mut Db, key: &Bytes) -> Outcome<bool> {
+        Ok(match &self.condition {
+            None => true,
+            Some(Condition::Missing) => !db.exists(key)?,
+            Some(Condition::Exists) => db.exists(key)?,
+            Some(Condition::Equals(expected)) => db.bytes(key)?.as_ref() == Some(expected),
+        })
+    }
+}
+
+/// Without an expiry, the key keeps its own.
+fn store(db: &mut Db, key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Result<(), Abort> {
+    match expiry {
+        Some(expiry) => db.put(key, value, expiry),
+        None => {
+            let old = db.get_any(key)?;
+            db.update(key, old.as_ref(), value)
+        }
     }
 }
 
@@ -121,20 +146,10 @@ pub(crate) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
         db.require(Needs::Atomics)?;
     }
     let old = if set.returns_old { db.bytes(key)? } else { None };
-    let is_allowed = match &set.condition {
-        None => true,
-        Some(Condition::Missing) => !db.exists(key)?,
-        Some(Condition::Exists) => db.exists(key)?,
-        Some(Condition::Equals(expected)) => db.bytes(key)?.as_ref() == Some(expected),
-    };
-    match set.expiry {
-        _ if !is_allowed => return Ok(old.into()),
-        Some(expiry) => db.put(key, set.value, expiry)?,
-        None => {
-            let old = db.get_any(key)?;
-            db.update(key, old.as_ref(), set.value)?;
-        }
+    if !set.allows(db, key)? {
+        return Ok(old.into());
     }
+    store(db, key, set.value, set.expiry)?;
     Ok(if set.returns_old { old.into() } else { Reply::ok() })
 }
 
@@ -160,6 +175,41 @@ pub(crate) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
         }
     }
     mset(db, args).map(|_| true.into())
+}
+
+/// The keys and values of `MSETEX`. There are none if their count is wrong.
+pub(crate) fn counted_pairs(args: &[Bytes]) -> &[Bytes] {
+    args[2..].get(..2 * counted_keys::<1>(args).len()).unwrap_or_default()
+}
+
+pub(crate) fn msetex(db: &mut Db, args: &[Bytes]) -> Outcome {
+    if !matches!(integer(&args[1]).map(i32::try_from), Ok(Ok(1..))) {
+        return err("invalid numkeys value or out of range");
+    }
+    let given @ [_, ..] = counted_pairs(args) else { return syntax_error() };
+    let set =
+        Set::plain(Bytes::new()).with_options(&args[2 + given.len()..], "msetex", db.now_ms)?;
+    if !set.is_unconditional() {
+        db.require(Needs::Atomics)?;
+    }
+    for [key, _] in given.as_chunks().0 {
+        if !set.allows(db, key)? {
+            return Ok(false.into());
+        }
+    }
+    for [key, value] in given.as_chunks().0 {
+        store(db, key, value.clone(), set.expiry)?;
+    }
+    Ok(true.into())
+}
+
+pub(crate) fn delifeq(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require(Needs::Atomics)?;
+    let is_equal = db.bytes(&args[1])?.as_ref() == Some(&args[2]);
+    if is_equal {
+        db.delete(&args[1])?;
+    }
+    Ok(is_equal.into())
 }
 
 pub(crate) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {

@@ -18,15 +18,22 @@ end
 -- Returns the callback, and an array of the name, the description and the flags.
 local function parse(...)
   local count, given, second = select("#", ...), ...
-  check(count == 2 or (count == 1 and type(given) == "table"), "wrong arguments to server.register_function")
+  check(count == 1 or count == 2, "wrong number of arguments to server.register_function")
   if count == 2 then
+    check(type(given) == "string", "first argument to server.register_function must be a string")
+    check(type(second) == "function", "second argument to server.register_function must be a function")
     given = { function_name = given, callback = second }
   end
+  check(type(given) == "table", "calling server.register_function with a single argument is only applicable to Lua table")
   for option, value in next, given do
-    check(OPTIONS[option] == type(value), "unknown argument, or one of the wrong type, given to server.register_function")
+    check(OPTIONS[option], "unknown argument given to server.register_function")
+    if OPTIONS[option] ~= type(value) then
+      error(option .. " argument given to server.register_function must be a " .. OPTIONS[option], 0)
+    end
   end
   local name, callback = rawget(given, "function_name"), rawget(given, "callback")
-  check(name and callback, "server.register_function must get a function name and a callback")
+  check(name, "server.register_function must get a function name argument")
+  check(callback, "server.register_function must get a callback argument")
   local row = { name, rawget(given, "description") or false }
   for at, flag in ipairs(rawget(given, "flags") or {}) do
     check(FLAGS[flag], "unknown flag given")

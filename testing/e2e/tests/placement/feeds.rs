@@ -24,6 +24,8 @@ async fn events_and_invalidations_follow_splits_and_both_switches() {
             ("SET {g}1 v", "+OK"),
             ("SORT {g}s GET {g}*", r#"["v"]"#),
             ("SORT {g}s BY w*", "-CROSSSLOT"),
+            ("MSETEX 2 {g}a x {g}b y XX", ":0"),
+            ("MSETEX 2 {g}a x z y", "-CROSSSLOT"),
             ("GEORADIUS g 1 1 1 m STORE h", "-CROSSSLOT"),
         ])
         .await;

@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 const WRITES: &str = "SET s 1; SET s 2 EX 999; SET s 3 NX; SET s 3 KEEPTTL; SETEX s 999 4; GETSET s 5; SETNX n 1; INCR s; DECRBY s 2; \
     INCRBYFLOAT s 1; APPEND s x; SETRANGE s 0 y; SETBIT s 99 1; BITFIELD s SET u8 0 7; BITOP NOT n s; BITOP AND n no; GETEX s EX 999; \
     GETEX s PERSIST; PEXPIRE s 999999; PERSIST s; PERSIST s; MSET z 1 a 2; RENAME z b; COPY b c; GETDEL b; DEL c no a; UNLINK s; DEL s; \
+    MSETEX 2 a 1 ex 2; MSETEX 2 b 1 c 2 NX EX 999; DELIFEQ ex 1; DELIFEQ ex 2; EXPIRE a -1; SET b 1 PXAT 1; GETEX c EXAT 1; SET no 1 PXAT 1; \
     PFADD p a; PFADD p a; PFMERGE q p; HSET h f 1; HMSET h g 1; HSETNX h g 2; HINCRBY h f 1; HINCRBYFLOAT h f 1; HDEL h no; HDEL h f g; \
     RPUSH l a b c d e f g h i; LPUSHX l a; LPOP l; BRPOP l 0; LSET l 0 x; LINSERT l AFTER x y; LREM l 0 y; LTRIM l 1 -1; LMOVE l l LEFT RIGHT; \
     RPOPLPUSH l m; BLMOVE m l LEFT LEFT 0; LMPOP 2 no l RIGHT COUNT 99; SADD e a b c; SADD e a; SREM e a; SMOVE e f b; \
@@ -43,6 +44,19 @@ async fn keyspace_events(addr: SocketAddr) -> Vec<String> {
     heard
 }
 
+/// The replies to a pipeline that turns them off and on.
+async fn muted_replies(addr: SocketAddr) -> Vec<String> {
+    let commands = "CLIENT REPLY OFF; INCR muted; HGET muted f; CLIENT REPLY SKIP; INCR muted; INCR muted; SUBSCRIBE a b; UNSUBSCRIBE a b; \
+        CLIENT REPLY ON; CLIENT REPLY SKIP; INCR muted; INCR muted; CLIENT REPLY SKIP; BLPOP none 0.01; CLIENT REPLY x; CLIENT REPLY SKIP; \
+        CLIENT REPLY ON; CLIENT REPLY OFF; MULTI; INCR muted; EXEC; RESET; GETDEL muted; QUIT; ";
+    let (mut client, mut replies) = (Resp::connect(addr).await, Vec::new());
+    client.write(commands.replace("; ", "\r\n").as_bytes()).await;
+    while replies.last().is_none_or(|it| it != "closed") {
+        replies.push(client.reply().await);
+    }
+    replies
+}
+
 async fn function_replies(addr: SocketAddr) -> Vec<String> {
     let mut client = Resp::connect(addr).await;
     let mut replies = vec![client.load_library().await, client.load_library().await];
@@ -66,7 +80,8 @@ async fn function_replies(addr: SocketAddr) -> Vec<String> {
     }
     let commands = "FCALL put 1 k v; FCALL_RO GET 1 k; FCALL_RO put 1 k v; FCALL old 0; FCALL echo 0; FCALL echo 1 a b c; FCALL echo 1; \
         FCALL echo -1; FCALL echo x; MULTI; FCALL no 0; FCALL put 1 k w GET; EXEC; FUNCTION STATS; FUNCTION LIST LIBRARYNAME t* WITHCODE; \
-        FUNCTION DELETE lib; FUNCTION DELETE lib; FLUSHALL; FUNCTION LIST; FUNCTION FLUSH SYNC; FCALL echo 0";
+        FUNCTION DELETE lib; FUNCTION DELETE lib; FLUSHALL; FUNCTION LIST; FUNCTION FLUSH x; FUNCTION LIST x; \
+        FUNCTION FLUSH SYNC; FCALL echo 0";
     for command in commands.split("; ") {
         replies.push(client.run(command).await);
     }
@@ -96,6 +111,7 @@ async fn replies_and_keyspace_events_match_those_of_valkey() {
     })
     .await;
 
+    assert_eq!(muted_replies(flaredb.addr(0)).await, muted_replies(valkey.addr()).await);
     let (ours, theirs) =
         (keyspace_events(flaredb.addr(0)).await, keyspace_events(valkey.addr()).await);
     ours.windows(5).zip(theirs.windows(5)).for_each(|(ours, theirs)| assert_eq!(ours, theirs));

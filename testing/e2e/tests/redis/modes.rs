@@ -36,7 +36,9 @@ async fn an_isolated_store_serves_unconditional_commands_of_an_eventual_namespac
     cart.expect(&[("SET first 1", "+OK")]).await;
     redis.cluster.mesh().isolate(0);
     let steps = [
-        ("MSET a 1 b 2 c 3", "+OK"),
+        ("MSET a 1 b 0", "+OK"),
+        ("MSETEX 2 b 2 c 3 EXAT 4000000000", ":1"),
+        ("EXPIRETIME c", ":4000000000"),
         ("SET d 4 PXAT 4000000000123", "+OK"),
         ("PEXPIRETIME d", ":4000000000123"),
         ("PERSIST d", ":1"),
@@ -55,7 +57,7 @@ async fn an_isolated_store_serves_unconditional_commands_of_an_eventual_namespac
     ];
     cart.expect(&steps).await;
     let conditional = "SET a 2 NX,SET a 2 XX,SET a 2 GET,SET a 2 KEEPTTL,SETNX z 1,MSETNX z 1,GETSET a 2,GETDEL a,INCR a,DECRBY a 2,INCRBYFLOAT a 1,\
-        APPEND a 2,SETRANGE a 0 2,RENAME a z,RENAMENX a z,EXPIRE a 1 NX,WATCH a,EVAL return 0";
+        MSETEX 1 z 1 NX,DELIFEQ a 1,APPEND a 2,SETRANGE a 0 2,RENAME a z,RENAMENX a z,EXPIRE a 1 NX,WATCH a,EVAL return 0";
     for command in conditional.split(',') {
         let reply = cart.run(command).await;
         assert!(

@@ -32,6 +32,8 @@ async fn connection_commands_and_databases() {
         ("CONFIG SET save 1", "-ERR CONFIG SET failed"),
         ("COMMAND INFO mset", r#"[["mset", :-3, [+write], :1, :-1, :2"#),
         ("COMMAND GETKEYS EVAL s 2 a b c", r#"["a", "b"]"#),
+        ("COMMAND GETKEYS MSETEX 2 a 1 b 2 NX", r#"["a", "b"]"#),
+        ("HGETDEL h 2 1 f", "-ERR syntax error"),
         ("INFO persistence", r##""txt:# Persistence\r\nloading:0"##),
         ("TIME", "[\"1"),
         ("RESET", "+RESET"),

@@ -73,14 +73,10 @@ async fn each_option_selects_its_invalidations() {
         .await;
     own.expect_invalidation("a").await;
     opt_in.expect(&[("CLIENT TRACKING OFF", "+OK")]).await;
-    drop(target);
-    rdb_e2e::wait::eventually(rdb_e2e::cluster::START, "the target is gone", async || {
-        rdb_testkit::wait::ensure(
-            redirected.run("CLIENT TRACKINGINFO").await.contains("broken"),
-            "not yet",
-        )
-    })
-    .await;
+    // The store still holds this connection, because the client has not closed its side.
+    target.expect(&[("QUIT", "+OK")]).await;
+    assert_eq!(target.reply().await, "closed");
+    assert!(redirected.run("CLIENT TRACKINGINFO").await.contains("broken"));
     writer.expect(&[("FLUSHDB", "+OK")]).await;
     assert_eq!(own.reply().await, ALL);
     assert!(redirected.reply().await.starts_with(r#">["tracking-redir-broken""#));

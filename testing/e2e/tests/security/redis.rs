@@ -82,6 +82,7 @@ async fn every_command_checks_the_token_and_its_grants() {
     ];
     app.expect(&steps).await;
     let denied = "GET secret|MGET app:1 secret|EXISTS secret|TTL secret|WATCH secret|SET readable 3|INCR readable|EXPIRE readable 1|DEL readable|\
+        MSETEX 2 app:2 v secret v|DELIFEQ readable 2|DELIFEQ secret 0|\
         MSET app:2 v secret v|RENAME secret app:2|RENAME readable app:2|KEYS *|SCAN 0|DBSIZE|FLUSHDB|SELECT cart|\
         EVAL return(redis.pcall('get','secret')) 0|EVAL return(redis.pcall('keys','*')) 0|\
         EVAL redis.call('set','app:2',1);pcall(redis.call,'del','readable') 0";

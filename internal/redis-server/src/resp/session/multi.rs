@@ -66,7 +66,7 @@ impl Session {
     /// Whether a session command gives the same result after the transaction as inside it.
     fn is_deferrable(&self, name: &str, args: &[Bytes]) -> bool {
         match name {
-            "client" => !matches!(&*word(&args[1]), "caching" | "list" | "tracking"),
+            "client" => !matches!(&*word(&args[1]), "caching" | "list" | "reply" | "tracking"),
             "slowlog" => word(&args[1]) != "get",
             "select" => self.shared.redis.is_database_of(&args[1], &self.namespace),
             _ => matches!(name, "acl" | "config" | "role" | "wait" | "waitaof"),

@@ -41,6 +41,11 @@ fn split(args: &[Bytes]) -> Outcome<(&[Bytes], &[Bytes])> {
     at.map_or_else(miscounted, |at| Ok((&args[..at], &args[at + 1..])))
 }
 
+/// The count and fields of a command without options.
+fn after_keyword(args: &[Bytes]) -> Outcome<&[Bytes]> {
+    if word(&args[2]) == "fields" { Ok(&args[3..]) } else { syntax_error() }
+}
+
 /// The arguments after a count, of which each field has `width`.
 fn counted(args: &[Bytes], width: i64) -> Outcome<&[Bytes]> {
     match integer(&args[0])? {
@@ -141,7 +146,7 @@ fn update(
 }
 
 fn httl(db: &mut Db, args: &[Bytes]) -> Outcome {
-    integer(&args[3])?;
+    integer(&after_keyword(args)?[0])?;
     let names = counted(&args[3..], 1).or_else(|_| syntax_error())?;
     let (unit, now_ms) =
         (Unit::of(&word(&args[0])[1..]), db.field_clock_ms(&args[1]).cast_signed());
@@ -169,7 +174,7 @@ fn hexpire(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hpersist(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let names = counted(&args[3..], 1)?;
+    let names = counted(after_keyword(args)?, 1)?;
     db.require(Needs::Atomics)?;
     update(db, &args[1], names, &NO_FIELD, |(_, at_ms)| match at_ms {
         0 => (NO_DEADLINE, None),
@@ -178,7 +183,7 @@ fn hpersist(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hgetdel(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let names = counted(&args[3..], 1)?;
+    let names = counted(after_keyword(args)?, 1)?;
     db.require(Needs::Atomics)?;
     update(db, &args[1], names, &Reply::Nil, |(value, _)| {
         (Reply::Bulk(value), Some(Change::Remove("hdel")))
