@@ -4,12 +4,13 @@
 //! its references, or a large message to many subscribers would exhaust the client budget.
 
 use bytes::Bytes;
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use rdb_request::client_buffers::{Account, Charge};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use tokio::sync::Notify;
+use std::task::Poll;
 
 /// A subscriber that is further behind than this is disconnected. Valkey's default is the same.
 pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
@@ -61,8 +62,16 @@ pub(crate) struct Mailbox {
     pub(crate) id: u64,
     account: Arc<Account>,
     state: Mutex<State>,
-    arrived: Notify,
+    signals: Signals,
+}
+
+/// Every connection checks its mailbox of invalidations for each command, so these need no lock.
+#[derive(Default)]
+struct Signals {
+    is_used: AtomicBool,
+    has_arrived: AtomicBool,
     is_closed: AtomicBool,
+    reader: AtomicWaker,
 }
 
 struct State {
@@ -85,13 +94,7 @@ impl Mailbox {
         let (frames, charge) = (VecDeque::new(), account.charge(0));
         let state =
             Mutex::new(State { frames, taken: 0, bytes: 0, charge, is_disconnected: false });
-        Arc::new(Mailbox {
-            id,
-            account: account.clone(),
-            state,
-            arrived: Notify::new(),
-            is_closed: false.into(),
-        })
+        Arc::new(Mailbox { id, account: account.clone(), state, signals: Signals::default() })
     }
 
     /// Returns false if the frame does not fit.
@@ -101,7 +104,9 @@ impl Mailbox {
             return false;
         }
         if state.taken == state.frames.len() {
-            self.arrived.notify_one();
+            self.signals.is_used.store(true, Ordering::Release);
+            self.signals.has_arrived.store(true, Ordering::Release);
+            self.signals.reader.wake();
         }
         state.bytes += frame.bytes.len();
         state.frames.push_back(frame.clone());
@@ -119,16 +124,16 @@ impl Mailbox {
 
     /// Records that the connection takes no more messages. It may still be sending its last replies.
     pub(crate) fn close(&self) {
-        self.is_closed.store(true, Ordering::Relaxed);
+        self.signals.is_closed.store(true, Ordering::Relaxed);
     }
 
     /// Returns the mailbox, unless its connection has ended or is ending.
     pub(crate) fn if_open(mailbox: &Weak<Mailbox>) -> Option<Arc<Mailbox>> {
-        mailbox.upgrade().filter(|it| !it.is_closed.load(Ordering::Relaxed))
+        mailbox.upgrade().filter(|it| !it.signals.is_closed.load(Ordering::Relaxed))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.lock().frames.is_empty()
+        !self.signals.is_used.load(Ordering::Acquire) || self.state.lock().frames.is_empty()
     }
 
     pub(super) fn backlog_bytes(&self) -> usize {
@@ -168,8 +173,13 @@ impl Mailbox {
         }
     }
 
-    /// Resolves once a message may have arrived since [`Mailbox::take`] last found none.
+    /// Resolves once a message may have arrived since [`Mailbox::take`] last found none. Only one task may wait.
     pub(crate) async fn arrived(&self) {
-        self.arrived.notified().await;
+        let Signals { has_arrived, reader, .. } = &self.signals;
+        std::future::poll_fn(|context| {
+            reader.register(context.waker());
+            if has_arrived.swap(false, Ordering::AcqRel) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 }
