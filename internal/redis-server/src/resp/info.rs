@@ -113,14 +113,14 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
     let is_durable = redis.store.settings().is_durable;
     let persistence = lines! { loading: 0, async_loading: 0, aof_enabled: u8::from(is_durable) };
     let stats = lines! {
-           pubsub_channels: channels,
-           pubsub_patterns: patterns,
-           pubsubshard_channels: shards,
-           evicted_keys: redis.store.removals().evicted(),
-           tracking_total_keys: tracked_keys,
-    tracking_total_items: tracked_reads,
-           tracking_total_prefixes: tracked_prefixes,
-       };
+        pubsub_channels: channels,
+        pubsub_patterns: patterns,
+        pubsubshard_channels: shards,
+        evicted_keys: redis.store.removals().evicted(),
+        tracking_total_keys: tracked_keys,
+        tracking_total_items: tracked_reads,
+        tracking_total_prefixes: tracked_prefixes,
+    };
     let replication = match shared.replica_of() {
         None => lines! { role: "master", connected_slaves: 0 },
         Some((host, port)) => lines! {
