@@ -119,7 +119,8 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-pub const WIRE_MINOR: u32 = 8;
+/// | 9 | both bounds of a shard in apply |
+pub const WIRE_MINOR: u32 = 9;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
