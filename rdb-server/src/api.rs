@@ -57,6 +57,7 @@ mod restore;
 mod scrub;
 mod sharding;
 mod slow;
+mod strays;
 mod tokens;
 mod walk;
 
@@ -112,8 +113,7 @@ impl Api {
         let gate = gate::Gate::new(handles);
         let catalog = namespaces::NamespaceService::new(handles, &gate);
         let modes = modes::ModeService::new(handles, &gate);
-        let conflicts = conflicts::ConflictService::new(handles, &gate, &catalog);
-        let backup = backup::BackupService::new(handles, &gate, &catalog, &conflicts);
+        let backup = backup::BackupService::new(handles, &gate, &catalog);
         let keys = kv::KeyService::new(handles, &gate, &catalog, &backup);
         let restore = restore::RestoreService::new(handles, &gate, &keys);
         let members = members::MemberService::new(handles, &gate);
@@ -138,6 +138,7 @@ impl Api {
             core.manager().hub().clone(),
             core.manager().clients().clone(),
         );
+        let conflicts = conflicts::ConflictService::new(handles, &gate, &catalog, &redis);
         let loads = load::LoadService::new(handles, &gate, &keys, &redis);
         let forwarded = forwarded::ForwardedService::new(handles, &keys, &conflicts, &redis);
 
@@ -150,6 +151,7 @@ impl Api {
             restore: restore.clone(),
             forwarded: forwarded.clone(),
             diagnostics: diagnostics.clone(),
+            scrub: scrub.clone(),
         });
         let weak = Arc::downgrade(&dispatcher);
         core.manager().dispatch_to(Box::new(move |from, request, timeout| {

@@ -155,7 +155,7 @@ impl PeerManager {
     }
 
     /// This store's scrubs.
-    pub(crate) fn scrubs(&self) -> &Scrubs {
+    pub(crate) fn scrubs(&self) -> &Arc<Scrubs> {
         &self.scrubs
     }
 
@@ -414,6 +414,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::HoldWrites(_)
         | peer_request::Body::Backup(_)
         | peer_request::Body::Restore(_)
+        | peer_request::Body::Scrub(_)
         | peer_request::Body::StoreReport(_)
         | peer_request::Body::ShareCaches(_)
         | peer_request::Body::ProbeFitness(_)
@@ -426,10 +427,6 @@ impl PeerHandler for PeerManager {
             let answer = self.services.get().and_then(|handler| handler(from, request, timeout));
             return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
-        if let peer_request::Body::Scrub(poll) = &request {
-            let progress = self.scrubs.poll(&self.context, poll, |id| self.peers_of_shards(id));
-            return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
-        }
         self.dispatch(from, region, request, timeout)
     }
 }
@@ -439,6 +436,6 @@ fn abridge(status: &mut raft::StoreStatus) {
     (status.served, status.latency) = (Vec::new(), Vec::new());
     for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
         (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
-        (report.lags, report.checkpoint) = (Vec::new(), None);
+        (report.lags, report.fences, report.checkpoint) = (Vec::new(), Vec::new(), None);
     }
 }

@@ -10,7 +10,7 @@
 use crate::peer::corruption::ReadKind;
 use crate::peer::{Peer, PeerContext};
 use parking_lot::Mutex;
-use rdb_proto::raft::{PollScrub, ScrubProgress};
+use rdb_proto::raft::{PollScrub, ScrubProgress, StrayKeys};
 use rdb_region::scrub::{Scrub, Step};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -41,6 +41,10 @@ pub(crate) struct Scrubs {
     completed_ms: AtomicU64,
 }
 
+/// Handles the stray keys of a namespace, and counts them by region.
+pub(crate) type Strays =
+    futures::future::BoxFuture<'static, Result<BTreeMap<u64, StrayKeys>, Error>>;
+
 /// The client's scrub id, and the namespace.
 type RequestKey = (u64, NamespaceId);
 
@@ -67,6 +71,7 @@ impl Scrubs {
         context: &PeerContext,
         poll: &PollScrub,
         peers_of: impl FnOnce(NamespaceId) -> Vec<(Arc<Peer>, NamespaceId)>,
+        strays: Strays,
     ) -> Result<ScrubProgress, Error> {
         let namespace = NamespaceId(poll.namespace_id);
         let mut requests = self.requests.lock();
@@ -90,7 +95,10 @@ impl Scrubs {
         let (scrubs, engine) = (self.clone(), context.engine.clone());
         context.tasks.spawn(async move {
             let _reading = scrubs.reading.lock().await;
-            let scrubbed = run_request(&engine, peers, &request).await;
+            let mut scrubbed = run_request(&engine, peers, &request).await;
+            if scrubbed.is_ok() && request.lock().progress.corruption.is_empty() {
+                scrubbed = strays.await.map(|found| request.lock().progress.stray_keys = found);
+            }
             let progress = &mut request.lock().progress;
             progress.done = true;
             progress.error = scrubbed.err().map(|it| it.to_string()).unwrap_or_default();

@@ -213,6 +213,16 @@ impl Stores {
         false
     }
 
+    /// Polls a scrub of this store's replicas. The first poll starts it, and `strays` runs after it.
+    pub(crate) fn poll_own_scrub(
+        &self,
+        poll: &raft::PollScrub,
+        strays: crate::scrub::Strays,
+    ) -> Result<raft::ScrubProgress, rdb_runtime::error::Error> {
+        let manager = &self.manager;
+        manager.scrubs().poll(manager.context(), poll, |id| manager.peers_of_shards(id), strays)
+    }
+
     /// Queues a request to a store as a whole, which may be this one.
     pub(crate) fn send(
         &self,

@@ -3,7 +3,10 @@
 use crate::collection::{Kind, MEMBER_AT, member_subkey, parse_row_key, row_key};
 use bytes::Bytes;
 
-/// A field of a hash, or a member of a set or a sorted set.
+/// The tags of parts. No stored row has them.
+const PART_TAGS: [(Kind, u8); 2] = [(Kind::List, b'L'), (Kind::Stream, b'X')];
+
+/// A field of a hash, a member of a set or a sorted set, or a part of a list or a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Element {
     /// The key of its collection.
@@ -15,12 +18,24 @@ pub struct Element {
 }
 
 impl Element {
-    /// Returns `None` unless the key is that of a member row.
+    /// A run of the elements of a list or a stream, which have no names. Returns `None` for any other kind.
+    pub fn part(owner: Bytes, kind: Kind, number: u64) -> Option<Element> {
+        let (_, tag) = PART_TAGS.into_iter().find(|it| it.0 == kind)?;
+        Some(Element {
+            owner,
+            kind,
+            subkey: member_subkey(tag, format!("part {number}").as_bytes()),
+        })
+    }
+
+    /// Returns `None` unless the key is that of a member row or of a part.
     pub fn of_key(key: &Bytes) -> Option<Element> {
         let (owner, subkey) = parse_row_key(key)?;
-        let kind = Kind::of_member(&subkey)?;
+        let tag = *subkey.first()?;
+        let of_part = PART_TAGS.into_iter().find_map(|it| (it.1 == tag).then_some(it.0));
+        let kind = Kind::of_member(&subkey).or(of_part)?;
         // A namespace from an earlier release can have a user's key under the prefix of the rows.
-        let is_member = member_subkey(kind.member_tag()?, subkey.get(MEMBER_AT..)?) == subkey;
+        let is_member = member_subkey(tag, subkey.get(MEMBER_AT..)?) == subkey;
         is_member.then_some(Element { owner, kind, subkey })
     }
 

@@ -62,7 +62,7 @@ use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_redis::{script, table};
 use rdb_request::context::RequestContext;
-use rdb_request::locate::is_moved;
+use rdb_request::locate::{is_cross_group, is_moved};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -215,14 +215,24 @@ impl Redis {
         let shape = usage::Shape::of(&job);
         let mut crosses_groups =
             !job.is_optional && job.separable().is_none() && job.crossing().is_some();
-        let namespace = self.store.namespace(&client.shard);
-        let across = match client.shard.is_whole() && namespace.is_some_and(|it| it.is_sharded) {
+        let job = Arc::new(job);
+        let is_sharded = || {
+            client.shard.is_whole()
+                && self.store.namespace(&client.shard).is_some_and(|it| it.is_sharded)
+        };
+        let across = match is_sharded() {
             true => Box::pin(self.run_across_groups(client, &job)).await?,
             false => None,
         };
         let done = match across {
             Some(done) => done,
-            None => self.run_in_shard(client, job).await?,
+            None => match self.run_in_shard(client, job.clone()).await {
+                // This store has just learned that the namespace is sharded.
+                Err(error) if is_cross_group(&error) && !error.is_unknown() && is_sharded() => {
+                    Box::pin(self.run_across_groups(client, &job)).await?.ok_or(error)?
+                }
+                done => done?,
+            },
         };
         crosses_groups |= done.crosses_groups;
         let kinds = shape
@@ -233,8 +243,7 @@ impl Redis {
         Ok(done)
     }
 
-    async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Job) -> Result<Done, Error> {
-        let job = Arc::new(job);
+    async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Arc<Job>) -> Result<Done, Error> {
         match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await,
             None => self.run_alone(client, job, None).await,

@@ -236,20 +236,22 @@ pub trait Replica {
     /// Commits a transaction with the records of its jobs. It fails, as after a conflict, if one of them has been applied.
     fn commit_jobs<'a>(
         &'a self,
+        context: &'a RequestContext,
         shard: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         epoch_and_id: (u64, Bytes),
-        deadline: Instant,
     ) -> Pending<'a, TxnResponse>;
 
     /// Commits one collection of an eventual namespace in several steps. A failure after the first has an unknown outcome.
+    /// The fence is held only for the first.
     fn commit_in_steps<'a>(
         &'a self,
+        context: &'a RequestContext,
         shard: &'a ShardRef,
         write: Write,
         epoch: u64,
-        deadline: Instant,
+        fence: Option<Claim>,
     ) -> Pending<'a, TxnResponse>;
 
     /// Waits for a write that follows the queued ones, and advances a strong region's time. It may fail unnoticed.

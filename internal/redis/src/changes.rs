@@ -48,7 +48,7 @@ pub struct Rows {
     pub discarded: Vec<Range<Bytes>>,
     /// By subkey. `None` deletes the row. These apply after `discarded`.
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
-    /// The subkeys among `writes` that were only incremented.
+    /// The subkeys among `writes` that were only incremented or given a deadline.
     pub incremented: BTreeSet<Bytes>,
 }
 
@@ -367,8 +367,8 @@ impl Changes {
         let write = (value.is_some() || !rows.is_new || rows.is_emptied).then_some(value);
         let (added, is_written) = (write.as_ref().map_or(0, size), write.is_some());
         let before = set(&mut rows.writes, subkey.clone(), write);
-        let is_incremented =
-            intent == Intent::Increment && (before.is_none() || rows.incremented.contains(&subkey));
+        let is_incremented = matches!(intent, Intent::Increment | Intent::SetExpiry)
+            && (before.is_none() || rows.incremented.contains(&subkey));
         let was_incremented = rows.mark_incremented(&subkey, is_incremented);
         if was_incremented != is_incremented
             && let Some(SavedRows::Difference { incremented, .. }) =

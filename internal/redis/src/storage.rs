@@ -71,6 +71,10 @@ pub trait Storage {
     fn require_field_expiry(&self) -> Result<(), Abort> {
         Ok(())
     }
+    /// Whether every store merges the deadline of a field apart from its value.
+    fn merges_deadlines(&self) -> bool {
+        true
+    }
     /// The Unix time that decides which of a hash's fields are due.
     fn time_ms(&self, _key: &[u8]) -> u64 {
         0

@@ -362,8 +362,7 @@ impl<'a> Applier<'a> {
             // Record the removal even of an absent key, because a quarantined write may exist for it.
             let is_key = !is_row || state.collections.is_none();
             if is_key && new.is_none() && (old.is_some() || state.removals_noted.is_some()) {
-                let at = (state.epoch, self.state.last_timestamp);
-                self.note_removal(global, at);
+                self.note_removal_now(global);
             }
         }
         if let Some(old) = &old {

@@ -5,6 +5,7 @@ use crate::history::History;
 use crate::history::ring::{Head, Ring};
 use crate::layout::ranges::Runs;
 use crate::meta::MetaState;
+use crate::sharding::Bounds;
 use crate::sharding::staging::{Changed, Locked, Staging};
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use arc_swap::ArcSwapOption;
@@ -101,10 +102,9 @@ impl SummaryCell {
         self.lock_staging().await.advance(engine, committer, &self.owner).await
     }
 
-    /// The end of a shard. It is empty if there is none. A reader must check it after reading.
-    pub fn end(&self, namespace: NamespaceId) -> bytes::Bytes {
-        self.with(|it| Some(it.namespaces.get(&namespace)?.shard.as_ref()?.end.clone()))
-            .unwrap_or_default()
+    /// The keys that a namespace or shard owns. A reader must check them after reading.
+    pub fn bounds(&self, namespace: NamespaceId) -> Bounds {
+        self.with(|it| Some(it.namespaces.get(&namespace)?.bounds())).unwrap_or_default()
     }
 
     /// Publishes a shard's new end, before the keys beyond it are deleted.

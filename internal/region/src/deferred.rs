@@ -93,7 +93,7 @@ impl<'a> Deferred<'a> {
     }
 
     /// The record that a row becomes.
-    pub(crate) fn record(self, value: Bytes, expires_at_ms: u64) -> Record {
+    pub fn record(self, value: Bytes, expires_at_ms: u64) -> Record {
         let (timestamp, epoch) = (Timestamp(self.rows.timestamp), Epoch(self.rows.epoch));
         Record {
             kind: Kind::Row,

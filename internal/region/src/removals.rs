@@ -1,4 +1,4 @@
-//! Removal markers, which record when an absent key was removed.
+//! Removal markers, which record when a key or an element was removed.
 //!
 //! A strong delete or a swept tombstone leaves no record. While quarantined writes can still be restored, it leaves
 //! a marker instead. After a namespace's first seal, so does a record written through Raft that expires in eventual
@@ -15,7 +15,7 @@ pub fn encode_marker((epoch, timestamp): (Epoch, Timestamp)) -> Bytes {
     [epoch.0.to_be_bytes(), timestamp.0.to_be_bytes()].concat().into()
 }
 
-/// For a key without a live record, returns the latest epoch in which it may have been removed and the timestamp of the
+/// Returns the latest epoch in which a key or an element may have been removed and the timestamp of the
 /// removal. Returns `None` if there is no marker; [`NamespaceState::removed_in`] covers unmarked removals.
 ///
 /// # Errors
@@ -32,7 +32,9 @@ pub fn removed_in(
             StorageError::corruption(what, error.to_string())
         })?;
         // The record died no later than the period that the last seal ended, and is not swept yet.
-        return Ok(Some((state.before_last_seal(), dead.timestamp)));
+        if !state.counts(&dead) {
+            return Ok(Some((state.before_last_seal(), dead.timestamp)));
+        }
     }
     let Some(marker) = view.get(Family::Expiry, &layout::removed(region, global))? else {
         return Ok(None);

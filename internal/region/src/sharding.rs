@@ -7,10 +7,11 @@
 //! # Invariants
 //!
 //! - A shard's start never changes, and its end only decreases.
-//! - A shard accepts no write, and answers no read, of a key at or beyond its end.
+//! - A shard accepts no write, and answers no read, of a key outside its [`Bounds`].
 //! - A split commits or is cancelled, never both. The parent's log decides.
 //! - An eventual shard splits only in a seal that includes every replica.
 
+mod bounds;
 pub mod idle;
 pub mod merging;
 pub mod middle;
@@ -18,6 +19,7 @@ pub(crate) mod stage;
 pub mod staging;
 
 pub use crate::layout::shard_range as range;
+pub use bounds::Bounds;
 
 use crate::state::{NamespaceState, RegionState};
 use crate::switching::{self, Change};
@@ -26,10 +28,9 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::kv::{Compare, TxnRequest};
-use rdb_proto::raft::{self, WriteOp, command};
+use rdb_proto::raft::{self, command};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
-use rdb_types::collection::{self, parse_row_key};
 use rdb_types::{Mode, NamespaceId, Reason, RegionId, group};
 
 /// The metadata key of the shard's end, in base64, in a `Kind::OutOfRange` error.
@@ -52,19 +53,6 @@ pub fn check_key(end: &[u8], key: &[u8]) -> Result<(), Error> {
 pub fn check_range_end(end: &[u8], range_end: Option<&[u8]>) -> Result<(), Error> {
     let fits = end.is_empty() || range_end.is_some_and(|range_end| range_end <= end);
     if fits { Ok(()) } else { Err(out_of_range(end)) }
-}
-
-/// Like [`check_key`], for all keys of a write.
-pub fn check_write(end: &[u8], op: &WriteOp) -> Result<(), Error> {
-    if end.is_empty() {
-        return Ok(());
-    }
-    if let Some(txn) = op.txn() {
-        return check_range_end(end, txn.bounds().1.as_deref());
-    }
-    let is_row = op.restored_kind == collection::Kind::Row as u32;
-    let owner = is_row.then(|| parse_row_key(&op.key)).flatten().map(|(owner, _)| owner);
-    check_key(end, owner.as_ref().unwrap_or(&op.key))
 }
 
 /// The reason is not transient, so that nothing sends the request to the same shard again.
@@ -112,6 +100,11 @@ pub fn crossing_range(key: &Bytes, keys: &KeyRange) -> Option<(Bytes, Bytes)> {
 }
 
 impl NamespaceState {
+    /// The keys that it owns.
+    pub fn bounds(&self) -> Bounds {
+        self.shard.as_ref().map(Bounds::of).unwrap_or_default()
+    }
+
     /// The end of the shard. It is empty if there is none, or the namespace is not sharded.
     pub fn end(&self) -> &[u8] {
         self.shard.as_ref().map_or(&[], |shard| &shard.end)

@@ -56,6 +56,8 @@ pub struct NamespaceState {
     /// Number of removal markers, kept while quarantined writes exist or may still arrive. `None` if no markers are
     /// kept.
     pub removals_noted: Option<u64>,
+    /// Whether the markers cover elements too. Releases up to 0.4.0 marked only keys.
+    pub marks_elements: bool,
     /// The size of the list of quarantined writes.
     pub quarantined: Quarantine,
     /// The log position just after the last record change, as the entry's index and its number of changes. Watches use
@@ -111,8 +113,15 @@ pub struct Fence {
     pub vector: VersionVector,
 }
 
+impl Fence {
+    /// The form in rows and reports.
+    pub fn to_wire(&self) -> raft::Fence {
+        raft::Fence { epoch: self.epoch.0, vector: convert::vector_to_wire(&self.vector) }
+    }
+}
+
 /// Number of fences retained for sessions that were idle during a seal.
-pub(crate) const FENCES_KEPT: usize = 8;
+pub const FENCES_KEPT: usize = 8;
 
 impl NamespaceState {
     /// A newly installed namespace, starting at the first epoch assigned to its name.
@@ -136,6 +145,7 @@ impl NamespaceState {
             last_abort: String::new(),
             removed_in: Epoch(0),
             removals_noted: None,
+            marks_elements: false,
             quarantined: Quarantine::default(),
             changed: Some((1, 0)),
             restore: None,
@@ -215,19 +225,13 @@ impl NamespaceState {
             sealing: self.sealing.as_ref().map(|sealing| raft::Sealing {
                 participants: stores_to_wire(&sealing.participants),
             }),
-            fences: self
-                .fences
-                .iter()
-                .map(|fence| raft::Fence {
-                    epoch: fence.epoch.0,
-                    vector: convert::vector_to_wire(&fence.vector),
-                })
-                .collect(),
+            fences: self.fences.iter().map(Fence::to_wire).collect(),
             expired_through_ms: self.expired_through_ms,
             last_abort: self.last_abort.clone(),
             dropped: false,
             removed_in: self.removed_in.0,
             removals_noted: self.removals_noted,
+            marks_elements: self.marks_elements,
             quarantined_rows: self.quarantined.rows,
             quarantined_bytes: self.quarantined.bytes,
             quarantined_dropped: self.quarantined.dropped,
@@ -275,6 +279,7 @@ impl NamespaceState {
             last_abort: row.last_abort.clone(),
             removed_in: Epoch(row.removed_in),
             removals_noted: row.removals_noted,
+            marks_elements: row.marks_elements,
             quarantined: Quarantine {
                 rows: row.quarantined_rows,
                 bytes: row.quarantined_bytes,

@@ -2,7 +2,9 @@
 
 use crate::access::Principal;
 use crate::client_buffers::Account;
+use crate::positions::Positions;
 use bytes::Bytes;
+use rdb_proto::raft::OriginPosition;
 use rdb_region::session;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_tls::{Identity, Origin};
@@ -98,6 +100,8 @@ pub struct RequestContext {
     pub session: Bytes,
     /// The connection's buffer account, which is charged for a batch stream's buffered responses.
     pub account: Option<Arc<Account>>,
+    /// Collects the positions of its eventual writes, if the caller may wait for their replication.
+    pub positions: Option<Arc<Positions>>,
 }
 
 impl RequestContext {
@@ -108,6 +112,7 @@ impl RequestContext {
             caller,
             credentials: Credentials::default(),
             is_probe: false,
+            positions: None,
             is_forwarded: false,
             principal: None,
             deadline,
@@ -145,6 +150,30 @@ impl RequestContext {
     /// Marks the request as a probe.
     pub fn with_probe(self, is_probe: bool) -> RequestContext {
         RequestContext { is_probe, ..self }
+    }
+
+    /// Has the positions of its eventual writes collected.
+    #[must_use]
+    pub fn with_positions(self, positions: Arc<Positions>) -> RequestContext {
+        RequestContext { positions: Some(positions), ..self }
+    }
+
+    /// The context for the commit of a job that has been admitted and authorized.
+    #[must_use]
+    pub fn for_commit(&self, deadline: Instant) -> RequestContext {
+        RequestContext { positions: self.positions.clone(), ..RequestContext::forwarded(deadline) }
+    }
+
+    /// Records accepted writes.
+    pub fn record_positions(&self, written: impl IntoIterator<Item = OriginPosition>) {
+        if let Some(positions) = &self.positions {
+            written.into_iter().for_each(|it| positions.add(it));
+        }
+    }
+
+    /// The positions that have been recorded.
+    pub fn positions(&self) -> Vec<OriginPosition> {
+        self.positions.as_ref().map(|it| it.all()).unwrap_or_default()
     }
 
     /// The session token, which may be empty.

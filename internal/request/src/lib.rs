@@ -3,7 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`context`], [`operation`], [`access`] | who asks for what, and whether they may |
-//! | [`mod@write`] | a write before it is checked |
+//! | [`mod@write`], [`positions`] | a write before it is checked, and after it is accepted |
 //! | [`shard`], [`locate`], [`retry`] | where a request goes, and when it goes again |
 //! | [`admission`], [`client_buffers`], [`read_budget`] | limits on queues, memory and time on a worker |
 //! | [`claims`] | locks that keep optimistic transactions from conflicting |
@@ -15,6 +15,7 @@ pub mod client_buffers;
 pub mod context;
 pub mod locate;
 pub mod operation;
+pub mod positions;
 pub mod read_budget;
 pub mod retry;
 pub mod shard;

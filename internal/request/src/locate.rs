@@ -60,3 +60,8 @@ pub fn is_moved(error: &Error) -> bool {
 pub fn is_out_of_range(error: &Error) -> bool {
     error.kind == Some(Kind::OutOfRange)
 }
+
+/// Whether the keys of a request are in several groups or shards.
+pub fn is_cross_group(error: &Error) -> bool {
+    error.kind == Some(Kind::CrossGroup)
+}

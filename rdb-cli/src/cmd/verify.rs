@@ -26,7 +26,7 @@ pub(crate) struct Verify {
     /// The namespace, unless --namespace gives it
     name: Option<String>,
     /// First have every store that holds the namespace read it from disk, verify checksums and recompute digests.
-    /// Exits with code 1 on corruption. This may take longer than --timeout
+    /// Keys in the wrong shard become conflicts. Exits with code 1 on those, or on corruption. This may take longer than --timeout
     #[arg(long)]
     deep: bool,
 }

@@ -23,7 +23,7 @@ mod views;
 pub(super) use source::Sessions;
 
 use super::access::Access;
-use super::conflicts::ConflictService;
+use super::conflicts::ConflictLogs;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::namespaces::NamespaceService;
@@ -69,7 +69,6 @@ const BLOCK_BYTES: usize = 1 << 20;
 pub struct BackupService {
     gate: Arc<Gate>,
     catalog: Arc<NamespaceService>,
-    conflicts: Arc<ConflictService>,
     store_id: StoreId,
     router: Router,
     regions: Regions,
@@ -85,12 +84,10 @@ impl BackupService {
         handles: &Handles,
         gate: &Arc<Gate>,
         catalog: &Arc<NamespaceService>,
-        conflicts: &Arc<ConflictService>,
     ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
             catalog: catalog.clone(),
-            conflicts: conflicts.clone(),
             store_id: handles.store_id,
             router: handles.router.clone(),
             regions: handles.regions.clone(),
@@ -308,7 +305,9 @@ impl Sender {
         row: &NamespaceRow,
         missed: &BTreeSet<StoreId>,
     ) -> Result<(), Error> {
-        let mut rows = self.service.conflicts.conflict_logs_of(row.clone()).rows(missed).await?;
+        let logs =
+            ConflictLogs::of(row.clone(), &self.service.namespaces.tables(), &self.service.regions);
+        let mut rows = logs.rows(missed).await?;
         loop {
             let (mut conflicts, mut bytes) = (Vec::new(), 0);
             while bytes < BLOCK_BYTES

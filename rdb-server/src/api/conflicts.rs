@@ -33,6 +33,8 @@ use merge::{Listing, MergedRow};
 use rdb_proto::raft::forward::{Conflicts, Request, Restore, Restored};
 use rdb_proto::raft::{self, NamespaceRow, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_redis_server::Redis;
+use rdb_region::meta::MetaState;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::{is_moved, try_here};
 use rdb_request::operation::Operation;
@@ -64,6 +66,7 @@ pub(crate) struct ConflictService {
     regions: Regions,
     namespaces: Namespaces,
     access: Arc<Access>,
+    redis: Arc<Redis>,
     paused_restores: PausedRestores,
 }
 
@@ -72,6 +75,7 @@ impl ConflictService {
         handles: &Handles,
         gate: &Arc<Gate>,
         catalog: &Arc<NamespaceService>,
+        redis: &Arc<Redis>,
     ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
@@ -80,6 +84,7 @@ impl ConflictService {
             regions: handles.regions.clone(),
             namespaces: handles.namespaces.clone(),
             access: handles.access.clone(),
+            redis: redis.clone(),
             paused_restores: PausedRestores::default(),
         })
     }
@@ -198,8 +203,9 @@ impl ConflictService {
         let step = Step::parse(restore.cursor.as_deref(), deadline)?;
         let logs = self.conflict_logs_here(at, deadline).await?;
         let steps = (&step, &self.paused_restores);
-        let (response, cursor) =
-            logs.restore(&self.router, &selection, request.if_untouched, steps, deadline).await?;
+        let (response, cursor) = logs
+            .restore((&self.router, &self.redis), &selection, request.if_untouched, steps, deadline)
+            .await?;
         Ok(Restored { response: Some(response), cursor })
     }
 
@@ -250,15 +256,8 @@ impl ConflictService {
         }
     }
 
-    pub(super) fn conflict_logs_of(&self, namespace: NamespaceRow) -> ConflictLogs {
-        let tables = self.namespaces.tables();
-        let regions = tables.own_regions(&namespace);
-        let members = match namespace.region_id {
-            0 => tables.stores.keys().copied().collect(),
-            id => BTreeSet::from_iter(tables.holders(RegionId(id))).into_iter().collect(),
-        };
-        let homes = regions.into_iter().map(|region| self.regions.home_of(region)).collect();
-        ConflictLogs { namespace, homes, members, regions: self.regions.clone() }
+    fn conflict_logs_of(&self, namespace: NamespaceRow) -> ConflictLogs {
+        ConflictLogs::of(namespace, &self.namespaces.tables(), &self.regions)
     }
 }
 
@@ -290,6 +289,20 @@ pub(super) struct ConflictLogs {
 }
 
 impl ConflictLogs {
+    pub(super) fn of(
+        namespace: NamespaceRow,
+        tables: &MetaState,
+        regions: &Regions,
+    ) -> ConflictLogs {
+        let members = match namespace.region_id {
+            0 => tables.stores.keys().copied().collect(),
+            id => BTreeSet::from_iter(tables.holders(RegionId(id))).into_iter().collect(),
+        };
+        let homes =
+            tables.own_regions(&namespace).into_iter().map(|it| regions.home_of(it)).collect();
+        ConflictLogs { namespace, homes, members, regions: regions.clone() }
+    }
+
     fn id(&self) -> NamespaceId {
         NamespaceId(self.namespace.id)
     }

@@ -26,6 +26,7 @@ pub(super) struct Dispatcher {
     pub(super) restore: Arc<RestoreService>,
     pub(super) forwarded: Arc<ForwardedService>,
     pub(super) diagnostics: Arc<DiagnosticsService>,
+    pub(super) scrub: Arc<super::scrub::ScrubService>,
 }
 
 impl Dispatcher {
@@ -55,6 +56,9 @@ impl Dispatcher {
             Request::HoldWrites(hold) => {
                 let reply = Response::HoldWrites(HoldWritesReply {});
                 self.regions.serve_hold(from, &hold).map(|()| Ok(reply)).boxed()
+            }
+            Request::Scrub(poll) => {
+                futures::future::ready(self.scrub.serve_poll(&poll).map(Response::Scrub)).boxed()
             }
             Request::Backup(step) => self.backup.serve_backup(from, step, deadline),
             Request::Restore(step) => Box::pin(async move {

@@ -7,7 +7,7 @@
 
 mod batch;
 mod caches;
-mod collections;
+pub(super) mod collections;
 mod combining;
 mod evictor;
 mod expiring;

@@ -129,6 +129,7 @@ impl Environment for RedisStore {
             max_connections: config.limits.max_connections,
             is_durable: config.store.engine == EngineKind::Rocksdb,
             is_sentinel_anonymous: config.resp.sentinel_anonymous,
+            divides_eagerly: self.keys.is_eager(),
         }
     }
 
@@ -330,23 +331,28 @@ impl Replica for RedisStore {
 
     fn commit_jobs<'a>(
         &'a self,
+        context: &'a RequestContext,
         shard: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         epoch_and_id: (u64, Bytes),
-        deadline: Instant,
     ) -> Pending<'a, TxnResponse> {
-        Box::pin(self.keys.commit_jobs(shard, write, jobs, epoch_and_id, deadline))
+        Box::pin(self.keys.commit_jobs(context, shard, write, jobs, epoch_and_id))
     }
 
     fn commit_in_steps<'a>(
         &'a self,
+        context: &'a RequestContext,
         shard: &'a ShardRef,
         write: Write,
         epoch: u64,
-        deadline: Instant,
+        fence: Option<Claim>,
     ) -> Pending<'a, TxnResponse> {
-        Box::pin(self.keys.commit_in_steps(shard, write, epoch, deadline))
+        Box::pin(async move {
+            self.keys
+                .commit_in_steps(context, (shard, &self.job_region(shard)?), write, epoch, fence)
+                .await
+        })
     }
 
     fn flush_writes<'a>(

@@ -4,15 +4,18 @@ use super::ApiResult;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::namespaces::{NamespaceService, holders};
+use super::strays;
 use crate::namespace::Namespaces;
+use crate::router::Router;
 use crate::stores::Stores;
 use futures::future::join_all;
-use rdb_proto::raft::{PollScrub, peer_request, peer_response};
+use rdb_proto::raft::{PollScrub, ScrubProgress, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
-use rdb_types::{Reason, StoreId};
+use rdb_runtime::error::Error;
+use rdb_types::{NamespaceId, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -26,6 +29,7 @@ pub(crate) struct ScrubService {
     catalog: Arc<NamespaceService>,
     namespaces: Namespaces,
     stores: Stores,
+    router: Router,
 }
 
 impl ScrubService {
@@ -39,6 +43,7 @@ impl ScrubService {
             catalog: catalog.clone(),
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
+            router: handles.router.clone(),
         })
     }
 
@@ -58,6 +63,16 @@ impl ScrubService {
             Ok(PollResponse { stores: join_all(polls).await })
         };
         self.gate.run(context, Operation::Scrub.on(&request.namespace), work).await
+    }
+
+    /// Answers a poll of this store's replicas.
+    pub(super) fn serve_poll(&self, poll: &PollScrub) -> Result<ScrubProgress, Error> {
+        let strays = strays::convert(
+            self.router.clone(),
+            self.stores.clone(),
+            NamespaceId(poll.namespace_id),
+        );
+        self.stores.poll_own_scrub(poll, Box::pin(strays))
     }
 
     async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {

@@ -24,6 +24,7 @@ mod maintenance;
 mod others;
 mod past_responses;
 mod sealing;
+mod steps;
 mod writer;
 
 use super::corruption::Corruption;
@@ -189,6 +190,7 @@ struct Shared {
     /// times out and is resent is still queued here.
     push_limiter: AdmissionLimiter,
     pushes: fenced_pushes::FencedPushes,
+    steps: steps::Steps,
     /// Allows one range comparison at a time for each other replica.
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
@@ -264,6 +266,7 @@ impl Eventual {
             write_limiter,
             push_limiter,
             pushes: Default::default(),
+            steps: Default::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
             started: Instant::now(),
@@ -306,6 +309,10 @@ impl Eventual {
             )
             .outcome(Outcome::Unknown)),
         }
+    }
+
+    pub(crate) fn steps(&self) -> &steps::Steps {
+        &self.0.steps
     }
 
     /// The fences of Redis jobs, which pushes wait for.

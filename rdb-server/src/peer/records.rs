@@ -6,16 +6,19 @@
 
 use super::Peer;
 use super::corruption::ReadKind;
+use bytes::Bytes;
 use rdb_proto::raft::{WriteOp, write_result::Applied};
+use rdb_region::deferred::{self, Deferred};
 use rdb_region::eventual::state::{EventualState, load_ids};
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::removals;
 use rdb_region::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
+use rdb_region::state::namespace_row;
 use rdb_runtime::error::Error;
-use rdb_storage::Family;
-use rdb_types::{
-    Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp, VersionVector,
-};
+use rdb_storage::{Family, StorageError};
+use rdb_types::collection::parse_row_key;
+use rdb_types::key::PREFIX_BYTES;
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp};
 
 impl Peer {
     /// Reads a record of an eventual namespace. This keeps working while a snapshot replaces the rest of the region.
@@ -62,10 +65,29 @@ impl Peer {
         match strong {
             None => self.eventual_record(namespace, global),
             Some(state) => {
+                let deferred = self
+                    .corruption
+                    .check(ReadKind::Record, self.deferred_write(namespace, global))?;
                 let stored = self.strong_record(global)?;
-                Ok(stored.filter(|record| state.counts(record)))
+                Ok(deferred.or(stored.filter(|record| state.counts(record))))
             }
         }
+    }
+
+    /// The committed write of a row that is not in place yet. A delete is a tombstone.
+    fn deferred_write(
+        &self,
+        namespace: NamespaceId,
+        global: &[u8],
+    ) -> Result<Option<Record>, StorageError> {
+        let key = Bytes::copy_from_slice(global.get(PREFIX_BYTES..).unwrap_or_default());
+        let Some((owner, subkey)) = parse_row_key(&key) else { return Ok(None) };
+        let view = self.snapshot();
+        let uploads = namespace_row(self.id(), namespace, view.as_ref())?.deferred;
+        let Some(rows) = deferred::of_key(&uploads, &owner) else { return Ok(None) };
+        let deferred = Deferred { region: self.home(), namespace, rows };
+        let tombstone = || Record { tombstone: true, ..deferred.record(Bytes::new(), 0) };
+        Ok(deferred.get(view.as_ref(), &subkey)?.map(|row| row.unwrap_or_else(tombstone)))
     }
 
     /// Whether the namespace has ever had a collection or a merged counter, so that the prefix of the rows holds no user's key.
@@ -85,15 +107,16 @@ impl Peer {
         all.into_iter().any(|namespace| self.has_rows(namespace))
     }
 
-    /// The GC watermark on disk. Unlike the one in memory, it covers every tombstone that an earlier read has missed.
-    pub(crate) fn stored_gc_watermark(
+    /// The state on disk. Unlike the one in memory, it covers every write that an earlier read has seen, and every
+    /// tombstone that it has missed.
+    pub(crate) fn stored_eventual_state(
         &self,
         namespace: NamespaceId,
-    ) -> Result<VersionVector, Error> {
-        Ok(EventualState::load(self.home(), namespace, self.engine.as_ref())?.gc_watermark)
+    ) -> Result<EventualState, Error> {
+        Ok(EventualState::load(self.home(), namespace, self.engine.as_ref())?)
     }
 
-    /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.
+    /// Calls [`removals::removed_in`].
     ///
     /// # Errors
     /// A snapshot is replacing the region, or the row is unreadable or corrupt.

@@ -5,7 +5,7 @@ use rdb_proto::{convert, raft};
 use rdb_raft::Position;
 use rdb_region::checkpoint::Checkpoint;
 use rdb_region::members::stores_to_wire;
-use rdb_region::state::Summary;
+use rdb_region::state::{Fence, Summary};
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -60,6 +60,8 @@ impl Peer {
                     if state.epoch.0 == report.epoch {
                         report.attempt = state.attempt;
                     }
+                    report.fences = state.fences.iter().map(Fence::to_wire).collect();
+                    report.complete_since = state.complete_since.map(|it| it.0);
                     report.restoring = state.is_restoring();
                     report.conflicts += state.quarantined.rows;
                     report.conflicts_dropped += state.quarantined.dropped;

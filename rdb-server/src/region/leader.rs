@@ -12,7 +12,7 @@ use rdb_request::claims::{Claim, Scope};
 use rdb_request::retry::no_answer;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::watch;
-use rdb_types::{Mode, NamespaceId, Reason, StoreId};
+use rdb_types::{Mode, NamespaceId, Reason, StoreId, VersionVector};
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -99,6 +99,22 @@ impl Region {
     /// See [`crate::peer::Peer::fence`].
     pub(crate) fn fence(&self, namespace: u32, keys: Scope) -> Claim {
         self.peer.fence(namespace, keys)
+    }
+
+    /// Announces an eventual command that is applied in steps, until the claims are dropped. Also returns the writes that
+    /// any earlier snapshot can have shown.
+    pub(crate) fn begin_steps(
+        &self,
+        namespace: NamespaceId,
+        target: Bytes,
+        source: Option<Bytes>,
+    ) -> Result<([Claim; 2], VersionVector), Error> {
+        let mut state = self
+            .peer
+            .stored_eventual_state(namespace)
+            .map_err(|it| it.outcome(Outcome::NotApplied))?;
+        state.vector.join(&state.partial);
+        Ok((self.peer.eventual().steps().begin(namespace, target, source), state.vector))
     }
 
     /// Returns a receiver that is notified after this replica has applied entries.

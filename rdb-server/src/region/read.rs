@@ -13,7 +13,6 @@ use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::shards;
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};
-use rdb_region::sharding::check_key;
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
@@ -77,7 +76,7 @@ impl Region {
             }
             (before, rereads_left) = (after, rereads_left - 1);
         };
-        check_key(&peer.cell().end(namespace), &read.key).map_err(Error::without_outcome)?;
+        peer.cell().bounds(namespace).check_key(&read.key).map_err(Error::without_outcome)?;
         // The region's summary lags its data, so the record may be newer than the token.
         if let Some(record) = &stored {
             visibility.token.saw(record, visibility.since);

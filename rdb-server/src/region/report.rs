@@ -153,6 +153,20 @@ impl Region {
         self.peer.current_record(namespace, GlobalKey::new(namespace, key).as_bytes())
     }
 
+    /// Whether each removal of an element since the conflict in `row` has left a tombstone or a marker that a restore checks.
+    pub(crate) fn traces_removals(
+        &self,
+        namespace: NamespaceId,
+        row: &ConflictRow,
+    ) -> Result<bool, Error> {
+        let Some(state) = self.namespace(namespace) else { return Ok(false) };
+        if row.quarantined {
+            return Ok(state.marks_elements);
+        }
+        let collected_through = self.peer.stored_eventual_state(namespace)?.collected_through;
+        Ok(state.mode == Mode::Eventual && collected_through.0 <= row.winner_timestamp)
+    }
+
     /// Whether a key was, or may have been, modified since the write in `row` was quarantined. `existing` is the result of
     /// [`Region::current_record`].
     pub(crate) fn is_touched_since(
@@ -161,7 +175,7 @@ impl Region {
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<bool, Error> {
-        let gc_watermark = self.peer.stored_gc_watermark(namespace)?;
+        let gc_watermark = self.peer.stored_eventual_state(namespace)?.gc_watermark;
         let removed = match existing {
             Some(_) => None,
             None => self.peer.removed_in(&GlobalKey::new(namespace, &row.key))?,

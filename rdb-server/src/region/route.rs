@@ -120,7 +120,7 @@ pub(super) fn resolve_route(
         .outcome(Outcome::NotApplied));
     }
     let shard_start = row.shard.as_ref().map(|shard| shard.start.clone());
-    let shard_end = shards::is_merged(row).then(|| peer.cell().end(namespace));
+    let shard_end = shards::is_merged(row).then(|| peer.cell().bounds(namespace).end);
     Ok(Route {
         peer,
         mode,

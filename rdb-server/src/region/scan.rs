@@ -17,7 +17,7 @@ use rdb_proto::raft::DeferredRows;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::layout::user_ranges;
 use rdb_region::session::SessionToken;
-use rdb_region::sharding::check_range_end;
+use rdb_region::sharding::{Bounds, check_range_end};
 use rdb_region::state::{namespace_row, region_row};
 use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
@@ -77,7 +77,8 @@ impl Region {
             has_rows: route.peer.has_rows(namespace),
             range,
             is_whole: false,
-            end: Bytes::new(),
+            bounds: Bounds::default(),
+            busy_keys: route.peer.eventual().steps().keys(namespace),
             installs,
             revision: 0,
             now: expiry_time(&route, namespace),
@@ -101,11 +102,17 @@ pub(super) fn take_view<'p>(
     for part in parts {
         part.peer.check_holds(part.namespace).map_err(Error::without_outcome)?;
         part.peer.end_read(part.installs)?;
-        part.end = part.peer.cell().end(part.namespace);
-        if !part.is_whole && !part.end.is_empty() {
+        part.busy_keys.extend(part.peer.eventual().steps().keys(part.namespace));
+        part.bounds = part.peer.cell().bounds(part.namespace);
+        if !part.bounds.start.is_empty() {
+            let start = GlobalKey::new(part.namespace, &part.bounds.start).into_bytes();
+            let start = part.range.end.iter().cloned().fold(start, Ord::min);
+            part.range.start = start.max(part.range.start.clone());
+        }
+        if !part.is_whole && !part.bounds.end.is_empty() {
             let end = part.range.end.clone().and_then(GlobalKey::from_bytes);
             let end = end.filter(|end| end.namespace() == part.namespace).map(|end| end.user_key());
-            check_range_end(&part.end, end.as_deref()).map_err(Error::without_outcome)?;
+            check_range_end(&part.bounds.end, end.as_deref()).map_err(Error::without_outcome)?;
         }
         // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
@@ -131,8 +138,10 @@ pub(crate) struct Part {
     pub(super) range: KeyRange,
     /// Whether it stands for all keys that the shard has. Otherwise the shard must have all of `range`.
     pub(crate) is_whole: bool,
-    /// The end of the shard in the snapshot. It is empty if there is none.
-    pub(super) end: Bytes,
+    /// Those of the shard in the snapshot.
+    pub(super) bounds: Bounds,
+    /// The keys that a command was writing in steps, just before or just after the snapshot.
+    pub(super) busy_keys: Vec<Bytes>,
     /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
     installs: u64,
     /// The region's time. Records that have expired by then are hidden.

@@ -61,7 +61,7 @@ impl Region {
 
     /// The end of a shard on this replica. It is empty if there is none.
     pub(crate) fn end(&self, namespace: NamespaceId) -> Bytes {
-        self.peer.cell().end(namespace)
+        self.peer.cell().bounds(namespace).end
     }
 
     /// Fails with `Kind::OutOfRange` if the shard ends before its row says.

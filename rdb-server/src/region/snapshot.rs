@@ -15,6 +15,7 @@ use rdb_region::eventual::live_keys::live_keys;
 use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
 use rdb_region::layout::{global_range, user_ranges};
+use rdb_region::sharding::{Bounds, overlap};
 use rdb_region::state;
 use rdb_region::sweep::PendingSweeps;
 use rdb_region::txn::{self, Commit, Entries, Records};
@@ -78,9 +79,19 @@ impl Snapshot {
         Receipt { revision: part.revision, session, ..part.receipt.clone() }
     }
 
-    /// The end of the shard. It is empty if there is none.
-    pub(crate) fn end(&self) -> &[u8] {
-        &self.parts[0].end
+    /// The keys that the shard owns.
+    pub(crate) fn bounds(&self) -> &Bounds {
+        &self.parts[0].bounds
+    }
+
+    /// Whether a key may show only some steps of a large command.
+    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
+        self.parts.iter().flat_map(|it| &it.busy_keys).any(|it| it == key)
+    }
+
+    /// Makes the keys before the shard's start readable, and returns their range.
+    pub(crate) fn reveal_strays(&mut self) -> KeyRange {
+        KeyRange::new(Bytes::new(), std::mem::take(&mut self.parts[0].bounds.start))
     }
 
     /// Whether the namespace may have a collection.
@@ -103,6 +114,7 @@ impl Snapshot {
         if self.parts.len() > 1 {
             return Err(txn::spans_regions());
         }
+        self.bounds().check_txn(request)?;
         let (response, _) = txn::evaluate(self, request, Commit::default())?;
         Ok(kv::TxnResponse { receipt: Some(self.receipt(&[])), ..response })
     }
@@ -285,8 +297,12 @@ impl Records for Snapshot {
     }
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
+        let range = overlap(range, &KeyRange::from(self.bounds().start.clone()));
+        if range.is_empty() {
+            return Box::new(std::iter::empty());
+        }
         let has_rows = self.parts.iter().any(|part| part.has_rows);
-        let ranges = user_ranges(self.namespace, global_range(self.namespace, range), has_rows);
+        let ranges = user_ranges(self.namespace, global_range(self.namespace, &range), has_rows);
         let all = ranges.into_iter().flat_map(|range| self.scan_global(&range, false));
         Box::new(all.filter(|found| !found.as_ref().is_ok_and(|(_, it)| it.kind == Kind::Row)))
     }

@@ -73,15 +73,16 @@ impl RegionWatch {
         keys: &Keys,
     ) -> Result<(Vec<watch_response::Event>, bool), Error> {
         let cell = self.peer.cell();
-        let shard_end = cell.end(self.namespace);
+        let bounds = cell.bounds(self.namespace);
         let batch = cell.history().read_changes(self.namespace, &mut self.cursor, keys);
         let mut batch = batch.map_err(|ended| self.end_error(&ended))?;
+        batch.changes.retain(|it| bounds.check_start(it.pair.key()).is_ok());
         // A replica that lags behind a split still has the child's keys.
         batch.changes.retain(|it| self.end.as_ref().is_none_or(|end| *it.pair.key() < **end));
         batch.changes.retain(|it| self.has_notices || !it.is_transient());
         // The child's changes must follow all of these.
         if batch.changes.is_empty() && !batch.more {
-            check_range_end(&shard_end, self.end.as_deref()).map_err(Error::without_outcome)?;
+            check_range_end(&bounds.end, self.end.as_deref()).map_err(Error::without_outcome)?;
         }
         Ok((batch.changes.into_iter().map(|it| event(it, self.has_notices)).collect(), batch.more))
     }

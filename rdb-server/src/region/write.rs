@@ -9,11 +9,13 @@ use super::route::{
 };
 use super::{Region, Results, Waits};
 use crate::peer::strong::result_of;
+use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
 use rdb_region::apply::reserved_key;
 use rdb_region::session::SessionToken;
+use rdb_region::sharding::Bounds;
 use rdb_request::retry::{is_interrupted, mark_unrecorded};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::PREFIX;
@@ -101,6 +103,8 @@ impl Region {
         let mut positions = Vec::with_capacity(pending.len());
         let mut ops = Vec::with_capacity(pending.len());
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
+        // Apply cannot check the start while an older store would disagree. A write's own key is its lowest.
+        let bounds = row.shard.as_ref().map(Bounds::of).unwrap_or_default();
         for (position, &op) in pending.iter().enumerate() {
             if results_by_position[position].is_some() {
                 continue;
@@ -108,7 +112,9 @@ impl Region {
             let ttl_ms = if op.ttl_ms == 0 { default_ttl_ms } else { op.ttl_ms };
             // The copy shares the key and the value.
             let op = WriteOp { namespace_id: id.0, ttl_ms, ..op.clone() };
-            match check_mode_and_epoch(route, row, &op).and_then(|()| check_keys(route, id, &op)) {
+            let checked =
+                check_mode_and_epoch(route, row, &op).and_then(|()| bounds.check_start(&op.key));
+            match checked.and_then(|()| check_keys(route, id, &op)) {
                 Err(error) => results_by_position[position] = Some(replay(route, &op, error).await),
                 Ok(()) => {
                     positions.push(position);
@@ -171,6 +177,29 @@ impl Region {
             result_of(result).map_err(|error| error.named(&row.name))?;
         }
         Ok(())
+    }
+
+    /// Deletes keys before a shard's start, which no other write may touch.
+    pub(crate) async fn delete_strays(
+        &self,
+        row: &NamespaceRow,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let route = await_route(self.peer.clone(), row, 0, deadline).await?;
+        let (namespace_id, epoch, kind) = (row.id, route.epoch, Kind::Delete.into());
+        let start = self.peer.cell().bounds(NamespaceId(row.id)).start;
+        let ops = keys.into_iter().filter(|key| *key < start).map(|key| WriteOp {
+            namespace_id,
+            epoch,
+            kind,
+            key,
+            ..WriteOp::default()
+        });
+        self.submit(&route, row, ops.collect(), deadline)
+            .await
+            .into_iter()
+            .try_for_each(|it| it.map(drop))
     }
 
     async fn submit(

@@ -196,7 +196,7 @@ impl Router {
     }
 
     /// Groups items by their keys' shards, in key order. The items of a shard stay in order.
-    pub(super) fn group_by_shard<I>(
+    pub(crate) fn group_by_shard<I>(
         &self,
         root: &NamespaceRow,
         items: impl Iterator<Item = (Bytes, I)>,

@@ -98,7 +98,8 @@ impl Router {
         } else {
             spec.options.session = request.session.clone();
         }
-        let snapshot = self.snapshot_of(at, &spec, deadline);
+        // The evaluation checks the bounds.
+        let snapshot = self.take_snapshot(at, (&spec, true), deadline);
         let snapshot = snapshot.await.map_err(|mut error| {
             if error.kind == Some(Kind::NeedsStrong) {
                 let mut hint = "use a strong namespace".to_owned();

@@ -8,9 +8,9 @@ use crate::region::{Paused, Receipts, Region, Results, Written};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
-use rdb_proto::WIRE_MINOR_DEFAULT_TTL;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_proto::{WIRE_MINOR_DEFAULT_TTL, WIRE_MINOR_SHARD_STARTS};
 use rdb_request::retry::{Effect, Policy, no_answer};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -61,8 +61,12 @@ impl Router {
     ) -> Results<Written> {
         let marks_ttl = row.policies.as_ref().is_some_and(|policies| policies.ttl_ms != 0)
             && self.namespaces.tables().require_wire_minor(WIRE_MINOR_DEFAULT_TTL, "").is_ok();
+        // Only a namespace with a region of its own can be sharded.
+        let checks_start = row.region_id != 0
+            && self.namespaces.tables().require_wire_minor(WIRE_MINOR_SHARD_STARTS, "").is_ok();
         let ops = Vec::from_iter(ops.into_iter().map(|(op, seen_epoch)| WriteOp {
             seen_epoch,
+            checks_start,
             has_default_ttl: marks_ttl && op.ttl_ms == 0,
             ..op
         }));

@@ -149,6 +149,12 @@ impl MergeState {
         increment::join(&mut self.increments, &new);
     }
 
+    /// Applies a write that sets the expiry, or removes it with 0, and leaves the value alone.
+    pub fn set_expiry(&mut self, write: WriteId, expires_at_ms: u64) {
+        self.note(write);
+        (self.expiry_timestamp, self.expires_at_ms) = (write.timestamp, expires_at_ms);
+    }
+
     /// Hides everything up to a timestamp for good.
     pub fn clear(&mut self, through: Timestamp) {
         self.cleared_at = self.cleared_at.max(through);
@@ -189,6 +195,18 @@ impl MergeState {
         match value.is_some() && write.timestamp > self.expiry_timestamp {
             true => (write.timestamp, *expires_at_ms),
             false => (self.expiry_timestamp, self.expires_at_ms),
+        }
+    }
+
+    /// The deadline of an element, or 0. A change of expiry holds only while a part of the value that it met is left, so a
+    /// replica that has garbage-collected that value agrees.
+    pub fn deadline_ms(&self) -> u64 {
+        let put = Some(&self.assigned).filter(|it| it.value.is_some());
+        let mut parts =
+            self.increments.iter().map(|it| it.began).chain(put.map(|it| it.write.timestamp));
+        match parts.any(|began| began <= self.expiry_timestamp) {
+            true => self.expires_at_ms,
+            false => put.map_or(0, |it| it.expires_at_ms),
         }
     }
 
@@ -253,7 +271,7 @@ impl MergeState {
         let mut visible = self.clone();
         visible.clear(visible_above);
         let record = self.record(epoch, Kind::Row, visible.value(number));
-        let expires_at_ms = visible.assigned.value.map_or(0, |_| visible.assigned.expires_at_ms);
+        let expires_at_ms = visible.deadline_ms();
         Record { merge_state: self.encode(Some(&record.value)), expires_at_ms, ..record }
     }
 

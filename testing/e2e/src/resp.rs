@@ -32,6 +32,18 @@ pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
+/// Repeats a command until the store holds back its reply.
+pub async fn until_held(addr: SocketAddr, namespace: &str, command: &str) {
+    let mut probe = Resp::connect(addr).await;
+    assert_eq!(probe.call(&["SELECT", namespace]).await, "+OK");
+    crate::wait::eventually(START, "the command waits", async || {
+        let reply =
+            tokio::time::timeout(std::time::Duration::from_millis(300), probe.run(command)).await;
+        reply.map_or(Ok(()), Err)
+    })
+    .await;
+}
+
 pub struct Resp<S = TcpStream>(BufReader<S>);
 
 impl Resp {
@@ -50,6 +62,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
     pub async fn write(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
         self.0.flush().await.unwrap();
+    }
+
+    /// Sends commands that are separated by `; `, and reads no reply.
+    pub async fn send(&mut self, commands: &str) {
+        let encoded = commands.split("; ").flat_map(|it| encode(&Vec::from_iter(it.split(' '))));
+        self.write(&Vec::from_iter(encoded)).await;
     }
 
     /// Runs a command whose arguments are separated by spaces.

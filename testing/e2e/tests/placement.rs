@@ -13,11 +13,13 @@ mod merges;
 mod moves;
 mod recovery;
 mod restarts;
+mod shard_bounds;
 mod shard_outages;
 mod shard_restores;
 mod shard_switches;
 mod shards;
 mod sleep;
+mod wait;
 
 use rdb_client::{Client, ClientOptions};
 use rdb_e2e::cluster::Cluster;

@@ -20,6 +20,7 @@ mod frozen_embedded_0_2;
 #[rustfmt::skip]
 mod frozen_embedded_0_3;
 mod migration;
+mod strays;
 mod upgrade;
 mod upgrade_0_2;
 mod upgrade_0_3;

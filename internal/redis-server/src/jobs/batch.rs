@@ -13,11 +13,12 @@ use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
 use super::limits::{BATCH_CONFLICTS, DIVISIBLE, FENCE_DELAY, JOB_TIME, is_divided, is_starving};
-use super::local::{commit_succeeded, panicked, too_contended};
+use super::local::{commit_succeeded, is_outdated, panicked, too_contended};
 use super::storage::{Form, commit_of};
 use super::{Host, Reservation, from_abort};
 use crate::Redis;
 use crate::store::Snapshot;
+use rdb_request::context::RequestContext;
 
 use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -165,7 +166,7 @@ impl Batch {
         }
         let turn = timeout_at(deadline, redis.jobs.commit_order.turn(shard, &results));
         self.turn = turn.await.map_err(|_| too_late())?;
-        let is_valid = self.validate(shard, changes, &results, deadline).await;
+        let is_valid = self.validate(shard, changes, &mut results, deadline).await;
         let _turn = self.turn.take();
         if is_valid? {
             redis.send_in_order(shard, &mut results);
@@ -196,7 +197,8 @@ impl Batch {
         };
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
         let mut changes = Changes::default();
-        changes.may_divide = is_alone
+        let is_eager = self.jobs.len() == 1 && self.redis.store.settings().divides_eagerly;
+        changes.may_divide = (is_alone || is_eager)
             && self.mode == Mode::Eventual
             && self.jobs.iter().all(|it| it.work.job.only(DIVISIBLE).is_some());
         if self.is_starving {
@@ -224,7 +226,7 @@ impl Batch {
         &mut self,
         shard: &ShardRef,
         changes: Changes,
-        results: &[JobResult],
+        results: &mut [JobResult],
         deadline: Instant,
     ) -> Result<bool, Error> {
         let records = self.records(results);
@@ -248,28 +250,36 @@ impl Batch {
         };
         let used_keys = changes.reads.len()
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
-        let is_divided = changes.may_divide && is_divided(&changes);
+        let is_divided = changes.may_divide
+            && (is_divided(&changes) || self.redis.store.settings().divides_eagerly);
         let write = commit_of(
             changes,
             if self.mode == Mode::Strong { Form::Strong } else { Form::Merging },
         );
         let commit = (self.epoch, self.redis.store.new_request_id());
+        let context = RequestContext::forwarded(deadline).with_positions(Arc::default());
         let committed = match is_divided {
             true => {
                 // The task finishes the steps even if the client has gone or timed out.
                 let (store, shard, epoch) = (self.redis.store.clone(), shard.clone(), self.epoch);
-                let steps =
-                    async move { store.commit_in_steps(&shard, write, epoch, deadline).await };
+                let (context, fence) = (context.clone(), self.fence.take());
+                let steps = async move {
+                    store.commit_in_steps(&context, &shard, write, epoch, fence).await
+                };
                 self.redis.tasks.spawn(steps).await.unwrap_or_else(|_| Err(timed_out()))
             }
-            false => self.redis.store.commit_jobs(shard, write, records, commit, deadline).await,
+            false => self.redis.store.commit_jobs(&context, shard, write, records, commit).await,
         };
         self.fence = None;
-        let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
+        let was_outdated = committed.as_ref().is_err_and(is_outdated);
         if commit_succeeded(vec![committed])? {
+            results
+                .iter_mut()
+                .filter(|it| it.has_written)
+                .for_each(|it| it.positions = context.positions());
             return Ok(true);
         }
-        if is_switch {
+        if was_outdated {
             self.needs_barrier = true;
             return Ok(false);
         }

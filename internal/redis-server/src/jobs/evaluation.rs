@@ -52,7 +52,7 @@ impl Evaluation {
                 _ if error.is_unknown()
                     || matches!(
                         error.kind,
-                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup)
+                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup | ErrorKind::Busy)
                     ) =>
                 {
                     Verdict::Final(failed(&error))

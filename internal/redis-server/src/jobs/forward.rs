@@ -211,6 +211,7 @@ impl Redis {
             // In another shard, a waiter would pass those that are queued there.
             let turn_in = form.turn_in.clone().filter(|_| !form.job.is_resent);
             let shard = &turn_in.unwrap_or_else(|| self.store.map().shard_for(shard, &form.key));
+            form.parsed.check_group(client, shard)?;
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
@@ -229,7 +230,7 @@ impl Redis {
                 false => self.send_job(shard, form, timeout).await,
             };
             let error = match answer {
-                Ok(Answer::Result(result)) => return Done::from_wire(result).map(Some),
+                Ok(Answer::Result(result)) => return Done::from_wire(context, result).map(Some),
                 Ok(Answer::NeedsScripts(_)) if !form.sources.is_empty() => {
                     form.attach_sources();
                     continue;

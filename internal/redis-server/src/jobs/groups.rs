@@ -11,12 +11,14 @@ use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_region::sharding::cross_group;
+use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::group;
 use std::sync::Arc;
 
+const JOB: &str = "a command, MULTI or script";
 /// The keys of one command that are handled at a time.
 const CONCURRENT_KEYS: usize = 64;
 /// The same for a longer `DEL`, which needs no jobs.
@@ -42,6 +44,14 @@ impl Job {
         };
         let other = self.watched.keys().find(differs).cloned().or_else(named)?;
         Some((first, other))
+    }
+
+    /// Checks an attempt in the shard `at`. The namespace may have become sharded since the last one.
+    pub(super) fn check_group(&self, client: &Client, at: &ShardRef) -> Result<(), Error> {
+        match (client.shard != *at && !at.is_whole()).then(|| self.crossing()).flatten() {
+            Some((one, other)) => Err(cross_group(JOB, &one, &other)),
+            None => Ok(()),
+        }
     }
 
     /// The job's only command, if it is one of these, and not in a transaction.
@@ -80,7 +90,7 @@ impl Redis {
             Some((command, args)) => {
                 self.run_separately(client, job, command, args).await.map(Some)
             }
-            None => Err(cross_group("a command, MULTI or script", &one, &other)),
+            None => Err(cross_group(JOB, &one, &other)),
         }
     }
 
@@ -117,7 +127,7 @@ impl Redis {
             writer,
             ..Job::of(vec![(command, vec![args[0].clone(), key.clone()])])
         };
-        let runs = (1..args.len()).map(|at| self.run_in_shard(client, job_of(&args[at])));
+        let runs = (1..args.len()).map(|at| self.run_in_shard(client, job_of(&args[at]).into()));
         let (mut runs, mut all) = (stream::iter(runs).buffered(CONCURRENT_KEYS), Done::default());
         let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
         while let Some(done) = keeping_label(runs.next()).await {

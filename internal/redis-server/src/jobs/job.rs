@@ -18,6 +18,7 @@ use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::{Budget, Server};
+use rdb_request::context::RequestContext;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
 use rdb_types::Reason;
@@ -225,6 +226,7 @@ impl Done {
         JobResult {
             replies: self.replies.map(pack).unwrap_or_default(),
             has_written: self.has_written,
+            positions: Vec::new(),
             needs: self.needs as u32,
             crosses_groups: self.crosses_groups,
             published: published
@@ -253,7 +255,8 @@ impl Done {
         }
     }
 
-    pub(super) fn from_wire(result: JobResult) -> Result<Done, Error> {
+    pub(super) fn from_wire(context: &RequestContext, result: JobResult) -> Result<Done, Error> {
+        context.record_positions(result.positions);
         let is_large = result.replies.len() > INLINE_PACKED_BYTES;
         let replies = match in_place(is_large, || packed::unpack(result.replies.clone())) {
             Some(Reply::Array(replies)) => Some(replies),

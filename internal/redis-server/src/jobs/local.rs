@@ -17,10 +17,12 @@ use rdb_proto::raft::JobRecord;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
+use rdb_request::locate::is_cross_group;
 use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::retry::Backoff;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::Reason;
 use std::borrow::Cow;
@@ -126,6 +128,7 @@ impl Redis {
             .map_err(|_| too_contended())?;
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
+        let mut backoff = Backoff::until(self.last_start(deadline));
         loop {
             let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
@@ -135,7 +138,7 @@ impl Redis {
             if let Some(id) = &sent_as
                 && let Some(result) = job::recorded(&*snapshot, id)?
             {
-                return Done::from_wire(result);
+                return Done::from_wire(&context, result);
             }
             // A strong commit has another request id, so the region would not recognize the retry.
             if let Some(id) = &job.request_id
@@ -146,6 +149,11 @@ impl Redis {
             }
             let (snapshot, evaluated) = self.evaluate(client, job, snapshot, deadline).await?;
             let (mut done, mut changes) = match evaluated {
+                Err(error) if error.kind == Some(Kind::Busy) && backoff.may_retry(&error) => {
+                    drop(snapshot);
+                    backoff.wait_as(Phase::Queue).await;
+                    continue;
+                }
                 // The router can tell an eventual namespace from one that is about to be strong.
                 Err(error) if error.reason == Reason::WrongMode && rejection.is_none() => {
                     rejection = Some(error);
@@ -200,7 +208,17 @@ impl Redis {
                     drop(snapshot);
                     let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
                     let commit = (epoch, request_id.unwrap_or_else(|| self.store.new_request_id()));
-                    vec![self.store.commit_jobs(shard, write, records, commit, deadline).await]
+                    vec![
+                        self.store
+                            .commit_jobs(
+                                &context.for_commit(deadline),
+                                shard,
+                                write,
+                                records,
+                                commit,
+                            )
+                            .await,
+                    ]
                 }
                 _ if writes.is_empty() => Vec::new(),
                 _ => {
@@ -211,13 +229,13 @@ impl Redis {
                 }
             };
             let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-            let has_switched = errors.any(|error| error.reason == Reason::ModeChanged);
+            let was_outdated = errors.any(is_outdated);
             if results.is_empty() || commit_succeeded(results)? {
                 self.set_arrival(&mut done);
                 return Ok(done);
             }
-            // A switch is not contention, and the region has already waited for it.
-            if has_switched && Instant::now() < self.last_start(deadline) {
+            // A switch or a split is not contention, and the region has already waited for it.
+            if was_outdated && Instant::now() < self.last_start(deadline) {
                 continue;
             }
             conflicts += 1;
@@ -278,12 +296,17 @@ fn in_epoch_of(snapshot: &dyn Snapshot, write: Write) -> (Write, u64) {
     (write, epoch)
 }
 
+/// Whether a commit failed because the mode has changed since its snapshot, or a split has divided its keys.
+pub(super) fn is_outdated(error: &Error) -> bool {
+    error.reason == Reason::ModeChanged || is_cross_group(error)
+}
+
 /// Returns false if the job must run again.
 pub(super) fn commit_succeeded(results: Vec<Result<TxnResponse, Error>>) -> Result<bool, Error> {
     let is_stale = |result: &Result<TxnResponse, Error>| match result {
         Ok(response) => !response.succeeded,
         Err(error) => {
-            !error.is_unknown() && matches!(error.reason, Reason::WrongMode | Reason::ModeChanged)
+            !error.is_unknown() && (error.reason == Reason::WrongMode || is_outdated(error))
         }
     };
     if results.iter().all(is_stale) {

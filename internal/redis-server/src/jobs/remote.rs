@@ -62,6 +62,7 @@ impl Redis {
             if at == client.shard {
                 return self.run_at_replica(client, job, sent_as).await;
             }
+            job.check_group(client, &at)?;
             Box::pin(self.run_at_replica(&Client { shard: at, ..client.clone() }, job, sent_as))
                 .await
         };
@@ -142,6 +143,7 @@ impl Redis {
         })?;
         let result = answer.during(Phase::Forward).await;
         let done = Done::from_wire(
+            context,
             result.map_err(|it| if may_write { it } else { it.without_outcome() })?,
         )?;
         if !done.has_written {
@@ -186,12 +188,13 @@ impl Redis {
                 }
             }
             let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
-            let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
+            let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout))
+                .with_positions(Arc::default());
             context.principal = sent.caller.map(Principal::of);
             let client = self.client_without_connection(&context, shard.clone());
             let done =
                 self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
-            Ok(done.into_wire())
+            Ok(JobResult { positions: context.positions(), ..done.into_wire() })
         })
     }
 }

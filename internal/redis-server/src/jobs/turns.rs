@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{self, SyncWaiters};
 use rdb_request::context::MAX_TIMEOUT;
+use rdb_request::locate::{is_cross_group, is_out_of_range};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{tasks, watch};
@@ -192,7 +193,7 @@ impl Redis {
         let read = move || {
             let state_of = |key: Bytes| {
                 let found = match snapshot.get(&key).map_err(super::from_abort) {
-                    Err(error) if !rdb_request::locate::is_out_of_range(&error) => {
+                    Err(error) if !is_out_of_range(&error) && !is_cross_group(&error) => {
                         return Err(error);
                     }
                     Err(_) => Found::Elsewhere,

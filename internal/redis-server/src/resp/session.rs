@@ -152,6 +152,7 @@ impl Session {
     pub(super) fn context(&self) -> RequestContext {
         RequestContext::new(Caller::Resp, Some(self.shared.redis.default_deadline()))
             .with_credentials(self.credentials.clone())
+            .with_positions(self.written.positions.clone())
     }
 
     pub(super) fn is_logged_in(&mut self) -> bool {

@@ -63,12 +63,22 @@ impl Wait {
                 let has_local = copies.is_local || self.local != Some(true);
                 // A caller that asks for no replica wants the current number.
                 let is_current = self.others > 0 || unanswered == 0;
-                if copies.others as i64 >= self.others && has_local && is_current {
+                if copies.is_lost
+                    || (copies.others as i64 >= self.others && has_local && is_current)
+                {
                     break;
                 }
             }
         };
         stop.run_until_cancelled(timeout(self.timeout, wait)).await;
+        // Without a timeout, a client may take any number for success.
+        if copies.is_lost
+            && self.timeout == Duration::MAX
+            && (self.others > 0 || self.local == Some(true))
+        {
+            let text = "UNBLOCKED a write of this connection will never be replicated: it was lost, or quarantined as a conflict";
+            return Ok(Reply::Error(text.to_owned()));
+        }
         Ok(match self.local {
             None => copies.others.into(),
             Some(_) => Reply::Array(vec![copies.is_local.into(), copies.others.into()]),

@@ -25,6 +25,8 @@ pub struct Settings {
     pub is_durable: bool,
     /// `resp.sentinel_anonymous`.
     pub is_sentinel_anonymous: bool,
+    /// Whether small commands are applied in steps too. For the simulator.
+    pub divides_eagerly: bool,
 }
 
 /// The configuration of database numbers.
@@ -69,4 +71,6 @@ pub struct Copies {
     pub is_local: bool,
     /// The number of other stores.
     pub others: u64,
+    /// Whether a write has been quarantined or lost, so that no store ever will.
+    pub is_lost: bool,
 }

@@ -4,19 +4,28 @@
 
 use bytes::Bytes;
 use rdb_region::sharding::overlap;
+use rdb_request::positions::Positions;
 use rdb_storage::KeyRange;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// Key ranges by namespace and start.
+/// What a connection has written.
 #[derive(Clone, Debug, Default)]
-pub struct WrittenRanges(BTreeMap<String, BTreeMap<Bytes, KeyRange>>);
+pub struct WrittenRanges {
+    /// By namespace and start.
+    ranges: BTreeMap<String, BTreeMap<Bytes, KeyRange>>,
+    /// Shared with the contexts of its commands.
+    pub positions: Arc<Positions>,
+}
 
 impl WrittenRanges {
     /// Records a write. `shard` returns the range of the key's shard.
     pub(crate) fn add(&mut self, namespace: &str, key: &Bytes, shard: impl FnOnce() -> KeyRange) {
-        let nearest = self.0.get(namespace).and_then(|it| it.range::<Bytes, _>(..=key).next_back());
+        self.positions.clear_loss();
+        let nearest =
+            self.ranges.get(namespace).and_then(|it| it.range::<Bytes, _>(..=key).next_back());
         if !nearest.is_some_and(|(_, keys)| keys.contains(key)) {
-            let (ranges, shard) = (self.0.entry(namespace.to_owned()).or_default(), shard());
+            let (ranges, shard) = (self.ranges.entry(namespace.to_owned()).or_default(), shard());
             if !ranges.get(&shard.start).is_some_and(|keys| keys.contains(key)) {
                 ranges.insert(shard.start.clone(), shard);
             }
@@ -25,17 +34,18 @@ impl WrittenRanges {
 
     /// Records a write that may have changed any key.
     pub(crate) fn add_all(&mut self, namespace: &str) {
-        self.0.insert(namespace.to_owned(), [(Bytes::new(), KeyRange::all())].into());
+        self.positions.clear_loss();
+        self.ranges.insert(namespace.to_owned(), [(Bytes::new(), KeyRange::all())].into());
     }
 
     /// The namespaces that were written to.
     pub fn namespaces(&self) -> impl Iterator<Item = &String> {
-        self.0.keys()
+        self.ranges.keys()
     }
 
     /// Whether one of `keys` may have been written.
     pub fn overlaps(&self, namespace: &str, keys: &KeyRange) -> bool {
-        self.0
+        self.ranges
             .get(namespace)
             .is_some_and(|all| all.values().any(|it| !overlap(it, keys).is_empty()))
     }

@@ -79,6 +79,7 @@ impl Environment for MapStore {
             max_request_bytes: limit,
             max_connections: 100,
             is_durable: false,
+            divides_eagerly: false,
         }
     }
     fn databases(&self) -> Databases {
@@ -215,11 +216,11 @@ impl Replica for MapStore {
     }
     fn commit_jobs<'a>(
         &'a self,
+        _: &'a RequestContext,
         _: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         _: (u64, Bytes),
-        _: Instant,
     ) -> Pending<'a, TxnResponse> {
         if let Some(rival) = self.before_commit.lock().take() {
             self.apply(rival, Vec::new()).unwrap();
@@ -228,10 +229,11 @@ impl Replica for MapStore {
     }
     fn commit_in_steps<'a>(
         &'a self,
+        _: &'a RequestContext,
         _: &'a ShardRef,
         _: Write,
         _: u64,
-        _: Instant,
+        _: Option<Claim>,
     ) -> Pending<'a, TxnResponse> {
         unreachable!()
     }

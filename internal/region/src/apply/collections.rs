@@ -124,6 +124,10 @@ impl Applier<'_> {
                 is_committed(it) && it.key == global.user_key()
             });
             self.remove_rows(Sweep::of_header(global, old), budget, now_ms)?;
+            // One marker stands for all elements. A delete leaves it anyway.
+            if new.is_some() {
+                self.note_removal_now(global);
+            }
         }
         self.replace(global, old, new);
         Ok(())
@@ -155,15 +159,29 @@ impl Applier<'_> {
         }
         let row = Record { kind: Kind::Row, timestamp, revision, epoch, ..Record::default() };
         for write in written.rows {
-            let key = GlobalKey::new(global.namespace(), &row_key(&written.key, &write.subkey));
             let new = write.value.filter(|_| is_header).map(|value| Record {
                 value,
                 expires_at_ms: write.expires_at_ms,
                 ..row.clone()
             });
-            let old = self.record(&key)?;
-            self.replace(&key, old, new);
+            self.write_row(global.namespace(), (&written.key, &write.subkey), new)?;
         }
+        Ok(())
+    }
+
+    /// Applies a client's write of a row.
+    pub(super) fn write_row(
+        &mut self,
+        namespace: NamespaceId,
+        (owner, subkey): (&[u8], &[u8]),
+        new: Option<Record>,
+    ) -> Result<(), StorageError> {
+        let key = GlobalKey::new(namespace, &row_key(owner, subkey));
+        let old = self.record(&key)?;
+        if new.is_none() && Kind::of_member(subkey).is_some() {
+            self.note_removal_now(&key);
+        }
+        self.replace(&key, old, new);
         Ok(())
     }
 

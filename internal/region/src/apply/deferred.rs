@@ -8,8 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{CollectionWrite, DeferredRows, WriteOp};
 use rdb_storage::{Family, KeyRange, StorageError};
-use rdb_types::collection::row_key;
-use rdb_types::{GlobalKey, NamespaceId, Timestamp};
+use rdb_types::{NamespaceId, Timestamp};
 
 /// An upload is deleted this long after its last part. Like the next limits, this is part of the wire version.
 const UPLOAD_TIMEOUT_MS: u64 = 60_000;
@@ -190,13 +189,8 @@ impl Applier<'_> {
             after.bytes = after.bytes.saturating_sub(put_bytes(owner, &rows));
             for row in rows {
                 budget = budget.saturating_sub(1 + row.encoded_len() / BYTES_PER_UNIT);
-                let key = GlobalKey::new(namespace, &row_key(owner, &row.subkey));
-                let old = self.record(&key)?;
-                self.replace(
-                    &key,
-                    old,
-                    row.value.map(|value| deferred.record(value, row.expires_at_ms)),
-                );
+                let new = row.value.map(|value| deferred.record(value, row.expires_at_ms));
+                self.write_row(namespace, (owner, &row.subkey), new)?;
             }
             (keys.start, after.chunks) = (layout::eventual::key_after(&key), after.chunks - 1);
             self.batch.delete(Family::Expiry, &key);

@@ -165,6 +165,7 @@ impl Applier<'_> {
             }
         }
         if needs_removal_notes {
+            state.marks_elements |= state.removals_noted.is_none();
             state.removals_noted.get_or_insert(0);
         }
         let sealed = EventualState {
@@ -223,6 +224,13 @@ impl Applier<'_> {
                 self.batch.put(Family::Expiry, row, note);
             }
             _ => state.removed_in = state.removed_in.max(at.0),
+        }
+    }
+
+    /// Like [`Applier::note_removal`], for a write of the current entry.
+    pub(super) fn note_removal_now(&mut self, global: &GlobalKey) {
+        if let Some(state) = self.state.namespaces.get(&global.namespace()) {
+            self.note_removal(global, (state.epoch, self.state.last_timestamp));
         }
     }
 

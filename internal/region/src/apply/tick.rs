@@ -166,9 +166,13 @@ impl Applier<'_> {
                 left.bytes.saturating_sub(key.len() + row.as_ref().map_or(0, |it| it.value.len()));
             (left.fields, header.count) = (left.fields - 1, header.count.saturating_sub(1));
             deadlines.replace(at_ms, 0);
-            rows.extend([(field, row), (GlobalKey::new(hash.namespace(), &key), Some(index))]);
+            rows.push(((field, row), (GlobalKey::new(hash.namespace(), &key), index)));
         }
-        rows.into_iter().for_each(|(key, row)| self.replace(&key, row, None));
+        for ((field, row), (index_key, index)) in rows {
+            self.note_removal_now(&field);
+            self.replace(&field, row, None);
+            self.replace(&index_key, Some(index), None);
+        }
         Ok(Header { fields: deadlines.encode(), ..header })
     }
 }

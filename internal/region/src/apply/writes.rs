@@ -4,7 +4,7 @@ use super::{Applier, ChangeKind, collections, restore, unknown_to_this_build};
 use crate::notices::{self, Before};
 use crate::request_ids::{IdentifiedWrite, Known, fingerprint};
 use crate::state::RegionState;
-use crate::{layout, owned, sharding};
+use crate::{layout, owned};
 use bytes::Bytes;
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::write_result::Applied;
@@ -203,7 +203,7 @@ impl Applier<'_> {
         let Some(state) = self.state.namespaces.get(&namespace) else {
             return Err(self.missing_namespace_error(namespace));
         };
-        sharding::check_write(state.end(), op)?;
+        state.bounds().check_write(op)?;
         restore::admit(state, op.restore_id)?;
         if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
             return Err(Error::new(

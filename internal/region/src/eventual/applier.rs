@@ -6,6 +6,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`accepting`], [`transactions`] | turn a client's request into entries of this store's origin log |
+//! | [`steps`] | does so for the later steps of a large command |
 //! | [`joining`], [`sweeps`] | merge counters and collections, and remove hidden rows |
 //! | [`causality`], [`losers`] | detect conflicts |
 //! | [`anti_entropy`] | merges synced records |
@@ -27,6 +28,7 @@ mod fields;
 mod gc;
 mod joining;
 mod losers;
+mod steps;
 mod sweeps;
 mod transactions;
 
@@ -641,6 +643,11 @@ const REASON_ENTRY_TRUNCATED: &str =
 const REASON_INCREMENT: &str =
     "a concurrent write replaced or deleted the value that it incremented";
 const REASON_INCREMENT_UNORDERED: &str = "another write replaced or deleted the value that it incremented: whether that had seen the increment is not known";
+
+/// Whether a conflict is a store's total of increments. Its stored reason is the only sign that every release has left.
+pub fn is_lost_increment(row: &rdb_proto::raft::ConflictRow) -> bool {
+    [REASON_INCREMENT, REASON_INCREMENT_UNORDERED].contains(&row.reason.as_str())
+}
 
 /// Adapts a reason to the loser. An increment is discarded even if it is newer than the winner.
 fn reason_for(reason: &'static str, is_increment: bool) -> &'static str {

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::ConflictRow;
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{Dot, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
+use rdb_types::element::Element;
+use rdb_types::merge::MergeState;
+use rdb_types::{Dot, Epoch, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
@@ -29,6 +31,9 @@ pub(crate) const MAX_ROWS_PER_KEY: usize = 64;
 
 /// The most rows that one batch evicts, in addition to as many as it adds.
 const DROPPED_PER_BATCH: usize = 256;
+
+/// The metadata key of the rejection that `WriteOp.untouched_version` causes.
+pub const TOUCHED: &str = "touched";
 
 const RESTORE: &str = "restore/";
 
@@ -49,13 +54,24 @@ pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     timestamp.ok().map(Timestamp)
 }
 
+/// The last write that a restore of a key or an element would overwrite, or 0. `read` returns tombstones too.
+pub fn last_touched<E>(
+    key: &Bytes,
+    read: impl Fn(&[u8]) -> Result<Option<Record>, E>,
+) -> Result<u64, E> {
+    let owner = Element::of_key(key).map(|it| read(&it.owner)).transpose()?.flatten();
+    let replaced =
+        owner.and_then(|it| MergeState::of(&it, Epoch(0))).map(|it| it.assigned.write.timestamp);
+    Ok(read(key)?.map(|it| it.timestamp).max(replaced).unwrap_or_default().0)
+}
+
 /// A record's origin and sequence number, or `None` if it was written through the Raft log.
 pub fn dot(record: &Record) -> Option<Dot> {
     let origin = record.timestamp.store()?;
     (record.origin_sequence > 0).then_some(Dot { origin, sequence: record.origin_sequence })
 }
 
-/// Builds the conflict row for `loser`.
+/// Builds the conflict row for `loser`. An element with the kind of its collection has the expiry of that.
 pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> ConflictRow {
     let origin = |record: &Record| u32::from(record.timestamp.store_bits());
     ConflictRow {
@@ -75,8 +91,10 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
         request_id: Bytes::new(),
         epoch: loser.epoch.0,
         from_backup: false,
+        is_stray: false,
         is_field_expiry: loser.expires_at_ms != 0
-            && rdb_types::element::Element::of_key(key).is_some(),
+            && !loser.kind.is_collection()
+            && Element::of_key(key).is_some(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Splits origin log entries and records into writes that can be restored one by one.
 //!
 //! A write is a put, a delete, an element, or a store's increments, for which its last result stands. A new expiry of a
-//! string is a put of its value. An element without a deadline has the expiry of its collection. Headers, index rows and markers are left out.
+//! string or a field is a put of its value. An element without a deadline has the expiry of its collection. Headers, index rows and markers are left out.
 
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
@@ -142,8 +142,8 @@ fn parts(record: &Record, state: &MergeState) -> Vec<Part> {
     parts.extend(
         increments.iter().map(|it| (it.write, Some(state.result_of(it)), record.expires_at_ms)),
     );
-    let is_string = record.kind == Kind::String && !record.tombstone;
-    if is_string && state.expiry_timestamp == newest.timestamp {
+    let has_value = !record.kind.is_collection() && !record.tombstone;
+    if has_value && state.expiry_timestamp == newest.timestamp {
         parts.push((*newest, Some(record.value.clone()), record.expires_at_ms));
     }
     parts.sort_by_key(|(write, ..)| *write);

@@ -26,6 +26,8 @@ pub enum Kind {
     OutOfRange,
     /// An atomic operation in a sharded namespace has keys of several groups.
     CrossGroup,
+    /// A large command of this store has yet to finish its steps on the key.
+    Busy,
 }
 
 /// How a kind appears to clients and to other stores.

@@ -69,6 +69,27 @@ impl Scrubs {
         }
     }
 
+    /// Prints the keys that were in the wrong shard, and returns whether there were any.
+    fn report_strays(&self, namespace: &str) -> bool {
+        let mut by_region = BTreeMap::<u64, (u64, u64)>::new();
+        for (region, keys) in
+            self.0.values().flat_map(|it| &it.progress).flat_map(|it| &it.stray_keys)
+        {
+            let (found, converted) = by_region.entry(*region).or_default();
+            (*found, *converted) = (keys.found.max(*found), keys.converted.max(*converted));
+        }
+        for (region, (found, converted)) in &by_region {
+            let remedy = match converted < found {
+                true => "To turn them into conflicts, run this again once every store is upgraded and running".to_owned(),
+                false => format!("They are conflicts now: list and restore them with `flaredb conflicts {namespace}`"),
+            };
+            exit::note(&format!(
+                "flaredb: region {region} had stray keys ({found}), which an earlier release stored in the wrong shard. {remedy}"
+            ));
+        }
+        !by_region.is_empty()
+    }
+
     /// Prints the findings and returns the exit code.
     pub(super) fn report(&self, namespace: &str) -> u8 {
         let (mut corrupt, mut incomplete) = (false, false);
@@ -86,8 +107,12 @@ impl Scrubs {
             incomplete = true;
             exit::note(&format!("flaredb: store {id} was not scrubbed: {why}"));
         }
+        let has_strays = self.report_strays(namespace);
         if corrupt {
             exit::note("flaredb: run `flaredb status` for the repair");
+            return exit::ERROR;
+        }
+        if has_strays {
             return exit::ERROR;
         }
         if incomplete {

@@ -2,6 +2,8 @@
 
 use crate::region::Region;
 use bytes::Bytes;
+use prost::Message;
+use rdb_proto::collections::LoadRequest;
 use rdb_proto::raft::{ConflictElement, ConflictRow};
 use rdb_redis::float;
 use rdb_runtime::error::Error;
@@ -43,6 +45,10 @@ pub(super) fn is_visible(row: &Record, element: &Element, owner: &Record) -> boo
 }
 
 fn shown(kind: Kind, stored: Bytes) -> Bytes {
+    if !kind.merges() {
+        let count = LoadRequest::decode(stored).unwrap_or_default().elements.len();
+        return format!("elements: {count}").into();
+    }
     let score = decode_score(&stored).filter(|_| kind == Kind::SortedSet);
     score.map_or(stored, |score| float::format(score).into())
 }

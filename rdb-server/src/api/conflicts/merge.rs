@@ -163,9 +163,14 @@ fn pop_smallest(logs: &mut [Log]) -> Option<MergedRow> {
             }
             Some(merged) => {
                 merged.stores.push(log.store);
+                // Another replica may have listed the write before a later change of its expiry arrived.
+                let best =
+                    if row.origin == u32::from(log.store.get()) { &row } else { &merged.row };
+                let expiry = (best.expires_at_ms, best.is_field_expiry);
                 if row.winner_timestamp > merged.row.winner_timestamp {
                     merged.row = row;
                 }
+                (merged.row.expires_at_ms, merged.row.is_field_expiry) = expiry;
             }
         }
     }

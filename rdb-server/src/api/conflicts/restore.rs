@@ -3,10 +3,12 @@
 //! Invariants:
 //! - A restored write is an ordinary new write. Its conflict row is removed only after that write
 //!   is acknowledged.
-//! - In a strong namespace, `if_untouched` overwrites only the version that it checked.
+//! - `if_untouched` overwrites only the version that it checked.
 
 mod element_ops;
 mod elements;
+mod parts;
+mod sketches;
 
 use super::ConflictLogs;
 use super::id::ConflictId;
@@ -20,13 +22,18 @@ use crate::router::Router;
 use bytes::Bytes;
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
+use rdb_redis_server::Redis;
+use rdb_region::eventual::applier::is_lost_increment;
 use rdb_region::eventual::conflicts;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::collection::row_key;
 use rdb_types::element::{Element, user_key};
+use rdb_types::sketch::is_sketch;
 use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,6 +45,12 @@ const BATCH_BYTES: usize = 1 << 20;
 const MAX_WARNINGS: usize = 20;
 /// A restore needs no quorum, so it waits only this long for the stores' versions.
 const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The most attempts to write a key that others are changing.
+const ATTEMPTS: usize = 32;
+
+const CONTENDED: &str = "other clients kept changing the key; try again";
+const ELEMENT_REMOVED: &str = "the element was removed since, or may have been: to restore it anyway, select it by id without if_untouched";
+const STRAY: &str = "it was stored in the wrong shard, so later writes to the key are unknown: to restore it anyway, leave out if_untouched";
 
 impl ConflictLogs {
     /// Writes the selected conflicts again as new writes. Also returns the next step's cursor.
@@ -46,7 +59,7 @@ impl ConflictLogs {
     /// The id is not listed, or a write was rejected.
     pub(super) async fn restore(
         &self,
-        router: &Router,
+        (router, redis): (&Router, &Arc<Redis>),
         selection: &Selection,
         if_untouched: bool,
         (step, paused): (&Step, &PausedRestores),
@@ -56,6 +69,8 @@ impl ConflictLogs {
         let mut restore = Restore {
             logs: self,
             router,
+            redis,
+            incomplete: BTreeSet::new(),
             if_untouched,
             has_legacy_ids: has_older_store(router, deadline).await,
             deadline,
@@ -142,13 +157,16 @@ fn is_id_taken(error: &Error) -> bool {
 struct Restore<'r> {
     logs: &'r ConflictLogs,
     router: &'r Router,
+    redis: &'r Arc<Redis>,
+    /// The lists and streams of which a part was skipped.
+    incomplete: BTreeSet<Bytes>,
     if_untouched: bool,
     /// Whether request ids must be those that an older store uses.
     has_legacy_ids: bool,
     deadline: Instant,
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
-    /// its state before the first.
+    /// its state before the first. The prefix of a collection's rows stands for any of its elements.
     own_writes: OwnWrites,
     /// The rows of the current batch that are to be removed from the logs.
     restored: BTreeMap<RegionId, Vec<ConflictPosition>>,
@@ -179,17 +197,7 @@ pub(super) struct OwnWrite {
 
 impl Restore<'_> {
     async fn restore_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
-        let (mut keys, mut elements) = (Vec::new(), Vec::new());
-        for row in rows {
-            match Element::of_key(&row.row.key) {
-                Some(element) => elements.push((row, element)),
-                None => keys.push(row),
-            }
-        }
-        let mut result = self.restore_keys(keys).await;
-        if result.is_ok() {
-            result = self.restore_elements(elements).await;
-        }
+        let result = self.write_batch(rows).await;
         // Remove the restored rows from the logs even if other writes failed.
         for (region, rows) in std::mem::take(&mut self.restored) {
             self.logs.remove(region, rows, &mut self.not_removed).await;
@@ -207,6 +215,23 @@ impl Restore<'_> {
         }
     }
 
+    async fn write_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
+        let (mut keys, mut elements) = (Vec::new(), Vec::new());
+        for row in rows {
+            match Element::of_key(&row.row.key) {
+                Some(element) if element.kind.merges() => elements.push((row, element)),
+                Some(part) => self.restore_part(row, part).await?,
+                None if is_sketch(&row.row.value) => {
+                    self.restore_keys(std::mem::take(&mut keys)).await?;
+                    keys.extend(self.merge_sketch(row).await?);
+                }
+                None => keys.push(row),
+            }
+        }
+        self.restore_keys(keys).await?;
+        self.restore_elements(elements).await
+    }
+
     fn skip(&mut self, row: &MergedRow, why: &str) {
         self.response.skipped += 1;
         let id = ConflictId::from_row(row);
@@ -220,6 +245,10 @@ impl Restore<'_> {
         if let Some((before, version)) = own_write.filter(|_| self.if_untouched) {
             let write = OwnWrite { before, version: Timestamp(version), deletion: row.deletion };
             self.own_writes.insert((region, row.key.clone()), write);
+            if let Some(element) = Element::of_key(&row.key) {
+                let write = OwnWrite { before: None, version: Timestamp(version), deletion: false };
+                self.own_writes.insert((region, row_key(&element.owner, &[])), write);
+            }
         }
         let position = ConflictPosition { timestamp: row.timestamp, key: row.key };
         self.restored.entry(region).or_default().push(position);
@@ -230,6 +259,7 @@ impl Restore<'_> {
         let mut batch = Vec::with_capacity(rows.len());
         for row in rows {
             let uses_cas = self.if_untouched && self.is_strong(row.region)?;
+            let (untouched_version, epoch) = self.condition(&row)?;
             let existing = self.key_state(&row, uses_cas)?;
             match self.op(&row, &existing, uses_cas)? {
                 Ok(op) => {
@@ -243,7 +273,7 @@ impl Restore<'_> {
                             ),
                         );
                     }
-                    batch.push((row, op, existing.before));
+                    batch.push((row, WriteOp { untouched_version, epoch, ..op }, existing.before));
                 }
                 Err(why) => self.skip(&row, &why),
             }
@@ -266,6 +296,9 @@ impl Restore<'_> {
             match written {
                 Ok(written) if lost_swap(&op, &written) => {
                     self.skip(&row, "the key was written meanwhile");
+                }
+                Err(error) if error.metadata.contains_key(conflicts::TOUCHED) => {
+                    self.skip(&row, &error.message)
                 }
                 Ok(written) => self.finish(row, Some((before, written.applied.version))),
                 // An earlier restore already applied this write, with a longer remaining TTL. This does not hold for a
@@ -291,6 +324,19 @@ impl Restore<'_> {
         }
         let applied = self.logs.replica(row.region)?.applied_at(self.logs.id(), id)?;
         Ok(applied.filter(|timestamp| timestamp.0 != row.row.timestamp))
+    }
+
+    /// The `untouched_version` and `epoch` that make an eventual write conditional. Call it before checking the row.
+    fn condition(&self, row: &MergedRow) -> Result<(Option<u64>, u64), Error> {
+        let (region, id) = (self.logs.replica(row.region)?, self.logs.id());
+        let Some((Mode::Eventual, epoch)) = region.mode_and_epoch(id).filter(|_| self.if_untouched)
+        else {
+            return Ok((None, 0));
+        };
+        Ok((
+            Some(conflicts::last_touched(&row.row.key, |key| region.current_record(id, key))?),
+            epoch.0,
+        ))
     }
 
     fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
@@ -347,7 +393,14 @@ impl Restore<'_> {
             return Ok(Err(why.to_owned()));
         }
         let now_ms = self.router.unix_ms();
-        let ttl_ms = match row.expires_at_ms {
+        let mut expires_at_ms = row.expires_at_ms;
+        // An increment removes no expiry. Without one, a rate limiter would stick.
+        if expires_at_ms == 0 && is_lost_increment(row) {
+            let current = self.logs.replica(*region)?.current_record(self.logs.id(), &row.key)?;
+            expires_at_ms =
+                current.map(|it| it.expires_at_ms).filter(|at| *at > now_ms).unwrap_or(0);
+        }
+        let ttl_ms = match expires_at_ms {
             0 => 0,
             at if at > now_ms => i64::try_from(at - now_ms).unwrap_or(i64::MAX),
             _ => return Ok(Err("it has expired".to_owned())),
@@ -388,6 +441,9 @@ impl Restore<'_> {
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
+        if row.is_stray {
+            return Ok(Some(STRAY));
+        }
         if row.from_backup {
             return Ok(Some(
                 "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
@@ -402,9 +458,7 @@ impl Restore<'_> {
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {
             (true, true) => "the element was written since",
-            (true, false) => {
-                "the element was removed since, or may have been: to restore it anyway, select it by id without if_untouched"
-            }
+            (true, false) => ELEMENT_REMOVED,
             (false, true) => "the key was written since",
             (false, false) => {
                 "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"

@@ -2,7 +2,7 @@
 //!
 //! Grants are checked against the collection's key. `service::redis::load` is the other direction.
 
-mod elements;
+pub(in crate::api) mod elements;
 
 use super::validate::check_key;
 use super::{KeyService, charge_read_ahead, inherit_session};
@@ -189,6 +189,7 @@ pub(in crate::api) fn export_page(walk: &mut Walk) -> Result<(ExportResponse, bo
 
 fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse, Error> {
     let ReadRequest { key, cursor, limit, .. } = request;
+    snapshot.bounds().check_key(key)?;
     let receipt = Some(snapshot.receipt(key));
     let Some(record) = snapshot.get(key)? else {
         return Ok(ReadResponse { receipt, ..ReadResponse::default() });

@@ -14,7 +14,7 @@
 //! - A request is metered once: by its batch if all its writes succeeded there, and otherwise by its connection.
 
 use super::KeyService;
-use super::group::{Group, OpOutput, OpResult, Validated};
+use super::group::{Group, OpOutput, OpResult, Validated, positions_of};
 use super::quota::Rate;
 use super::retrying::Slot;
 use super::txn::response_of;
@@ -194,6 +194,7 @@ impl KeyService {
                 let answer = self.combine(in_flight, namespace, request).during(Phase::Unanswered);
                 answer.await.map(|(request, results, phases)| {
                     timeline::divide(Phase::Unanswered, phases, Phase::Queue);
+                    context.record_positions(results.iter().flat_map(|it| positions_of(it)));
                     (request, results)
                 })
             }

@@ -6,6 +6,7 @@ use crate::router::Router;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
+use rdb_proto::raft::OriginPosition;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_request::operation::{Call, Operation};
 use rdb_request::retry::Policy;
@@ -249,6 +250,14 @@ impl Group {
                 .collect(),
         }
     }
+}
+
+/// The positions of the eventual writes that were accepted.
+pub(super) fn positions_of(results: &[OpResult]) -> impl Iterator<Item = OriginPosition> {
+    results.iter().filter_map(|(_, result)| match result {
+        Ok(OpOutput::Written(_, written)) => written.applied.position,
+        _ => None,
+    })
 }
 
 fn read_response(found: Found) -> batch_response::Result {

@@ -46,12 +46,15 @@ impl KeyService {
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let first = keys.first().cloned().unwrap_or_default();
         let other = keys.iter().find(|key| group::of(key) != group::of(&first));
-        if let Some(other) = other.filter(|_| self.catalog.is_sharded(namespace)) {
-            return Err(cross_group("WATCH", &first, other));
-        }
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
-        let mark = |at| async move { self.mark_anywhere(context, &at, keys).await };
-        at_key(&self.router, (&ShardRef::whole(namespace), &first), deadline, mark).await
+        let first = &first;
+        let mark = |at: ShardRef| async move {
+            match other.filter(|_| !at.is_whole()) {
+                Some(other) => Err(cross_group("WATCH", first, other)),
+                None => self.mark_anywhere(context, &at, keys).await,
+            }
+        };
+        at_key(&self.router, (&ShardRef::whole(namespace), first), deadline, mark).await
     }
 
     async fn mark_anywhere(

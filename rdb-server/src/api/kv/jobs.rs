@@ -23,19 +23,19 @@ impl KeyService {
     /// them, but one must be given, because that exempts the commit from fences.
     pub(in crate::api) async fn commit_jobs(
         &self,
+        context: &RequestContext,
         shard: &ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
         (epoch, request_id): (u64, Bytes),
-        deadline: Instant,
     ) -> Result<TxnResponse, Error> {
-        let context = RequestContext::forwarded(deadline);
-        let op = self.checked_write(&context, &Principal::Unrestricted, shard.name(), write)?;
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
+        let op = self.checked_write(context, &Principal::Unrestricted, shard.name(), write)?;
         let op = WriteOp { jobs, epoch, request_id, ..op };
         let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
-        match self.execute_checked(&context, &caller, shard, vec![write], deadline).await.pop() {
+        match self.execute_checked(context, &caller, shard, vec![write], deadline).await.pop() {
             Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),

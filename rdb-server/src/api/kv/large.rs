@@ -34,6 +34,11 @@ impl KeyService {
         self.defers_eagerly.store(true, Relaxed);
     }
 
+    /// See [`KeyService::defer_rows_eagerly`].
+    pub(in crate::api) fn is_eager(&self) -> bool {
+        self.defers_eagerly.load(Relaxed)
+    }
+
     /// Checks the commit of Redis commands, and returns its form in the log.
     pub(super) fn checked_commit(
         &self,
@@ -53,7 +58,7 @@ impl KeyService {
                 return Ok(WriteOp { reads_more, ..self.txn_op(request) });
             };
             let op = self.collections_op(request, &collections);
-            let is_eager = self.defers_eagerly.load(Relaxed) && op.value.len().is_multiple_of(3);
+            let is_eager = self.is_eager() && op.value.len().is_multiple_of(3);
             let rows_per_chunk = match reads_more {
                 true if is_eager => 3,
                 true => deferred::rows_per_chunk(&collections, op.value.len()),
@@ -73,7 +78,7 @@ impl KeyService {
         if !self.has_large_commits() || !caller.may(&Operation::Delete.on(namespace)) {
             return Ok(());
         }
-        let is_eager = self.defers_eagerly.load(Relaxed);
+        let is_eager = self.is_eager();
         let most_keys = if is_eager { 4 } else { self.config.load().limits.watch_history };
         let shards = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
         let large = shards

@@ -9,7 +9,7 @@
 //!   writer may have applied it. That writer leaves an outcome unknown only if the deadline passes or the store stops.
 
 use super::KeyService;
-use super::group::{Group, OpOutput, Validated};
+use super::group::{Group, OpOutput, Validated, positions_of};
 use super::txn::response_of;
 use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
@@ -264,6 +264,7 @@ impl KeyService {
             [] => Vec::new(),
             _ => self.execute(context, caller, group, Policy::persistent(deadline)).await,
         };
+        context.record_positions(positions_of(&results));
         let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));
         errors.into_iter().filter_map(|error| error.map(Err).or_else(|| results.next())).collect()
     }

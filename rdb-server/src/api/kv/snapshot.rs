@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rdb_proto::kv::Consistency;
 use rdb_redis::changes::Needs;
 use rdb_redis_server::store::Snapshot as _;
-use rdb_region::sharding::{self, cross_group, crossing_range};
+use rdb_region::sharding::{cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
@@ -22,7 +22,7 @@ use rdb_request::read_budget::ReadBudget;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
-use rdb_runtime::error::{Error, Kind};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 
 use rdb_types::{Mode, Reason, Record, group};
@@ -124,7 +124,8 @@ impl KeyService {
 impl Snapshot {
     /// Whether this is a shard.
     pub(in crate::api) fn is_sharded(&self) -> bool {
-        !self.shard.is_whole() || self.records.as_ref().is_some_and(|it| !it.end().is_empty())
+        !self.shard.is_whole()
+            || self.records.as_ref().is_some_and(|it| !it.bounds().end.is_empty())
     }
 
     /// Checks that a key, or the keys with a prefix, are in the job's group and in this shard.
@@ -149,7 +150,7 @@ impl Snapshot {
                 return Err(cross_group("a script or MULTI", &one, &other));
             }
         }
-        self.records.as_ref().map_or(Ok(()), |records| sharding::check_key(records.end(), key))
+        self.records.as_ref().map_or(Ok(()), |records| records.bounds().check_key(key))
     }
 
     /// For a namespace that does not exist, whether a first write would create it as strong.
@@ -190,8 +191,14 @@ impl Snapshot {
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
-        let found =
-            self.check(Operation::Get, key)?.map_or(Ok(None), |records| records.get(key))?;
+        let records = self.check(Operation::Get, key)?;
+        if records.is_some_and(|it| it.is_busy(key)) {
+            let text = "a large command is still writing this key; try again";
+            return Err(Error::new(Reason::NotReady, text)
+                .kind(Kind::Busy)
+                .outcome(Outcome::NotApplied));
+        }
+        let found = records.map_or(Ok(None), |records| records.get(key))?;
         Ok(found.inspect(|_| self.service.note_reads(self.shard.name(), [key])))
     }
 

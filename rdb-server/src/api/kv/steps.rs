@@ -1,4 +1,5 @@
 //! Commits one large Redis command in steps, in an eventual namespace. Every replica would otherwise merge it in one.
+//! `rdb_region::eventual::applier::steps` makes the later steps merge as a part of the first.
 //!
 //! # Invariants
 //!
@@ -8,19 +9,21 @@
 
 use super::KeyService;
 use super::txn::response_of;
-use crate::region::Receipts;
+use crate::region::{Receipts, Region};
+use bytes::Bytes;
+use rdb_proto::convert::vector_to_wire;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResponse};
-use rdb_proto::raft::{CollectionWrite, CollectionWrites, JobRecord, WriteOp};
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, JobRecord, LaterStep, WriteOp};
 use rdb_region::deferred::runs;
 use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
-use rdb_types::Reason;
-use tokio::time::Instant;
+use rdb_types::{NamespaceId, Reason};
 
 const STEP_ROWS: usize = 4096;
 const STEP_BYTES: usize = 1 << 20;
@@ -29,18 +32,30 @@ impl KeyService {
     /// Like [`KeyService::commit_jobs`]. After the first step, any failure is an unknown outcome, so the job does not run again.
     pub(in crate::api) async fn commit_in_steps(
         &self,
-        shard: &ShardRef,
+        context: &RequestContext,
+        (shard, region): (&ShardRef, &Region),
         write: Write,
         epoch: u64,
-        deadline: Instant,
+        fence: Option<Claim>,
     ) -> Result<TxnResponse, Error> {
-        let (context, policy) = (RequestContext::forwarded(deadline), Policy::persistent(deadline));
+        let (txn, collections) = match write {
+            Write::Collections(txn, all) if all.writes.len() == 1 => (txn, all),
+            whole => {
+                let (jobs, id) = (vec![JobRecord::default()], self.new_request_id());
+                return self.commit_jobs(context, shard, whole, jobs, (epoch, id)).await;
+            }
+        };
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
+        let policy = Policy::persistent(deadline);
         let op_of =
-            |write| self.checked_write(&context, &Principal::Unrestricted, shard.name(), write);
+            |write| self.checked_write(context, &Principal::Unrestricted, shard.name(), write);
         let (root, mut rejection) = (self.namespaces.find(shard.name(), deadline).await?, [None]);
         let _reservation = match root.quota {
             Some(_) => {
-                let whole = [(op_of(in_place(true, || write.clone()))?, 0)];
+                let whole = [(
+                    op_of(in_place(true, || Write::Collections(txn.clone(), collections.clone())))?,
+                    0,
+                )];
                 self.reserve(&root, &whole, &mut rejection, policy).await
             }
             None => None,
@@ -48,64 +63,75 @@ impl KeyService {
         if let [Some(error)] = rejection {
             return Err(error);
         }
-        let commit = async |step| {
+        let commit = async |(txn, collections): Step| {
             let deadline = deadline.max(self.gate.default_deadline());
-            let policy = Policy::persistent(deadline);
+            let policy = Policy::persistent(deadline).here_only();
             // A write would create the namespace again if it has been deleted.
             self.namespaces.find(shard.name(), deadline).await?;
             let (jobs, request_id) = (vec![JobRecord::default()], self.new_request_id());
-            let op = WriteOp { jobs, epoch, request_id, ..op_of(step)? };
+            let op =
+                WriteOp { jobs, epoch, request_id, ..op_of(Write::Collections(txn, collections))? };
             let mut written =
                 self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, policy).await;
-            response_of(written.swap_remove(0)?)
+            let written = written.swap_remove(0)?;
+            context.record_positions(written.applied.position);
+            response_of(written)
         };
-        for (done, step) in in_place(true, || divide(write)).into_iter().enumerate() {
-            let why = match commit(step).await {
-                Ok(response) if response.succeeded => continue,
-                failed if done == 0 => return failed,
-                Ok(_) => "its source has changed".to_owned(),
-                Err(error) => error.reason.to_string(),
-            };
-            let text =
-                format!("a large command stopped between two of its steps ({why}): check its keys");
-            return Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown));
+        let id = NamespaceId(shard.row(&self.namespaces.tables()).map_or(root.id, |it| it.id));
+        let target = collections.writes[0].key.clone();
+        let source = txn.success.iter().map(key_of).find(|key| *key != target);
+        // The first step's compares show that the keys have not changed between their snapshot and this vector.
+        let (_running, seen) = region.begin_steps(id, target, source)?;
+        let step_rows = if self.is_eager() { 1 } else { STEP_ROWS };
+        let (first, later) = in_place(true, || divide((txn, collections), step_rows));
+        let response = commit(first).await?;
+        drop(fence);
+        let step = LaterStep { timestamp: response.version, seen: vector_to_wire(&seen) };
+        for (txn, collections) in later.into_iter().take_while(|_| response.succeeded) {
+            let later_step = Some(step.clone());
+            if let Err(Error { reason, .. }) =
+                commit((txn, CollectionWrites { later_step, ..collections })).await
+            {
+                let text = format!(
+                    "a large command stopped between two of its steps ({reason}): check its keys"
+                );
+                return Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown));
+            }
         }
-        Ok(TxnResponse { succeeded: true, ..TxnResponse::default() })
+        Ok(response)
     }
 }
 
-/// The commits to make, in order. The first has all compares.
-fn divide(write: Write) -> Vec<Write> {
-    let (txn, mut written, notices) = match write {
-        Write::Collections(txn, mut all) if all.writes.len() == 1 => {
-            (txn, all.writes.remove(0), all.notices)
-        }
-        other => return vec![other],
-    };
-    let is_own = |op: &TxnOp| op.op.as_ref().is_some_and(|op| op.bounds().0 == written.key);
-    let (own, others): (Vec<_>, Vec<_>) = txn.success.into_iter().partition(is_own);
-    let (mut compares, mut steps) = (txn.compare.clone(), Vec::new());
+type Step = (TxnRequest, CollectionWrites);
+
+fn key_of(op: &TxnOp) -> Bytes {
+    op.op.as_ref().map(|op| op.bounds().0).unwrap_or_default()
+}
+
+/// Divides the write of one collection. The first step has all compares, and creates the collection if it is new.
+fn divide((txn, mut all): Step, step_rows: usize) -> (Step, Vec<Step>) {
+    let mut written = all.writes.remove(0);
+    let (own, others): (Vec<_>, Vec<_>) =
+        txn.success.into_iter().partition(|op| key_of(op) == written.key);
     let mut runs =
-        runs(std::mem::take(&mut written.rows).into_iter(), STEP_ROWS, STEP_BYTES).peekable();
-    while let Some(rows) = runs.next() {
-        let mut notices = notices.clone();
-        if runs.peek().is_some() {
+        runs(std::mem::take(&mut written.rows).into_iter(), step_rows, STEP_BYTES).peekable();
+    // Only a later step can date a removal by the version that it removes.
+    let mut next = Some(runs.next_if(|_| written.is_new).unwrap_or_default());
+    let (mut compares, mut steps) = (txn.compare, Vec::new());
+    while let Some(rows) = std::mem::replace(&mut next, runs.next()) {
+        let mut notices = all.notices.clone();
+        if next.is_some() {
             notices.values_mut().for_each(|it| it.events.clear());
         }
         let writes = vec![CollectionWrite { rows, ..written.clone() }];
         let step = TxnRequest::when(std::mem::take(&mut compares), own.clone());
-        steps.push(Write::Collections(
-            step,
-            CollectionWrites { writes, notices, ..Default::default() },
-        ));
-        written.is_new = false;
+        steps.push((step, CollectionWrites { writes, notices, ..Default::default() }));
     }
     if !others.is_empty() {
-        let compares = txn.compare.into_iter().filter(|it| it.key != written.key);
-        steps.push(Write::Collections(
-            TxnRequest::when(compares, others),
-            CollectionWrites { notices, ..Default::default() },
+        steps.push((
+            TxnRequest::of(others),
+            CollectionWrites { notices: all.notices, ..Default::default() },
         ));
     }
-    steps
+    (steps.remove(0), steps)
 }

@@ -1,16 +1,21 @@
 //! Counts the stores that hold a client's earlier writes, for `WAIT` and `WAITAOF`.
 //!
-//! Invariant: a store is counted only on the evidence of a status report that was made after those writes.
+//! # Invariants
+//!
+//! - A store is counted only on the evidence of a status report that was made after those writes.
+//! - After a seal, only its fence shows whether an eventual write was kept. A later epoch or vector does not.
 
 use super::RedisStore;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
-use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionReport, VectorPart};
+use rdb_proto::raft::{NamespaceReport, NamespaceRow, OriginPosition, RegionReport, VectorPart};
 use rdb_redis_server::store::{Copies, WrittenRanges};
 use rdb_region::meta::shards;
+use rdb_region::state::FENCES_KEPT;
 use rdb_request::context::RequestContext;
+use rdb_request::positions::Positions;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{Mode, StoreId};
@@ -28,11 +33,61 @@ type Reports = BTreeMap<StoreId, Vec<RegionReport>>;
 #[derive(Debug)]
 enum Target {
     Log { region: u64, index: u64 },
-    Origin { region: u64, namespace: u32, epoch: u64, origin: u32, sequence: u64 },
+    Origin(OriginPosition),
 }
 
 fn sequence_of(vector: &[VectorPart], origin: u32) -> u64 {
     vector.iter().find(|part| part.origin == origin).map_or(0, |part| part.sequence)
+}
+
+fn home_of(region: &RegionReport) -> u64 {
+    if region.home_id == 0 { region.region_id } else { region.home_id }
+}
+
+/// The id under which a replica stores a namespace or a shard.
+fn stored_id(report: &NamespaceReport) -> u32 {
+    if report.shard_id == 0 { report.namespace_id } else { report.shard_id }
+}
+
+/// A store's report of the namespace that has a write. A split may have given it to a child of the region since.
+fn replica_of<'r>(
+    regions: &'r [RegionReport],
+    write: &OriginPosition,
+) -> Option<&'r NamespaceReport> {
+    let regions = regions.iter().filter(|it| home_of(it) == write.home_id);
+    regions.flat_map(|it| &it.namespaces).find(|it| stored_id(it) == write.namespace_id)
+}
+
+/// What has become of an eventual write for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    /// Every replica has it from this epoch on.
+    Sealed(u64),
+    Lost,
+}
+
+impl Fate {
+    fn of(write: &OriginPosition, report: &NamespaceReport) -> Option<Fate> {
+        // Its store crashed before it had synced the write. The last skipped number is that of the filler entry.
+        let skipped = convert::skipped(&report.skipped).unwrap_or_default();
+        if skipped.iter().any(|(origin, first, last)| {
+            u32::from(origin.get()) == write.origin && (first..last).contains(&write.sequence)
+        }) {
+            return Some(Fate::Lost);
+        }
+        let at = report.fences.iter().position(|it| it.epoch > write.epoch)?;
+        let fence = &report.fences[at];
+        // An earlier fence may have been dropped, and this one covers the numbers that a quarantine has skipped.
+        let is_certain = at > 0
+            || report.fences.len() < FENCES_KEPT
+            || report.complete_since.is_some_and(|it| it <= write.epoch);
+        let is_kept = is_certain && sequence_of(&fence.vector, write.origin) >= write.sequence;
+        Some(if is_kept { Fate::Sealed(fence.epoch) } else { Fate::Lost })
+    }
+
+    fn in_any(reports: &Reports, write: &OriginPosition) -> Option<Fate> {
+        reports.values().find_map(|it| Fate::of(write, replica_of(it, write)?))
+    }
 }
 
 impl Target {
@@ -48,13 +103,15 @@ impl Target {
             return vec![Target::Log { region: region.region_id, index: region.applied_index }];
         }
         let others = namespace.vector.iter().filter(|_| is_placed).map(|part| part.origin);
-        let target = |origin| Target::Origin {
-            region: region.region_id,
-            namespace: namespace.namespace_id,
-            epoch: namespace.epoch,
-            origin,
-            sequence: sequence_of(&namespace.written, origin)
-                .max(sequence_of(&namespace.vector, origin)),
+        let target = |origin| {
+            Target::Origin(OriginPosition {
+                home_id: home_of(region),
+                namespace_id: stored_id(namespace),
+                epoch: namespace.epoch,
+                origin,
+                sequence: sequence_of(&namespace.written, origin)
+                    .max(sequence_of(&namespace.vector, origin)),
+            })
         };
         others.chain([u32::from(store.get())]).map(target).collect()
     }
@@ -75,13 +132,15 @@ impl Target {
                 replica.applied_index >= index
                     && (replica.leader == id || leader.is_some_and(is_acknowledged))
             }
-            Target::Origin { region, namespace, epoch, origin, sequence } => {
-                // A split may have given the namespace to a child since.
-                let replicas = reports.get(&store).into_iter().flatten();
-                let replicas = replicas.filter(|it| it.region_id == region || it.home_id == region);
-                replicas.flat_map(|it| &it.namespaces).any(|it| {
-                    it.namespace_id == namespace
-                        && (it.epoch, sequence_of(&it.vector, origin)) >= (epoch, sequence)
+            Target::Origin(position) => {
+                let replica = reports.get(&store).and_then(|it| replica_of(it, &position));
+                replica.is_some_and(|it| match Fate::in_any(reports, &position) {
+                    Some(Fate::Sealed(epoch)) => it.epoch >= epoch,
+                    Some(Fate::Lost) => false,
+                    None => {
+                        it.epoch >= position.epoch
+                            && sequence_of(&it.vector, position.origin) >= position.sequence
+                    }
                 })
             }
         }
@@ -95,6 +154,17 @@ struct Written {
 }
 
 impl Written {
+    /// Removes the connection's positions whose fate is known. The targets of a later `WAIT` cover the sealed ones.
+    fn settle(&self, reports: &Reports, positions: &Positions) {
+        for target in &self.targets {
+            if let Target::Origin(position) = target
+                && let Some(fate) = Fate::in_any(reports, position)
+            {
+                positions.remove(position, fate == Fate::Lost);
+            }
+        }
+    }
+
     fn copies(&self, reports: &Reports) -> Copies {
         let has_all = |store: &&StoreId| {
             !reports[*store].is_empty()
@@ -102,7 +172,7 @@ impl Written {
         };
         let holders = Vec::from_iter(reports.keys().filter(has_all));
         let is_local = holders.contains(&&self.local);
-        Copies { is_local, others: holders.len() as u64 - u64::from(is_local) }
+        Copies { is_local, others: holders.len() as u64 - u64::from(is_local), is_lost: false }
     }
 }
 
@@ -133,7 +203,7 @@ impl RedisStore {
                 self.keys.inspect_shards(context, name, Subject::Report, is_written).await?,
             );
         }
-        let tables = self.namespaces.tables();
+        let (tables, own_writes) = (self.namespaces.tables(), context.positions());
         for (replica, row) in replicas {
             let row = &row;
             let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
@@ -141,6 +211,14 @@ impl RedisStore {
                 self.regions.of_namespace(row).into_iter().flatten().map(|it| it.report()).collect()
             };
             let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
+            // That replica may not be the one that accepted the writes, or may have quarantined them.
+            targets.extend(
+                own_writes
+                    .iter()
+                    .filter(|it| it.namespace_id == row.id)
+                    .copied()
+                    .map(Target::Origin),
+            );
             for region in replica.report.map_or_else(own, |report| vec![report]) {
                 let reports =
                     region.namespaces.iter().filter(|it| it.namespace_id == shards::root_id(row));
@@ -168,6 +246,7 @@ impl RedisStore {
             });
             polls.boxed()
         });
+        let positions = ranges.positions.clone();
         Ok(stream::select_all(polls).map(move |(store, regions)| {
             let latest = reports.entry(store).or_default();
             if let Ok(regions) = regions {
@@ -176,9 +255,16 @@ impl RedisStore {
             let least = |one: Copies, other: Copies| Copies {
                 is_local: one.is_local && other.is_local,
                 others: one.others.min(other.others),
+                is_lost: false,
             };
-            let copies = written.iter().map(|it| it.copies(&reports)).reduce(least);
-            (copies.unwrap_or_default(), count - reports.len())
+            written.iter().for_each(|it| it.settle(&reports, &positions));
+            let copies = match positions.is_lost() {
+                true => Copies { is_lost: true, ..Copies::default() },
+                false => {
+                    written.iter().map(|it| it.copies(&reports)).reduce(least).unwrap_or_default()
+                }
+            };
+            (copies, count - reports.len())
         }))
     }
 }

@@ -73,8 +73,8 @@ async fn in_a_partition_due_fields_are_hidden_and_newer_writes_survive() {
     let report = redis.cluster.report(0, DATA).await.unwrap();
     assert_eq!(
         report.namespaces.iter().map(|it| it.conflicts).sum::<u64>(),
-        1,
-        "only the HEXPIRE of one field has lost"
+        0,
+        "a deadline conflicts with no write"
     );
 }
 
@@ -90,4 +90,39 @@ async fn the_fields_of_a_large_write_expire_and_the_others_stay() {
     resp.expect(&[("HSET h 7 renewed", ":")]).await;
     resp.until_within("MEMORY USAGE h", 0..=70).await;
     resp.expect(&[("HGETALL h", r#"["7", "renewed", "kept", "v"]"#), ("HLEN h", ":2")]).await;
+}
+
+/// A deadline was once written together with the value that its store had, which discarded the other stores' increments.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deadline_loses_no_increment() {
+    let redis = Redis::start(3, &[]).await;
+    redis.allow_atomics().await;
+    let count = async |store| {
+        let mut resp = redis.select(store, "1").await;
+        for _ in 0..50 {
+            resp.expect(&[("HINCRBY h f 1", ":"), ("HEXPIRE h 5999 FIELDS 1 f", "[:1]")]).await;
+            resp.pipeline(&[("HINCRBY h f 1", ":"), ("HGETEX h EX 5999 FIELDS 1 f", "[")]).await;
+        }
+    };
+    tokio::join!(count(0), count(1), count(2));
+    redis.converges("HGET h f", r#""300""#).await;
+
+    let [mut here, mut there] = [redis.select(0, "1").await, redis.select(1, "1").await];
+    here.expect(&[("HTTL h FIELDS 1 f", "[:59"), ("HSET h text old gone 1", ":2")]).await;
+    redis.converges("HLEN h", ":3").await;
+    redis.cluster.mesh().isolate(0);
+    there
+        .expect(&[("HINCRBY h f 5", ":305"), ("HSET h text new", ":0"), ("HDEL h gone", ":1")])
+        .await;
+    tick(&mut here).await;
+    here.expect(&[
+        ("HPERSIST h FIELDS 1 f", "[:1]"),
+        ("HEXPIREAT h 4000000000 FIELDS 2 text gone", "[:1, :1]"),
+    ])
+    .await;
+    redis.cluster.mesh().heal();
+    redis.converges("HMGET h f text gone", r#"["305", "new", $-1]"#).await;
+    there.expect(&[("HINCRBY h gone 1", ":1")]).await;
+    switch(&redis.cluster.client(), "cart", Mode::Strong).await.unwrap();
+    redis.converges("HEXPIRETIME h FIELDS 3 f text gone", "[:-1, :4000000000, :-1]").await;
 }

@@ -29,6 +29,8 @@ const MIXED: &[&str] = &[
     "PEXPIRE K T",
     "DEL K",
     "COPY K K2 REPLACE",
+    "RENAME K2 K",
+    "HLEN y{1} ; HSET b{1} F 4",
     "EVAL redis.pcall('restore','K2',T,redis.call('dump','K'),'replace') 1 K",
     "GEOADD Kgeo F F F ; GEOSEARCHSTORE K2 Kgeo FROMMEMBER F BYRADIUS T km ; SORT_RO Kgeo",
 ];

@@ -2,10 +2,10 @@
 //!
 //! | Keys | Commands | Checked against |
 //! |---|---|---|
-//! | counters in strings, hashes and sorted sets | `INCRBY`, `HINCRBY`, `ZINCRBY` | the history |
+//! | counters in strings, hashes and sorted sets | `INCRBY`, `HINCRBY` with `HEXPIRE`, `ZINCRBY` | the history |
 //! | hashes, sets and sorted sets of unique elements | additions, removals, and `DEL` of every second key | the history |
 //! | leases | one `SADD` with `PEXPIRE` | their deadline |
-//! | contended keys | writes of every type to a few elements, `DEL` and `PEXPIRE` | the other replicas |
+//! | contended keys | writes of every type to a few elements, `DEL`, `PEXPIRE`, and commands in steps | the other replicas |
 
 mod history;
 
@@ -148,7 +148,11 @@ impl Merging {
             }
             1 => {
                 let field = format!("{KEY_PREFIX}counts {number}");
-                (format!("HINCRBY {field} {amount}"), format!("HGET {field}"))
+                let mut write = format!("HINCRBY {field} {amount}");
+                if amount == 1 {
+                    write += &format!("; HEXPIRE {KEY_PREFIX}counts 2000000000 FIELDS 1 {number}");
+                }
+                (write, format!("HGET {field}"))
             }
             _ => {
                 let key = format!("{KEY_PREFIX}scores");
@@ -205,7 +209,7 @@ impl Merging {
 
     /// Writes to a sorted set whose members change their scores, or to a key of any type. `WRONGTYPE` is a valid reply.
     async fn contend(&self, client: &mut Client, store: StoreId) {
-        let choice = client.rng.random_range(0..20);
+        let choice = client.rng.random_range(0..26);
         let name = if choice < 6 && client.rng.random_bool(0.8) { "ranking" } else { "mixed" };
         let key = format!("{KEY_PREFIX}{name}:{}", client.pick_key());
         let (element, number) = (client.rng.random_range(0..4), client.rng.random_range(1..500));
@@ -222,6 +226,11 @@ impl Merging {
             15 => format!("SET {key} {number}"),
             16 => format!("EXPIRE {key} 1"),
             17 => format!("PEXPIRE {key} {number}"),
+            18 => format!("HPEXPIRE {key} {number} FIELDS 1 {element}"),
+            // Most stores apply these in steps. Their keys are in different groups, and the namespace may become sharded.
+            19..21 => format!("ZREMRANGEBYSCORE {KEY_PREFIX}ranking:{} 0 {number}", element % 2),
+            21 => format!("COPY {KEY_PREFIX}ranking:0 {key} REPLACE"),
+            22..24 => format!("RENAME {KEY_PREFIX}ranking:1 {key}"),
             _ => format!("DEL {key}"),
         };
         // No history depends on the outcome.

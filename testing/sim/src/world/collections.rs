@@ -61,6 +61,11 @@ impl World {
                 if let Some(key) = records.keys().find(must_expire) {
                     return Err(place(format!("{} never expires", key.escape_ascii())));
                 }
+                let (bounds, mut keys) =
+                    (peer.cell().bounds(id), records.iter().filter(|(_, it)| it.key_count() > 0));
+                if let Some((key, _)) = keys.find(|(key, _)| bounds.check_key(key).is_err()) {
+                    return Err(place(format!("{} is outside its shard", key.escape_ascii())));
+                }
                 let is_eventual = peer
                     .cell()
                     .with(|it| it.namespaces.get(&id).is_some_and(|it| it.mode == Mode::Eventual));

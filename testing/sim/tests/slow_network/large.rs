@@ -45,7 +45,7 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
     let mut cluster = Cluster::with_large_hash().await;
     cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
     let is_halfway = async {
-        while !matches!(cluster.redis(0, "HLEN to").await, Ok(Reply::Integer(5..))) {
+        while !matches!(cluster.redis(1, "HLEN to").await, Ok(Reply::Integer(5..))) {
             sleep(Duration::from_millis(1)).await;
         }
     };

@@ -1,6 +1,6 @@
 //! The commands that take `FIELDS`: they read and change the deadlines of a hash's fields.
 //!
-//! A deadline travels with its field's value, so changing it alone is a read-modify-write.
+//! In an eventual namespace, a new deadline merges with the concurrent writes of its field.
 
 use crate::args::{integer, word};
 use crate::changes::{Intent, Needs};
@@ -131,7 +131,9 @@ fn update(
                 }
                 Change::Remove(event) => (None, event),
             };
-            db.write_field(&mut hash, name, new, Intent::Overwrite)?;
+            let merges = new.is_some() && db.merges() && db.storage.merges_deadlines();
+            let intent = if merges { Intent::SetExpiry } else { Intent::Overwrite };
+            db.write_field(&mut hash, name, new, intent)?;
             event = Some(name_of_event);
         }
         bytes += reply.size();

@@ -11,12 +11,13 @@ use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::txn::Failure;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::convert::vector_to_wire;
+use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{OriginEntry, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
+use rdb_types::collection::row_key;
 use rdb_types::merge::WriteId;
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp};
 
@@ -111,6 +112,10 @@ impl EventualApplier<'_> {
             let error = Error::new(Reason::NotReady, text + "; try again");
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         };
+        if self.is_touched(op)? {
+            let error = Error::new(Reason::Refused, "the key was written meanwhile");
+            return Ok(Err(error.with(conflicts::TOUCHED, true).outcome(Outcome::NotApplied)));
+        }
         let moment = Moment::new(state, epoch, timestamp, now_ms);
         let planned = match Kind::try_from(op.kind) {
             Ok(Kind::Txn | Kind::Collections) => self.plan_txn(op, moment),
@@ -141,6 +146,15 @@ impl EventualApplier<'_> {
             self.ids.record_result(batch, fresh_ids, (recorded, key), applied.clone());
         }
         Ok(Ok(applied))
+    }
+
+    /// Whether the key or the element of a restore has changed since it was checked.
+    fn is_touched(&self, op: &WriteOp) -> Result<bool, StorageError> {
+        let Some(checked) = op.untouched_version else { return Ok(false) };
+        let row = op.collections().into_iter().flatten().flat_map(|it| it.rows).next();
+        let key = row.map_or_else(|| op.key.clone(), |it| row_key(&op.key, &it.subkey));
+        let read = |key: &[u8]| self.record(&GlobalKey::new(NamespaceId(op.namespace_id), key));
+        Ok(conflicts::last_touched(&key, read)? != checked)
     }
 
     /// Plans a put or a delete, which may have a condition.
@@ -223,7 +237,11 @@ impl EventualApplier<'_> {
                 seen.join(&self.seen_by(namespace, dot)?.unwrap_or_default());
             }
         }
-        entry.seen = vector_to_wire(&seen);
+        match entry.seen.is_empty() {
+            true => entry.seen = vector_to_wire(&seen),
+            // A later step of a command has seen less than its store.
+            false => seen = vector(&entry.seen).unwrap_or_default(),
+        }
         let dot = Dot { origin: self.me, sequence: entry.sequence };
         let (encoded, source) = (entry.encode_to_vec().into(), Source::Entry { seen: &seen });
         self.apply_entry((global, current), dot, (&entry, encoded), &source)?;

@@ -119,10 +119,7 @@ impl EventualApplier<'_> {
         {
             let Some((at_ms, subkey)) = parse_subkey(&found?) else { continue };
             let Some(row) = self.record(&row_of(&hash, &subkey))? else { continue };
-            let (mut removal, just_after) = (
-                MergeState::default(),
-                Timestamp(timestamp.store_bits().into()).at_least_after(row.timestamp),
-            );
+            let (mut removal, just_after) = (MergeState::default(), self.just_after(row.timestamp));
             removal.assign(WriteId { timestamp: just_after, ..write }, None, at_ms);
             bytes += subkey.len() + row.value.len();
             elements.push(Element {

@@ -126,7 +126,8 @@ impl EventualApplier<'_> {
         let mut state = MergeState { writes: element.writes.clone(), ..MergeState::default() };
         state.note(element.newest);
         let put = element.assigned.value.as_ref().map(|_| element.assigned.write);
-        for write in element.increments.iter().map(|it| it.write).chain(put) {
+        let deadline = Some(element.newest).filter(|it| it.timestamp == element.expiry_timestamp);
+        for write in element.increments.iter().map(|it| it.write).chain(put).chain(deadline) {
             state.add(write, kind);
         }
         let incoming = Incoming { state, elements: vec![(subkey, element)], epoch: row.epoch };

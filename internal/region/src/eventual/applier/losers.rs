@@ -59,7 +59,22 @@ impl Hider<'_> {
             let winner = self.winner_over(&loser, total.began)?;
             Some((Record { value: state.result_of(total), ..loser }, winner))
         });
-        assigned.into_iter().chain(totals)
+        assigned
+            .into_iter()
+            .chain(totals)
+            .map(move |(loser, winner)| (self.with_expiry(loser, state), winner))
+    }
+
+    /// Gives a loser the expiry that its value had. An element without a deadline takes that of its collection, and its kind.
+    fn with_expiry(self, loser: Record, state: &MergeState) -> Record {
+        match (self.element, state.deadline_ms()) {
+            _ if loser.tombstone => loser,
+            (None, _) => Record { expires_at_ms: state.expiry().1, ..loser },
+            (Some((kind, _)), 0) if self.key.expires_at_ms > loser.timestamp.unix_ms() => {
+                Record { kind, expires_at_ms: self.key.expires_at_ms, ..loser }
+            }
+            (Some(_), expires_at_ms) => Record { expires_at_ms, ..loser },
+        }
     }
 
     /// The write that hides the put of a key by clearing an expired value that was newer.

@@ -21,7 +21,7 @@ pub(crate) const MANY_ROWS: u64 = 1 << 32;
 /// The most collections that one batch finalizes.
 const FINALIZED_PER_BATCH: usize = 256;
 
-/// Some of the keys for [`EventualApplier::finalize_expiry`]. `through_ms` must not exceed the expiry watermark.
+/// Some index rows for [`EventualApplier::finalize_indexed`], as times and keys. `through_ms` must not exceed the expiry watermark.
 ///
 /// # Errors
 /// A read failed or returned corrupt data.
@@ -30,13 +30,12 @@ pub fn expired_collections(
     region: RegionId,
     namespace: NamespaceId,
     through_ms: u64,
-) -> Result<Vec<Bytes>, StorageError> {
+) -> Result<Vec<(u64, GlobalKey)>, StorageError> {
     let range = layout::expiring_through(region, namespace, through_ms.max(AT_ONCE_MS));
     let rows = view.scan(Family::Expiry, &range, false).take(FINALIZED_PER_BATCH);
     rows.map(|row| {
-        let (_, global) = layout::parse_expiring(&row?.0)
-            .ok_or_else(|| corrupt(region, "an expiry", "its key is too short"))?;
-        Ok(global.user_key())
+        layout::parse_expiring(&row?.0)
+            .ok_or_else(|| corrupt(region, "an expiry", "its key is too short"))
     })
     .collect()
 }
@@ -140,6 +139,28 @@ impl EventualApplier<'_> {
         {
             state.unswept_rows = 0;
         }
+        Ok(true)
+    }
+
+    /// Like [`EventualApplier::finalize_expiry`], for a row of the expiry index. Deletes the row if it has no record, as
+    /// after a split, because it would keep the later rows from being reached. Returns whether it has made progress.
+    ///
+    /// # Errors
+    /// A read failed or returned corrupt data.
+    pub fn finalize_indexed(
+        &mut self,
+        (at_ms, global): (u64, GlobalKey),
+        through_ms: u64,
+        now: (Epoch, Timestamp),
+    ) -> Result<bool, StorageError> {
+        let hash = layout::parse_expiring_fields(&global).map(|(_, hash)| hash);
+        let record = self.record(hash.as_ref().unwrap_or(&global))?;
+        let is_needed =
+            |it: &Record| hash.is_some() || at_ms == AT_ONCE_MS || at_ms == it.expires_at_ms;
+        if record.as_ref().is_some_and(is_needed) {
+            return self.finalize_expiry(global, through_ms, now);
+        }
+        self.batch.delete(Family::Expiry, layout::expiring(self.region, at_ms, &global));
         Ok(true)
     }
 

@@ -94,6 +94,8 @@ struct Update {
     new: Option<Record>,
     edit: Edit,
     written: CollectionWrite,
+    /// The earliest deadline of the fields that the job has found alive, or 0.
+    valid_before_ms: u64,
 }
 
 /// The edits of the keys that these operations only increment or give an expiry.
@@ -159,8 +161,14 @@ impl EventualApplier<'_> {
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
-        let CollectionWrites { writes: collections, mut edits, listings, notices, valid_before_ms } =
-            op.collection_writes().ok_or_else(malformed)?;
+        let CollectionWrites {
+            writes: collections,
+            mut edits,
+            listings,
+            notices,
+            valid_before_ms,
+            later_step,
+        } = op.collection_writes().ok_or_else(malformed)?;
         let is_valid = !is_due(valid_before_ms, moment.time.unix_ms());
         let (mut response, writes) = match is_valid && txn::listings_hold(&records, &listings)? {
             true => txn::evaluate(&records, &request, commit)?,
@@ -189,9 +197,16 @@ impl EventualApplier<'_> {
             let (current, mut entry) = (self.record(&global)?, entry(key, write, epoch));
             let before = self.state_before(&global, current.as_ref(), moment);
             entry.notice = notices::take(&mut notices, &entry.key, before, new.is_some());
-            if is_update {
+            if let Some(step) = &later_step {
+                self.plan_later_step(
+                    (&global, current.as_ref()),
+                    (step, written),
+                    moment,
+                    &mut entry,
+                )?;
+            } else if is_update {
                 let (edit, written) = (edit.unwrap_or_default(), written.unwrap_or_default());
-                let update = Update { new, edit, written };
+                let update = Update { new, edit, written, valid_before_ms };
                 self.plan_update((&global, current.as_ref()), update, moment, &mut entry)?;
             } else if let Some(new) = new {
                 (entry.value, entry.expires_at_ms) = (new.value, moment.expiry(new.expires_at_ms));
@@ -243,7 +258,7 @@ impl EventualApplier<'_> {
     fn plan_update(
         &self,
         (global, current): (&GlobalKey, Option<&Record>),
-        Update { new, edit, written }: Update,
+        Update { new, edit, written, valid_before_ms }: Update,
         moment: Moment,
         entry: &mut OriginEntry,
     ) -> Result<(), Failure> {
@@ -257,8 +272,7 @@ impl EventualApplier<'_> {
         state.note(write);
         if let Some(new) = new {
             if edit.sets_expiry || written.is_new || !is_live {
-                state.expiry_timestamp = write.timestamp;
-                state.expires_at_ms = moment.expiry(new.expires_at_ms);
+                state.set_expiry(write, moment.expiry(new.expires_at_ms));
             }
             if edit.increments && !written.is_header() {
                 state.increment(write, Number::Text, new.value);
@@ -282,14 +296,26 @@ impl EventualApplier<'_> {
             }
             if let Some(result) = element.value.take_if(|_| incremented.contains(&element.subkey)) {
                 let stored = self.record(&row_of(global, &element.subkey))?;
-                let mut sum = self.merge_state_of(global.namespace(), stored.as_ref())?;
-                sum.clear(state.hidden_through());
+                let mut edited = self.merge_state_of(global.namespace(), stored.as_ref())?;
+                edited.clear(state.hidden_through());
                 // The job has found the field to be due, and starts from 0.
-                if let Some(due) = stored.filter(|it| it.expires_at_ms != row.expires_at_ms) {
-                    sum.clear(due.timestamp);
+                if let Some(due) =
+                    stored.filter(|it| is_due(it.expires_at_ms, valid_before_ms.wrapping_sub(1)))
+                {
+                    edited.clear(due.timestamp);
                 }
-                sum.increment(write, number_in(&element.subkey), result);
-                element.merge_state = sum.encode(None);
+                // A field that only gets a deadline need not be a number.
+                let number = number_in(&element.subkey);
+                if kind != Kind::Hash || edited.value(number).as_ref() != Some(&result) {
+                    edited.increment(write, number, result);
+                }
+                if edited.deadline_ms() != row.expires_at_ms {
+                    edited.set_expiry(write, row.expires_at_ms);
+                }
+                if edited.newest != write {
+                    continue;
+                }
+                element.merge_state = edited.encode(None);
             }
             entry.elements.push(element);
         }
@@ -302,7 +328,7 @@ impl EventualApplier<'_> {
 
     /// The state that a local write builds on. Everything that this store sees as gone is cleared in it, so that the
     /// write's new expiry cannot bring it back on another replica.
-    fn state_to_update(
+    pub(super) fn state_to_update(
         &self,
         namespace: NamespaceId,
         current: Option<&Record>,

@@ -129,7 +129,11 @@ fn header_write(
 }
 
 fn op(key: &Bytes, txn: TxnRequest, writes: Vec<CollectionWrite>) -> WriteOp {
-    let collections = CollectionWrites { writes, ..Default::default() };
+    commit(key, &txn, &CollectionWrites { writes, ..Default::default() })
+}
+
+/// A transaction on one key, in the form that the commit of a Redis job has.
+pub(super) fn commit(key: &Bytes, txn: &TxnRequest, collections: &CollectionWrites) -> WriteOp {
     WriteOp {
         kind: write_op::Kind::Collections.into(),
         key: key.clone(),

@@ -3,7 +3,7 @@
 //! Invariant: a key that holds another type is left as it is. The check is atomic with the write.
 
 use super::element_ops::{StrongWrite, eventual_op};
-use super::{Restore, is_id_taken};
+use super::{ATTEMPTS, CONTENDED, ELEMENT_REMOVED, Restore, is_id_taken};
 use crate::api::conflicts::element::is_visible;
 use crate::api::conflicts::merge::MergedRow;
 use crate::region::Receipts;
@@ -12,19 +12,17 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{ConflictRow, WriteOp};
-use rdb_region::eventual::conflicts::restore_id;
+use rdb_region::eventual::applier::is_lost_increment;
+use rdb_region::eventual::conflicts::{TOUCHED, restore_id};
 use rdb_region::txn::Records;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, row_key};
 use rdb_types::element::Element;
 use rdb_types::merge::MergeState;
 use rdb_types::{Epoch, Reason, Record, Timestamp};
 use std::collections::BTreeMap;
-
-/// The most attempts to write a collection that others are changing.
-const ATTEMPTS: usize = 32;
 
 type Rows = Vec<(MergedRow, Element)>;
 
@@ -62,15 +60,19 @@ impl Restore<'_> {
                     Err(error) if error.reason == Reason::ModeChanged || is_id_taken(&error) => {
                         rows.extend(group);
                     }
-                    // The key's type has changed. The next plan skips the element.
-                    Err(error) if error.metadata.contains_key("type") => rows.extend(group),
+                    // The key's type or the element has changed. The next plan skips the element.
+                    Err(error)
+                        if ["type", TOUCHED].iter().any(|it| error.metadata.contains_key(*it)) =>
+                    {
+                        rows.extend(group)
+                    }
                     Err(error) => failure = Some(error),
                 }
             }
             failure.map_or(Ok(()), Err)?;
         }
         for (row, _) in rows {
-            self.skip(&row, "other clients kept changing the key; try again");
+            self.skip(&row, CONTENDED);
         }
         Ok(())
     }
@@ -87,6 +89,7 @@ impl Restore<'_> {
                 self.finish(merged, None);
                 continue;
             }
+            let (untouched_version, _) = self.condition(&merged)?;
             let owner = snapshot.get(&element.owner)?;
             let stored = snapshot.row(&element.owner, &element.subkey)?;
             let stored = stored
@@ -113,6 +116,15 @@ impl Restore<'_> {
                 continue;
             }
             kinds.insert(element.owner.clone(), element.kind);
+            let deadline_ms =
+                stored.as_ref().map(|it| it.expires_at_ms).filter(|it| *it > self.router.unix_ms());
+            let row = &match deadline_ms.filter(|_| is_lost_increment(row) && !row.is_field_expiry)
+            {
+                Some(expires_at_ms) => {
+                    ConflictRow { expires_at_ms, is_field_expiry: true, ..row.clone() }
+                }
+                None => row.clone(),
+            };
             // A write for one mode would do harm in the other.
             let epoch = snapshot.epoch(&element.owner);
             if snapshot.is_strong() {
@@ -122,7 +134,7 @@ impl Restore<'_> {
                 write.add(&element, row, stored);
                 group.push((merged, element));
             } else {
-                let op = eventual_op(&element, row, epoch);
+                let op = WriteOp { untouched_version, ..eventual_op(&element, row, epoch) };
                 writes.push((op, vec![(merged, element)]));
             }
         }
@@ -153,6 +165,17 @@ impl Restore<'_> {
         let cleared_at = state.map_or(Timestamp::ZERO, |state| state.hidden_through());
         let stored = region.current_record(namespace, &row.key)?;
         let stored = stored.filter(|stored| stored.timestamp > cleared_at);
+        // If this restore has written the collection, the checks of the whole key have passed before.
+        let checked_through =
+            own(&row_key(&element.owner, &[])).map_or(Timestamp::ZERO, |it| it.version);
+        let is_newer = |at: Timestamp| {
+            at > checked_through
+                && at.0 > if row.quarantined { row.timestamp } else { row.winner_timestamp }
+        };
+        let changed = owner.as_ref().filter(|it| stored.is_none() && is_newer(it.timestamp));
+        if changed.is_some() && !region.traces_removals(namespace, row)? {
+            return Ok(Some(ELEMENT_REMOVED));
+        }
         if !row.quarantined {
             // The winner may be a delete of the whole key.
             let delete = owner.map(|_| Record {
@@ -163,10 +186,16 @@ impl Restore<'_> {
             return self.modification_reason(id, namespace, row, stored.or(delete).as_ref());
         }
         let why = self.modification_reason(id, namespace, row, stored.as_ref())?;
-        if why.is_some() || owner.as_ref().is_some_and(|it| it.kind == element.kind) {
-            return Ok(why);
-        }
         let of_owner = ConflictRow { key: element.owner.clone(), ..row.clone() };
-        self.modification_reason(id, namespace, &of_owner, owner.as_ref())
+        match owner.as_ref().filter(|it| it.kind == element.kind) {
+            _ if why.is_some() => Ok(why),
+            None => self.modification_reason(id, namespace, &of_owner, owner.as_ref()),
+            Some(_) if stored.is_some() || cleared_at <= checked_through => Ok(None),
+            // A strong write has created the collection, so a marker shows whether the key had an earlier one.
+            Some(header) if header.create_revision > 0 => {
+                self.modification_reason(id, namespace, &of_owner, None)
+            }
+            Some(_) => Ok(is_newer(cleared_at).then_some(ELEMENT_REMOVED)),
+        }
     }
 }

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Reads a page of the collection whose header is `record`. Returns the cursor of the next page too, if there is one.
-pub(super) fn read(
+pub(in crate::api) fn read(
     snapshot: &Snapshot,
     key: &Bytes,
     record: &Record,

@@ -116,6 +116,11 @@ impl Storage for Snapshot {
             .map_err(to_abort)
     }
 
+    fn merges_deadlines(&self) -> bool {
+        let tables = self.service.namespaces.tables();
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_MERGED_DEADLINES, "").is_ok()
+    }
+
     fn time_ms(&self, key: &[u8]) -> u64 {
         self.records.as_ref().map_or_else(|| self.service.router.unix_ms(), |it| it.time_ms(key))
     }

@@ -33,7 +33,7 @@ pub(in crate::peer::eventual) enum Job {
     /// Makes the expiry of collections final, with writes of this store.
     Finalize {
         namespace: NamespaceId,
-        keys: Vec<Bytes>,
+        keys: Vec<(u64, rdb_types::GlobalKey)>,
         through_ms: u64,
         /// Whether none of them needed it.
         reply: Reply<bool>,

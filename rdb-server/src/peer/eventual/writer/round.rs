@@ -12,10 +12,11 @@ use super::super::{Hold, ServingState, Shared, shutting_down};
 use super::job::{Job, JobOutcome, SealWork, SyncPiece, timestamps_of};
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
+use rdb_proto::raft::{
+    OriginEntry, OriginPosition, OriginRun, StoredRecord, WriteOp, WriteResult, write_result,
+};
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
 use rdb_region::layout::{covers, holds_txn};
-use rdb_region::sharding::check_write;
 use rdb_region::txn;
 use rdb_region::txn::spans_regions;
 use rdb_runtime::error::{Error, Outcome};
@@ -191,11 +192,11 @@ impl Round<'_, '_> {
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
         let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
-        let (mut results, end) =
-            (Vec::with_capacity(ops.len()), self.shared.core.cell.end(namespace));
+        let (mut results, bounds) =
+            (Vec::with_capacity(ops.len()), self.shared.core.cell.bounds(namespace));
         for op in ops {
             let outcome =
-                match check_write(&end, op).and_then(|()| self.admit(op, namespace, served)) {
+                match bounds.check_write(op).and_then(|()| self.admit(op, namespace, served)) {
                     Err(error) => Err(error),
                     Ok(_) if op.after_version >= timestamp.0 => Err(self.session_ahead_error(op)),
                     Ok(served) => {
@@ -204,9 +205,19 @@ impl Round<'_, '_> {
                     }
                 };
             (0..timestamps_of(op)).for_each(|_| timestamp = timestamp.next());
+            let position = self.applier.state(namespace).map(|state| OriginPosition {
+                namespace_id: namespace.0,
+                epoch: op.epoch,
+                home_id: self.shared.home.0,
+                origin: me.get().into(),
+                sequence: state.vector.get(me),
+            });
             results.push(WriteResult {
                 outcome: Some(match outcome {
-                    Ok(applied) => write_result::Outcome::Applied(applied),
+                    Ok(applied) => write_result::Outcome::Applied(write_result::Applied {
+                        position,
+                        ..applied
+                    }),
                     Err(error) => write_result::Outcome::Error(error.to_wire()),
                 }),
             });
@@ -220,7 +231,7 @@ impl Round<'_, '_> {
     fn finalize(
         &mut self,
         namespace: NamespaceId,
-        keys: &[Bytes],
+        keys: &[(u64, GlobalKey)],
         through_ms: u64,
     ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let (served, me) = (self.enter_open(namespace), self.shared.core.me);
@@ -229,13 +240,12 @@ impl Round<'_, '_> {
         else {
             return Ok(Ok(JobOutcome::Complete(true)));
         };
-        let mut has_written = false;
+        let mut has_progressed = false;
         for key in keys {
             let now = (served.epoch, std::mem::replace(timestamp, timestamp.next()));
-            has_written |=
-                self.applier.finalize_expiry(GlobalKey::new(namespace, key), through_ms, now)?;
+            has_progressed |= self.applier.finalize_indexed(key.clone(), through_ms, now)?;
         }
-        Ok(Ok(JobOutcome::Complete(!has_written)))
+        Ok(Ok(JobOutcome::Complete(!has_progressed)))
     }
 
     /// The error for a write that would lose to a version that its session has seen.

@@ -62,7 +62,10 @@ fn an_expired_collection_keeps_its_rows_until_its_expiry_is_finalized() {
     let due = |replica: &Replica, at_ms: u64| {
         expired_collections(&replica.region.engine, region, ONE, T0 + at_ms).unwrap()
     };
-    assert_eq!((due(&replica, 99), due(&replica, 100)), (vec![], vec!["h".into()]));
+    assert_eq!(
+        (due(&replica, 99), due(&replica, 100)),
+        (vec![], vec![(T0 + 100, GlobalKey::new(ONE, b"h"))])
+    );
     let now = (replica.namespace().epoch, timestamp(300));
     replica.with_applier(|applier| {
         assert!(applier.finalize_expiry(GlobalKey::new(ONE, b"h"), T0 + 100, now).unwrap());

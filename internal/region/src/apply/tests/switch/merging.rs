@@ -186,9 +186,8 @@ impl Cluster {
         let through_ms = store.reports.expired_everywhere_ms(ONE, &report, &store.others());
         let keys = expired_collections(engine, REGION, ONE, through_ms).unwrap();
         for key in keys {
-            let (global, now) =
-                (GlobalKey::new(ONE, &key), (report.epoch, self.next_timestamp(at)));
-            self.batch(at, |applier| applier.finalize_expiry(global, through_ms, now).unwrap());
+            let now = (report.epoch, self.next_timestamp(at));
+            self.batch(at, |applier| applier.finalize_indexed(key, through_ms, now).unwrap());
         }
     }
 

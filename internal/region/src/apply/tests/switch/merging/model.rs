@@ -1,5 +1,7 @@
 //! Runs seeded random schedules. `PROPTEST_CASES` sets their number, and `PROPTEST_RNG_SEED` the seed.
 
+mod backdating;
+
 use super::specification::{History, Write, deadline_of};
 use super::*;
 use proptest::test_runner::RngSeed;

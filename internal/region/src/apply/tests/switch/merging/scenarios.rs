@@ -302,3 +302,20 @@ fn a_retried_transaction_applies_once_on_its_origin_and_on_another_replica() {
     assert_eq!(cluster.settled(), [(0, 5)]);
     assert_eq!(cluster.read(C, 1).unwrap().elements[&0], 7);
 }
+
+#[test]
+fn a_restore_is_rejected_if_its_element_changes_after_the_check() {
+    for (meanwhile, is_applied) in
+        [(Hset(1), true), (Hset(0), false), (Hdel(0), false), (Del, false)]
+    {
+        let mut cluster = Cluster::with(&[(Hset(0), 1)]);
+        let checked =
+            cluster.stores[A].records()[&lost_element((RecordKind::Hash, 0), 1).0].timestamp;
+        let op = Hset(0).to_op(KEYS[0], 4, cluster.read(A, 0)).unwrap();
+        let op = WriteOp { untouched_version: Some(checked.0), ..op };
+        cluster.run(&[(A, meanwhile, 2)]);
+        let (epoch, now) = (cluster.stores[A].local.epoch, cluster.next_timestamp(A));
+        let result = cluster.batch(A, |it| it.accept(&op, epoch, (now, 0), RETENTION_MS).unwrap());
+        assert_eq!(result.is_ok(), is_applied, "{meanwhile:?}");
+    }
+}

@@ -6,7 +6,7 @@ use crate::eventual::checkpoints::Checkpoints;
 use crate::eventual::{Report, Reports, listing};
 use prost::Message;
 use rdb_proto::raft::{ConflictRow, OriginEntry};
-use rdb_types::collection::{MEMBER_AT, index_subkey, parse_row_key};
+use rdb_types::collection::{MEMBER_AT, index_of, parse_row_key, row_key};
 
 pub(super) struct Store {
     pub(super) me: StoreId,
@@ -131,9 +131,10 @@ impl Store {
             let is_member = |subkey: &Bytes| RecordKind::of_member(subkey) == Some(record.kind);
             let members = rows.iter().filter(|(subkey, _)| is_member(subkey));
             assert_eq!(members.clone().count() as u64, header.count, "the count of {key:?}");
-            let scores = members.filter(|_| record.kind == RecordKind::SortedSet);
-            let index: BTreeSet<Bytes> =
-                scores.map(|(subkey, score)| index_subkey(score, &subkey[MEMBER_AT..])).collect();
+            let deadline = |subkey| live[&row_key(key, subkey)].expires_at_ms;
+            let index: BTreeSet<Bytes> = members
+                .filter_map(|(subkey, value)| index_of(subkey, value, deadline(subkey)))
+                .collect();
             let other_rows: BTreeSet<Bytes> =
                 rows.keys().filter(|subkey| !is_member(subkey)).cloned().collect();
             assert_eq!(other_rows, index, "the index of {key:?}");

@@ -1,0 +1,108 @@
+//! Checks the keys of a read or a write against both bounds of a shard.
+//!
+//! A request is routed by one of its keys. If all of them are beyond the end, a split has moved them, and the router follows
+//! `Kind::OutOfRange`. Any other key outside the shard means that no single shard can serve the request: `Kind::CrossGroup`.
+
+use super::{check_key, check_range_end};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::kv::TxnRequest;
+use rdb_proto::raft::{Listings, Shard, WriteOp, write_op};
+use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_types::collection::{self, parse_row_key};
+
+/// The keys of a shard. The default holds all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bounds {
+    /// Inclusive.
+    pub start: Bytes,
+    /// Exclusive, or empty if there is none.
+    pub end: Bytes,
+}
+
+/// It does not name the bound, which the caller may have no grant to read.
+fn spans_shards() -> Error {
+    let text = "in a sharded namespace, a command or transaction must stay in one key group, but these keys are in different shards: give the keys the same prefix through the first }, as in {user1}:name and {user1}:email";
+    Error::invalid("key", text).kind(Kind::CrossGroup).outcome(Outcome::NotApplied)
+}
+
+impl Bounds {
+    /// The bounds in a shard's row or state.
+    pub fn of(shard: &Shard) -> Bounds {
+        Bounds { start: shard.start.clone(), end: shard.end.clone() }
+    }
+
+    /// Checks only the start. The empty key is no user's: it stands for the whole shard, or for a write without keys.
+    pub fn check_start(&self, key: &[u8]) -> Result<(), Error> {
+        if key.is_empty() || *key >= *self.start { Ok(()) } else { Err(spans_shards()) }
+    }
+
+    /// Checks one key.
+    pub fn check_key(&self, key: &[u8]) -> Result<(), Error> {
+        self.check_start(key).and_then(|()| check_key(&self.end, key))
+    }
+
+    fn check_range(&self, (start, end): (Bytes, Option<Bytes>)) -> Result<(), Error> {
+        match check_range_end(&self.end, end.as_deref()) {
+            Err(moved) if start >= self.end => Err(moved),
+            Ok(()) if start >= self.start => Ok(()),
+            _ => Err(spans_shards()),
+        }
+    }
+
+    /// Checks the keys of all compares and operations.
+    pub fn check_txn(&self, txn: &TxnRequest) -> Result<(), Error> {
+        let has_keys = !txn.compare.is_empty() || txn.ops().next().is_some();
+        if has_keys { self.check_range(txn.bounds()) } else { Ok(()) }
+    }
+
+    /// Checks all keys of a write. Without `checks_start`, it accepts what releases up to 0.4.0 do.
+    pub fn check_write(&self, op: &WriteOp) -> Result<(), Error> {
+        if !op.checks_start && !self.start.is_empty() {
+            return Bounds { start: Bytes::new(), end: self.end.clone() }.check_write(op);
+        }
+        if *self == Bounds::default() {
+            return Ok(());
+        }
+        if let Some(txn) = op.txn() {
+            self.check_txn(&txn)?;
+            let may_list = op.checks_start && op.kind() == write_op::Kind::Collections;
+            let listed = may_list.then(|| Listings::decode(op.value.clone()).unwrap_or_default());
+            let mut listings = listed.into_iter().flat_map(|it| it.listings);
+            let checked = listings.try_for_each(|it| self.check_range((it.start, it.end)));
+            return checked.map_err(|_| spans_shards());
+        }
+        let is_row = op.restored_kind == collection::Kind::Row as u32;
+        let owner = is_row.then(|| parse_row_key(&op.key)).flatten().map(|(owner, _)| owner);
+        self.check_key(owner.as_ref().unwrap_or(&op.key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_proto::kv::TxnOp;
+    use rdb_proto::raft::Listing;
+
+    fn rejection(keys: &'static str, listings: Vec<Listing>, checks_start: bool) -> Option<Kind> {
+        let txn = TxnRequest::of(keys.split_whitespace().map(TxnOp::delete));
+        let value = [txn.encode_to_vec(), Listings { listings }.encode_to_vec()].concat().into();
+        let kind = write_op::Kind::Collections.into();
+        let op = WriteOp { kind, value, checks_start, ..WriteOp::default() };
+        Bounds { start: "g".into(), end: "m".into() }.check_write(&op).err()?.kind
+    }
+
+    #[test]
+    fn only_keys_that_have_all_moved_are_routed_again() {
+        let (crosses, moved) = (Some(Kind::CrossGroup), Some(Kind::OutOfRange));
+        let all = ["", "g l", "a", "a h", "h m", "m z"].map(|it| rejection(it, Vec::new(), true));
+        assert_eq!(all, [None, None, crosses, crosses, crosses, moved]);
+        assert_eq!(rejection("h", vec![Listing::default()], true), crosses);
+    }
+
+    #[test]
+    fn an_entry_of_an_earlier_release_applies_as_it_did() {
+        assert_eq!(rejection("a h", vec![Listing::default()], false), None);
+        assert!(rejection("h m", Vec::new(), false).is_some());
+    }
+}
