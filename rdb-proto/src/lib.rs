@@ -119,7 +119,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-/// | 9 | both bounds of a shard in apply, and deadlines of fields that merge by themselves |
+/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, and long keys |
 pub const WIRE_MINOR: u32 = 9;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -157,6 +157,8 @@ pub const WIRE_MINOR_EVICTION: u32 = 8;
 pub const WIRE_MINOR_SHARD_STARTS: u32 = 9;
 /// The first minor version whose stores merge the deadline of a field apart from its value.
 pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
+/// The first minor version whose stores read a data directory with folded keys.
+pub const WIRE_MINOR_LONG_KEYS: u32 = 9;
 /// The first minor version whose stores merge HyperLogLog sketches.
 pub const WIRE_MINOR_SKETCHES: u32 = 8;
 

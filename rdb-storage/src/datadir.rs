@@ -47,7 +47,9 @@ pub use self::candidate::CandidateDir;
 pub use self::read_only::ReadOnlyDatabase;
 pub use self::side_file::SideFile;
 pub use self::store_file::StoreIdentity;
-use self::store_file::{COLLECTIONS_VERSION, FORMAT_VERSION, ParseError};
+use self::store_file::{
+    COLLECTIONS_VERSION, FORMAT_VERSION, JOURNAL_VERSION, LONG_KEYS_VERSION, ParseError,
+};
 
 const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
@@ -358,7 +360,20 @@ impl DataDir {
     /// # Errors
     /// The write failed, and nothing was recorded.
     pub fn mark_journal(&self) -> Result<(), DataDirError> {
-        self.raise_format(FORMAT_VERSION)
+        self.raise_format(JOURNAL_VERSION)
+    }
+
+    /// Durably records that the database may hold folded keys, so that releases which would misread them reject the directory.
+    ///
+    /// # Errors
+    /// The write failed, and nothing was recorded.
+    pub fn mark_long_keys(&self) -> Result<(), DataDirError> {
+        self.raise_format(LONG_KEYS_VERSION)
+    }
+
+    /// Whether [`DataDir::mark_long_keys`] has ever succeeded.
+    pub fn may_fold_long_keys(&self) -> bool {
+        self.identity().format_version >= LONG_KEYS_VERSION
     }
 
     /// Creates the file that tells scripts that this directory can be deleted. The store itself never reads it.

@@ -136,6 +136,10 @@ pub trait Engine: View + 'static {
         Ok(())
     }
 
+    /// Stores long keys in a cheaper form from now on, if the engine has one. Readers see no difference. Call
+    /// [`DataDir::mark_long_keys`](crate::DataDir::mark_long_keys) first, because older releases would misread them.
+    fn fold_long_keys(&self) {}
+
     /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint: it may omit some, or
     /// include others.
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {

@@ -414,6 +414,10 @@ impl Engine for JournalEngine {
         started
     }
 
+    fn fold_long_keys(&self) {
+        self.tables.base.fold_long_keys();
+    }
+
     fn snapshot(&self) -> Arc<dyn View> {
         self.tables.snapshot()
     }

@@ -7,6 +7,7 @@
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | `blobs` | keeps large values out of compactions |
+//! | `long_keys` | moves most of a long key into its value |
 //! | `free_space` | rejects writes that the disk has no space for |
 //! | `scaling` | uses more of the machine while the disk has enough space |
 //! | [`options`] | settings and their rationale |
@@ -28,6 +29,7 @@ mod flush_hook;
 mod free_space;
 mod garbage;
 mod id_filter;
+mod long_keys;
 mod maintenance;
 pub mod options;
 mod process_exit;
@@ -108,6 +110,8 @@ struct Database {
     /// Rises with each prefetched key that needed a file, and falls with each that RocksDB had in memory.
     file_read_score: AtomicU64,
     maintenance: Maintenance,
+    /// Set once [`long_keys`] are folded.
+    marker: OnceLock<Vec<u8>>,
     /// Present if the database is the base of a journal. Its flushes are then atomic.
     flush_hook: Option<Arc<OnceLock<FlushHook>>>,
 }
@@ -169,6 +173,7 @@ impl RocksEngine {
         let opening =
             |error: &rocksdb::Error| StorageError::from_rocks("opening the database", path, error);
         let spare_disk_bytes = options.spare_disk_bytes;
+        let folds_long_keys = options.folds_long_keys;
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
         let records = Arc::new(RecordCache::new(options.record_cache_bytes));
@@ -210,6 +215,7 @@ impl RocksEngine {
             }
             opened => opened?,
         };
+        let marker = db.get(long_keys::MARKER_KEY).map_err(|error| opening(&error))?;
         let database = Database {
             db: DropBeforeExit::new(db),
             path: path.to_owned(),
@@ -226,8 +232,12 @@ impl RocksEngine {
             miss_memory: AtomicU64::new(0),
             file_read_score: AtomicU64::new(0),
             maintenance: Maintenance::default(),
+            marker: marker.map_or_else(OnceLock::new, OnceLock::from),
             flush_hook,
         };
+        if folds_long_keys {
+            database.fold_long_keys();
+        }
         database.check_blob_files()?;
         database.inherit_garbage()?;
         Ok(Self {
@@ -271,9 +281,13 @@ impl RocksEngine {
         // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
         // cache at a time.
         ops.sort_by_key(|op| op.family().index());
+        let writer = self.writer.lock();
         for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
             let handle = self.database.handle(of_family[0].family())?;
-            for op in of_family {
+            for (at, op) in of_family.iter().enumerate() {
+                if self.database.write_folded(&mut rocks, *op, &of_family[..at])? {
+                    continue;
+                }
                 match op {
                     Op::Put { key, value, .. } => rocks.put_cf(handle, key, value),
                     Op::Delete { key, .. } => rocks.delete_cf(handle, key),
@@ -288,7 +302,6 @@ impl RocksEngine {
             let start = ops.partition_point(|op| op.family() < family);
             &ops[start..ops.partition_point(|op| op.family() <= family)]
         };
-        let writer = self.writer.lock();
         let is_empty =
             |range: &KeyRange| self.scan(Family::RequestIds, range, false).next().is_none();
         self.ids.add(ops_of(Family::RequestIds), is_empty);
@@ -402,6 +415,11 @@ impl Engine for RocksEngine {
                 detail: error.to_string().into(),
             }),
         }
+    }
+
+    fn fold_long_keys(&self) {
+        let _writer = self.writer.lock();
+        self.database.fold_long_keys();
     }
 
     fn snapshot(&self) -> Arc<dyn View> {

@@ -42,11 +42,12 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             tracing::info!(bytes = memory_bytes, "memory budget for caches and write buffers");
             let disk_bytes = reserve.space().map_or(0, |space| space.total_bytes);
             let journal = JournalOptions::plan(memory_bytes, disk_bytes);
-            let (options, scaling) = Scaling::plan(
+            let (mut options, scaling) = Scaling::plan(
                 memory_bytes - journal.memory_bytes(),
                 max_base_buffer_bytes(&reserve, reserve_bytes),
                 disk_bytes,
             );
+            options.folds_long_keys = data_dir.may_fold_long_keys();
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let scaling = scaling.with_cores(cores);
             let engine: Arc<dyn Engine> =

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// Holds links to the table files and a new manifest, in the database's directory.
 const SALVAGE_DIRECTORY: &str = "salvage";
 
-/// Some families of RocksDB's files, without the writes that only the journal holds.
+/// Some families of RocksDB's files, without the writes that only the journal holds. Long keys stay folded.
 pub struct ReadOnlyDatabase {
     db: DB,
     path: PathBuf,

@@ -23,8 +23,13 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The newest format that this release reads. It covers the whole directory, not this file alone.
-/// Version 4 may have a journal.
-pub(super) const FORMAT_VERSION: u64 = 4;
+pub(super) const FORMAT_VERSION: u64 = LONG_KEYS_VERSION;
+
+/// The first format that may hold folded keys.
+pub(super) const LONG_KEYS_VERSION: u64 = 5;
+
+/// The first format that may have a journal.
+pub(super) const JOURNAL_VERSION: u64 = 4;
 
 /// The first format that may hold collections.
 pub(super) const COLLECTIONS_VERSION: u64 = 3;

@@ -1,6 +1,6 @@
 //! RocksDB as the base of a [journal](crate::journal).
 //!
-//! The journal's position is the only row of RocksDB's default family: three big-endian 64-bit numbers.
+//! The journal's position is a row of RocksDB's default family: three big-endian 64-bit numbers.
 //!
 //! Invariant: every flush covers all families. RocksDB's atomic flush ensures that only for the flushes that it starts.
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::long_keys::HEAD_BYTES;
 use crate::{KeyRange, Op};
 
 /// Less garbage than this is not worth a compaction.
@@ -84,6 +85,7 @@ impl Garbage {
             Op::Put { key, value, .. } => key.len() + value.len(),
             Op::Delete { key, .. } => {
                 self.deletes += 1;
+                self.known_bytes += key.len().saturating_sub(HEAD_BYTES) as u64;
                 self.changed = true;
                 key.len()
             }

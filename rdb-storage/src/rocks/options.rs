@@ -23,6 +23,8 @@ pub struct RocksOptions {
     /// recovers from most out-of-space errors within seconds, but not from failing to create a WAL file. 0 disables the
     /// check.
     pub spare_disk_bytes: u64,
+    /// Whether [`Engine::fold_long_keys`](crate::Engine::fold_long_keys) applies from the start, and so to a journal's replay.
+    pub folds_long_keys: bool,
 }
 
 impl Default for RocksOptions {
@@ -49,6 +51,7 @@ impl RocksOptions {
             record_cache_bytes: cache_bytes / 2,
             write_buffer_bytes,
             spare_disk_bytes: 1 << 20,
+            folds_long_keys: false,
         }
     }
 
@@ -178,7 +181,7 @@ impl Settings {
         })
     }
 
-    /// Options for RocksDB's default family, which holds only a journal's position. Every write replaces that, and a full
+    /// Options for RocksDB's default family, which holds a journal's position. Every write replaces that, and a full
     /// memtable would flush all families.
     pub(super) fn default_family(&self) -> Options {
         let mut cf = Options::default();

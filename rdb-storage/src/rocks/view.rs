@@ -16,12 +16,15 @@ use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, atomic::Ordering};
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot};
+use rocksdb::{
+    DBPinnableSlice, DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, ReadTier,
+    Snapshot,
+};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Database, RecordCache};
+use super::{Database, RecordCache, long_keys::Unfolding};
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
 
 /// The number of calls for which [`Database::has_missed_lately`] remembers a cache miss.
@@ -144,10 +147,23 @@ impl Database {
         key: &[u8],
         options: &ReadOptions,
     ) -> Result<Option<Bytes>, StorageError> {
-        match self.db.get_pinned_cf_opt(self.handle(family)?, key, options) {
-            Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
-            Err(error) => Err(self.error("reading a key", &error)),
+        // The whole key comes first, because a write may fold it between the two reads.
+        if let Some(value) = self.get_stored(family, key, options)? {
+            return Ok(Some(Bytes::copy_from_slice(&value)));
         }
+        let Some(folded) = self.folded_key(key) else { return Ok(None) };
+        let stored = self.get_stored(family, &folded, options)?;
+        stored.map(|stored| Ok(self.split_folded(&stored)?.1)).transpose()
+    }
+
+    pub(super) fn get_stored(
+        &self,
+        family: Family,
+        key: &[u8],
+        options: &ReadOptions,
+    ) -> Result<Option<DBPinnableSlice<'_>>, StorageError> {
+        let found = self.db.get_pinned_cf_opt(self.handle(family)?, key, options);
+        found.map_err(|error| self.error("reading a key", &error))
     }
 
     /// Scans `snapshot`, or else the present state.
@@ -162,13 +178,13 @@ impl Database {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        Box::new(RocksScan {
+        Box::new(Unfolding::new(range, |range| RocksScan {
             database: self,
             iterator: None,
             moment: snapshot
                 .map_or_else(|| ScanSnapshot::Own(self.db.snapshot()), ScanSnapshot::Of),
             family,
-            range: range.clone(),
+            range,
             reverse,
             fills_cache,
             phase: if is_on_runtime() { Phase::Cached } else { Phase::Direct },
@@ -176,7 +192,7 @@ impl Database {
             ahead: VecDeque::new(),
             returned: 0,
             cached_bytes: 0,
-        })
+        }))
     }
 }
 
@@ -200,14 +216,14 @@ enum Phase {
 }
 
 /// A RocksDB iterator as a [`Scan`].
-struct RocksScan<'a> {
-    database: &'a Database,
+pub(super) struct RocksScan<'a> {
+    pub(super) database: &'a Database,
     /// Declared before `moment`, so that it is dropped first.
     iterator: Option<DBRawIterator<'a>>,
     moment: ScanSnapshot<'a>,
     family: Family,
     range: KeyRange,
-    reverse: bool,
+    pub(super) reverse: bool,
     fills_cache: bool,
     phase: Phase,
     /// The last key that was read in [`Phase::Cached`].
@@ -219,6 +235,25 @@ struct RocksScan<'a> {
 }
 
 impl<'a> RocksScan<'a> {
+    fn snapshot(&self) -> &Snapshot<'a> {
+        match &self.moment {
+            ScanSnapshot::Own(snapshot) => snapshot,
+            ScanSnapshot::Of(snapshot) => snapshot,
+        }
+    }
+
+    /// Reads a row that this scan has returned.
+    pub(super) fn reread(&self, key: Bytes) -> Row {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.snapshot());
+        options.fill_cache(self.fills_cache);
+        let read = || self.database.get_with(self.family, &key, &options);
+        let value = if is_on_runtime() { block_in_place(read) } else { read() }?;
+        let lost =
+            || StorageError::corruption(self.database.path.display(), "a scanned row is missing");
+        Ok((key, value.ok_or_else(lost)?))
+    }
+
     /// An iterator at the first row after `last`.
     fn seek(&mut self) -> Result<DBRawIterator<'a>, StorageError> {
         match self.last.take() {
@@ -227,10 +262,7 @@ impl<'a> RocksScan<'a> {
             None => {}
         }
         let mut options = ReadOptions::default();
-        options.set_snapshot(match &self.moment {
-            ScanSnapshot::Own(snapshot) => snapshot,
-            ScanSnapshot::Of(snapshot) => snapshot,
-        });
+        options.set_snapshot(self.snapshot());
         options.fill_cache(self.fills_cache);
         if self.phase == Phase::Cached {
             options.set_read_tier(ReadTier::BlockCache);

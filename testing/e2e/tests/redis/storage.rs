@@ -113,7 +113,7 @@ async fn the_other_interfaces_show_a_collection_once_and_never_as_a_string() {
     let file = redis.cluster.node(0).data_dir().join("STORE");
     eventually(START, "older releases reject the directory", async || {
         let text = std::fs::read_to_string(&file).unwrap();
-        ensure(text.contains("format_version = 4"), text)
+        ensure(text.contains("format_version = 5"), text)
     })
     .await;
 }

@@ -81,7 +81,7 @@ async fn a_migration_that_was_killed_after_any_step_finishes_and_loses_nothing()
                 ensure(bytes.any(|byte| byte != 0), format!("store {id} has none"))
             })
             .await;
-            assert!(has_format(&path, 4));
+            assert!(has_format(&path, 5));
         }
         join_all(stores.into_iter().map(Store::shutdown)).await;
     }
@@ -106,7 +106,7 @@ async fn no_store_migrates_while_a_member_has_not_been_upgraded() {
     (1..=2).for_each(|id| assert_unmigrated(&data_dir(&fixture, id)));
 }
 
-/// The tests of these commands in other modules use format 4.
+/// The tests of these commands in other modules use the newest format.
 #[tokio::test(flavor = "multi_thread")]
 async fn offline_commands_read_format_2_and_keep_it() {
     let fixture = Fixture::unpack("killed", SHORT_DOWNTIME);

@@ -177,3 +177,43 @@ async fn a_long_log_is_restored_and_dismissed_in_steps() {
     assert_eq!(json(&at, &["conflicts", "db1", "dismiss", "--all"])["dismissed"], "2300");
     listed(&at, &["db1"], &[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_members_keep_their_order_through_conflicts_files_a_split_and_a_switch() {
+    let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
+    let at = endpoints(&cluster);
+    let folds = eventually(TIMEOUT, "the stores fold long keys", async || {
+        ensure(cluster.nodes.iter().all(|it| !it.journal_segments().is_empty()), "no journal")
+    });
+    folds.await.unwrap();
+    let [a, b, c, d, e] = ["", "b", "ba", "d", "e"].map(|last| "x".repeat(70_000) + last);
+    mesh.isolate(2);
+    run_all(&mut alone, &[&format!("ZADD z 0 {d} 0 {b}"), &format!("HSET h {a} 1")]).await;
+    // This takes long enough for the next writes to be newer.
+    json(&cluster.addr(0).to_string(), &["ns", "list"]);
+    run_all(&mut one, &[&format!("ZADD z 0 {e} 0 {a} 9 {b} 0 {c}"), &format!("ZREM z {e}")]).await;
+    mesh.heal();
+    listed(&at, &["db1"], &[&format!("z.{b}=0")]).await;
+    let file = cluster.dir().join("all").display().to_string();
+    for line in [
+        "conflicts db1 restore --all",
+        "verify db1 --deep",
+        &format!("backup create {file}.backup"),
+        &format!("backup restore {file}.backup -n db1 --as restored"),
+        &format!("export -n db1 {file}.jsonl"),
+        &format!("import -n imported {file}.jsonl"),
+        "cluster enable-placement --yes",
+        "ns update db1 --sharded",
+        "ns split db1 m",
+        "ns set-mode db1 strong",
+    ] {
+        let ran = run(&at, &Vec::from_iter(line.split(' ')));
+        assert_eq!(ran.code, 0, "{line}: {}", ran.err);
+    }
+    for namespace in ["db1", "restored", "imported"] {
+        run_all(&mut one, &[&format!("SELECT {namespace}")]).await;
+        reaches(&mut one, "ZRANGE z 0 -1", &format!("{:?}", [&a, &b, &c, &d])).await;
+        let between = format!("ZREVRANGEBYLEX z ({d} [{b}");
+        one.expect(&[(&between, &format!("{:?}", [&c, &b])), (&format!("HDEL h {a}"), ":1")]).await;
+    }
+}
