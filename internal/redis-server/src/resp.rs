@@ -28,6 +28,7 @@ mod direct;
 mod failure;
 mod functions;
 mod info;
+mod intake;
 mod monitor;
 mod pubsub;
 mod scan;

@@ -48,6 +48,14 @@ impl Parser {
         self.bytes
     }
 
+    /// Estimates the final size of the incomplete command, whose remainder begins with `input`.
+    pub fn expected_bytes(&self, input: &[u8]) -> usize {
+        let next = input.starts_with(b"$").then(|| length(input, "").ok()?).flatten();
+        let next = next.and_then(|(length, _)| usize::try_from(length).ok()).unwrap_or(0);
+        let each = next.max(self.bytes / self.args.len().max(1));
+        self.bytes.saturating_add(each.saturating_mul(self.missing))
+    }
+
     /// Takes the next command from `input`, or returns `None` if it is incomplete.
     pub fn next(
         &mut self,

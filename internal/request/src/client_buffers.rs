@@ -8,7 +8,7 @@
 //! 1. A large read response is admitted only if its connection holds less than is still free. One
 //!    connection therefore gets at most half of the budget, or one response that is larger.
 //! 2. When the budget is almost used or a response waits for it, the largest connections are closed
-//!    if they are stalled.
+//!    if they are stalled. The time that a client waits for the store does not count.
 //! 3. At twice the budget, the largest connections are closed in any case. This bounds what cannot
 //!    be rejected, such as the results of writes.
 //!
@@ -28,12 +28,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The minimum budget, which holds the largest Redis reply.
 const MIN_BUDGET_BYTES: u64 = 64 << 20;
 const MAX_BUDGET_BYTES: u64 = 256 << 20;
+/// Large Redis commands take the budget divided by this, which leaves them enough of it to run.
+const TURNS_DIVISOR: usize = 4;
 /// A response up to this size is always admitted, and a connection that holds no more is never closed.
 pub const SMALL_BYTES: usize = 16 << 10;
 /// A connection is stalled if it has not drained a quarter of what it holds in this time.
@@ -64,6 +67,8 @@ pub struct ClientBuffers {
     reserving: Mutex<()>,
     /// When a client last read a part of a large reply.
     drained_at: Mutex<Option<Instant>>,
+    /// See [`Account::wait_for_turn`]. A permit is a byte.
+    turns: Arc<Semaphore>,
     /// The separate budget for requests that are still arriving.
     pub receiving: ReceiveBudget,
 }
@@ -84,6 +89,7 @@ impl ClientBuffers {
             registry: Mutex::default(),
             reserving: Mutex::default(),
             drained_at: Mutex::default(),
+            turns: Arc::new(Semaphore::new(budget / TURNS_DIVISOR)),
             receiving: ReceiveBudget::new(budget),
         })
     }
@@ -146,7 +152,7 @@ impl ClientBuffers {
                 break;
             };
             remaining -= usage.held;
-            if total >= self.budget * 2 || now >= since + STALL_TIMEOUT {
+            if total >= self.budget * 2 || (usage.pauses == 0 && now >= since + STALL_TIMEOUT) {
                 account.evicted.cancel();
                 closed += 1;
             }
@@ -178,6 +184,24 @@ struct Usage {
     since: Option<Instant>,
     /// Bytes released since then.
     drained: usize,
+    /// The number of live [`Pause`]s.
+    pauses: usize,
+}
+
+/// Stops the clock by which a connection counts as stalled, until it is dropped.
+#[derive(Debug)]
+pub struct Pause<'a> {
+    account: &'a Account,
+    /// The time that had passed without progress.
+    elapsed: Duration,
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        let mut usage = self.account.usage.lock();
+        usage.pauses -= 1;
+        usage.since = usage.since.map(|since| since.max(Instant::now() - self.elapsed));
+    }
 }
 
 impl Account {
@@ -186,6 +210,20 @@ impl Account {
         let mut charge = Charge { account: self.clone(), bytes: 0 };
         charge.resize(bytes);
         charge
+    }
+
+    /// Declares that the client is waiting for the store.
+    pub fn pause(&self) -> Pause<'_> {
+        let mut usage = self.usage.lock();
+        usage.pauses += 1;
+        Pause { account: self, elapsed: usage.since.map_or(Duration::ZERO, |it| it.elapsed()) }
+    }
+
+    /// Waits, in the order of arrival, until the connection may read and run a large Redis command.
+    pub async fn wait_for_turn(self: Arc<Self>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let _pause = self.pause();
+        let bytes = bytes.min(self.buffers.budget / TURNS_DIVISOR);
+        self.buffers.turns.clone().acquire_many_owned(bytes as u32).await.ok()
     }
 
     /// Decides whether a read response of this size may be buffered.
@@ -365,6 +403,23 @@ mod tests {
             drop(busy.charge(4 * MIB));
         }
         assert_eq!(closed(), [true, false, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_the_store_stops_the_stall_clock_without_resetting_it() {
+        let account = ClientBuffers::new(16 * MIB).open();
+        let _held = account.charge(15 * MIB);
+        let is_closed_after = async |fifths: u32| {
+            advance(STALL_TIMEOUT / 5 * fifths).await;
+            drop(account.charge(1));
+            account.evicted.is_cancelled()
+        };
+        assert!(!is_closed_after(3).await);
+        let pause = account.pause();
+        assert!(!is_closed_after(10).await);
+        drop(pause);
+        assert!(!is_closed_after(1).await);
+        assert!(is_closed_after(1).await);
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod indexes;
 mod jobs;
 mod large;
 mod listings;
+mod memory;
 mod merging;
 mod modes;
 mod monitoring;

@@ -9,6 +9,7 @@
 //! - A blocked connection keeps reading, and its command is not polled again once the input has ended.
 
 use super::failure::Failure;
+use super::intake::{Intake, LARGE_COMMAND_BYTES};
 use super::session::Session;
 use crate::clients::Gauges;
 use bytes::{Buf, BytesMut};
@@ -43,7 +44,7 @@ pub(super) async fn serve(
     session: Session,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let account = &session.reservation.account;
+    let account = session.reservation.account.clone();
     let listing = session.listing.clone();
     let gauges = listing.gauges();
     let mut evicted = std::pin::pin!(account.evicted());
@@ -63,6 +64,7 @@ pub(super) async fn serve(
         input: BytesMut::new(),
         commands: VecDeque::new(),
         invalid: None,
+        intake: Intake::Small,
     };
     let (mut has_input, mut must_log_in) = (true, true);
     let (mut blocked, mut yielded_at) = (None, Instant::now());
@@ -72,9 +74,12 @@ pub(super) async fn serve(
         }
         let mut is_busy = false;
         if blocked.is_none() && sender.has_capacity(must_log_in) && !stop.is_cancelled() {
+            // Input without a turn can fill the budget that its own commands wait for.
+            let may_pause = !matches!(connection.intake, Intake::Slow);
             let mut step = std::pin::pin!(connection.step());
             is_busy = loop {
                 if sender.is_flushed {
+                    let _pause = may_pause.then(|| account.pause());
                     break step.await;
                 }
                 tokio::select! {
@@ -85,7 +90,7 @@ pub(super) async fn serve(
                 }
             };
         }
-        let Connection { session, input, parser, .. } = &mut connection;
+        let Connection { session, input, parser, intake, .. } = &mut connection;
         if let Some(first) = session.blocked.take() {
             blocked = Some(first.wait(session, stop.clone()));
         }
@@ -125,6 +130,19 @@ pub(super) async fn serve(
         if input.is_empty() && input.capacity() > READ_AHEAD_BYTES {
             *input = BytesMut::new();
         }
+        let queued = session.transaction_bytes();
+        if may_read
+            && !is_blocked
+            && input.len() + parser.buffered_bytes() + queued.unwrap_or(0) > READ_BYTES
+        {
+            let max_bytes = session.max_command_bytes();
+            let bytes = parser.expected_bytes(input).min(max_bytes);
+            if bytes + queued.unwrap_or(0) >= LARGE_COMMAND_BYTES {
+                // A transaction does not announce its size.
+                intake.request(if queued.is_some() { max_bytes } else { bytes }, &account);
+            }
+        }
+        let may_read = may_read && !intake.is_waiting();
         input.reserve(READ_BYTES);
         tokio::select! {
             biased;
@@ -132,6 +150,7 @@ pub(super) async fn serve(
             sent = sender.send(), if !sender.is_flushed => sent?,
             () = stop.cancelled(), if !is_blocked => break,
             () = sleep_until(login_by), if must_log_in && !session.allows_anonymous() => break,
+            () = intake.changed() => {}
             read = reader.read_buf(input), if may_read => {
                 let count = read?;
                 gauges.received_bytes.add(count);
@@ -147,7 +166,7 @@ pub(super) async fn serve(
             () = session.message_arrived(), if sender.is_flushed => {}
         }
     }
-    drop(blocked);
+    drop((blocked, connection.intake));
     listing.invalidations().close();
     let is_flushed = sender.is_flushed;
     let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
@@ -223,6 +242,7 @@ struct Connection {
     commands: VecDeque<parse::Args>,
     /// The parse error that follows `commands` in the input.
     invalid: Option<Invalid>,
+    intake: Intake,
 }
 
 impl Connection {
@@ -233,6 +253,7 @@ impl Connection {
             // A login changes the size limit, so nothing is parsed beyond one.
             let mut free = if session.is_logged_in() { READ_AHEAD_BYTES } else { 1 };
             let max_bytes = session.max_command_bytes();
+            let unparsed = self.input.len();
             while free > 0 {
                 match self.parser.next(&mut self.input, max_bytes) {
                     Ok(Some(args)) => {
@@ -244,12 +265,19 @@ impl Connection {
                     Err(invalid) => (self.invalid, free) = (Some(invalid), 0),
                 }
             }
+            // A buffer that has grown for a large argument would double the memory of its command.
+            if unparsed - self.input.len() >= LARGE_COMMAND_BYTES.max(self.input.len()) {
+                self.input = BytesMut::from(&self.input[..]);
+            }
         }
         if session.is_closing {
             return false;
         }
         if !self.commands.is_empty() {
             session.run(&mut self.commands).await;
+            if session.transaction_bytes().is_none() {
+                self.intake = Intake::Small;
+            }
         } else if let Some(invalid) = self.invalid.take() {
             session.reject(invalid);
         } else {

@@ -175,6 +175,11 @@ impl Session {
         self.queued_bytes + merged + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
     }
 
+    /// The size of the open transaction, if there is one.
+    pub(super) fn transaction_bytes(&self) -> Option<usize> {
+        self.multi.as_ref().map(|_| self.queued_bytes)
+    }
+
     pub(super) fn is_watching(&self) -> bool {
         !self.watched.is_empty()
     }

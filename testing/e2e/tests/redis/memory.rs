@@ -1,0 +1,100 @@
+//! Tests the largest inputs on a store that sees 1 GiB of memory.
+
+use super::Redis;
+use super::large::TIMEOUTS;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::resp::{self, encode};
+use rdb_e2e::wait::eventually;
+use rdb_testkit::wait::ensure;
+use std::process::Command;
+
+/// Gives the store its own `/proc/meminfo`, from which it derives all budgets. That needs a mount namespace.
+async fn start_in_1_gib(timeouts: [&str; 4]) -> Option<Redis> {
+    let cart = ["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"];
+    let mut cluster = Cluster::prepare(1, &[timeouts, cart].concat());
+    let meminfo = cluster.dir().join("meminfo").display().to_string();
+    std::fs::write(&meminfo, "MemTotal: 1048576 kB\n").unwrap();
+    let script = r#"mount --bind "$0" /proc/meminfo && exec "$@""#;
+    let wrappers = ["-m", "-Urm"].map(|how| ["unshare", how, "sh", "-c", script, &meminfo]);
+    let Some(wrapper) = wrappers.into_iter().find(|it| {
+        Command::new(it[0]).args(&it[1..]).arg("true").output().is_ok_and(|it| it.status.success())
+    }) else {
+        println!("SKIPPED a store with 1 GiB: no mount namespace");
+        return None;
+    };
+    cluster.node_mut(0).set_wrapper(wrapper.map(str::to_owned).into());
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    eventually(START, "the journal has started", async || {
+        ensure(!cluster.node(0).journal_segments().is_empty(), "no segment")
+    })
+    .await;
+    let redis = Redis { cluster, ports };
+    assert_eq!(redis.connect(0).await.info("total_system_memory:").await, 1 << 30);
+    Some(redis)
+}
+
+async fn assert_fits(redis: &Redis) {
+    let peak = redis.connect(0).await.info("used_memory_peak:").await >> 20;
+    println!("the peak memory is {peak} MiB");
+    assert!(peak < 900);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_10_mb_fit_in_1_gib() {
+    // An eventual commit has 15 MiB, and a member counts twice.
+    for (database, bytes) in [("0", 10_000_000), ("1", 7_000_000)] {
+        let Some(redis) = start_in_1_gib(TIMEOUTS).await else { return };
+        let mut resp = redis.select(0, database).await;
+        let members = ["d", "b", "a", "c"].map(|last| "x".repeat(bytes) + last);
+        for member in &members {
+            assert_eq!(resp.call(&["ZADD", "z", "0", member]).await, ":1");
+        }
+        assert!(resp.run("ZRANGE z 0 0").await.ends_with("xa\"]"));
+        assert_fits(&redis).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_of_10_mb_from_32_clients_fit_in_1_gib() {
+    let value = "x".repeat(10_000_000);
+    for database in ["0", "1"] {
+        let Some(redis) = start_in_1_gib(TIMEOUTS).await else { return };
+        // Enough clients to take every turn stop in the middle of a command.
+        let command = encode(&["SET", "late", &value]);
+        let mut stalled = join_all((0..3).map(|_| redis.connect(0))).await;
+        join_all(stalled.iter_mut().map(|it| it.write(&command[..50_000]))).await;
+        let set = async |client: u32| {
+            let (mut resp, set) =
+                (redis.select(0, database).await, ["SET", &client.to_string(), &value]);
+            if database == "0" || client < 8 {
+                return resp.call(&set).await;
+            }
+            resp.run("MULTI").await;
+            resp.call(&set).await;
+            resp.run("EXEC").await.replace(['[', ']'], "")
+        };
+        let replies = join_all((0..32).map(set)).await;
+        assert_fits(&redis).await;
+        assert_eq!(replies, ["+OK"; 32]);
+        stalled[0].write(&command[50_000..]).await;
+        assert_eq!(stalled[0].reply().await, "+OK");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_waits_for_its_script_is_no_slow_reader() {
+    let timeouts = ["--request-timeout", "1m", "--script-timeout", "6s"];
+    let Some(redis) = start_in_1_gib(timeouts).await else { return };
+    // Two of them hold the client budget, and the third waits for it.
+    let script = ["EVAL_RO", "local held = string.rep('x', 6e6) while true do end", "0"];
+    let run = async |_| {
+        let mut resp = redis.connect(0).await;
+        assert!(resp.call(&script).await.contains("script_timeout"));
+        resp.run("PING").await
+    };
+    let replies: Vec<_> = stream::iter(0..3).map(run).buffer_unordered(3).take(2).collect().await;
+    assert_eq!(replies, ["+PONG"; 2]);
+}
