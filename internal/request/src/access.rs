@@ -51,7 +51,8 @@ impl Principal {
         token.grants.iter().any(|grant| match call.operation.need() {
             Need::Nothing | Need::AnyToken => true,
             Need::Store => false,
-            Need::AnyGrant => {
+            Need::AnyGrant => grant.prefix_for(Level::Read, name).is_some(),
+            Need::AnyGrantOrMonitor => {
                 *grant == Grant::Monitor || grant.prefix_for(Level::Read, name).is_some()
             }
             Need::Keys(level) => call.namespace.is_some() && grant.allows(level, name, call.keys),
@@ -65,6 +66,11 @@ impl Principal {
     pub fn readable_prefixes(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let grants = self.token().into_iter().flat_map(|token| &token.grants);
         grants.filter_map(move |grant| grant.prefix_for(Level::Read, name))
+    }
+
+    /// Whether the caller has a grant on no namespace.
+    pub fn only_monitors(&self) -> bool {
+        self.token().is_some_and(|token| token.grants.iter().all(|it| *it == Grant::Monitor))
     }
 
     /// Whether listings show this namespace to the caller.
@@ -121,7 +127,8 @@ pub trait Authorize: Send + Sync {
                 "the grant {}:{name}, or one with a prefix that covers the keys",
                 level.as_str()
             ),
-            Need::AnyGrant => format!("a grant on namespace {name}, or monitor"),
+            Need::AnyGrant => format!("a grant on namespace {name}"),
+            Need::AnyGrantOrMonitor => format!("a grant on namespace {name}, or monitor"),
             Need::AdminOfAll => "the grant admin:*".to_owned(),
             Need::Monitor => "the grant monitor".to_owned(),
             Need::Nothing | Need::AnyToken | Need::Store | Need::Root => {

@@ -12,7 +12,9 @@ pub enum Need {
     Store,
     /// A valid token, with any grants.
     AnyToken,
-    /// `monitor`, or any grant on the namespace.
+    /// `monitor`, or any grant on the namespace. Only for its settings and statistics.
+    AnyGrantOrMonitor,
+    /// Any grant on the namespace. Each key needs its own check.
     AnyGrant,
     /// This level on all of [`Call::keys`].
     Keys(Level),
@@ -65,10 +67,10 @@ operations! {
     UpdateNamespace: Need::Keys(Admin), audited;
     DeleteNamespace: Need::Keys(Admin), audited;
     SetQuota: Need::AdminOfAll, audited;
-    DescribeNamespace: Need::AnyGrant;
+    DescribeNamespace: Need::AnyGrantOrMonitor;
     ListNamespaces: Need::AnyToken;
-    ReplicationStatus: Need::AnyGrant;
-    GetMode: Need::AnyGrant;
+    ReplicationStatus: Need::AnyGrantOrMonitor;
+    GetMode: Need::AnyGrantOrMonitor;
     ListNamespaceModes: Need::AnyToken;
     UpdateNamespaceMode: Need::Keys(Admin), audited;
     ListConflicts: Need::Keys(Read);

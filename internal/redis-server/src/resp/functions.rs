@@ -56,6 +56,7 @@ impl Redis {
         job: &mut Job,
     ) -> Result<(), Error> {
         let namespace = client.shard.name();
+        let (_, deadline) = self.store.admit_retrying(&client.context, namespace).await?;
         let (mut libraries, mut scripts, mut bytes) =
             (self.store.libraries(namespace), BTreeMap::new(), 0);
         if job
@@ -63,7 +64,6 @@ impl Redis {
             .iter()
             .any(|(it, args)| it.is_fcall() && find(&libraries, &args[1]).is_none())
         {
-            let (_, deadline) = self.store.admit_retrying(&client.context, namespace).await?;
             self.store.refresh_metadata(deadline).await.map_err(Error::without_outcome)?;
             libraries = self.store.libraries(namespace);
         }

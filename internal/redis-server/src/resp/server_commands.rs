@@ -9,6 +9,7 @@ use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::reply::{Reply, quoted, syntax_error};
 use rdb_redis::script;
+use rdb_request::operation::Operation;
 use rdb_runtime::tasks;
 use rdb_types::counter::parse_integer;
 
@@ -46,6 +47,12 @@ fn acl(session: &Session, args: &[Bytes]) -> Outcome {
 
 async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
     let (redis, subcommand) = (&session.shared.redis, word(&args[1]));
+    // All namespaces share the cache, so a grant on any of them suffices.
+    let (context, call) = (session.context(), Operation::UseNamespace.on(&session.namespace));
+    let caller = redis.access.authenticate(&context, call.operation)?;
+    if caller.only_monitors() {
+        redis.access.check(&context, &caller, &call)?;
+    }
     if subcommand == "exists" {
         redis.fetch_scripts(args[2..].to_vec()).await;
     }

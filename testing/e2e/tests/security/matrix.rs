@@ -29,6 +29,7 @@ const ANYONE: &str = "*";
 const ANY_TOKEN: &str =
     "read write admin prefix other-prefix other-namespace read-all admin-all monitor operator";
 const VISIBLE: &str = "read write admin prefix other-prefix read-all admin-all monitor operator";
+const ANY_GRANT: &str = "read write admin prefix other-prefix read-all admin-all operator";
 const READ_KEY: &str = "read write admin prefix read-all admin-all operator";
 const READ_ALL: &str = "read write admin read-all admin-all operator";
 const WRITE_KEY: &str = "write admin prefix admin-all operator";
@@ -116,7 +117,7 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Kv/Watch", message!(kv::WatchRequest { namespace: "shop", key: "k1" }), READ_KEY),
         ("Kv/Watch", message!(kv::WatchRequest { namespace: "shop", prefix: "k" }), READ_KEY),
         ("Kv/Batch", vec![], ANY_TOKEN),
-        ("Kv/Txn", message!(kv::TxnRequest { namespace: "shop" }), VISIBLE),
+        ("Kv/Txn", message!(kv::TxnRequest { namespace: "shop" }), ANY_GRANT),
         ("Kv/Txn", message!(kv::TxnRequest { namespace: "shop", compare: [kv::Compare::exists("k1", true)] }), READ_KEY),
         ("Kv/Txn", message!(kv::TxnRequest { namespace: "shop", compare: [kv::Compare::count("", 0)] }), READ_ALL),
         ("Kv/Txn", message!(kv::TxnRequest { namespace: "shop", success: [kv::TxnOp::get_prefix("", 0)] }), READ_ALL),

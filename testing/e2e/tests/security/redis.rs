@@ -330,3 +330,39 @@ async fn a_token_hears_only_of_keys_that_it_may_read() {
     assert!(listener.reply().await.starts_with("-NOAUTH"));
     assert_eq!(tracker.reply().await, "closed");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_monitor_grant_neither_shows_nor_runs_a_tenants_code() {
+    let mut secure = Secure::prepare(1, &[]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let mut redis = connect(&secure, ports[0].addr());
+    redis.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK")]).await;
+    let code = "#!lua name=lib\nredis.register_function{function_name='f', callback=function() return 7 end, flags={'no-writes'}}";
+    assert_eq!(redis.call(&["FUNCTION", "LOAD", code]).await, r#""lib""#);
+    let commands = "FUNCTION LIST WITHCODE|FUNCTION DUMP|FUNCTION STATS|FCALL f 0|FCALL_RO f 0|\
+        EVAL return(1) 0|EVAL_RO return(1) 0|PUBSUB NUMPAT";
+    for (name, grants, of_code, of_cache) in [
+        ("pager", "monitor", "-NOPERM", "-NOPERM"),
+        ("neighbor", "monitor admin:other", "-NOPERM", "+OK"),
+        ("tenant", "read:default/a", "", "+OK"),
+    ] {
+        redis.expect(&[(&format!("AUTH {}", secure.token(name, grants).await), "+OK")]).await;
+        for command in commands.split('|') {
+            let reply = redis.run(command).await;
+            let error = reply.split(' ').next().filter(|it| it.starts_with('-'));
+            assert_eq!(error.unwrap_or(""), of_code, "{name}: {command}: {reply}");
+        }
+        redis
+            .expect(&[
+                ("SCRIPT FLUSH", of_cache),
+                ("SELECT default", "+OK"),
+                ("PING", "+PONG"),
+                ("TIME", "["),
+                ("ECHO a", "\"a"),
+                ("CONFIG GET maxmemory", "["),
+            ])
+            .await;
+    }
+}
