@@ -21,6 +21,7 @@
 mod control;
 mod cut;
 mod leader;
+mod merged;
 mod outdated;
 mod pause;
 mod read;

@@ -16,7 +16,7 @@ use rdb_region::session::{self, LocalState, SessionToken, Verdict};
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -56,7 +56,7 @@ impl Region {
         waits: &mut Waits,
     ) -> Result<Found, Error> {
         let namespace = NamespaceId(row.id);
-        let (route, readable) = self.wait_until_readable(row, &read.options, waits).await?;
+        let (route, readable) = self.wait_until_readable(None, row, &read.options, waits).await?;
         let global = GlobalKey::new(namespace, &read.key);
         let peer = &route.peer;
         let now = expiry_time(&route, namespace);
@@ -94,6 +94,7 @@ impl Region {
     /// strong namespace waits for a seal to end.
     pub(super) async fn wait_until_readable(
         &self,
+        merged: Option<&SessionToken>,
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
@@ -105,7 +106,7 @@ impl Region {
             await_route(self.peer.clone(), row, options.seen_epoch, waits.deadline).await;
         let mut route = resolved.map_err(Error::without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
-            let readable = self.wait_in_mode(&route, row, options, waits).await;
+            let readable = self.wait_in_mode(merged, &route, row, options, waits).await;
             if readable.as_ref().is_err_and(|error| error.reason == Reason::ModeSwitching)
                 && Box::pin(hold(&route, row, 0, waits.hold_limit)).await == Hold::QuorumLost
             {
@@ -133,6 +134,7 @@ impl Region {
     /// Waits until the region can serve the read locally in its current mode.
     async fn wait_in_mode(
         &self,
+        merged: Option<&SessionToken>,
         route: &Route,
         row: &NamespaceRow,
         options: &kv::ReadOptions,
@@ -164,14 +166,9 @@ impl Region {
             let until = *waits.catch_up.get_or_insert(until);
             Box::pin(self.wait_for_session(row, token, until)).await?;
         }
-        let has_other_token = !options.session.is_empty()
-            && token.as_ref().is_none_or(|it| it.namespace() != namespace);
-        if has_other_token
-            && !linearizable
-            && shards::is_merged(row)
-            && waits.caught_up.insert(namespace)
-        {
-            Box::pin(self.catch_up_with_replicas(route, row, waits.deadline)).await?;
+        if !options.session.is_empty() && (shards::is_merged(row) || shards::is_automatic(row)) {
+            let is_current = linearizable && route.mode == Mode::Strong;
+            Box::pin(self.cover_merged_shards(route, row, merged, is_current, waits)).await?;
         }
         // Computed before the data is read: the bound may be too large, but never too small.
         let staleness_ms = match route.mode {
@@ -180,31 +177,6 @@ impl Region {
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
         };
         Ok(ReadBarrier { staleness_ms, token })
-    }
-
-    /// Waits for the writes of the replicas that this one can reach. A client of release 0.3.0 keeps sending the token of a
-    /// shard that was merged into this one, so its own writes are unknown.
-    async fn catch_up_with_replicas(
-        &self,
-        route: &Route,
-        row: &NamespaceRow,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let (peer, now) = (&self.peer, Instant::now());
-        let limit = CATCH_UP_TIMEOUT.min(deadline.duration_since(now));
-        if route.mode == Mode::Strong {
-            // A stale read needs no quorum.
-            drop(peer.barrier(now + limit / 4).await);
-            return Ok(());
-        }
-        let (namespace, epoch) = (NamespaceId(row.id), rdb_types::Epoch(route.epoch));
-        let since = peer.eventual().state(namespace).last_seal;
-        let writes = peer.eventual().writes_of_others(namespace, epoch, limit / 4).await;
-        let token = SessionToken::new(peer.home(), namespace, epoch).with_writes(since, &writes);
-        match self.wait_for_session(row, &token, now + limit).await {
-            Err(error) if error.reason != Reason::SessionLost => Err(error),
-            _ => Ok(()),
-        }
     }
 
     /// Waits, for a bounded time, until a local write would be newer than everything that the session has seen.
@@ -305,11 +277,11 @@ pub(crate) struct Waits {
     pub(super) epoch_deadline: Instant,
     /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
-    /// The merged shards that have caught up with their other replicas.
-    caught_up: BTreeSet<NamespaceId>,
+    /// The result of catching up with the other replicas of each merged shard.
+    pub(super) caught_up: BTreeMap<NamespaceId, Result<(), Error>>,
     /// The deadline for a seal to end.
     pub(super) hold_limit: Instant,
-    deadline: Instant,
+    pub(super) deadline: Instant,
 }
 
 impl Waits {
@@ -319,7 +291,7 @@ impl Waits {
             barriers: BTreeMap::new(),
             epoch_deadline: deadline.min(now + EPOCH_WAIT),
             catch_up: None,
-            caught_up: BTreeSet::new(),
+            caught_up: BTreeMap::new(),
             hold_limit: hold_limit(now, deadline),
             deadline,
         }

@@ -59,13 +59,16 @@ impl Region {
     /// Waits until a range of the region's global keys may be read. A [`ScanCursor`] or a [`super::Snapshot`] reads it.
     pub(crate) async fn scan(
         &self,
+        regions: &super::Regions,
         row: &NamespaceRow,
         range: KeyRange,
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<Part, Error> {
         let namespace = NamespaceId(row.id);
-        let (route, readable) = self.wait_until_readable(row, options, waits).await?;
+        let merged = super::merged::merged_token(regions, row, &options.session);
+        let (route, readable) =
+            self.wait_until_readable(merged.as_ref(), row, options, waits).await?;
         let installs = match route.mode {
             Mode::Strong => route.peer.begin_read()?,
             Mode::Eventual => route.peer.begin_eventual_read(namespace)?,

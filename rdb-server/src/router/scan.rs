@@ -125,7 +125,7 @@ impl Router {
             region_ranges.ok_or_else(|| self.regions.missing(row).without_outcome())?
         {
             region.check_serving(row.region_id != 0).map_err(Error::without_outcome)?;
-            match region.scan(row, range, &spec.options, waits).await {
+            match region.scan(&self.regions, row, range, &spec.options, waits).await {
                 Ok(part) => parts.push(part),
                 Err(error) => {
                     return Err(Box::pin(self.map_recreated_error(row, error, deadline)).await);

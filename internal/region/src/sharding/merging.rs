@@ -112,6 +112,20 @@ pub fn begin(state: &mut RegionState, plan: &RegionPlan) -> Option<(SessionToken
     Some((token, EventualState { epoch, last_seal, last_timestamp, ..EventualState::default() }))
 }
 
+/// Whether a seal of a merged shard may have left out a replica after the epoch `since`.
+pub fn may_have_lost_writes(
+    row: &rdb_proto::raft::NamespaceRow,
+    state: &NamespaceState,
+    since: Epoch,
+) -> bool {
+    let seal = state.complete_since.unwrap_or(state.last_seal());
+    let first = row.shard.as_ref().and_then(|shard| SessionToken::decode(&shard.first_token));
+    // The seal that `begin` makes up.
+    let is_beginning = first.is_some_and(|first| seal <= first.epoch())
+        && state.fences.first().is_some_and(|it| it.epoch == seal && it.vector.is_empty());
+    seal > since && !is_beginning
+}
+
 /// Whether a watch has delivered all changes of a closed shard.
 pub fn has_delivered(cursor: &WatchCursor, closed: &ClosedShard) -> bool {
     let Some(last) = WatchToken::decode(&closed.last_change).and_then(|mut it| it.0.pop()) else {

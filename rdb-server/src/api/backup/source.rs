@@ -180,7 +180,17 @@ impl Session {
             let settled_attempt = if saves_any { 0 } else { row.settled_attempt };
             let (row, mut parts) = (&NamespaceRow { settled_attempt, ..row.clone() }, Vec::new());
             for region in regions {
-                parts.push(region.scan(row, region.part_of(&keys), &options, &mut waits).await?);
+                parts.push(
+                    region
+                        .scan(
+                            self.router.regions(),
+                            row,
+                            region.part_of(&keys),
+                            &options,
+                            &mut waits,
+                        )
+                        .await?,
+                );
             }
             all.push((NamespaceId(row.id), parts));
         }

@@ -9,15 +9,20 @@ use rdb_types::{Epoch, NamespaceId, VersionVector};
 use std::time::Duration;
 
 impl Eventual {
-    /// The synced writes of the other replicas that answer within `timeout`.
+    /// The writes of the other replicas, if all answer within `timeout`.
     pub(crate) async fn writes_of_others(
         &self,
         namespace: NamespaceId,
         epoch: Epoch,
         timeout: Duration,
-    ) -> VersionVector {
+    ) -> Option<VersionVector> {
         let (core, region) = (&self.0.core, self.0.region);
-        let ask = AskSealing { namespace_id: namespace.0, epoch: epoch.0, ..AskSealing::default() };
+        let ask = AskSealing {
+            namespace_id: namespace.0,
+            epoch: epoch.0,
+            syncs_first: true,
+            ..AskSealing::default()
+        };
         let call = |store| {
             core.transport.call(
                 store,
@@ -30,10 +35,9 @@ impl Eventual {
         let others = core.quorum.replicas().into_iter().filter(|store| *store != core.me);
         let mut writes = VersionVector::new();
         for answer in join_all(others.map(call)).await {
-            if let Ok(peer_response::Body::Sealing(reply)) = answer {
-                writes.join(&vector(&reply.vector).unwrap_or_default());
-            }
+            let peer_response::Body::Sealing(reply) = answer.ok()? else { return None };
+            writes.join(&vector(&reply.vector)?);
         }
-        writes
+        Some(writes)
     }
 }

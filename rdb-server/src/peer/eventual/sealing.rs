@@ -50,7 +50,14 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
         if ask.promise {
             return Err(stale_epoch_error(namespace, epoch));
         }
-        let durable = shared.durable_in(served, namespace);
+        let mut durable = shared.durable_in(served, namespace);
+        if ask.syncs_first {
+            let written = shared.state(namespace);
+            if durable.as_ref().is_some_and(|it| it.vector != written.vector) {
+                shared.core.committer.commit(WriteBatch::new(), Durability::Synced).await?;
+                durable = Some(written).filter(|it| it.last_seal == served.last_seal);
+            }
+        }
         return durable
             .map(|durable| reply_of(epoch, &durable))
             .ok_or_else(|| stale_epoch_error(namespace, epoch));

@@ -5,11 +5,15 @@ use super::blocking::block;
 use super::forwarding::{select, values_until, watch};
 use super::shards::{create, regions, split, switch};
 use super::*;
-use rdb_e2e::calls::{Plain, refused, text};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rdb_e2e::calls::{CallError, Plain, refused, stale};
 use rdb_e2e::resp;
 use rdb_proto::kv;
+use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tonic::Code;
 
 const NAME: &str = "jobs";
@@ -113,26 +117,128 @@ async fn empty_eventual_shards_merge() {
     merge_in_use(Mode::Eventual, Mode::Strong).await;
 }
 
-/// A client of release 0.3.0 keeps the token of a merged shard for the keys that it had.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_token_of_a_merged_shard_reads_later_writes() {
-    let mut cluster = prepare(2, &[&ARGS[..], &rdb_e2e::cluster::SLOW_ELECTIONS[..]].concat());
-    cluster.add_mesh(Duration::from_millis(20)).await;
+/// Three stores that can be cut off, with the keys of [`fill`] deleted again. Nothing merges yet.
+async fn emptied(mode: Mode) -> (Cluster, Client) {
+    let mut cluster = prepare(3, &[&ARGS[..], &rdb_e2e::cluster::SLOW_ELECTIONS[..]].concat());
+    cluster.add_mesh(Duration::from_millis(5)).await;
     cluster.start_all().await.unwrap();
     let admin = through(&cluster, 1);
     admin.enable_placement(EnablePlacementRequest::default()).await.unwrap();
-    create(&admin, NAME, Mode::Eventual, 0).await;
-    let (one, other) = (
-        Plain::on(&cluster, 0).await.namespace(NAME),
-        Plain::on(&cluster, 1).await.namespace(NAME),
-    );
-    let mut read = kv::ReadOptions::default();
-    for key in fill(&admin).await {
-        read.session = one.delete(&key, "").await.unwrap().receipt.unwrap().session;
+    create(&admin, NAME, mode, 0).await;
+    let keys = fill(&admin).await;
+    admin.set_placement_paused(true).await.unwrap();
+    regions(&admin, NAME, 4).await;
+    for key in keys {
+        admin.delete(NAME, key, Default::default()).await.unwrap();
     }
-    until_regions(&admin, 2, async || ()).await;
+    (cluster, admin)
+}
+
+/// `session` takes a store and an action on `k23`, as `released/session.rs` does.
+async fn check_old_session(
+    (cluster, admin): &(Cluster, Client),
+    mut session: impl AsyncFnMut(usize, &str) -> String,
+) {
+    assert_eq!(session(0, "delete").await, "ok");
+    admin.set_placement_paused(false).await.unwrap();
+    until_regions(admin, 2, async || ()).await;
+    admin.set_placement_paused(true).await.unwrap();
     for value in ["1", "2", "3"] {
-        one.put("k23", value).await.unwrap();
-        assert_eq!(text(&other.get_as("k23", read.clone()).await.unwrap()).as_deref(), Some(value));
+        assert_eq!(session(2, value).await, "ok");
+        assert_eq!(session(1, "scan").await, value);
     }
+    cluster.mesh().isolate(2);
+    assert_eq!(session(2, "quarantined").await, "ok");
+    assert_eq!(session(1, "scan").await, "STALE_REPLICA");
+
+    eventually(SETTLE, "the switch leaves store 3 out", async || {
+        let (namespace, mode) = (NAME.to_owned(), kv::Mode::Strong.into());
+        let request = UpdateNamespaceModeRequest {
+            namespace,
+            mode,
+            accept_missing: vec![3],
+            wait: true,
+            ..Default::default()
+        };
+        let mut changes = admin.update_mode(request).await.map_err(|it| it.to_string())?;
+        while changes.next().await.map_err(|it| it.to_string())?.is_some() {}
+        Ok(())
+    })
+    .await;
+    assert_eq!(session(1, "scan").await, "SESSION_LOST");
+    assert_eq!(session(1, "scan").await, "3");
+    assert_eq!(session(0, "4").await, "ok");
+    assert_eq!(session(1, "scan").await, "4");
+    assert_eq!(session(2, "scan").await, "STALE_REPLICA");
+}
+
+/// A client of release 0.3.0 keeps the token of a merged shard for the keys that it had.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_token_of_a_merged_shard_reads_later_writes_or_fails() {
+    let (stores, mut read) = (emptied(Mode::Eventual).await, stale());
+    check_old_session(&stores, async |store, action| {
+        let plain = Plain::on(&stores.0, store).await.namespace(NAME);
+        match action {
+            "scan" => match plain
+                .scan(kv::ScanRequest {
+                    start: "k23".into(),
+                    read: Some(read.clone()),
+                    ..Default::default()
+                })
+                .await
+            {
+                Ok(found) => return found.0[0].value.escape_ascii().to_string(),
+                Err(status) => {
+                    let error = CallError::of(&status);
+                    if error.reason == "SESSION_LOST" {
+                        read.session =
+                            BASE64_STANDARD.decode(error.meta("session")).unwrap().into();
+                    }
+                    return error.reason;
+                }
+            },
+            "delete" => {
+                read.session = plain.delete("k23", "").await.unwrap().receipt.unwrap().session
+            }
+            value => drop(plain.put("k23", value).await.unwrap()),
+        }
+        "ok".to_owned()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released client: make upgrade-check OLD=0.3.0"]
+async fn a_session_of_client_0_3_0_reads_its_writes_or_fails() {
+    let stores = emptied(Mode::Eventual).await;
+    let program = std::env::var("RELEASED_BIN_DIR").unwrap() + "/session";
+    let mut command = tokio::process::Command::new(program);
+    command.args([NAME, "k23"]).args(stores.0.endpoints_from(0));
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = child.stdin.take().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut ask = async |store: usize, action: &str| {
+        input.write_all(format!("{store} {action}\n").as_bytes()).await.unwrap();
+        lines.next_line().await.unwrap().unwrap()
+    };
+    check_old_session(&stores, async |store, action| {
+        let answer = ask(store, action).await;
+        if action == "scan" {
+            assert_eq!(ask(store, "get").await, answer);
+        }
+        answer
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_may_have_missed_a_merge_serves_no_session() {
+    let (cluster, _admin) = emptied(Mode::Strong).await;
+    let plain = Plain::on(&cluster, 2).await.namespace(NAME);
+    let session = plain.get("k23").await.unwrap().receipt.unwrap().session;
+    let read = kv::ReadOptions { session, ..stale() };
+    plain.get_as("k23", read.clone()).await.unwrap();
+    cluster.mesh().isolate(2);
+    assert_eq!(refused(plain.get_as("k23", read).await).reason, "STALE_REPLICA");
+    plain.get_stale("k23").await.unwrap();
 }
