@@ -24,15 +24,21 @@ commit_of() {
     0.1.0) echo 98b70f5f1c282b4ae094b77d12c99fd1a80a0707 ;;
     0.2.0) echo fb313a8fb54b115b350f8fb854ce4e443444ecff ;;
     0.3.0) echo 5705a0c11776f3941702edb319520d9685eb37ef ;;
+    0.4.0) echo d4d1890f27b2e44a3b7fe5eef4436aa7f239a682 ;;
   esac
 }
 
 # build_release COMMIT DIRECTORY
 build_release() {
-  local work=$2/building
+  local work=$2/building programs=(flaredb rdb-server)
   rm -rf "$work"
   mkdir -p "$work/source" "$work/target/debug"
   git archive "$1" | tar -x --touch -C "$work/source"
+  if [[ $1 == "$(commit_of 0.3.0)" ]]; then
+    mkdir "$work/source/rdb-client/src/bin"
+    cp testing/e2e/released/session.rs "$work/source/rdb-client/src/bin"
+    programs+=(session)
+  fi
   # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
   tar -C "$target/debug" --format=posix --exclude='rdb[-_]*' --exclude='librdb_*' --exclude='deps/[!l]*' \
     -c .fingerprint build deps | tar -x -C "$work/target/debug"
@@ -40,14 +46,14 @@ build_release() {
   sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
   RDB_COMMIT=${1:0:12} CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
-    --workspace --bin rdb-server --bin flaredb --locked
-  mv "$work"/target/debug/{flaredb,rdb-server} "$2/"
+    --workspace "${programs[@]/#/--bin=}" --locked
+  mv "${programs[@]/#/$work/target/debug/}" "$2/"
   rm -rf "$work"
 }
 
 action=--test
 case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
-(($#)) || set -- 0.3.0
+(($#)) || set -- 0.4.0
 
 optimized=(--config .cargo/optimized.toml --workspace --locked)
 tests=(cargo test "${optimized[@]}" --test embedded)
@@ -65,10 +71,12 @@ for old; do
   fi
   cargo build "${optimized[@]}" --bin rdb-server --bin flaredb
   "${tests[@]}" --no-run
-  [[ -x $dir/rdb-server ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
+  [[ -x $dir/rdb-server && ($old != 0.3.0 || -x $dir/session) ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
 
   # --version cannot tell the releases apart, but their commands can.
-  if "$dir/flaredb" region --help >/dev/null 2>&1; then
+  if "$dir/flaredb" debug --help >/dev/null 2>&1; then
+    version=0_4_0 filters=(upgrade:: upgrade_0_3::{the_released_cli_works,a_placed_cluster} upgrade_0_2::{the_released_cli_works,each_build_joins})
+  elif "$dir/flaredb" region --help >/dev/null 2>&1; then
     version=0_3_0 filters=(upgrade:: upgrade_0_3:: upgrade_0_2::{the_released_cli_works,each_build_joins})
   elif "$dir/flaredb" txn --help >/dev/null 2>&1; then
     version=0_2_0 filters=(upgrade:: upgrade_0_2::)
@@ -78,4 +86,7 @@ for old; do
   [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
   [[ $action != --scale ]] || filters=(growth:: --nocapture)
   [[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"
+  if [[ $action == --test && -x $dir/session ]]; then
+    RELEASED_BIN_DIR=$(realpath "$dir") cargo test "${optimized[@]}" --test e2e -- --ignored a_session_of_client_0_3_0
+  fi
 done

@@ -5,6 +5,7 @@
 mod data_dirs;
 mod data_dirs_0_2;
 mod data_dirs_0_3;
+mod data_dirs_0_4;
 mod dataset;
 mod fixture;
 #[rustfmt::skip]
@@ -14,11 +15,15 @@ mod frozen_client_0_2;
 #[rustfmt::skip]
 mod frozen_client_0_3;
 #[rustfmt::skip]
+mod frozen_client_0_4;
+#[rustfmt::skip]
 pub(crate) mod frozen_embedded;
 #[rustfmt::skip]
 mod frozen_embedded_0_2;
 #[rustfmt::skip]
 mod frozen_embedded_0_3;
+#[rustfmt::skip]
+mod frozen_embedded_0_4;
 mod migration;
 mod strays;
 mod upgrade;
@@ -56,8 +61,13 @@ fn released(program: &str) -> PathBuf {
 
 /// Whether the released binaries are those of 0.1.0. `--version` cannot tell: 0.2.0 prints 0.1.0 too.
 fn is_first_release() -> bool {
-    let help = std::process::Command::new(released("flaredb")).args(["txn", "--help"]).output();
-    !help.unwrap().status.success()
+    !release_has("txn")
+}
+
+/// Whether the released CLI has a command. `debug` came with 0.4.0.
+fn release_has(command: &str) -> bool {
+    let help = std::process::Command::new(released("flaredb")).args([command, "--help"]).output();
+    help.unwrap().status.success()
 }
 
 /// Starts three stores. Those in `old` run the released binary, the others run this build.

@@ -1,9 +1,10 @@
-//! Collections, placement and shards, with the binaries of release 0.3.0 and this build together.
+//! Collections, placement and shards, with the binaries of release 0.3.0 or later and this build together.
 
 use crate::compat::dataset::{self, cli, contents, redis};
 use crate::compat::fixture::{all_read, converged_listing};
+use crate::compat::migration::has_format;
 use crate::compat::upgrade::released_cli;
-use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, release_has, released};
 use futures::future::join_all;
 use rdb_e2e::cluster::{Cluster, DATA};
 use rdb_e2e::load::{Workload, WorkloadOptions};
@@ -31,6 +32,7 @@ async fn the_released_cli_works_with_new_stores() {
     let (cluster, _ports) = populated(server()).await;
     let gaps = include_bytes!("../../../../rdb-cli/tests/fixtures/format-3.backup");
     std::fs::write(cluster.dir().join("gaps.backup"), gaps).unwrap();
+    let of_gaps = if release_has("debug") { "are not in the backup" } else { "format version 3" };
     // Arguments, exit code, and part of the output.
     for (args, code, text) in [
         ("region list -n big -o table", 0, "big [i..st)"),
@@ -40,7 +42,7 @@ async fn the_released_cli_works_with_new_stores() {
         ("backup create all.backup -o jsonl", 0, r#""format":2"#),
         ("backup restore all.backup -n big --as restored", 0, r#""records":"8""#),
         ("backup create --stale stale.backup -n wide", 0, "stale backup"),
-        ("backup restore gaps.backup", 1, "format version 3"),
+        ("backup restore gaps.backup", 1, of_gaps),
         ("events --kind region.split", 0, "big"),
         ("status", 0, "automatic moves are paused"),
     ] {
@@ -84,14 +86,27 @@ async fn a_placed_cluster_rolls_back_and_then_upgrades_under_load() {
             redis(ports[store].addr(), namespace, &["INCR steps"]).await;
             all_read(&clients, namespace, "steps", Some(&format!("{count}"))).await;
         }
+        // A store that folded this member too early could not roll back.
+        let member = format!("{}{count}", "x".repeat(70_000));
+        let commands = [&*format!("ZADD long 0 {member}"), &format!("ZRANK long {member}")];
+        let replies = redis(ports[store].addr(), "default", &commands).await;
+        assert!(replies.ends_with(&format!(":{}\n", count - 1)), "step {count}");
         if count == 2 {
             cli(&cluster, &["ns split big set", "ns split wide set", "backup create mixed"]).await;
             let report = clients[0].store_report(3).await.unwrap();
-            assert!(report.error.contains("older release"), "{report:?}");
+            assert_ne!(report.error.contains("older release"), release_has("debug"), "{report:?}");
         }
         assert_eq!(read(ports[store].addr()).await, before, "step {count}");
     }
     strong.stop().await.check(&cluster).await;
+
+    let path = cluster.node(0).data_dir().to_owned();
+    eventually(TIMEOUT, "format 5", async || ensure(has_format(&path, 5), "not yet")).await;
+    cluster.kill(0);
+    cluster.node_mut(0).set_program(old);
+    cluster.launch(0);
+    assert!(!cluster.node_mut(0).wait_exit(TIMEOUT).await.unwrap().success());
+    assert!(cluster.log(0).contains("has format version 5"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
