@@ -687,9 +687,33 @@ tests:
               summary: 'The disk of s1:50061 will be full within a day'
               description: 'At the rate of the last six hours, the data file system of s1:50061 will be full within a day.'
               runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskfullsoon
-  # FlareDBDataDamaged: one read is enough.
+  # FlareDBDiskSlow: a single pause does not count.
   - interval: 1m
     input_series:
+      - series: 'flaredb_storage_disk_slow{instance="s1:50061",job="flaredb"}'
+        values: '0 0 0 1x10'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: FlareDBDiskSlow
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: FlareDBDiskSlow
+        exp_alerts:
+          - exp_labels:
+              instance: 's1:50061'
+              job: 'flaredb'
+              severity: 'critical'
+            exp_annotations:
+              summary: 'The disk of s1:50061 is slow or hung'
+              description: 'Reads or syncs on s1:50061 wait for over half a second. The store leaves its work to stores with faster disks.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskslow
+  # FlareDBDataDamaged: one read is enough, unless a scrub has cleared the mark.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_storage_damaged_reads_total{instance="s1:50061",job="flaredb",region="3"}'
+        values: '1x6'
+      - series: 'flaredb_storage_corrupt{instance="s1:50061",job="flaredb",region="3"}'
+        values: '0x6'
       - series: 'flaredb_storage_damaged_reads_total{instance="s1:50061",job="flaredb",region="2"}'
         values: '0 0 1x4'
       - series: 'flaredb_storage_damaged_reads_total{instance="s1:50061",job="flaredb",region="1"}'

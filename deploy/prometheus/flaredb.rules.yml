@@ -317,8 +317,17 @@ groups:
           summary: 'The disk of {{ $labels.instance }} will be full within a day'
           description: 'At the rate of the last six hours, the data file system of {{ $labels.instance }} will be full within a day.'
           runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskfullsoon
+      - alert: FlareDBDiskSlow
+        expr: 'flaredb_storage_disk_slow > 0'
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is slow or hung'
+          description: 'Reads or syncs on {{ $labels.instance }} wait for over half a second. The store leaves its work to stores with faster disks.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskslow
       - alert: FlareDBDataDamaged
-        expr: 'flaredb_storage_damaged_reads_total > 0'
+        expr: 'flaredb_storage_damaged_reads_total > 0 unless flaredb_storage_corrupt == 0'
         labels:
           severity: critical
         annotations:

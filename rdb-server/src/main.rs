@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
 mod allocator;
+mod restart;
 
 use clap::Parser;
 use futures::FutureExt;
@@ -17,10 +18,9 @@ use rdb_storage::DataDirError;
 use std::cell::Cell;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -39,6 +39,7 @@ rdb_commit::rebuild_on_commit!();
 
 fn main() -> ExitCode {
     rdb_server::version::set_commit(rdb_commit::commit!());
+    restart::begin();
     let code = run_process();
     // Flushes pending log lines, unless an early return has already ended logging.
     logging::end(None);
@@ -250,24 +251,6 @@ fn exit_code(is_restartable: bool) -> ExitCode {
     }
 }
 
-/// Replaces this process with one that rebuilds the store, or exits if it was told to stop. Returns only if that is turned off or fails.
-fn restart_for(cause: &Cause, config: &Config) {
-    let mut args = std::env::args_os();
-    if let Ok(program) = std::env::current_exe()
-        && cause.save(config)
-    {
-        if IS_SIGNALLED.load(Relaxed) {
-            fail_with(&format!("{}; the next start rebuilds this store", cause.error), true);
-            rdb_storage::exit_immediately(EXIT_RESTARTABLE);
-        }
-        tracing::error!(error = cause.error, "restarting to rebuild this store");
-        logging::end(None);
-        let error = Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec();
-        eprintln!("cannot restart: {error}; start the store again");
-        rdb_storage::exit_immediately(EXIT_RESTARTABLE);
-    }
-}
-
 fn store_options(config: &Config, cli: &Cli, level: &Arc<LogLevel>) -> StoreOptions {
     let (config, cli, level) = (config.clone(), cli.clone(), level.clone());
     let mut options = StoreOptions::new(config.clone());
@@ -275,7 +258,10 @@ fn store_options(config: &Config, cli: &Cli, level: &Arc<LogLevel>) -> StoreOpti
     // out. Corruption survives a restart.
     options.on_fatal = Box::new(move |error| {
         let why = format!("the disk can no longer be trusted: {error}");
-        Cause::of_failure(&why).inspect(|cause| restart_for(cause, &config));
+        Cause::of_failure(&why).inspect(|cause| restart::to_rebuild(cause, &config));
+        if restart::is_read_error(&why) {
+            restart::to_reread(&why, &config);
+        }
         fail(&why);
         rdb_storage::exit_immediately(if error.is_corruption() {
             EXIT_PERMANENT
@@ -295,6 +281,10 @@ async fn start(
     progress: watch::Sender<Progress>,
 ) -> Result<(Store, bool), StartError> {
     let (mut cause, mut has_tried, mut is_rebuilt) = (rebuild::resume(&config)?, false, false);
+    let mut rereads = restart::rereads();
+    if rereads > 1 {
+        tokio::time::sleep(rdb_storage::REREAD_TIMEOUT).await;
+    }
     loop {
         rebuild::follow_id(&mut config);
         if let Some(cause) = cause.take() {
@@ -310,6 +300,13 @@ async fn start(
         }
         match Store::start(StoreOptions { progress: progress.clone(), ..options(&config) }).await {
             Ok(store) => return Ok((store, has_tried)),
+            Err(StartError::Storage(error))
+                if error.is_disk_error() && rereads < restart::MAX_REREADS =>
+            {
+                tracing::warn!(%error, "cannot read the disk; trying again");
+                rereads += 1;
+                tokio::time::sleep(rdb_storage::REREAD_TIMEOUT).await;
+            }
             Err(error) => {
                 cause = Some(Cause::of_start(&error).filter(|_| !is_rebuilt).ok_or(error)?)
             }
@@ -384,7 +381,8 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     };
     let fatal_error = fatal_error.filter(|_| !store.has_left());
     cause.take_if(|_| loaded.config.storage.rebuild == config::Rebuild::Off);
-    if cause.is_none() {
+    let read_error = fatal_error.as_ref().filter(|it| restart::is_read_error(&it.why));
+    if cause.is_none() && read_error.is_none() {
         service_manager::stopping();
     }
     if fatal_error.is_none() {
@@ -402,8 +400,11 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let is_signalled =
         [terminate, interrupt].iter_mut().any(|it| it.recv().now_or_never().is_some());
     if let Some(cause) = cause.filter(|_| !is_signalled) {
-        restart_for(&cause, &loaded.config);
+        restart::to_rebuild(&cause, &loaded.config);
         return fail_with(&cause.error, !cause.is_fatal);
+    }
+    if let Some(ending) = read_error.filter(|_| !is_signalled) {
+        restart::to_reread(&ending.why, &loaded.config);
     }
     match fatal_error {
         None => ExitCode::SUCCESS,

@@ -27,6 +27,7 @@ mod snapshot_server;
 pub mod strong;
 pub mod switch;
 mod uploads;
+mod withdrawal;
 
 use crate::cluster::Cluster;
 use crate::config::LiveConfig;
@@ -57,22 +58,25 @@ use rdb_region::machine::SummaryCell;
 use rdb_region::row_index::RowIndexes;
 use rdb_request::{admission, claims};
 use rdb_runtime::clock::StoreClock;
+use rdb_runtime::disk_health::DiskHealth;
 use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::tasks::{self, Tasks};
-use rdb_storage::{Committer, Engine, Family, Reserve, View};
+use rdb_storage::{Committer, Engine, Family, IoWatch, Reserve, View};
 use rdb_types::{ClusterTag, Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
 use reads::{ReadCore, Reads};
 use snapshot_server::ServedSnapshot;
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use strong::{Proposer, StrongCore, StrongQueue, StrongSettings};
 use switch::driver::{self, DriverCore, Progress};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use withdrawal::DiskFaults;
 
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -94,6 +98,13 @@ pub struct PeerContext {
     pub contacts: Arc<Contacts>,
     /// The disk space level of each store.
     pub disk_levels: Arc<DiskLevels>,
+    pub(crate) io: Option<Arc<IoWatch>>,
+    /// Whether this store's disk is slow.
+    pub disk_health: Arc<DiskHealth>,
+    pub(crate) disk_faults: Arc<DiskFaults>,
+    pub(crate) is_stopping: AtomicBool,
+    /// What keeps a corrupt store from rebuilding itself, unless it only waits for other stores.
+    pub(crate) rebuild_obstacle: Mutex<String>,
     /// The disk's free space and its reserve.
     pub reserve: Arc<dyn Reserve>,
     /// The size of the disk reserve.
@@ -153,6 +164,10 @@ pub struct Peer {
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
     disk_levels: Arc<DiskLevels>,
+    disk_health: Arc<DiskHealth>,
+    disk_faults: Arc<DiskFaults>,
+    /// See [`Peer::follow_disk`].
+    interrupted: tokio::sync::Notify,
     /// The quorum state that this replica reports to followers while it leads.
     view: Arc<QuorumView>,
     contacts: Arc<Contacts>,
@@ -267,6 +282,9 @@ impl Peer {
             eventual,
             quorum,
             disk_levels: context.disk_levels.clone(),
+            disk_health: context.disk_health.clone(),
+            disk_faults: context.disk_faults.clone(),
+            interrupted: Default::default(),
             view,
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
@@ -501,7 +519,8 @@ impl Peer {
     /// Resolves when a read here is linearizable.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64, Error> {
         self.wake();
-        self.reads.barrier(false, deadline).during(Phase::ReadBarrier).await
+        let barrier = self.reads.barrier(false, deadline).during(Phase::ReadBarrier);
+        self.unless_interrupted(Reason::NotReady, pin!(barrier)).await
     }
 
     /// Returns why this replica cannot serve linearizable reads although it hears its leader: it is installing a
@@ -540,9 +559,8 @@ impl Peer {
         }
         if let peer_request::Body::TransferLeader(transfer) = &request
             && transfer.to == u64::from(self.me.get())
-            && self.is_resyncing()
+            && self.abstains()
         {
-            // As leader, it could serve no requests until its resync completes.
             let declined = raft::TransferLeaderReply { accepted: false };
             let declined = peer_response::Body::TransferLeader(declined);
             return Box::pin(std::future::ready(Ok(declined)));
@@ -672,7 +690,9 @@ impl Peer {
             .filter(|(store, _)| voters.contains(store))
             // An unreachable store may have the whole log, but cannot take over.
             .filter(|(store, _)| !self.is_silent(*store))
-            .max_by_key(|(store, matched)| (!retired.contains(store), *matched));
+            .max_by_key(|(store, matched)| {
+                (self.is_fit_to_lead(*store), !retired.contains(store), *matched)
+            });
         let Some(target) = to.or(caught_up.map(|(store, _)| store)) else {
             return Ok(false);
         };

@@ -31,6 +31,7 @@ use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
 use rdb_runtime::{disk_space, watch};
 use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -161,7 +162,17 @@ impl PeerManager {
 
     /// Runs the background scrub of all peers. Never returns.
     pub(crate) async fn scrub_in_background(self: Arc<Self>) {
-        scrub::run_in_background(&self.scrubs, &self.context, || self.peers()).await;
+        let (scrubs, context, peers) = (&self.scrubs, &self.context, || self.peers());
+        futures::join!(
+            scrub::run_in_background(scrubs, context, peers),
+            scrub::recheck_disk_errors(scrubs, context, peers)
+        );
+    }
+
+    /// The first corruption that was found in each region.
+    pub(crate) fn corruption(&self) -> BTreeMap<u64, String> {
+        let peers = self.peers.load();
+        peers.iter().filter_map(|(id, peer)| Some((id.0, peer.corruption().first()?))).collect()
     }
 
     /// The context shared by all peers.
@@ -221,6 +232,7 @@ impl PeerManager {
             let age = self.contacts.age(store)?;
             Some((u32::from(store.get()), age.as_millis() as u64))
         });
+        let disk_state = self.context.disk_health.state();
         let auth_enabled = self.tables().auth.row.enabled;
         raft::StoreStatus {
             usage: None,
@@ -235,6 +247,10 @@ impl PeerManager {
             opening_regions: self.opening.lock().iter().map(|region| region.0).collect(),
             zone: self.zone(),
             snapshot_lacks_space: self.sources.lacks_space(),
+            slow_disk_ms: if disk_state.is_slow { disk_state.delay.as_millis() as u64 } else { 0 },
+            is_withdrawn: disk_state.is_withdrawn(),
+            is_stopping: self.context.is_stopping.load(Ordering::Acquire),
+            rebuild_obstacle: self.context.rebuild_obstacle.lock().clone(),
             declared: self.declared(),
             version: crate::version::VERSION.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
@@ -359,13 +375,23 @@ impl PeerHandler for PeerManager {
         self.contacts.record_contact(from);
         // Also for a removed store, which learns of its removal from the roster.
         if let peer_request::Body::ClockReading(body) = request {
-            let reading = peer_response::Body::ClockReading(raft::ClockReading {
+            let mut reading = raft::ClockReading {
                 unix_ms: self.context.clock.unix_ms(),
                 disk_level: self.context.disk_levels.local().to_wire(),
                 roster: self.cluster.roster_after(body.roster_revision),
                 moved: self.cluster.moved(),
+                disk_delay_ms: 0,
+                is_withdrawn: self.context.disk_health.withdrawn().is_some(),
+                corrupt_regions: self.corruption().into_keys().collect(),
+            };
+            let measured = self.this.upgrade().filter(|_| body.measures_disk);
+            return Box::pin(async move {
+                if let Some(this) = measured {
+                    let delay = crate::store::disk_delay::measure(&this).await;
+                    reading.disk_delay_ms = delay.map_or(u64::MAX, |it| it.as_millis() as u64);
+                }
+                Ok(peer_response::Body::ClockReading(reading))
             });
-            return Box::pin(async move { Ok(reading) });
         }
         if let Some(error) = self.cluster.removal(from) {
             return Box::pin(async move { Err(error) });

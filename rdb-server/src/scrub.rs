@@ -127,12 +127,58 @@ async fn run_request(
         peer.check_holds(namespace).map_err(|error| {
             Error::new(error.reason, "the namespace moved during the scrub; run it again")
         })?;
+        recheck(engine, &peer).await?;
         if let Some(found) = peer.corruption().first() {
             let corruption = &mut request.lock().progress.corruption;
-            corruption.insert(peer.id().0, found.to_owned());
+            corruption.insert(peer.id().0, found);
         }
     }
     Ok(())
+}
+
+fn scrub_of_replica(peer: &Peer) -> Scrub {
+    let namespaces = peer.cell().with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
+    Scrub::new(peer.descriptor(), &namespaces)
+}
+
+/// Scrubs a replica that is marked as corrupt up to the first finding, and clears the mark if there is none.
+async fn recheck(engine: &Arc<dyn Engine>, peer: &Peer) -> Result<(), Error> {
+    let corruption = peer.corruption();
+    if corruption.first().is_none() {
+        return Ok(());
+    }
+    let (found, mut scrub) = (corruption.found(), scrub_of_replica(peer));
+    clear_cache(engine).await?;
+    while corruption.found() == found
+        && let Some((advanced, _)) = step(engine, peer, scrub).await?
+    {
+        scrub = advanced;
+    }
+    corruption.clear(found);
+    Ok(())
+}
+
+/// Rechecks the replicas whose marks rest on disk errors or on an earlier process, less often as the marks age.
+pub(crate) async fn recheck_disk_errors(
+    scrubs: &Scrubs,
+    context: &PeerContext,
+    peers: impl Fn() -> Vec<Arc<Peer>>,
+) {
+    let mut checked_at = Instant::now();
+    loop {
+        sleep(RECHECK_INTERVAL).await;
+        let pause = checked_at.elapsed();
+        for peer in peers() {
+            if peer.corruption().doubted_for().is_some_and(|age| pause >= FIRST_DELAY.min(age / 4))
+            {
+                let _reading = scrubs.reading.lock().await;
+                if let Err(error) = recheck(&context.engine, &peer).await {
+                    tracing::warn!(%error, "the scrub of a corrupt replica failed and will be retried");
+                }
+                checked_at = Instant::now();
+            }
+        }
+    }
 }
 
 /// Scrubs all replicas soon after the store starts, and then once per `storage.scrub_interval`.
@@ -185,9 +231,12 @@ async fn scrub_store(
     let (engine, mut total) = (&context.engine, 0);
     clear_cache(engine).await?;
     for peer in peers() {
-        let namespaces =
-            peer.cell().with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
-        let mut scrub = Scrub::new(peer.descriptor(), &namespaces);
+        // The caches may hide what was found since they were cleared.
+        if peer.corruption().first().is_some() {
+            clear_cache(engine).await?;
+        }
+        let (found, mut scrub) = (peer.corruption().found(), scrub_of_replica(&peer));
+        let mut has_compared_digests = true;
         loop {
             let reading = scrubs.reading.lock().await;
             let Some((advanced, mut unthrottled_bytes)) = step(engine, &peer, scrub).await? else {
@@ -204,6 +253,7 @@ async fn scrub_store(
                 sleep(Duration::from_secs_f64(slice_bytes as f64 / rate as f64)).await;
                 unthrottled_bytes -= slice_bytes;
                 if let Some(namespace) = scrub.release_snapshot(MAX_SNAPSHOT_AGE) {
+                    has_compared_digests = false;
                     tracing::info!(
                         region = peer.id().0,
                         namespace_id = namespace.0,
@@ -211,6 +261,9 @@ async fn scrub_store(
                     );
                 }
             }
+        }
+        if has_compared_digests {
+            peer.corruption().clear(found);
         }
     }
     Ok(Some(total))

@@ -8,6 +8,7 @@
 mod allocator;
 pub(crate) mod clocks;
 pub mod discovery;
+pub(crate) mod disk_delay;
 pub mod disk_monitor;
 mod events;
 mod format;
@@ -58,7 +59,7 @@ use rdb_runtime::clock::{PhysicalClock, StoreClock};
 use rdb_runtime::error::{Ending, Error};
 use rdb_runtime::store_keys as layout;
 use rdb_runtime::tasks::Tasks;
-use rdb_storage::{Committer, DataDir, Engine, Family, Reserve, StorageError};
+use rdb_storage::{Committer, DataDir, Engine, Family, IoWatch, Reserve, StorageError};
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -114,6 +115,8 @@ pub struct Disk {
     pub engine: Arc<dyn Engine>,
     /// The engine's writer.
     pub committer: Committer,
+    /// The operations in flight, unless the disk cannot be slow.
+    pub io: Option<Arc<IoWatch>>,
     /// Temporary storage for snapshot chunks.
     pub spool: Arc<dyn SnapshotSpool>,
     /// The disk's identity. A wiped disk gets a new one.
@@ -189,7 +192,8 @@ impl StoreCore {
         connect: impl FnOnce(StoreId, &Arc<Cluster>) -> SharedTransport,
     ) -> Result<Arc<StoreCore>, StartError> {
         let StoreSetup { config, disk, clock, tasks, address, http_address } = setup;
-        let Disk { engine, committer, spool, store_uuid, reserve, incarnation, data_dir } = disk;
+        let Disk { engine, committer, io, spool, store_uuid, reserve, incarnation, data_dir } =
+            disk;
         let me = store_id(&config)?;
         let clock = StoreClock::open(
             me,
@@ -276,6 +280,11 @@ impl StoreCore {
             cluster: cluster.clone(),
             contacts,
             disk_levels: Arc::default(),
+            io,
+            disk_health: Arc::default(),
+            disk_faults: Arc::default(),
+            is_stopping: false.into(),
+            rebuild_obstacle: Default::default(),
             reserve,
             reserve_bytes: config.storage.reserve.as_bytes(),
             spool,
@@ -405,6 +414,10 @@ impl StoreCore {
     /// Joins the cluster, opens the regions and runs until a fatal error occurs or the store's tasks are aborted.
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
         self.monitor_disk();
+        if let Some(io) = self.manager.context().io.clone() {
+            self.tasks.spawn_vital(disk_delay::monitor(self.manager.clone(), io));
+            self.tasks.spawn_vital(disk_delay::keep_probing(self.manager.clone()));
+        }
         self.upgrade_format();
         let core = self.clone();
         self.tasks.spawn_vital(async move {

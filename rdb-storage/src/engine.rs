@@ -179,6 +179,9 @@ pub trait Engine: View + 'static {
         Ok(())
     }
 
+    /// Lets maintenance continue after the data was found intact. A read that finds corruption stops it.
+    fn resume_maintenance(&self) {}
+
     /// The current statistics.
     fn stats(&self) -> EngineStats;
 }

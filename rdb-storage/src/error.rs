@@ -93,11 +93,15 @@ impl StorageError {
         Self::from_rocks_text(doing, at, error.kind(), error.as_ref())
     }
 
-    /// Whether a read found corrupt data or failed with an I/O error from the disk (`EIO`). RocksDB reports `EIO`
-    /// only as text, and embedding programs can match on this enum, so it cannot gain a field for it.
+    /// Whether a read found corrupt data, or failed with a [disk error](Self::is_disk_error).
     pub fn is_bad_read(&self) -> bool {
-        let refused = |detail: &str| detail.contains("Input/output error");
-        self.is_corruption() || matches!(self, StorageError::Io { detail, .. } if refused(detail))
+        self.is_corruption() || self.is_disk_error()
+    }
+
+    /// Whether the disk returned `EIO`, which may pass. RocksDB reports that only as text, and embedding programs can
+    /// match on this enum, so it cannot gain a field for it.
+    pub fn is_disk_error(&self) -> bool {
+        matches!(self, StorageError::Io { detail, .. } if detail.contains("Input/output error"))
     }
 
     fn from_rocks_text(

@@ -68,7 +68,7 @@ use self::{
     writer::Writer,
 };
 use crate::{
-    Engine, EngineStats, Family, KeyRange, Op, RocksEngine, RocksOptions, Scaling, Scan,
+    Engine, EngineStats, Family, IoWatch, KeyRange, Op, RocksEngine, RocksOptions, Scaling, Scan,
     StorageError, View, WriteBatch,
 };
 
@@ -168,6 +168,7 @@ pub(crate) trait Base: Engine {
 pub struct JournalEngine {
     tables: Arc<Tables>,
     files: Arc<dyn Files>,
+    io: Arc<IoWatch>,
     options: JournalOptions,
     /// `None` before the switch. Locked throughout every write.
     writer: Mutex<Option<Writer>>,
@@ -192,7 +193,14 @@ impl JournalEngine {
         options: JournalOptions,
     ) -> Result<JournalEngine, StorageError> {
         let base = RocksEngine::open_as_base(path, rocks, scaling)?;
-        JournalEngine::over(Arc::new(base), Arc::new(Directory(path.to_owned())), options)
+        let io = base.io_watch();
+        let files = Arc::new(Directory(path.to_owned(), io.clone()));
+        JournalEngine::over(Arc::new(base), files, options).map(|it| JournalEngine { io, ..it })
+    }
+
+    /// The engine's reads, and the writes and syncs of its journal, while they are in flight.
+    pub fn io_watch(&self) -> Arc<IoWatch> {
+        self.io.clone()
     }
 
     /// Like [`JournalEngine::open`], with small budgets. For tools and tests.
@@ -214,6 +222,7 @@ impl JournalEngine {
         let engine = JournalEngine {
             tables: Arc::new(Tables::new(Arc::new(PackedIds::new(base)))),
             files,
+            io: Arc::default(),
             options: JournalOptions { salt, ..options },
             writer: Mutex::new(None),
             log: OnceLock::new(),
@@ -329,7 +338,7 @@ pub(crate) fn replay_row(
     (family, wanted): (Family, &[u8]),
     mut value: Option<Vec<u8>>,
 ) -> Result<Option<Vec<u8>>, StorageError> {
-    recovery::replay(&Directory(path.to_owned()), position, &mut |_, batch| {
+    recovery::replay(&Directory(path.to_owned(), Arc::default()), position, &mut |_, batch| {
         for op in batch.ops().filter(|op| op.family() == family) {
             match op {
                 Op::Put { key, value: new, .. } if key == wanted => value = Some(new.to_vec()),
@@ -458,6 +467,10 @@ impl Engine for JournalEngine {
         let maintained = self.tables.base.maintain(stop);
         self.find_emptied_logs();
         trimmed.and(maintained)
+    }
+
+    fn resume_maintenance(&self) {
+        self.tables.base.resume_maintenance();
     }
 
     fn stats(&self) -> EngineStats {

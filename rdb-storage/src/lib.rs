@@ -13,6 +13,7 @@
 //! | [`journal`] | the production engine: RocksDB with a journal in place of its write-ahead log |
 //! | [`commit_queue`], [`committer`], `commit_threads`, `commit_inline` | group commit |
 //! | [`datadir`] | data directory locking and identity checks |
+//! | [`io_watch`] | the waits of the disk operations in flight |
 //! | [`reserve`] | free disk space and the reserve file |
 //! | [`conformance`] | the test suite that every engine must pass |
 //!
@@ -37,6 +38,7 @@ pub mod datadir;
 pub mod engine;
 pub mod error;
 pub mod family;
+pub mod io_watch;
 pub mod journal;
 pub mod memory;
 pub mod reserve;
@@ -49,7 +51,10 @@ pub use datadir::{CandidateDir, DataDir, DataDirError, ReadOnlyDatabase, SideFil
 pub use engine::{Engine, EngineStats, KeyRange, Scan, View};
 pub use error::StorageError;
 pub use family::Family;
+pub use io_watch::IoWatch;
 pub use journal::{JournalEngine, JournalMark, JournalOptions, Salvaged};
 pub use memory::MemoryEngine;
 pub use reserve::{Reserve, ReserveFile, Space, Unlimited};
-pub use rocks::{MAX_OPEN_FILES, RocksEngine, RocksOptions, Scaling, exit_immediately};
+pub use rocks::{
+    MAX_OPEN_FILES, REREAD_TIMEOUT, RocksEngine, RocksOptions, Scaling, exit_immediately,
+};

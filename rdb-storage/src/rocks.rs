@@ -6,6 +6,7 @@
 //! | `base`, `flush_hook` | writes without the write-ahead log, beneath a [journal](crate::journal) |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
+//! | `rereads` | repeats a read after a disk error |
 //! | `blobs` | keeps large values out of compactions |
 //! | `long_keys` | moves most of a long key into its value |
 //! | `free_space` | rejects writes that the disk has no space for |
@@ -34,6 +35,7 @@ mod maintenance;
 pub mod options;
 mod process_exit;
 mod record_cache;
+mod rereads;
 mod scaling;
 mod shared_snapshot;
 mod view;
@@ -57,6 +59,7 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, WriteOptions,
 pub(crate) use self::base::read_position;
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
+pub use self::rereads::REREAD_TIMEOUT;
 pub use self::scaling::Scaling;
 pub use self::view::skipped_on_thread;
 use self::{
@@ -70,7 +73,8 @@ use self::{
     view::{PointReads, RocksSnapshot},
 };
 use crate::{
-    Engine, EngineStats, Family, KeyRange, Op, Reserve, Space, StorageError, View, WriteBatch,
+    Engine, EngineStats, Family, IoWatch, KeyRange, Op, Reserve, Space, StorageError, View,
+    WriteBatch,
     engine::Scan,
     journal::{Base, FlushHook, Position},
 };
@@ -92,6 +96,8 @@ pub struct RocksEngine {
 struct Database {
     db: DropBeforeExit<DB>,
     path: PathBuf,
+    io: Arc<IoWatch>,
+    last_read_failure: rereads::LastFailure,
     spare_disk_bytes: u64,
     allowance: parking_lot::Mutex<Allowance>,
     /// The base size of the write buffers.
@@ -219,6 +225,8 @@ impl RocksEngine {
         let database = Database {
             db: DropBeforeExit::new(db),
             path: path.to_owned(),
+            io: Arc::new(IoWatch::of_database(path)),
+            last_read_failure: Default::default(),
             spare_disk_bytes,
             allowance: parking_lot::Mutex::default(),
             write_buffer_bytes,
@@ -250,6 +258,10 @@ impl RocksEngine {
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         })
+    }
+
+    pub(crate) fn io_watch(&self) -> Arc<IoWatch> {
+        self.database.io.clone()
     }
 
     /// Flushes all memtables to SST files. For tests and benchmarks.
@@ -407,6 +419,7 @@ impl Engine for RocksEngine {
 
     fn sync(&self) -> Result<(), StorageError> {
         self.syncs.fetch_add(1, Ordering::Relaxed);
+        let _in_flight = self.database.io.begin();
         match self.database.db.flush_wal(true) {
             Ok(()) => Ok(()),
             // A failed sync is always fatal, even on a full disk, because written batches did not reach the disk.
@@ -472,6 +485,10 @@ impl Engine for RocksEngine {
 
     fn maintain(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
         self.database.maintain(stop)
+    }
+
+    fn resume_maintenance(&self) {
+        self.database.maintenance.found_corruption.store(false, Ordering::Relaxed);
     }
 
     fn stats(&self) -> EngineStats {

@@ -3,15 +3,17 @@
 //! # Invariants
 //!
 //! - Each sender's appends reach openraft in the order of the [`Inbound::append`] calls. They are
-//!   pipelined, so a slow disk does not block the next one, and are answered in order.
+//!   pipelined, so a slow disk does not block the next one, and are answered in order. Only [`heartbeats`] may pass them.
 //! - openraft ends an append stream at the first rejection. Appends queued behind it fail with
 //!   `NOT_READY`, and the next append opens a new stream. The sender always resumes from the
 //!   rejected position.
 //! - Queues are bounded. A sender that exceeds its window gets an error instead of blocking.
 
+mod heartbeats;
+
 use crate::sleep::Sleep;
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
-use crate::{Raft, TypeConfig, WireError, runtime, wire};
+use crate::{LogId, Raft, TypeConfig, Vote, WireError, runtime, wire};
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use futures::{FutureExt, TryFutureExt};
@@ -26,6 +28,7 @@ use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -49,7 +52,12 @@ pub struct Inbound {
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     /// The time at which a snapshot was last discarded for lack of disk space.
     last_no_space_at: Mutex<Option<Instant>>,
+    answers_early: AtomicBool,
+    acknowledged: Acknowledged,
 }
+
+/// The latest leader, and the highest log position that this replica has acknowledged to it.
+type Acknowledged = Arc<Mutex<Option<(Vote, Option<LogId>)>>>;
 
 /// Snapshots are rejected for this long after one did not fit on the disk.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
@@ -81,6 +89,8 @@ impl Inbound {
             senders: Mutex::new(BTreeMap::new()),
             snapshots,
             last_no_space_at: Mutex::default(),
+            answers_early: false.into(),
+            acknowledged: Arc::default(),
         }
     }
 
@@ -130,13 +140,18 @@ impl Inbound {
         })
     }
 
-    /// Handles an append or a heartbeat. The request is queued before this returns.
+    /// Handles an append or a heartbeat. An append is queued before this returns.
     pub fn append(&self, from: StoreId, request: raft::AppendRequest) -> Reply<raft::AppendReply> {
         let region = self.region;
         let request = match wire::append(request) {
             Ok(request) => request,
             Err(error) => return ready(Err(invalid("append", &error))),
         };
+        if self.may_answer_early(&request) {
+            return self.heartbeat(request);
+        }
+        let (position, acknowledged) =
+            ((request.vote, wire::last_of(&request)), self.acknowledged.clone());
         let (reply, answer) = oneshot::channel();
         let append = Append { request, reply };
         let mut senders = self.senders.lock();
@@ -158,8 +173,18 @@ impl Inbound {
                 return ready(Err(stopped(region, "it was shut down")));
             }
         }
-        async move { answer.await.unwrap_or_else(|_| Err(stopped(region, "it was shut down"))) }
-            .boxed()
+        async move {
+            let reply =
+                answer.await.unwrap_or_else(|_| Err(stopped(region, "it was shut down")))?;
+            let mut acknowledged = acknowledged.lock();
+            if reply.result() == raft::append_reply::Result::Success
+                && *acknowledged < Some(position)
+            {
+                *acknowledged = Some(position);
+            }
+            Ok(reply)
+        }
+        .boxed()
     }
 
     /// Handles a vote request.
@@ -280,7 +305,7 @@ async fn serve_stream(
 }
 
 /// The appends that openraft has not answered yet, in order.
-struct OpenAppends(VecDeque<(Option<super::LogId>, AppendAnswer)>);
+struct OpenAppends(VecDeque<(Option<LogId>, AppendAnswer)>);
 
 impl OpenAppends {
     fn add(&mut self, append: Append, requests: &mpsc::Sender<AppendEntriesRequest<TypeConfig>>) {
@@ -311,7 +336,7 @@ async fn receive_chunk(
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     chunk: raft::SnapshotChunk,
 ) -> Result<raft::SnapshotChunkReply, Error> {
-    let reply = |received, vote: super::Vote, installed| {
+    let reply = |received, vote: Vote, installed| {
         Ok(raft::SnapshotChunkReply { received, vote: Some(wire::vote_to_wire(&vote)), installed })
     };
     let sender_vote = wire::leader_vote(chunk.vote.as_ref(), "SnapshotChunk")

@@ -69,6 +69,7 @@ struct Shared {
     contents: Mutex<LogContents>,
     /// This log's share of the store's disk budget.
     share_bytes: AtomicU64,
+    vote_saved_at: Mutex<Option<tokio::time::Instant>>,
 }
 
 impl RaftLogStore {
@@ -97,13 +98,25 @@ impl RaftLogStore {
         let stored = log_disk::load(&*engine, region)?;
         let contents = LogContents::new(stored, options.cache_bytes);
         let (contents, share_bytes) = (Mutex::new(contents), AtomicU64::new(u64::MAX));
-        let shared = Shared { region, engine, committer, options, contents, share_bytes };
+        let shared = Shared {
+            region,
+            engine,
+            committer,
+            options,
+            contents,
+            share_bytes,
+            vote_saved_at: Mutex::default(),
+        };
         Ok(RaftLogStore { shared: Arc::new(shared), inline_bytes: usize::MAX })
     }
 
     /// A handle whose `entries_stream` empties the commands beyond `inline_bytes`; see [`crate::deferred`].
     pub(crate) fn deferring_commands(self, inline_bytes: usize) -> RaftLogStore {
         RaftLogStore { inline_bytes, ..self }
+    }
+
+    pub(crate) fn has_saved_vote_within(&self, period: std::time::Duration) -> bool {
+        self.shared.vote_saved_at.lock().is_some_and(|at| at.elapsed() < period)
     }
 
     /// Advances the commit index to the state machine's applied entry, which is committed even if the log never
@@ -407,6 +420,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         batch.require_watermark();
         self.write_synced(batch).await?;
         self.shared.contents.lock().vote = Some(*vote);
+        *self.shared.vote_saved_at.lock() = Some(tokio::time::Instant::now());
         Ok(())
     }
 

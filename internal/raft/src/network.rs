@@ -49,12 +49,16 @@ pub(crate) type RpcError = RPCError<TypeConfig>;
 /// The delay before a sleeping leader retries an unreachable replica.
 const ASLEEP_BACKOFF: Duration = Duration::from_secs(5);
 
+/// A step of an election can take this many syncs, counting those that each store has to finish first.
+const SYNCS_PER_STEP: u32 = 8;
+
 /// The leader's quorum contact and whether a quorum has disk space. The quorum monitor sets it, and
 /// every append carries it to the followers.
 #[derive(Debug, Default)]
 pub struct QuorumView {
     quorum_age_ms: AtomicU64,
     full: AtomicBool,
+    disk_delay_ms: AtomicU64,
     /// The followers that get fewer heartbeats, and the interval between those.
     slow_followers: Mutex<(BTreeSet<StoreId>, Duration)>,
 }
@@ -78,6 +82,16 @@ impl QuorumView {
     /// Whether a quorum has disk space for more data.
     pub fn accepting_data(&self) -> bool {
         !self.full.load(Ordering::Relaxed)
+    }
+
+    /// Sets how long this store's syncs take, if they are slow. Those of the others may be too.
+    pub fn set_disk_delay(&self, delay: Duration) {
+        self.disk_delay_ms.store(delay.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// The extra time for an answer that needs another store's disk.
+    fn disk_allowance(&self) -> Duration {
+        Duration::from_millis(self.disk_delay_ms.load(Ordering::Relaxed)) * SYNCS_PER_STEP
     }
 
     /// Limits the heartbeats to these followers to one per `interval`. None of them may be a voter.
@@ -249,13 +263,20 @@ impl PeerClient {
         request: peer_request::Body,
     ) -> Result<peer_response::Body, RpcError> {
         let to = self.store()?;
-        let timeout = self.outbound.settings.election.response_timeout();
+        let mut timeout = self.outbound.settings.election.response_timeout();
+        if matches!(request, peer_request::Body::Vote(_)) {
+            timeout += self.outbound.quorum.disk_allowance();
+        }
         let response = self.outbound.call(to, Lane::Control, request, timeout);
         response.await.map_err(rpc_error)
     }
 }
 
 impl Outbound {
+    fn append_timeout(&self) -> Duration {
+        self.settings.append_timeout + self.quorum.disk_allowance()
+    }
+
     pub(crate) fn call(
         &self,
         to: StoreId,
@@ -300,7 +321,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let to = self.store()?;
-        let timeout = self.outbound.settings.append_timeout;
+        let timeout = self.outbound.append_timeout();
         self.outbound.append(to, Lane::Append, &request, None, timeout).await
     }
 
@@ -323,8 +344,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 };
                 return futures::stream::unfold((input, heartbeats), next).boxed();
             }
-            let (timeout, window) =
-                (outbound.settings.append_timeout, outbound.settings.append_window);
+            let (timeout, window) = (outbound.append_timeout(), outbound.settings.append_window);
             let window_timeout = timeout * window as u32;
             let log = Cell::new(self.log.as_ref());
             let send = move |request: AppendEntriesRequest<TypeConfig>| {
@@ -355,6 +375,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let allowance = self.outbound.quorum.disk_allowance();
+        if self.log.as_ref().is_some_and(|log| log.has_saved_vote_within(allowance)) {
+            return Err(unreachable_error("the last election may still be waiting for slow disks"));
+        }
         let message = peer_request::Body::PreVote(wire::vote_request_to_wire(&request));
         let sent = Instant::now();
         let response = match self.call_control(message).await? {

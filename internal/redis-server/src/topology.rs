@@ -40,6 +40,8 @@ pub struct Topology {
     pub is_cut_off: bool,
     /// Whether this store is shutting down.
     pub is_stopping: bool,
+    /// Whether this store rejects requests because of its disk.
+    pub is_withdrawn: bool,
 }
 
 /// What a store knows of the primary.
@@ -160,11 +162,12 @@ impl Redis {
         let has_primary = matches!(now.primary, Primary::Store(_));
         let mut shed_at = self.discovery.shed_at.lock();
         let is_due = !has_primary && shed_at.is_none_or(|at| at.elapsed() >= SHED_INTERVAL);
-        if now.is_cut_off && (is_due || !before.is_cut_off) {
+        if (now.is_withdrawn && is_due) || (now.is_cut_off && (is_due || !before.is_cut_off)) {
             *shed_at = Some(Instant::now());
             self.clients.abort_shed();
             self.clients.shed(|port, namespace| match port {
                 Port::Sentinel => !has_primary,
+                _ if now.is_withdrawn => is_announced(port),
                 _ => is_announced(port) && !self.store.is_eventual(&ShardRef::whole(namespace)),
             });
         }

@@ -6,6 +6,7 @@
 //! | [`prefetch`] | loads uncached records on that pool |
 //! | [`watch`] | a watch channel with a deterministic wake-up order |
 //! | [`clock`] | wall time, HLC timestamps and skew detection |
+//! | [`disk_health`] | whether the disk is slow, and the store leaves its work to others |
 //! | [`disk_space`] | which writes to reject when disk space is low |
 //! | [`host`] | memory, file and CPU usage of the process |
 //! | [`permits`] | connection limits |
@@ -14,6 +15,7 @@
 //! | [`store_keys`] | keys of the rows that belong to the store rather than a region |
 
 pub mod clock;
+pub mod disk_health;
 pub mod disk_space;
 pub mod error;
 pub mod host;

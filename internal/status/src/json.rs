@@ -40,6 +40,8 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "disk_total_bytes": status.and_then(|status| status.disk).map(|disk| disk.total_bytes.to_string()),
                 "disk_reserve_bytes": status.and_then(|status| status.disk).map(|disk| disk.reserve_bytes.to_string()),
                 "disk_full": status.and_then(|status| status.disk).map(|disk| disk.room > 0),
+                "disk_slow": status.map(|status| status.slow_disk_ms > 0),
+                "stopping": status.map(|status| status.is_stopping),
                 "database_bytes": status.and_then(|status| status.disk).map(|disk| disk.used_bytes.to_string()),
                 "resident_bytes": status.map(|status| status.resident_bytes.to_string()),
                 "memory_limit_bytes": status.and_then(|status| status.memory_limit_bytes).map(|bytes| bytes.to_string()),

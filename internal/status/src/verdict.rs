@@ -8,7 +8,7 @@
 //! - every endpoint belongs to this cluster;
 //! - every store responds, none is joining or leaving, and every region has a quorum and all its replicas;
 //! - no data is corrupt and no replica is behind its leader;
-//! - no clock is skewed and no disk is filling;
+//! - no clock is skewed and no disk is filling or slow;
 //! - every store has applied the cluster's modes and no switch is stuck;
 //! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged;
 //! - all stores accept each other's certificates, and none trusts a removed CA;
@@ -128,6 +128,9 @@ impl Verdict {
         };
         let unreachable = "stores that are unreachable: `flaredb member list`";
         for store in &answer.stores {
+            check("disks that are slow or hung: `flaredb status -o json`", &|it| {
+                it.check_disk_delay(store)
+            });
             match store.status.as_ref().filter(|_| store.reachable) {
                 None if trust::is_rejected(answer, name(store).0) => {}
                 None if running.contains(&name(store).0) => {
@@ -454,6 +457,19 @@ impl Verdict {
                  rejects eventual writes; correct that machine's clock (NTP)"
             ));
         }
+    }
+
+    fn check_disk_delay(&mut self, store: &StoreSummary) {
+        let Some(status) = store.status.as_ref().filter(|it| it.slow_disk_ms > 0) else { return };
+        let ((id, address), seconds) = (name(store), status.slow_disk_ms as f64 / 1e3);
+        let effect = match status.is_withdrawn {
+            true => "it leaves its clients and leaderships to the other stores",
+            false => "requests wait for it, because too few other stores are faster",
+        };
+        self.degraded.push(format!(
+            "the disk of store {id} at {address} is slow or hung (an operation has waited for \
+             {seconds:.1} s): {effect}; check the device and the kernel log"
+        ));
     }
 
     fn check_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {

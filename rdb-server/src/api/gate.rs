@@ -123,6 +123,10 @@ impl Gate {
     ) -> Result<Instant, Error> {
         if operation.needs_replica() && !context.is_forwarded {
             self.namespaces.check_serving()?;
+            let store = self.store.context();
+            if store.disk_health.withdrawn().is_some() {
+                return Err(rdb_runtime::disk_health::rejection(store.me));
+            }
         }
         let Some(deadline) = context.deadline else {
             return Ok(self.default_deadline());

@@ -54,6 +54,10 @@ impl ProbeService {
         let work = |_| async move {
             let health = self.health.clone();
             let (checks, mut notes) = (health.checks(), health.warnings());
+            if health.disk_problem().is_some() {
+                // The other notes would wait for the disk.
+                return Ok((checks, notes));
+            }
             let disk = tokio::task::spawn_blocking(move || {
                 let mut notes = if verbose { health.storage() } else { Vec::new() };
                 notes.push(health.disk_space());
@@ -106,7 +110,6 @@ pub(crate) struct Health {
     regions: Regions,
     store: LocalStore,
     namespaces: Namespaces,
-    leaving: Arc<AtomicBool>,
     /// Whether the replicas have caught up once since the store started.
     has_caught_up: Arc<AtomicBool>,
     started: Instant,
@@ -167,7 +170,6 @@ impl Health {
             regions: core.regions(),
             store: LocalStore::new(core),
             namespaces: core.namespaces().clone(),
-            leaving: Arc::default(),
             has_caught_up: Arc::default(),
             started: Instant::now(),
         }
@@ -175,7 +177,7 @@ impl Health {
 
     /// Makes the store report itself unready from now on.
     pub(crate) fn begin_shutdown(&self) {
-        self.leaving.store(true, Ordering::Release);
+        self.store.context().is_stopping.store(true, Ordering::Release);
     }
 
     /// Whether this store can serve each namespace. `None` marks a deleted namespace whose name
@@ -200,7 +202,13 @@ impl Health {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.leaving.load(Ordering::Acquire)
+        self.store.context().is_stopping.load(Ordering::Acquire)
+    }
+
+    /// Describes a slow disk, and tells whether it makes the store unready.
+    fn disk_problem(&self) -> Option<(String, bool)> {
+        let state = self.store.context().disk_health.state();
+        Some((format!("the disk is {}", state.problem()?), state.is_withdrawn() || state.is_hung))
     }
 
     fn checks(&self) -> Vec<Check> {
@@ -208,6 +216,9 @@ impl Health {
         if self.is_stopping() {
             let problem = "this store is shutting down".to_owned();
             checks.push(Check::new("leaving", Some(problem)));
+        }
+        if let Some((problem, true)) = self.disk_problem() {
+            checks.push(Check::new("disk", Some(problem)));
         }
         if let Err(error) = self.namespaces.check_serving() {
             checks.push(Check::new("member", Some(error.message)));
@@ -289,7 +300,9 @@ impl Health {
         };
         let notes =
             [Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }];
-        notes.into_iter().chain(self.replica_note()).collect()
+        let disk = self.disk_problem().filter(|(_, is_unready)| !is_unready);
+        let disk = disk.map(|(problem, _)| Note { name: "disk", text: Err(problem) });
+        notes.into_iter().chain(disk).chain(self.replica_note()).collect()
     }
 
     /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.

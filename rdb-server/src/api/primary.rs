@@ -229,7 +229,11 @@ impl PrimaryService {
     fn topology(&self, tables: &MetaState, own: Fitness) -> Topology {
         let (all, is_cut_off) = (self.candidates(tables), self.is_cut_off());
         let is_current = self.regions.get(RegionId::META).is_some_and(|it| it.problem().is_none());
-        let primary = if is_cut_off {
+        let is_withdrawn = self.regions.context().disk_health.withdrawn().is_some();
+        let primary = if is_withdrawn {
+            // Its metadata may stand still.
+            Primary::Unknown(format!("the disk of store {} is slow or hung", self.me))
+        } else if is_cut_off {
             let stand_in =
                 choice::stand_in(&all, announced(tables)).filter(|_| own >= Fitness::Degraded);
             stand_in.map_or_else(
@@ -254,6 +258,7 @@ impl PrimaryService {
             nodes: nodes.collect(),
             down_after: self.timeout(),
             is_cut_off,
+            is_withdrawn,
             is_stopping: own == Fitness::Stopping,
         }
     }

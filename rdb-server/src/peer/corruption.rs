@@ -1,15 +1,19 @@
 //! Records corruption found in a region's local data.
 //!
-//! Corruption is counted, logged once for each kind of read, and remembered until the store is rebuilt
-//! ([`crate::store::inventory`]). [`super`] decides what a corrupt replica stops doing.
+//! Corruption is counted, logged once for each kind of read, and remembered ([`crate::store::inventory`]) until the store
+//! is rebuilt or a scrub finds the replica intact. [`super`] decides what a corrupt replica stops doing.
 
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_storage::StorageError;
 use rdb_types::{Reason, RegionId};
 use std::collections::BTreeSet;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A disk error that still occurs after this long is taken to be permanent.
+const LASTING: Duration = Duration::from_secs(15);
 
 /// The kind of read that found corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,11 +32,27 @@ pub enum ReadKind {
     Scrub,
 }
 
+#[derive(Debug)]
+struct Mark {
+    first: String,
+    since: Instant,
+    /// Whether this process has read wrong data, and not only met disk errors.
+    is_proven: bool,
+    /// Whether a rebuild waits for further scrubs.
+    may_pass: bool,
+}
+
+impl Mark {
+    fn new(first: String) -> Mark {
+        Mark { first, since: Instant::now(), is_proven: false, may_pass: true }
+    }
+}
+
 /// The corruption found in one region.
 #[derive(Debug)]
 pub struct Corruption {
     region: RegionId,
-    first: OnceLock<String>,
+    mark: Mutex<Option<Mark>>,
     logged_kinds: Mutex<BTreeSet<ReadKind>>,
     found: AtomicU64,
 }
@@ -42,7 +62,7 @@ impl Corruption {
     pub fn none(region: RegionId) -> Corruption {
         Corruption {
             region,
-            first: OnceLock::new(),
+            mark: Mutex::default(),
             logged_kinds: Mutex::default(),
             found: AtomicU64::new(0),
         }
@@ -61,20 +81,20 @@ impl Corruption {
 
     /// Records the error of a background read, if it indicates corruption.
     pub fn record_error(&self, read: ReadKind, error: &StorageError) {
-        // An unreadable disk counts the same as one that returns wrong data.
         if error.is_bad_read() {
-            self.count_and_log(read, error.to_string());
+            self.count_and_log(read, error.to_string(), error.is_disk_error());
         }
     }
 
     /// Records a record that was read intact but cannot be decoded, and returns the error.
     pub fn record(&self, read: ReadKind, error: &rdb_types::record::RecordError) -> Error {
         let text = format!("a record in region {} cannot be read: {error}", self.region);
-        self.count_and_log(read, text.clone());
+        self.count_and_log(read, text.clone(), false);
         Error::new(Reason::Corruption, text).with("where", format!("region {}", self.region))
     }
 
-    fn count_and_log(&self, read: ReadKind, text: String) {
+    fn count_and_log(&self, read: ReadKind, text: String, is_disk_error: bool) {
+        let mut mark = self.mark.lock();
         self.found.fetch_add(1, Ordering::Relaxed);
         if self.logged_kinds.lock().insert(read) {
             tracing::error!(
@@ -84,7 +104,10 @@ impl Corruption {
                 "stored data is corrupt: this replica gives up leadership and is not ready; the other stores keep serving"
             );
         }
-        let _ = self.first.set(text); // only the first is kept
+        let mark = mark.get_or_insert_with(|| Mark::new(text));
+        let has_lasted = mark.since.elapsed() >= LASTING;
+        mark.is_proven |= !is_disk_error;
+        mark.may_pass &= !mark.is_proven && !has_lasted;
     }
 
     /// Records what an earlier process has found.
@@ -92,14 +115,32 @@ impl Corruption {
         tracing::error!(
             region = self.region.0,
             error = text,
-            "stored data was found corrupt before this start; if the files have been repaired, remove db/CORRUPT and restart"
+            "stored data was found corrupt before this start; a scrub checks whether it still is"
         );
-        let _ = self.first.set(text);
+        *self.mark.lock() = Some(Mark::new(text));
+    }
+
+    /// Clears the mark after a scrub of the whole replica, unless anything was [found](Self::found) since that began.
+    pub(crate) fn clear(&self, found_before: u64) {
+        if self.mark.lock().take_if(|_| self.found() == found_before).is_some() {
+            self.logged_kinds.lock().clear();
+            tracing::info!(region = self.region.0, "a scrub found the replica intact");
+        }
     }
 
     /// The description of the first corruption found.
-    pub fn first(&self) -> Option<&str> {
-        self.first.get().map(String::as_str)
+    pub fn first(&self) -> Option<String> {
+        self.mark.lock().as_ref().map(|it| it.first.clone())
+    }
+
+    /// Like [`Corruption::first`], once it is worth a rebuild.
+    pub(crate) fn lasting(&self) -> Option<String> {
+        self.mark.lock().as_ref().filter(|it| !it.may_pass).map(|it| it.first.clone())
+    }
+
+    /// The age of the mark, unless this process has read wrong data.
+    pub(crate) fn doubted_for(&self) -> Option<Duration> {
+        self.mark.lock().as_ref().filter(|it| !it.is_proven).map(|it| it.since.elapsed())
     }
 
     /// The number of reads that found corruption.

@@ -11,6 +11,7 @@ use rdb_raft::{LogRetention, RetentionInputs};
 use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, region_has_space};
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, Reason, StoreId};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -32,7 +33,8 @@ impl Peer {
         self.wake();
         self.pass_fences(&ops, deadline).await;
         let Some(no_space) = self.no_space_in_region() else {
-            return self.write_deduplicated(ops, forwarded, deadline).await;
+            let write = pin!(self.write_deduplicated(ops, forwarded, deadline));
+            return self.unless_interrupted(Reason::OutcomeUnknown, write).await;
         };
         let (write_filter, admitted) = WriteFilter::new(ops, no_space);
         let written = match admitted.is_empty() {
@@ -53,7 +55,11 @@ impl Peer {
         self.pass_fences(&ops, deadline).await;
         let no_space = match self.disk_levels.local() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),
-            Level::Normal => return self.eventual.write(ops, deadline).await,
+            Level::Normal => {
+                // Only this store could answer a retry, so the reason is one that ends the call.
+                let write = pin!(self.eventual.write(ops, deadline));
+                return self.unless_interrupted(Reason::DeadlineExceeded, write).await;
+            }
             Level::AlmostFull | Level::Full => NoSpace::here(self.me, self.id()),
         };
         let (write_filter, admitted) = WriteFilter::new(ops, no_space.of_eventual());
@@ -153,7 +159,7 @@ impl Peer {
         let furthest = self
             .followers()
             .into_iter()
-            .filter(|(store, _)| with_space.contains(store))
+            .filter(|(store, _)| with_space.contains(store) && self.is_fit_to_lead(*store))
             .max_by_key(|(_, index)| *index);
         let Some((target, _)) = furthest else { return };
         let region = self.id().0;

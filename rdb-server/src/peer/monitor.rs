@@ -57,15 +57,18 @@ impl Peer {
             .min()
     }
 
-    /// A replica that waits for a snapshot resync neither stands for election nor leads, because a leader serves the
-    /// whole region.
-    async fn abstain_while_resyncing(&self, is_abstaining: &mut bool) {
-        let is_resyncing = self.is_resyncing();
-        if is_resyncing != *is_abstaining {
-            self.raft.allow_elections(!is_resyncing);
-            *is_abstaining = is_resyncing;
+    /// Whether this replica neither stands for election nor leads, because it could not serve the region.
+    pub(super) fn abstains(&self) -> bool {
+        self.is_resyncing() || self.yields_to_faster_disks()
+    }
+
+    async fn abstain_if_due(&self, is_abstaining: &mut bool) {
+        let abstains = self.abstains();
+        if abstains != *is_abstaining {
+            self.raft.allow_elections(!abstains);
+            *is_abstaining = abstains;
         }
-        if is_resyncing {
+        if abstains {
             // Retried on the next iteration.
             let _ = self.transfer_leader(None).await;
         }
@@ -113,9 +116,10 @@ impl Peer {
 
     /// Transfers leadership away from a replica with corrupt data, because a leader serves everyone's reads and
     /// snapshots. The replica still votes, keeps the log and stands for election. It may be the only one with all
-    /// acknowledged writes, and then leads until another one has them.
+    /// acknowledged writes, and then leads until an intact one has them.
     async fn step_down_if_corrupt(&self) {
-        if self.corruption.first().is_none() || self.quorum.voters().len() < 2 {
+        let is_better = |it| it != self.me && !self.is_silent(it) && self.is_fit_to_lead(it);
+        if self.corruption.first().is_none() || !self.quorum.voters().into_iter().any(is_better) {
             return;
         }
         match self.transfer_leader(None).await {
@@ -166,7 +170,7 @@ pub(super) async fn monitor_replica(
         if iteration.is_multiple_of(5) || was_asleep {
             peer.check_disk_space();
             peer.sample_commit_index();
-            peer.abstain_while_resyncing(&mut is_abstaining).await;
+            peer.abstain_if_due(&mut is_abstaining).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
         }

@@ -121,7 +121,7 @@ impl Peer {
                 (false, false) => String::new(),
             },
             namespaces,
-            damage: self.corruption.first().unwrap_or_default().to_owned(),
+            damage: self.corruption.first().unwrap_or_default(),
             waiting_writes: self.waiting() as u64,
         }
     }

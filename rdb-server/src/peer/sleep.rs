@@ -40,7 +40,7 @@ impl Peer {
         let mark = self.raft.status().mark()?;
         let may_sleep = mark.index == self.cell.applied_index()
             && !self.disk_levels.stalled()
-            && !self.is_resyncing()
+            && !self.abstains()
             && self.quorum.allows_sleep();
         may_sleep.then_some(mark)
     }

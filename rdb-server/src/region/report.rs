@@ -29,7 +29,7 @@ impl Region {
     /// The reason why the replica is not ready, if it is not.
     pub(crate) fn problem(&self) -> Option<Problem> {
         let (corruption, quorum) = (self.peer.corruption().first(), self.peer.quorum());
-        let text = if let Some(corruption) = corruption {
+        let text = if let Some(corruption) = &corruption {
             format!("its data on this disk is corrupt: {corruption}")
         } else if !quorum.available() {
             quorum.lost(None).message

@@ -26,6 +26,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 reserve: Arc::new(Unlimited),
                 incarnation: rand::random(),
                 data_dir: None,
+                io: None,
             })
         }
         EngineKind::Rocksdb => {
@@ -50,7 +51,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             options.folds_long_keys = data_dir.may_fold_long_keys();
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let scaling = scaling.with_cores(cores);
-            let engine: Arc<dyn Engine> =
+            let engine =
                 Arc::new(JournalEngine::open(&data_dir.db_path(), options, scaling, journal)?);
             data_dir.mark_initialised()?;
             let spool = FileSpool::new(path.join("snapshots")).map_err(|source| {
@@ -59,6 +60,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let store_uuid = data_dir.identity().store_uuid.to_string();
             Ok(Disk {
                 committer: Committer::start(engine.clone(), on_fatal),
+                io: Some(engine.io_watch()),
                 engine,
                 spool: Arc::new(spool),
                 store_uuid,

@@ -24,6 +24,7 @@ use rdb_proto::raft::salvage::Stage;
 use rdb_proto::raft::{Inventory, Member, Rebuilt};
 use rdb_raft::transport::grpc::{Dial, Tcp, TcpWithTls};
 use rdb_region::inventory::{self, Remains, store_of};
+use rdb_runtime::disk_space::{held_bytes, kept_bytes};
 use rdb_storage::{
     CandidateDir, DataDir, DataDirError, Family, JournalMark, ReadOnlyDatabase, Reserve,
     ReserveFile, SideFile, StorageError, View,
@@ -253,6 +254,19 @@ async fn hand_over(
     }
 }
 
+/// The checks of a running store that need no other. Returns its inventory.
+fn check_running_store(config: &Config, is_backing_off: bool) -> Result<Inventory, String> {
+    if config.storage.rebuild == Rebuild::Off {
+        return Err("storage.rebuild is off".to_owned());
+    }
+    check_machine(config)?;
+    if is_backing_off {
+        return Err("its last attempt has failed, and its log says why".to_owned());
+    }
+    let inventory = load(SideFile::INVENTORY, &config.store.data_dir);
+    inventory.ok_or_else(|| "its data directory has no journal yet".to_owned())
+}
+
 /// Checks that a successor could start here.
 fn check_machine(config: &Config) -> Result<(), String> {
     let path = &config.store.data_dir;
@@ -269,15 +283,18 @@ fn check_machine(config: &Config) -> Result<(), String> {
             "it has done so {MAX_KEPT} times, so the disk may be failing. Replace the disk, or delete the corrupt-* directories"
         ));
     }
-    // A replica holds its snapshot and the installed data at once.
-    let needed = 2 * DataDir::database_bytes(path);
-    match ReserveFile::new(path).space().filter(|space| space.free_bytes < needed) {
-        Some(space) => Err(format!(
+    let reserve = ReserveFile::new(path);
+    let Some(space) = reserve.space() else { return Ok(()) };
+    // A replica holds its snapshot and the installed data at once, and fetches none while its disk counts as full.
+    let kept = kept_bytes(config.storage.reserve.as_bytes(), space.total_bytes);
+    let needed = 2 * DataDir::database_bytes(path) + kept + held_bytes(kept);
+    match space.free_bytes + reserve.held_bytes() {
+        free if free >= needed => Ok(()),
+        free => Err(format!(
             "it needs {} MiB beside its old files, and {} MiB are free. Free disk space, or start it once with --rebuild force and delete the corrupt-* directory",
-            needed >> 20,
-            space.free_bytes >> 20
+            needed.div_ceil(1 << 20),
+            free >> 20
         )),
-        None => Ok(()),
     }
 }
 
@@ -328,11 +345,20 @@ impl Store {
     pub fn rebuild_due(&self, has_tried: bool) -> BoxFuture<'_, Cause> {
         Box::pin(async move {
             let (core, mut logged) = (self.front_ends.core(), String::new());
-            sleep(BACKOFF * u32::from(has_tried)).await;
+            let (obstacle, began) = (&core.manager().context().rebuild_obstacle, Instant::now());
             loop {
                 sleep(POLL_INTERVAL).await;
-                let Some((_, error)) = core.corruption().pop_first() else { continue };
-                match self.check_rebuild(&core.config().load_full()).await {
+                let lasting =
+                    core.manager().peers().iter().find_map(|it| it.corruption().lasting());
+                let Some(error) = lasting else {
+                    obstacle.lock().clear();
+                    continue;
+                };
+                let config = core.config().load_full();
+                let inventory =
+                    check_running_store(&config, has_tried && began.elapsed() < BACKOFF);
+                *obstacle.lock() = inventory.as_ref().err().cloned().unwrap_or_default();
+                match async { self.ask_to_stop(&config, inventory?).await }.await {
                     Ok(()) => return Cause { error, is_fatal: false },
                     Err(why) if why != logged => {
                         tracing::warn!(why, "this store is corrupt, and cannot rebuild itself now");
@@ -344,18 +370,17 @@ impl Store {
         })
     }
 
-    async fn check_rebuild(&self, config: &Config) -> Result<(), String> {
-        if config.storage.rebuild == Rebuild::Off {
-            return Err("storage.rebuild is off".to_owned());
-        }
-        let inventory = load(SideFile::INVENTORY, &config.store.data_dir)
-            .ok_or("its data directory has no journal yet")?;
+    async fn ask_to_stop(&self, config: &Config, inventory: Inventory) -> Result<(), String> {
         let (send, addresses) = (sender(self.front_ends.tls()), addresses(config, &inventory));
         let mut salvager =
             Salvager { send: &send, addresses, remains: &Remains::new(inventory, None) };
         match salvager.ask(Stage::Running, "", Vec::new()).await {
-            Ok(_) => check_machine(config),
-            Err(Obstacle::Temporary(why) | Obstacle::Permanent(why)) => Err(why),
+            Ok(_) => Ok(()),
+            Err(Obstacle::Temporary(why)) => Err(why),
+            Err(Obstacle::Permanent(why)) => {
+                self.front_ends.core().manager().context().rebuild_obstacle.lock().clone_from(&why);
+                Err(why)
+            }
         }
     }
 }

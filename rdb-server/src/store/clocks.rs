@@ -5,15 +5,14 @@
 //! operator advances all clocks with a tick in the meta region, which every store follows.
 
 use super::StoreCore;
-use crate::cluster::Cluster;
+use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
 use rdb_proto::raft::{
     self, ClockReadingRequest, command, command_outcome, peer_request, peer_response,
 };
-use rdb_raft::contacts::Contacts;
-use rdb_raft::transport::{Lane, SharedTransport};
-use rdb_runtime::clock::{SkewState, StoreClock};
-use rdb_runtime::disk_space::{DiskLevels, Level};
+use rdb_raft::transport::Lane;
+use rdb_runtime::clock::SkewState;
+use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, StoreId, Timestamp};
 use std::sync::Arc;
@@ -88,27 +87,17 @@ impl StoreCore {
 
     /// Spawns a task that compares this store's clock with those of the other members.
     pub(super) fn compare_clocks(&self) {
-        let clock = self.manager.context().clock.clone();
-        clock.joined(self.cluster.others().len() + 1);
-        let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
-        let disk_levels = self.manager.context().disk_levels.clone();
-        let contacts = self.manager.context().contacts.clone();
-        self.tasks.spawn_vital(compare(clock, disk_levels, contacts, cluster, transport));
+        self.manager.context().clock.joined(self.cluster.others().len() + 1);
+        self.tasks.spawn_vital(compare(self.manager.clone()));
     }
 }
 
-async fn compare(
-    clock: Arc<StoreClock>,
-    disk_levels: Arc<DiskLevels>,
-    contacts: Arc<Contacts>,
-    cluster: Arc<Cluster>,
-    transport: SharedTransport,
-) {
+async fn compare(manager: Arc<PeerManager>) {
+    let context @ PeerContext { clock, cluster, .. } = manager.context();
     loop {
         let others = cluster.others();
         clock.set_others(&others);
-        let probe =
-            |store: &StoreId| probe(&clock, &disk_levels, &contacts, &cluster, &transport, *store);
+        let probe = |store: &StoreId| probe(context, *store);
         futures::future::join_all(others.iter().map(probe)).await;
         // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
@@ -121,16 +110,13 @@ async fn compare(
 }
 
 /// Probes one store and records its response at once, so that an unreachable store delays no other's.
-async fn probe(
-    clock: &StoreClock,
-    disk_levels: &DiskLevels,
-    contacts: &Contacts,
-    cluster: &Cluster,
-    transport: &SharedTransport,
-    store: StoreId,
-) {
+async fn probe(context: &PeerContext, store: StoreId) {
+    let PeerContext { clock, disk_levels, disk_faults, contacts, cluster, transport, .. } = context;
     let roster_revision = cluster.roster_revision();
-    let request = peer_request::Body::ClockReading(ClockReadingRequest { roster_revision });
+    let request = peer_request::Body::ClockReading(ClockReadingRequest {
+        roster_revision,
+        measures_disk: false,
+    });
     let sent_ms = clock.monotonic_ms();
     let sent = Instant::now();
     let answer = transport.call(store, Lane::Control, RegionId(0), request, TIMEOUT).await;
@@ -138,6 +124,7 @@ async fn probe(
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
             disk_levels.record_remote(store, Level::from_wire(reading.disk_level));
+            disk_faults.record(store, &reading);
             clock.record_reading(store, sent_ms, reading.unix_ms);
             clock.compare();
             if let Some(roster) = reading.roster {

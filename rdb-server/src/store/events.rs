@@ -75,6 +75,7 @@ impl StoreCore {
         let is_full = context.disk_levels.local() != Level::Normal;
         let mut faults = vec![
             (Fault::DiskFull, is_full.then(String::new)),
+            (Fault::DiskSlow, context.disk_health.state().problem()),
             (Fault::ClockSkewed, context.clock.excess_skew().map(|skew| skew.to_string())),
         ];
         // A store that joins or leaves is not always in contact with the others.
@@ -100,7 +101,7 @@ impl StoreCore {
             if is_up && (tables.placement().is_none() || stays()) {
                 faults.push((Fault::NoQuorum(region), (!quorum.available()).then(String::new)));
             }
-            faults.push((Fault::Corrupt(region), peer.corruption().first().map(str::to_owned)));
+            faults.push((Fault::Corrupt(region), peer.corruption().first()));
         }
         for event in faults.into_iter().filter_map(|(fault, detail)| observer.fault(fault, detail))
         {

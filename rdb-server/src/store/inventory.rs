@@ -2,7 +2,7 @@
 //! has found. Only [`crate::server`] runs this.
 
 use super::StoreCore;
-use crate::side_files::{self, update_corruption};
+use crate::side_files::{self, known_corruption, update_corruption};
 use rdb_proto::raft::Inventory;
 use rdb_region::inventory;
 use rdb_runtime::tasks::blocking;
@@ -20,7 +20,7 @@ const PAUSE_FACTOR: u32 = 20;
 #[derive(Default)]
 pub(crate) struct Saved {
     mark: Option<JournalMark>,
-    corruption: BTreeMap<u64, String>,
+    corruption: Option<BTreeMap<u64, String>>,
 }
 
 impl StoreCore {
@@ -34,23 +34,20 @@ impl StoreCore {
         }
     }
 
-    /// The first corruption that was found in each region.
-    pub(crate) fn corruption(&self) -> BTreeMap<u64, String> {
-        let peers = self.manager.peers().into_iter();
-        peers
-            .filter_map(|peer| Some((peer.id().0, peer.corruption().first()?.to_owned())))
-            .collect()
-    }
-
     /// Writes the files that have changed. Blocks. After a failure the earlier file remains valid, and the next call retries.
     pub(crate) fn save_inventory(&self, mut saved: Saved) -> Saved {
         let Some(path) = self.data_dir.as_ref().map(|it| it.path()) else { return saved };
-        let corruption = self.corruption();
-        if !corruption.is_empty()
-            && corruption != saved.corruption
-            && update_corruption(path, |it| it.regions.extend(corruption.clone())).is_ok()
-        {
-            saved.corruption = corruption;
+        let (open, corruption) = (self.manager.peers(), self.manager.corruption());
+        let known = saved.corruption.get_or_insert_with(|| known_corruption(path).regions);
+        // The marks of replicas that are not open stay.
+        let mut marks = known.clone();
+        marks.retain(|id, _| !open.iter().any(|peer| peer.id().0 == *id));
+        marks.extend(corruption);
+        if marks != *known && update_corruption(path, |it| it.regions.clone_from(&marks)).is_ok() {
+            if marks.is_empty() {
+                self.engine.resume_maintenance();
+            }
+            *known = marks;
         }
         if let Some(mark) = self.engine.journal_mark().filter(|mark| saved.mark != Some(*mark))
             && let Some(inventory) = self.take_inventory(mark)

@@ -15,7 +15,7 @@ use rustix::{
     io::Errno,
 };
 
-use crate::StorageError;
+use crate::{IoWatch, StorageError};
 
 const SUFFIX: &str = ".journal";
 /// A segment that is still being allocated.
@@ -52,7 +52,7 @@ pub(crate) trait SegmentFile: Send + Sync {
 }
 
 /// Segments in a directory, which may hold other files too.
-pub(crate) struct Directory(pub(crate) PathBuf);
+pub(crate) struct Directory(pub(crate) PathBuf, pub(crate) Arc<IoWatch>);
 
 impl Directory {
     fn path(&self, segment: u64) -> PathBuf {
@@ -68,6 +68,7 @@ impl Directory {
         segment: u64,
         fill: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), StorageError> {
+        let _in_flight = self.1.begin();
         let new = self.0.join(if segment == WATERMARK { NEW_WATERMARK_FILE } else { NEW_FILE });
         let installed = File::create(&new).and_then(|mut file| {
             fill(&mut file)?;
@@ -122,7 +123,7 @@ impl Files for Directory {
     fn open(&self, segment: u64) -> Result<Arc<dyn SegmentFile>, StorageError> {
         let path = self.path(segment);
         match File::options().write(true).open(&path) {
-            Ok(file) => Ok(Arc::new(OpenFile { file, path })),
+            Ok(file) => Ok(Arc::new(OpenFile { file, path, io: self.1.clone() })),
             Err(error) => Err(fatal("opening the journal", &path, &error)),
         }
     }
@@ -136,6 +137,7 @@ impl Files for Directory {
     }
 
     fn rename(&self, from: u64, to: u64) -> Result<(), StorageError> {
+        let _in_flight = self.1.begin();
         let from = self.path(from);
         fs::rename(&from, self.path(to))
             .map_err(|error| StorageError::from_io("extending the journal", &from, &error))
@@ -152,6 +154,7 @@ impl Files for Directory {
     }
 
     fn sync_names(&self) -> Result<(), StorageError> {
+        let _in_flight = self.1.begin();
         let synced = File::open(&self.0).and_then(|directory| directory.sync_all());
         synced.map_err(|error| fatal("syncing the journal", &self.0, &error))
     }
@@ -164,15 +167,18 @@ impl Files for Directory {
 struct OpenFile {
     file: File,
     path: PathBuf,
+    io: Arc<IoWatch>,
 }
 
 impl SegmentFile for OpenFile {
     fn write_at(&self, offset: usize, bytes: &[u8]) -> Result<(), StorageError> {
+        let _in_flight = self.io.begin();
         let written = self.file.write_all_at(bytes, offset as u64);
         written.map_err(|error| StorageError::from_io("writing the journal", &self.path, &error))
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        let _in_flight = self.io.begin();
         self.file.sync_data().map_err(|error| fatal("syncing the journal", &self.path, &error))
     }
 }

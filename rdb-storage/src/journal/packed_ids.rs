@@ -296,6 +296,10 @@ impl Engine for PackedIds<dyn Base> {
         self.inner.maintain(stop)
     }
 
+    fn resume_maintenance(&self) {
+        self.inner.resume_maintenance();
+    }
+
     fn stats(&self) -> EngineStats {
         self.inner.stats()
     }

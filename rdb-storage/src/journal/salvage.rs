@@ -28,7 +28,7 @@ pub enum Salvaged {
 }
 
 pub(crate) fn salvage_directory(path: &Path, mark: JournalMark, visit: &mut dyn FnMut(Salvaged)) {
-    salvage(&Directory(path.to_owned()), mark, visit);
+    salvage(&Directory(path.to_owned(), Default::default()), mark, visit);
 }
 
 /// Visits all valid records in order, including those before the mark.

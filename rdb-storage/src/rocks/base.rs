@@ -124,7 +124,7 @@ impl Base for RocksEngine {
         // This skips the memtables once they hold an unlogged write.
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        read_position(&self.database.db, &self.database.path, &options)
+        self.database.read_files(|| read_position(&self.database.db, &self.database.path, &options))
     }
 
     fn flush_all(&self, waits: bool) -> Result<(), StorageError> {

@@ -85,7 +85,7 @@ impl Database {
         };
         let handle = self.handle(family)?;
         // The tombstone is a long key too, so it is written only if needed.
-        if self.get_stored(family, key, &ReadOptions::default())?.is_some() {
+        if self.read_files(|| self.get_stored(family, key, &ReadOptions::default()))?.is_some() {
             batch.delete_cf(handle, key);
         }
         let tail = &key[HEAD_BYTES..];

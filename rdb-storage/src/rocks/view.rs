@@ -118,7 +118,7 @@ impl Database {
         options: &PointReads,
     ) -> Result<Option<Bytes>, StorageError> {
         let before = count_on_thread(PerfMetric::BlockReadCount);
-        let found = self.get_with(Family::Data, key, &options.full);
+        let found = self.read_files(|| self.get_with(Family::Data, key, &options.full));
         self.note_lookup(count_on_thread(PerfMetric::BlockReadCount) > before);
         found
     }
@@ -130,7 +130,7 @@ impl Database {
         key: &[u8],
         options: &PointReads,
     ) -> Result<Option<Bytes>, StorageError> {
-        let read = || self.get_with(family, key, &options.full);
+        let read = || self.read_files(|| self.get_with(family, key, &options.full));
         if !is_on_runtime() {
             return read();
         }
@@ -191,7 +191,7 @@ impl Database {
             last: None,
             ahead: VecDeque::new(),
             returned: 0,
-            cached_bytes: 0,
+            read_bytes: 0,
         }))
     }
 }
@@ -226,12 +226,12 @@ pub(super) struct RocksScan<'a> {
     pub(super) reverse: bool,
     fills_cache: bool,
     phase: Phase,
-    /// The last key that was read in [`Phase::Cached`].
-    last: Option<Bytes>,
+    /// The last key that the iterator has read. A new one continues after it.
+    last: Option<Vec<u8>>,
     ahead: VecDeque<Row>,
     returned: usize,
-    /// The size of the values that were read in [`Phase::Cached`].
-    cached_bytes: usize,
+    /// The size of the values that were read.
+    read_bytes: usize,
 }
 
 impl<'a> RocksScan<'a> {
@@ -247,7 +247,8 @@ impl<'a> RocksScan<'a> {
         let mut options = ReadOptions::default();
         options.set_snapshot(self.snapshot());
         options.fill_cache(self.fills_cache);
-        let read = || self.database.get_with(self.family, &key, &options);
+        let database = self.database;
+        let read = || database.read_files(|| database.get_with(self.family, &key, &options));
         let value = if is_on_runtime() { block_in_place(read) } else { read() }?;
         let lost =
             || StorageError::corruption(self.database.path.display(), "a scanned row is missing");
@@ -257,7 +258,7 @@ impl<'a> RocksScan<'a> {
     /// An iterator at the first row after `last`.
     fn seek(&mut self) -> Result<DBRawIterator<'a>, StorageError> {
         match self.last.take() {
-            Some(last) if self.reverse => self.range.end = Some(last),
+            Some(last) if self.reverse => self.range.end = Some(last.into()),
             Some(last) => self.range.start = [&last[..], &[0]].concat().into(),
             None => {}
         }
@@ -283,6 +284,18 @@ impl<'a> RocksScan<'a> {
 
     /// Reads the next row. Changes the phase if there is none.
     fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+        let (database, phase) = (self.database, self.phase);
+        if phase == Phase::Cached {
+            return self.step();
+        }
+        database.read_files(|| {
+            self.phase = phase;
+            self.step()
+        })
+    }
+
+    /// One attempt of [`RocksScan::advance`]. An error leaves no iterator.
+    fn step(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let before = skipped_on_thread();
         match &mut self.iterator {
             Some(iterator) if self.reverse => iterator.prev(),
@@ -308,9 +321,9 @@ impl<'a> RocksScan<'a> {
                 }
             }
         }
-        if let Some((key, value)) = row.as_ref().filter(|_| self.phase == Phase::Cached) {
-            self.last = Some(key.clone());
-            self.cached_bytes += value.len();
+        if let Some((key, value)) = &row {
+            key[..].clone_into(self.last.get_or_insert_default());
+            self.read_bytes += value.len();
         }
         if skipped > 0 {
             self.report_tombstones(skipped, row.as_ref().map(|(key, _)| key));
@@ -349,8 +362,7 @@ impl Iterator for RocksScan<'_> {
 
     fn next(&mut self) -> Option<Row> {
         self.returned += 1;
-        let is_long =
-            self.returned > MAX_ROWS_ON_RUNTIME || self.cached_bytes > MAX_BYTES_ON_RUNTIME;
+        let is_long = self.returned > MAX_ROWS_ON_RUNTIME || self.read_bytes > MAX_BYTES_ON_RUNTIME;
         if (self.phase == Phase::Direct || (self.phase == Phase::Cached && !is_long))
             && let Some(row) = self.advance().transpose()
         {

@@ -17,6 +17,7 @@
 pub mod calls;
 pub mod cluster;
 pub mod eventual;
+pub mod faulty_disk;
 pub mod load;
 pub mod modes;
 pub mod process;

@@ -13,6 +13,7 @@ mod cli;
 mod client;
 mod consistency;
 mod console;
+mod disk_faults;
 mod full_disk;
 mod http;
 mod network;

@@ -89,12 +89,12 @@ fn is_settled(region: &RegionInfo) -> bool {
 }
 
 /// Waits until a namespace's region has a leader, and no move or split in progress.
-async fn settled(client: &Client, namespace: &str) -> RegionInfo {
+pub(crate) async fn settled(client: &Client, namespace: &str) -> RegionInfo {
     region_where(client, namespace, is_settled).await
 }
 
 /// The id of a store without a replica of the region.
-fn outsider(cluster: &Cluster, region: &RegionInfo) -> u32 {
+pub(crate) fn outsider(cluster: &Cluster, region: &RegionInfo) -> u32 {
     (1..=cluster.len() as u32).find(|id| !region.stores.contains(id)).expect("a store has none")
 }
 

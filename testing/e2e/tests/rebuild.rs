@@ -1,5 +1,6 @@
 //! A corrupt store rebuilds itself from the other replicas, or stops and says why not.
 
+mod obstacles;
 mod seeded;
 
 use rdb_client::{Client, ClientOptions};

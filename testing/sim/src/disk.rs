@@ -13,12 +13,12 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_storage::journal::simulated::copy_of;
 use rdb_storage::{CommitDriver, Family, Group, MemoryEngine, Reserve, Space, WrittenGroup};
-use rdb_storage::{Engine, StorageError};
+use rdb_storage::{Engine, IoWatch, StorageError};
 use rdb_types::StoreId;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// A point in the write path at which a store can be made to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +79,8 @@ pub struct DiskSettings {
     pub write_us: u64,
     /// Maximum sync latency, in microseconds.
     pub sync_us: u64,
+    /// Every sync first waits for this long, or until the setting is lowered.
+    pub sync_stall: Duration,
     /// Crash the store at this point, after this many groups have passed it.
     pub stop_at: Option<(Point, u32)>,
     /// Whether allocations exceed a quota, which the free space does not show.
@@ -87,8 +89,13 @@ pub struct DiskSettings {
 
 impl DiskSettings {
     /// A good local disk.
-    pub const HEALTHY: DiskSettings =
-        DiskSettings { write_us: 100, sync_us: 900, stop_at: None, is_over_quota: false };
+    pub const HEALTHY: DiskSettings = DiskSettings {
+        write_us: 100,
+        sync_us: 900,
+        sync_stall: Duration::ZERO,
+        stop_at: None,
+        is_over_quota: false,
+    };
 }
 
 /// The disk of one store, the same across its restarts.
@@ -97,6 +104,7 @@ pub struct Disk {
     pub engine: Arc<MemoryEngine>,
     /// The same contents in a journal and its base.
     pub(crate) journal: Arc<Journal>,
+    pub(crate) io: Arc<IoWatch>,
     disk_settings: Mutex<DiskSettings>,
     rng: Mutex<Xoshiro256PlusPlus>,
 }
@@ -108,6 +116,7 @@ impl Disk {
         Arc::new(Disk {
             journal: Arc::new(Journal::new(engine.clone(), seed ^ 0x10c5)),
             engine,
+            io: Arc::default(),
             disk_settings: Mutex::new(DiskSettings::HEALTHY),
             rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         })
@@ -148,6 +157,19 @@ impl Disk {
     pub fn repair(&self) {
         self.engine.repair();
         self.journal.set_corrupted(false);
+    }
+
+    /// Sets whether reads of records fail with `EIO`.
+    pub fn fail_reads(&self, fails: bool) {
+        self.journal.fails_reads.store(fails, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    async fn sync_delay(&self) {
+        let (_in_flight, began) = (self.io.begin(), Instant::now());
+        while began.elapsed() < self.disk_settings.lock().sync_stall {
+            sleep(RETRY_INTERVAL).await;
+        }
+        self.delay(|disk_settings| disk_settings.sync_us).await;
     }
 
     async fn delay(&self, max_us: fn(&DiskSettings) -> u64) {
@@ -264,7 +286,7 @@ impl Disk {
                 self.engine.begin_sync();
                 tokio::select! {
                     biased;
-                    () = self.delay(|disk_settings| disk_settings.sync_us) => {}
+                    () = self.sync_delay() => {}
                     () = self.write_meanwhile(&mut driver, &mut written_during_sync, &mut unwritten) => halt(Point::BeforeSync).await,
                 }
                 trace.record(format_args!("store {store}: sync"));

@@ -7,6 +7,7 @@
 //! Invariant: a correct journal changes no event of a run. It has its own RNG, and takes no simulated time.
 
 use crate::bugs::Bugs;
+use crate::read_errors::Unreadable;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -55,6 +56,7 @@ pub struct Journal {
     options: JournalOptions,
     /// Whether the model has flipped bits. The store then reads the model, which reports them.
     is_corrupted: AtomicBool,
+    pub(crate) fails_reads: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -111,7 +113,13 @@ impl Journal {
             crash_points: VecDeque::new(),
             coverage: JournalCoverage::default(),
         };
-        Journal { model, options, is_corrupted: AtomicBool::new(false), state: Mutex::new(state) }
+        Journal {
+            model,
+            options,
+            fails_reads: false.into(),
+            is_corrupted: AtomicBool::new(false),
+            state: Mutex::new(state),
+        }
     }
 
     /// Returns the engine of a new process, after replaying the journal if there is one.
@@ -201,6 +209,10 @@ struct ProcessEngine {
 }
 
 impl ProcessEngine {
+    fn with_errors(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        if self.journal.fails_reads.load(Relaxed) { Arc::new(Unreadable(view)) } else { view }
+    }
+
     /// The engine that serves reads.
     fn source(&self) -> &dyn Engine {
         match self.open.get() {
@@ -212,6 +224,9 @@ impl ProcessEngine {
 
 impl View for ProcessEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if self.journal.fails_reads.load(Relaxed) {
+            return self.snapshot().get(family, key);
+        }
         self.source().get(family, key)
     }
 
@@ -253,11 +268,11 @@ impl Engine for ProcessEngine {
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        self.source().snapshot()
+        self.with_errors(self.source().snapshot())
     }
 
     fn snapshot_without_logs(&self) -> Arc<dyn View> {
-        self.source().snapshot_without_logs()
+        self.with_errors(self.source().snapshot_without_logs())
     }
 
     fn stats(&self) -> EngineStats {

@@ -32,6 +32,7 @@ mod operator;
 mod outages;
 pub mod plan;
 pub mod process;
+mod read_errors;
 mod replica_observer;
 pub mod search;
 mod steps;

@@ -47,6 +47,8 @@ pub struct SimStore {
     pub(crate) uses_journal: bool,
     /// Whether it treats some small Redis writes like large ones.
     pub defers_rows: bool,
+    /// Whether it notices a slow disk.
+    pub watches_disk: bool,
     /// Whether it calls other stores over gRPC. It always serves gRPC.
     pub(crate) uses_grpc: bool,
     /// Its identity in partitions. It differs from the id only for candidates and copies.
@@ -85,6 +87,7 @@ impl SimStore {
             clock,
             uses_journal: true,
             defers_rows: !seed.is_multiple_of(3),
+            watches_disk: false,
             uses_grpc: false,
             node: id,
             address: sockets::address(id.get()),
@@ -201,6 +204,7 @@ impl SimStore {
                 reserve: Arc::new(SimDiskSpace(self.disk.clone())),
                 incarnation: self.seed.wrapping_add(self.incarnation),
                 data_dir: None,
+                io: self.watches_disk.then(|| self.disk.io.clone()),
             },
             clock: Arc::new(self.clock.of_process()),
             tasks: tasks.clone(),

@@ -33,9 +33,12 @@ kinds! {
     STORE_REACHABLE: "store.reachable", Info;
     STORE_DISK_FULL: "store.disk_full", Error;
     STORE_DISK_FREED: "store.disk_freed", Info;
+    STORE_DISK_SLOW: "store.disk_slow", Error;
+    STORE_DISK_RECOVERED: "store.disk_recovered", Info;
     STORE_CLOCK_SKEWED: "store.clock_skewed", Warning;
     STORE_CLOCK_CORRECTED: "store.clock_corrected", Info;
     STORE_CORRUPT: "store.corrupt", Error;
+    STORE_INTACT: "store.intact", Info;
     STORE_REBUILDING: "store.rebuilding", Warning;
     MEMBER_JOINING: "member.joining", Info;
     MEMBER_JOINED: "member.joined", Info;

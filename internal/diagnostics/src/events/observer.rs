@@ -15,9 +15,11 @@ pub enum Fault {
     Unreachable(StoreId),
     /// This store's disk is full.
     DiskFull,
+    /// This store's disk is slow or hung.
+    DiskSlow,
     /// This store's clock differs from the majority's.
     ClockSkewed,
-    /// It lasts until the store is rebuilt.
+    /// It lasts until the store is rebuilt, or a scrub finds the replica intact.
     Corrupt(RegionId),
 }
 
@@ -62,7 +64,7 @@ impl Observer {
         self.terms.retain(|region, _| holds(*region));
         self.faults.retain(|fault| match fault {
             Fault::NoQuorum(region) | Fault::Corrupt(region) => holds(*region),
-            Fault::Unreachable(_) | Fault::DiskFull | Fault::ClockSkewed => true,
+            Fault::Unreachable(_) | Fault::DiskFull | Fault::DiskSlow | Fault::ClockSkewed => true,
         });
     }
 
@@ -73,7 +75,7 @@ impl Observer {
         if !has_changed {
             return None;
         }
-        let (kind, message) = self.describe(fault, detail)?;
+        let (kind, message) = self.describe(fault, detail);
         let (me, event) = (u32::from(self.me.get()), kind.event(message));
         Some(match fault {
             Fault::NoQuorum(region) => Event { region_id: region.0, seen_by: vec![me], ..event },
@@ -81,13 +83,15 @@ impl Observer {
                 Event { store_id: store.get().into(), seen_by: vec![me], ..event }
             }
             Fault::Corrupt(region) => Event { store_id: me, region_id: region.0, ..event },
-            Fault::DiskFull | Fault::ClockSkewed => Event { store_id: me, ..event },
+            Fault::DiskFull | Fault::DiskSlow | Fault::ClockSkewed => {
+                Event { store_id: me, ..event }
+            }
         })
     }
 
-    fn describe(&self, fault: Fault, detail: Option<String>) -> Option<(Kind, String)> {
+    fn describe(&self, fault: Fault, detail: Option<String>) -> (Kind, String) {
         let me = self.me;
-        Some(match (fault, detail) {
+        match (fault, detail) {
             (Fault::NoQuorum(region), Some(_)) => {
                 (kind::QUORUM_LOST, format!("region {region} has no leader with a quorum"))
             }
@@ -106,6 +110,12 @@ impl Observer {
             (Fault::DiskFull, None) => {
                 (kind::STORE_DISK_FREED, format!("store {me} has disk space again"))
             }
+            (Fault::DiskSlow, Some(problem)) => {
+                (kind::STORE_DISK_SLOW, format!("the disk of store {me} is {problem}"))
+            }
+            (Fault::DiskSlow, None) => {
+                (kind::STORE_DISK_RECOVERED, format!("the disk of store {me} is fast again"))
+            }
             (Fault::ClockSkewed, Some(skew)) => {
                 (kind::STORE_CLOCK_SKEWED, format!("the clock of store {me} is {skew}"))
             }
@@ -116,8 +126,10 @@ impl Observer {
             (Fault::Corrupt(region), Some(error)) => {
                 (kind::STORE_CORRUPT, format!("store {me} cannot read region {region}: {error}"))
             }
-            (Fault::Corrupt(_), None) => return None,
-        })
+            (Fault::Corrupt(region), None) => {
+                (kind::STORE_INTACT, format!("a scrub found region {region} intact on store {me}"))
+            }
+        }
     }
 }
 

@@ -52,7 +52,12 @@ pub(super) fn replacement(answer: &ClusterStatusResponse, id: u32) -> String {
 impl Verdict {
     pub(super) fn report_membership_change(&mut self, store: &StoreSummary) {
         let ((id, address), state) = (name(store), member_state_name(store.state()));
+        let lacks_space =
+            |it: &StoreStatus| it.snapshot_lacks_space || it.disk.is_some_and(|it| it.room > 0);
         let advice = match (store.reachable, store.state()) {
+            (true, MemberState::Joining) if store.status.as_ref().is_some_and(lacks_space) => {
+                ", but its disk is full: free disk space there. After a rebuild, its old files are in the corrupt-* directory".to_owned()
+            }
             (true, _) => ": `flaredb member list` shows its progress".to_owned(),
             (false, MemberState::Joining) => {
                 format!(
@@ -74,13 +79,18 @@ impl Verdict {
         status: &StoreStatus,
     ) {
         let (id, address) = name(store);
+        let by_hand = format!(
+            "To replace it by hand, run `flaredb member remove {id}`, then `rdb-server {}` on an empty directory of a healthy disk",
+            join_flags(answer, id)
+        );
         let repair = match answer.stores.len() {
             1 => "It has no other replica: start a new store and run `flaredb backup restore`"
                 .to_owned(),
+            _ if !status.rebuild_obstacle.is_empty() => {
+                format!("It cannot rebuild itself: {}. {by_hand}", status.rebuild_obstacle)
+            }
             _ => format!(
-                "It no longer acts as leader, and the other stores keep serving. It rebuilds itself once they can do without it, or logs why not. To replace it by hand, run \
-                 `flaredb member remove {id}`, then `rdb-server {}` on an empty directory of a healthy disk",
-                join_flags(answer, id)
+                "It no longer acts as leader, and the other stores keep serving. It rebuilds itself once they can do without it, or logs why not. {by_hand}"
             ),
         };
         for region in status.regions.iter().filter(|it| !it.damage.is_empty()) {

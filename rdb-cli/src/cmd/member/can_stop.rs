@@ -112,8 +112,11 @@ fn will_vote(answer: &ClusterStatusResponse, region: u64, store: u32) -> bool {
 
 /// Why a quorum cannot rely on a replica.
 fn problem_of(store: &StoreSummary, report: &RegionReport) -> Option<&'static str> {
-    let disk = store.status.as_ref().and_then(|status| status.disk).unwrap_or_default();
+    let status = store.status.as_ref()?;
+    let disk = status.disk.unwrap_or_default();
     let problems = [
+        (status.is_stopping, "is shutting down"),
+        (status.slow_disk_ms > 0, "has a slow or hung disk"),
         (!report.damage.is_empty(), "is corrupt"),
         (disk.stalled, "is out of disk space"),
         (report.resyncing || !report.behind.is_empty(), "is catching up"),

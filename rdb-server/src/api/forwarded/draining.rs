@@ -1,4 +1,4 @@
-//! Moves the requests of other stores to other replicas before this store stops.
+//! Moves the requests of other stores to other replicas before this store stops, and while its disk is slow.
 //!
 //! Invariant: once draining has begun, a request is either answered in full or rejected as not applied, unless
 //! [`DRAIN_TIMEOUT`] passes first.
@@ -6,8 +6,9 @@
 use super::ForwardedService;
 use futures::future::join_all;
 use rdb_proto::raft::forward::{Request, inspect::Subject};
-use rdb_proto::raft::{Forward, peer_request};
+use rdb_proto::raft::{Forward, NamespaceRow, peer_request};
 use rdb_raft::transport::Lane;
+use rdb_runtime::disk_health::rejection;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
@@ -67,6 +68,22 @@ impl ForwardedService {
             biased;
             () = self.draining.begun.cancelled() => {}
             () = self.router.leave_store(store, deadline) => {}
+        }
+    }
+
+    /// Rejects a request if this store has withdrawn, and a replica with a fast disk can serve it.
+    pub(super) fn check_disk(&self, row: &NamespaceRow, forward: &Forward) -> Result<(), Error> {
+        let Some(disk) = self.regions.context().disk_health.withdrawn() else { return Ok(()) };
+        let holders = self.namespaces.tables().holders(self.regions.region_of(row));
+        let leads = || self.regions.serving(row).is_ok_and(|it| it.is_leader());
+        match &forward.request {
+            _ if !holders.iter().any(|it| disk.substitutes.contains(it)) => Ok(()),
+            Some(Request::StrongJobs(_) | Request::SyncWaiters(_)) if leads() => Ok(()),
+            // A handover would wait for writes that may never be synced, and so never be replicated.
+            Some(Request::Inspect(it)) if it.subject() == Subject::Position => {
+                if disk.is_grace_over() { Err(rejection(self.store_id)) } else { Ok(()) }
+            }
+            _ => Err(rejection(self.store_id).kind(Kind::Moved)),
         }
     }
 

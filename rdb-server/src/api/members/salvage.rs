@@ -11,12 +11,12 @@ use rdb_proto::kv::Mode;
 use rdb_proto::raft::salvage::Stage;
 use rdb_proto::raft::salvage_reply::Received;
 use rdb_proto::raft::{
-    Member, MemberState, OwnWrites, RegionReport, Salvage, SalvageReply, peer_request,
+    Member, MemberState, OwnWrites, RegionReport, Salvage, SalvageReply, StoreRow, peer_request,
     peer_response,
 };
 use rdb_raft::transport::Lane;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::members::{refused, shown_state, store_id};
+use rdb_region::meta::members::{is_abandoned, refused, shown_state, store_id};
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -206,25 +206,29 @@ impl View {
                 ));
             }
         }
+        if stage == Stage::Stopped {
+            return self.replacement(store).map(drop);
+        }
         let missing = &self.blockers(store) - &BTreeSet::from([store]);
         if !missing.is_empty() {
             return wait(format!("{} not respond", stores_with_verb(&missing)));
         }
-        if stage == Stage::Stopped {
-            return self.replacement(store).map(drop);
-        }
         // Running stores take turns, so that the regions keep their quorums.
         for (other, status) in self.statuses.range(..store) {
-            if status.iter().flat_map(|it| &it.regions).any(|it| !it.damage.is_empty()) {
+            let able = status.iter().filter(|it| it.rebuild_obstacle.is_empty());
+            if able.flat_map(|it| &it.regions).any(|it| !it.damage.is_empty()) {
                 return wait(format!("store {other} is corrupt too, and goes first"));
             }
         }
-        match self
-            .tables
-            .stores
-            .iter()
-            .find(|(id, row)| **id != store && row.state() != MemberState::Up)
-        {
+        // A replacement may be waiting for this store, whose corrupt replica cannot complete a fence.
+        let is_changing = |id, row: &StoreRow| match row.state() {
+            MemberState::Up => false,
+            MemberState::Joining => {
+                !store_id(row.replaces).is_ok_and(|it| self.tables.stores.contains_key(&it))
+            }
+            MemberState::Leaving | MemberState::Removed => !is_abandoned(id, row),
+        };
+        match self.tables.stores.iter().find(|(id, row)| **id != store && is_changing(**id, row)) {
             Some((other, _)) => wait(format!("store {other} is joining or leaving")),
             None => Ok(()),
         }

@@ -228,13 +228,14 @@ impl View {
         self.check_silent(store)?;
         let mut others = self.blockers(store);
         others.remove(&store);
-        if !others.is_empty() {
-            return wait(format!(
-                "{} not respond either: start the missing stores, or first run `flaredb member remove {store} --accept-missing`",
-                stores_with_verb(&others)
-            ));
-        }
-        self.removal(store, true)
+        let mut leave = match self.removal(store, true) {
+            Err(error) if !others.is_empty() => return wait(error.message),
+            leave => leave?,
+        };
+        // The fences wait until each other missing store returns or is replaced too, so its writes stay valid.
+        let others = stores_to_wire(&others);
+        leave.accept_missing.retain(|id| !others.contains(id));
+        Ok(leave)
     }
 
     pub(super) fn info(&self, store: StoreId, row: &StoreRow) -> admin::MemberInfo {
@@ -262,7 +263,11 @@ impl View {
             Some(_) => self.pending_moves(store, row),
             None => self.pending_in_first_regions(store, row),
         };
+        let status = self.statuses.get(&store).and_then(|it| it.as_ref().ok());
         match shown_state(row) {
+            MemberState::Joining if status.is_some_and(|it| it.snapshot_lacks_space) => {
+                pending.insert(0, "it waits for disk space".to_owned())
+            }
             MemberState::Joining if pending.is_empty() => {
                 pending.push("it is catching up".to_owned())
             }

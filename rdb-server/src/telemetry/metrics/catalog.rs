@@ -100,6 +100,8 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_pubsub_delivered_total", Counter, &[]),
     metric("flaredb_pubsub_dropped_total", Counter, &[]),
     metric("flaredb_pubsub_slow_subscribers_total", Counter, &[]),
+    metric("flaredb_storage_corrupt", Gauge, &["region"]),
+    metric("flaredb_storage_disk_slow", Gauge, &[]),
     metric("flaredb_storage_damaged_reads_total", Counter, &["region"]),
     metric("flaredb_last_scrub_timestamp_seconds", Gauge, &[]),
     metric("flaredb_tls_expiry_timestamp_seconds", Gauge, &["certificate"]),

@@ -120,7 +120,7 @@ fn encode_sizes(
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
-    let rows: [Row; 19] = [
+    let rows: [Row; 20] = [
         ("storage_disk_bytes", "Bytes of the database on disk", Some(engine.disk_bytes)),
         (
             "storage_free_bytes",
@@ -146,6 +146,11 @@ fn encode_sizes(
             "storage_room_level",
             "0: normal. 1: the disk is full and new data is rejected. 2: half of the reserve is used, and replication from stores that still accept data is also rejected",
             Some(u64::from(context.disk_levels.local().to_wire())),
+        ),
+        (
+            "storage_disk_slow",
+            "1 while the disk is slow or hung",
+            Some(context.disk_health.state().is_slow.into()),
         ),
         ("storage_memtable_bytes", "Bytes of writes held in memory", Some(engine.memtable_bytes)),
         ("storage_cache_bytes", "Bytes of the block cache in use", Some(engine.cache_bytes)),

@@ -281,6 +281,15 @@ impl Collector for Regions {
             "Raft log entries that another store has not acknowledged; reported by the leader after its first contact with that store",
             followers,
         )?;
+        gauges(
+            &mut encoder,
+            "storage_corrupt",
+            "1 while the replica is marked as corrupt",
+            manager
+                .peers()
+                .iter()
+                .map(|it| (region(it.id().0), i64::from(it.corruption().first().is_some()))),
+        )?;
         let name = "storage_damaged_reads";
         let help = "Reads that found corrupt data";
         let counter = ConstCounter::new(0u64);

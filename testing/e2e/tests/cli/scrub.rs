@@ -76,6 +76,12 @@ async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hi
         assert!(ran.err.contains(part), "{}", ran.err);
     }
     assert!(corruption(&cluster, 1).await.unwrap().contains(".sst"));
+
+    let mut flipped = value[4000..4016].to_vec();
+    flipped[0] ^= 1;
+    flip_bit(cluster.node(1).data_dir(), &flipped).await.unwrap();
+    assert_eq!(deep(&cluster, "30s").1.join(" "), "ok ok ok", "a clean scrub clears the mark");
+    assert_eq!(corruption(&cluster, 1).await.unwrap(), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -59,6 +59,9 @@ const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_clock_max_skew_ms", &["500"]),
     // corruption.rs covers corruption.
     ("flaredb_storage_damaged_reads_total", &["0"]),
+    // testing/e2e/tests/disk_faults covers these.
+    ("flaredb_storage_corrupt", &["0"]),
+    ("flaredb_storage_disk_slow", &[]),
     // rdb-storage/tests/recovery.rs covers a lost directory.
     ("flaredb_storage_background_errors_total", &["0"]),
     ("flaredb_storage_pending_compaction_bytes", &["0"]),

@@ -62,7 +62,9 @@ impl Observed {
                     }
                     _ => (it.total_bytes, 0),
                 }),
-                is_impaired: disk.is_some_and(|it| it.room > 0) || clock.is_some_and(|it| it.off),
+                is_impaired: disk.is_some_and(|it| it.room > 0)
+                    || clock.is_some_and(|it| it.off)
+                    || status.is_ok_and(|it| it.slow_disk_ms > 0),
             };
             observed.stores.insert(store, state);
             for report in status.iter().flat_map(|status| &status.regions) {
