@@ -31,7 +31,7 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, chaos, fuzz-parsers and image'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, sim-bugs, chaos, fuzz-parsers and image'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
@@ -119,7 +119,7 @@ sim-build:
 	$(call build,$(optimized) --workspace --bin rdb-sim)
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
-	"$(bin)/rdb-sim" bugs --known testing/sim/caught-by
+	"$(bin)/rdb-sim" bugs --known testing/sim/caught-by $(ARGS)
 
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
 	"$(bin)/rdb-sim" search --state target/sim-next-seed --seeds 1000000 --coverage 0 --minutes $(or $(MINUTES),10)
@@ -166,5 +166,5 @@ chart-test: build ## lint the Helm chart, apply it to a kube-apiserver, and run 
 clean: ## remove the target directory
 	cargo clean
 
-clean-cache: ## remove the compiled RocksDB and the downloaded tools (~/.cache/flaredb)
+clean-cache: ## remove the compiled RocksDB and releases, and the downloaded tools (~/.cache/flaredb)
 	rm -rf "$(cache)" .local/libclang .cargo/local.toml

@@ -5,7 +5,7 @@
 #   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD...]
 #
 #   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is the latest release.
-#                      A release is built from git history and cached in the target directory. A clone without its
+#                      A release is built from git history and cached in ~/.cache/flaredb. A clone without its
 #                      commit reports SKIPPED.
 #   --build            only compile
 #   --write-fixtures   have the release rewrite its committed fixtures
@@ -30,9 +30,9 @@ commit_of() {
 
 # build_release COMMIT DIRECTORY
 build_release() {
-  local work=$2/building programs=(flaredb rdb-server)
+  local work=$target/released programs=(flaredb rdb-server)
   rm -rf "$work"
-  mkdir -p "$work/source" "$work/target/debug"
+  mkdir -p "$2" "$work/source" "$work/target/debug"
   git archive "$1" | tar -x --touch -C "$work/source"
   if [[ $1 == "$(commit_of 0.3.0)" ]]; then
     mkdir "$work/source/rdb-client/src/bin"
@@ -47,7 +47,12 @@ build_release() {
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
   RDB_COMMIT=${1:0:12} CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
     --workspace "${programs[@]/#/--bin=}" --locked
-  mv "${programs[@]/#/$work/target/debug/}" "$2/"
+  # Clones share the cache, which may be on another file system, so each program appears by a rename.
+  local program
+  for program in "${programs[@]}"; do
+    mv "$work/target/debug/$program" "$2/$program.$$"
+    mv "$2/$program.$$" "$2/$program"
+  done
   rm -rf "$work"
 }
 
@@ -64,7 +69,7 @@ for old; do
     dir=$old
     [[ -x $dir/rdb-server && -x $dir/flaredb ]] || { echo "$me: $old is no release, and no directory with rdb-server and flaredb" >&2; exit 2; }
   elif git cat-file -e "$commit" 2>/dev/null; then
-    dir=$target/released/$commit
+    dir=${tools%/*}/released/$commit
   else
     skipped "the upgrade from release $old was not tested" "this clone lacks its commit (git fetch --unshallow)"
     continue
