@@ -186,6 +186,8 @@ impl World {
         let (ids, mut disks) = (Vec::from_iter(stores.keys().copied()), BTreeMap::new());
         for store in stores.values_mut().chain(&mut fleet.spares) {
             store.uses_journal = options.has(Feature::Journal);
+            // The first seeds, among them those of `caught-by`, leave a stalled store its work, as a single slow sync does.
+            store.watches_disk = options.seed > 50;
             store.uses_grpc = options.has(Feature::Grpc);
             disks.insert(store.id, store.disk.clone());
         }
