@@ -292,7 +292,7 @@ async fn start(
                 Ok(()) => (has_tried, is_rebuilt) = (false, true),
                 Err(error) if cause.is_fatal => return Err(error),
                 Err(error) => {
-                    tracing::error!("{error}. The store keeps running meanwhile");
+                    tracing::error!("{error}. The store keeps running meanwhile, if it can");
                     has_tried = true;
                 }
             }
@@ -306,6 +306,14 @@ async fn start(
                 tracing::warn!(%error, "cannot read the disk; trying again");
                 rereads += 1;
                 tokio::time::sleep(rdb_storage::REREAD_TIMEOUT).await;
+            }
+            // The errors may still pass, so starts alternate with attempts to rebuild.
+            Err(StartError::Storage(error))
+                if error.is_disk_error()
+                    && !is_rebuilt
+                    && config.storage.rebuild != config::Rebuild::Off =>
+            {
+                (cause, rereads) = (Some(Cause { error: error.to_string(), is_fatal: false }), 0);
             }
             Err(error) => {
                 cause = Some(Cause::of_start(&error).filter(|_| !is_rebuilt).ok_or(error)?)

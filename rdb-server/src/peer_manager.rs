@@ -388,7 +388,8 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move {
                 if let Some(this) = measured {
                     let delay = crate::store::disk_delay::measure(&this).await;
-                    reading.disk_delay_ms = delay.map_or(u64::MAX, |it| it.as_millis() as u64);
+                    reading.disk_delay_ms =
+                        delay.map_or(u64::MAX, |it| it.as_millis().max(1) as u64);
                 }
                 Ok(peer_response::Body::ClockReading(reading))
             });

@@ -49,7 +49,7 @@ pub(crate) fn is_read_error(why: &str) -> bool {
 /// Restarts after such an error. Returns if the process should end instead.
 pub(crate) fn to_reread(why: &str, config: &Config) {
     if rereads() >= MAX_REREADS {
-        to_rebuild(&Cause { error: why.to_owned(), is_fatal: true }, config);
+        to_rebuild(&Cause { error: why.to_owned(), is_fatal: false }, config);
     } else if !IS_SIGNALLED.load(Relaxed) {
         tracing::error!(error = why, "restarting to read the disk again");
         exec(rereads() + 1);

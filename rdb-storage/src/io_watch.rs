@@ -14,11 +14,14 @@ use std::{
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Further concurrent operations are not measured. Older ones hold the slots then.
 const SLOTS: usize = 32;
 /// In place of the id of a thread whose state is unknown.
 const NO_THREAD: u32 = u32::MAX;
+/// Stands for all of RocksDB's threads.
+const BACKGROUND: u32 = u32::MAX - 1;
 const PROBE_BYTES: usize = 4096;
 
 /// The thread's id in the high half and the ticks waited in the low half, or 0 if free. Each has a cache line.
@@ -31,6 +34,7 @@ struct Slot(AtomicU64);
 pub struct IoWatch {
     slots: [Slot; SLOTS],
     directory: Option<PathBuf>,
+    probes: AtomicU64,
 }
 
 /// An operation, until it is dropped.
@@ -50,7 +54,15 @@ impl IoWatch {
 
     /// Registers an operation of this thread.
     pub fn begin(&self) -> InFlight<'_> {
-        let thread = self.directory.as_ref().and_then(|_| thread_id()).unwrap_or(NO_THREAD);
+        self.begin_for(self.directory.as_ref().and_then(|_| thread_id()).unwrap_or(NO_THREAD))
+    }
+
+    /// Registers a wait for flushes and compactions. It counts only while none of them is computing.
+    pub(crate) fn begin_stall(&self) -> InFlight<'_> {
+        self.begin_for(BACKGROUND)
+    }
+
+    fn begin_for(&self, thread: u32) -> InFlight<'_> {
         let (before, after) = self.slots.split_at(thread as usize % SLOTS);
         let claim = |it: &&Slot| {
             it.0.compare_exchange(0, u64::from(thread) << 32, Relaxed, Relaxed).is_ok()
@@ -84,14 +96,31 @@ impl IoWatch {
         let paths = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
         let mut tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
         let file = tables.find_map(|path| File::open(path).ok()).unwrap_or(current);
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::{Advice, fadvise};
-            // Without it, the read only shows less.
-            let _ = fadvise(&file, 0, (PROBE_BYTES as u64).try_into().ok(), Advice::DontNeed);
-        }
-        file.read_at(&mut [0; PROBE_BYTES], 0).map(drop)
+        // A device would cache a block that is read every time.
+        let blocks = file.metadata()?.len().div_ceil(PROBE_BYTES as u64).max(1);
+        read_block(&file, xxh3_64(&self.probes.fetch_add(1, Relaxed).to_be_bytes()) % blocks)
     }
+}
+
+/// Whether the disk takes a new file in this directory, and then cannot read it.
+pub fn fails_new_reads(directory: &Path) -> bool {
+    let path = directory.join("probe.tmp");
+    let file = fs::write(&path, [1; 2 * PROBE_BYTES]).and_then(|()| File::open(&path));
+    // The next probe replaces a file that is left.
+    let _ = fs::remove_file(path);
+    file.is_ok_and(|it| it.sync_data().is_ok() && read_block(&it, 1).is_err())
+}
+
+/// Reads past the page cache.
+fn read_block(file: &File, block: u64) -> io::Result<()> {
+    let offset = block * PROBE_BYTES as u64;
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{Advice, fadvise};
+        // Without it, the read only shows less.
+        let _ = fadvise(file, offset, (PROBE_BYTES as u64).try_into().ok(), Advice::DontNeed);
+    }
+    file.read_at(&mut [0; PROBE_BYTES], offset).map(drop)
 }
 
 fn thread_id() -> Option<u32> {
@@ -103,9 +132,17 @@ fn thread_id() -> Option<u32> {
 }
 
 fn is_runnable(thread: u32) -> bool {
-    thread != NO_THREAD
-        && fs::read_to_string(format!("/proc/self/task/{thread}/stat"))
-            .is_ok_and(|stat| stat.rsplit_once(") ").is_some_and(|it| it.1.starts_with('R')))
+    let runs = |task: &Path, name: &str| {
+        let stat = fs::read_to_string(task.join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|it| it.0.contains(name) && it.1.starts_with('R'))
+    };
+    let tasks = Path::new("/proc/self/task");
+    match thread {
+        NO_THREAD => false,
+        BACKGROUND => fs::read_dir(tasks)
+            .map_or(true, |all| all.flatten().any(|it| runs(&it.path(), "(rocksdb:"))),
+        _ => runs(&tasks.join(thread.to_string()), ""),
+    }
 }
 
 #[cfg(test)]

@@ -48,8 +48,8 @@ pub struct Rows {
     pub discarded: Vec<Range<Bytes>>,
     /// By subkey. `None` deletes the row. These apply after `discarded`.
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
-    /// The subkeys among `writes` that were only incremented or given a deadline.
-    pub incremented: BTreeSet<Bytes>,
+    /// The subkeys among `writes` that were only incremented or given a deadline, and whether they were given one.
+    pub incremented: BTreeMap<Bytes, bool>,
 }
 
 impl Rows {
@@ -71,14 +71,6 @@ impl Rows {
             .get(&tag::deadline_of(subkey))
             .and_then(|it| it.as_ref()?.first_chunk().copied());
         written.map_or(0, u64::from_be_bytes)
-    }
-
-    /// Returns whether the row was marked before.
-    fn mark_incremented(&mut self, subkey: &Bytes, is_incremented: bool) -> bool {
-        match is_incremented {
-            true => !self.incremented.insert(subkey.clone()),
-            false => self.incremented.remove(subkey),
-        }
     }
 }
 
@@ -157,7 +149,7 @@ enum SavedRows {
         flags: (bool, bool),
         discarded: usize,
         writes: BTreeMap<Bytes, Option<Option<Bytes>>>,
-        incremented: BTreeMap<Bytes, bool>,
+        incremented: BTreeMap<Bytes, Option<bool>>,
     },
 }
 
@@ -168,7 +160,7 @@ impl SavedRows {
             SavedRows::Difference { flags, discarded, writes, incremented } => {
                 current.map(|mut rows| {
                     for (subkey, was_incremented) in incremented {
-                        rows.mark_incremented(&subkey, was_incremented);
+                        set(&mut rows.incremented, subkey, was_incremented);
                     }
                     (rows.is_new, rows.is_emptied) = flags;
                     rows.discarded.truncate(discarded);
@@ -367,9 +359,12 @@ impl Changes {
         let write = (value.is_some() || !rows.is_new || rows.is_emptied).then_some(value);
         let (added, is_written) = (write.as_ref().map_or(0, size), write.is_some());
         let before = set(&mut rows.writes, subkey.clone(), write);
-        let is_incremented = matches!(intent, Intent::Increment | Intent::SetExpiry)
-            && (before.is_none() || rows.incremented.contains(&subkey));
-        let was_incremented = rows.mark_incremented(&subkey, is_incremented);
+        let was_incremented = rows.incremented.get(&subkey).copied();
+        let merges = matches!(intent, Intent::Increment | Intent::SetExpiry)
+            && (before.is_none() || was_incremented.is_some());
+        let is_incremented =
+            merges.then_some(intent == Intent::SetExpiry || was_incremented == Some(true));
+        set(&mut rows.incremented, subkey.clone(), is_incremented);
         if was_incremented != is_incremented
             && let Some(SavedRows::Difference { incremented, .. }) =
                 self.savepoint.rows.get_mut(owner)

@@ -219,6 +219,11 @@ impl Account {
         Pause { account: self, elapsed: usage.since.map_or(Duration::ZERO, |it| it.elapsed()) }
     }
 
+    /// Whether all connections together hold an eighth of the budget.
+    pub fn is_contended(&self) -> bool {
+        self.buffers.total.load(Ordering::Relaxed) >= self.buffers.budget / 8
+    }
+
     /// Waits, in the order of arrival, until the connection may read and run a large Redis command.
     pub async fn wait_for_turn(self: Arc<Self>, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let _pause = self.pause();

@@ -218,6 +218,40 @@ impl Operation {
             )
     }
 
+    /// Whether it needs current data or metadata. The others concern the store itself, or help to diagnose it.
+    pub fn needs_disk(self) -> bool {
+        !matches!(
+            self,
+            Self::Batch
+                | Self::Connect
+                | Self::ReadLimits
+                | Self::ListSlowRequests
+                | Self::ListOwnSlowRequests
+                | Self::ResetSlowLog
+                | Self::StoreReport
+                | Self::ListClients
+                | Self::KillClients
+                | Self::MonitorCommands
+                | Self::ResetStatistics
+                | Self::Routing
+                | Self::ClusterStatus
+                | Self::ReplicationStatus
+                | Self::ListEvents
+                | Self::ListNamespaceEvents
+                | Self::ListMembers
+                | Self::ListRegions
+                | Self::Reload
+                | Self::SetLogLevel
+                | Self::AuthStatus
+                | Self::Publish
+                | Self::Subscribe
+                | Self::Readiness
+                | Self::ReadinessDetails
+                | Self::Metrics
+                | Self::HttpRequest
+        )
+    }
+
     /// Whether a retry is safe after an unknown outcome, without a request id.
     ///
     /// A deleted namespace may have been recreated by the time of the retry. A restore that is

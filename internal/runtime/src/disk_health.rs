@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | suspect | an operation has waited for 0.5 s | none has for 5 s |
 //! | slow | that was so for 1 s of the last 5 | it is not suspect |
-//! | withdrawn | it is slow, and at least half of the other stores are four times as fast | fewer than half of them are fast |
+//! | withdrawn | it is slow, and at least half of the other stores are four times as fast | fewer than half of them are fast, or three times as fast |
 //! | hung | an operation has waited for 10 s | none has waited for 4 s lately |
 //!
 //! Invariant: a store withdraws only in favor of disks that were measured after its own became suspect. Disks that are
@@ -83,9 +83,9 @@ impl DelayMonitor {
         state.is_slow = suspect.count() >= if state.is_slow { 1 } else { SLOW_SAMPLES };
         state.is_hung = state.delay >= if state.is_hung { NO_LONGER_HUNG } else { HUNG };
         let limit = match state.is_slow {
-            true if state.is_withdrawn() => SUSPECT,
+            true if state.is_withdrawn() => SUSPECT.max(state.delay / (FASTER_FACTOR - 1)),
             // A pause of all disks that has just ended makes the others look fast.
-            true if wait >= SUSPECT => SUSPECT.min(state.delay / FASTER_FACTOR),
+            true if wait >= SUSPECT => state.delay / FASTER_FACTOR,
             _ => Duration::ZERO,
         };
         let fast = others.iter().filter(|(_, delay)| delay.is_some_and(|it| it < limit));
@@ -147,6 +147,12 @@ mod tests {
         }));
         states.dedup();
         states
+    }
+
+    #[test]
+    fn a_hung_store_withdraws_for_slow_ones() {
+        let states = run(&mut DelayMonitor::default(), 300, &[Some(750), Some(750)]);
+        assert_eq!(states, [(false, false), (true, false), (true, true)]);
     }
 
     #[test]

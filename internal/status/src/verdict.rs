@@ -383,9 +383,14 @@ impl Verdict {
         }
         if self.lost.is_empty() && there < all && there == all / 2 + 1 {
             let what = answer.placement.map_or("stores", |_| "voters of the meta region");
+            let slow =
+                voting(answer).flat_map(|it| &it.status).filter(|it| it.slow_disk_ms > 0).count();
+            let effect = match slow {
+                0 => "reads and writes continue unless another store fails",
+                _ => "strong writes wait for a slow or hung disk until another store returns",
+            };
             self.degraded.push(format!(
-                "{there} of {all} {what} are left, the minimum for a quorum: reads and writes \
-                 continue unless another store fails"
+                "{there} of {all} {what} are left, the minimum for a quorum: {effect}"
             ));
         }
     }

@@ -9,18 +9,21 @@ use rdb_region::meta::auth::Token;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::in_place;
 use serde_json::{Value, json};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 const DENIALS_PER_SECOND: u64 = 20;
 const MAX_TEXT_CHARS: usize = 1024;
 /// The default file is renamed at this size, replacing the previous one. A configured file is the operator's to rotate.
 const ROTATE_BYTES: u64 = 64 << 20;
+/// A record that waits this long for an earlier one goes to the store's log, so that a hung disk holds only one thread.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct AuditLog {
     store_id: u16,
@@ -130,7 +133,15 @@ impl Drop for Record<'_> {
         let Some(path) = &self.log.path else {
             return;
         };
-        let mut has_failed = self.log.has_failed.lock();
+        in_place(true, || self.write(path));
+    }
+}
+
+impl Record<'_> {
+    fn write(&self, path: &Path) {
+        let Some(mut has_failed) = self.log.has_failed.try_lock_for(WRITER_TIMEOUT) else {
+            return tracing::error!(record = %self.fields, "the audit log's disk does not respond");
+        };
         let written = self.log.append(path, &format!("{}\n", self.fields));
         if let (Err(error), false) = (&written, *has_failed) {
             tracing::error!(file = %path.display(), %error, "cannot write the audit log; records are lost until it is writable");

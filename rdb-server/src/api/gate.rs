@@ -123,10 +123,15 @@ impl Gate {
     ) -> Result<Instant, Error> {
         if operation.needs_replica() && !context.is_forwarded {
             self.namespaces.check_serving()?;
-            let store = self.store.context();
-            if store.disk_health.withdrawn().is_some() {
-                return Err(rdb_runtime::disk_health::rejection(store.me));
-            }
+        }
+        let store = self.store.context();
+        // A hung store may have missed the revocation of the caller's token.
+        let is_unfit = || {
+            store.disk_health.withdrawn().is_some()
+                || (!operation.needs_replica() && store.disk_health.state().is_hung)
+        };
+        if !context.is_forwarded && operation.needs_disk() && is_unfit() {
+            return Err(rdb_runtime::disk_health::rejection(store.me));
         }
         let Some(deadline) = context.deadline else {
             return Ok(self.default_deadline());

@@ -24,7 +24,7 @@ impl DiskFaults {
 
 impl Peer {
     /// Whether this store has withdrawn, and the stores with fast disks can elect a leader by themselves.
-    pub(super) fn yields_to_faster_disks(&self) -> bool {
+    pub(crate) fn yields_to_faster_disks(&self) -> bool {
         self.disk_health.withdrawn().is_some_and(|state| {
             let voters = self.quorum.voters();
             voters.iter().filter(|it| state.substitutes.contains(it)).count() * 2 > voters.len()

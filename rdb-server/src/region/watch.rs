@@ -18,6 +18,7 @@ use rdb_region::history::ring::{Cursor, Ended, Keys};
 use rdb_region::meta::shards;
 use rdb_region::session::{self, SessionToken, Token};
 use rdb_region::sharding::{check_range_end, overlap};
+use rdb_runtime::disk_health;
 use rdb_runtime::error::Error;
 use rdb_runtime::watch;
 use rdb_storage::KeyRange;
@@ -96,6 +97,9 @@ impl RegionWatch {
     pub(crate) fn check_current(&self) -> Result<(), Error> {
         let region = Region { peer: self.peer.clone() };
         region.check_serving(self.is_placed).map_err(Error::without_outcome)?;
+        if self.peer.yields_to_faster_disks() {
+            return Err(disk_health::rejection(self.peer.store_id()).without_outcome());
+        }
         match self.cursor.position.time.eventual {
             true => Ok(()),
             false => check_current(&self.peer),

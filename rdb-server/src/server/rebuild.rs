@@ -25,6 +25,7 @@ use rdb_proto::raft::{Inventory, Member, Rebuilt};
 use rdb_raft::transport::grpc::{Dial, Tcp, TcpWithTls};
 use rdb_region::inventory::{self, Remains, store_of};
 use rdb_runtime::disk_space::{held_bytes, kept_bytes};
+use rdb_runtime::tasks::in_place;
 use rdb_storage::{
     CandidateDir, DataDir, DataDirError, Family, JournalMark, ReadOnlyDatabase, Reserve,
     ReserveFile, SideFile, StorageError, View,
@@ -51,7 +52,7 @@ const MAX_KEPT: usize = 3;
 pub struct Cause {
     /// The error that reported the corruption.
     pub error: String,
-    /// Whether the store cannot run with it.
+    /// Whether the store can never run with it.
     pub is_fatal: bool,
 }
 
@@ -283,6 +284,9 @@ fn check_machine(config: &Config) -> Result<(), String> {
             "it has done so {MAX_KEPT} times, so the disk may be failing. Replace the disk, or delete the corrupt-* directories"
         ));
     }
+    if rdb_storage::io_watch::fails_new_reads(path) {
+        return Err("its disk cannot read a new file either. Repair or replace the disk".to_owned());
+    }
     let reserve = ReserveFile::new(path);
     let Some(space) = reserve.space() else { return Ok(()) };
     // A replica holds its snapshot and the installed data at once, and fetches none while its disk counts as full.
@@ -355,8 +359,8 @@ impl Store {
                     continue;
                 };
                 let config = core.config().load_full();
-                let inventory =
-                    check_running_store(&config, has_tried && began.elapsed() < BACKOFF);
+                let is_backing_off = has_tried && began.elapsed() < BACKOFF;
+                let inventory = in_place(true, || check_running_store(&config, is_backing_off));
                 *obstacle.lock() = inventory.as_ref().err().cloned().unwrap_or_default();
                 match async { self.ask_to_stop(&config, inventory?).await }.await {
                     Ok(()) => return Cause { error, is_fatal: false },

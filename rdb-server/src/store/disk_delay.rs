@@ -23,7 +23,9 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between requests to one store.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A slower disk takes over no work.
+const USABLE: Duration = Duration::from_millis(1500);
 
 /// Publishes the disk's state. Never returns.
 pub(super) async fn monitor(manager: Arc<PeerManager>, io: Arc<IoWatch>) {
@@ -75,7 +77,7 @@ fn log_change(before: &DiskState, now: &DiskState) {
     }
 }
 
-/// Asks for another store's [`measure`]. A store of release 0.4.0 reports no delay, and so counts as fast.
+/// Asks for another store's [`measure`]. A store of release 0.4.0 measures nothing, and counts as fast only beside a hung disk.
 async fn ask(
     context: &PeerContext,
     store: StoreId,
@@ -85,7 +87,9 @@ async fn ask(
     let request = ClockReadingRequest { roster_revision: u64::MAX, measures_disk: true };
     let request = peer_request::Body::ClockReading(request);
     match context.transport.call(store, Lane::Control, RegionId(0), request, ASK_TIMEOUT).await {
-        Ok(peer_response::Body::ClockReading(it)) => {
+        Ok(peer_response::Body::ClockReading(it))
+            if it.disk_delay_ms > 0 || context.disk_health.state().is_hung =>
+        {
             (store, Some(Duration::from_millis(it.disk_delay_ms)))
         }
         _ => (store, None),
@@ -97,7 +101,7 @@ pub(crate) async fn measure(manager: &PeerManager) -> Option<Duration> {
     let context = manager.context();
     let delay = || context.disk_health.state().delay;
     // The first two keep probes from piling up.
-    let can_serve = delay() < SUSPECT
+    let can_serve = delay() < USABLE
         && !context.disk_levels.stalled()
         && manager.tables().stores.get(&context.me)?.state() == rdb_proto::raft::MemberState::Up;
     (can_serve && probe(context, true).await).then(delay)

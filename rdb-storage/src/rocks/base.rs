@@ -100,11 +100,12 @@ impl Base for RocksEngine {
     ) -> Result<bool, StorageError> {
         // If a flush finds the disk full, a write that waits for it inside RocksDB does not return until there is space. It
         // would hold the journal's writer, or the thread that frees space. A new attempt gets the error.
-        let mut may_stall = false;
+        let (mut may_stall, mut stall) = (false, None);
         while !self.apply(batch, &mut ops, Some(position), may_stall)? {
             if !may_wait {
                 return Ok(false);
             }
+            stall.get_or_insert_with(|| self.database.io.begin_stall());
             // A mere slowdown is left to RocksDB.
             may_stall = !self.database.wait_while_stopped();
         }

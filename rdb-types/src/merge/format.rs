@@ -4,6 +4,7 @@
 //! state       newest, assigned write, added write, kind u8, cleared_at u64, expiry timestamp u64, expiry u64,
 //!             expiry of the assigned value u64, assigned value, count u16, (origin u16, sequence u64)...,
 //!             count u16, increment..., and optionally an earlier change tag u64
+//! kind        with the top bit set, `deadline_set_at` u64 follows (wire version 1.9)
 //! write       timestamp u64, sequence u64
 //! value       0: none; 1: the same as the record's; 2, length u32, bytes
 //! increment   began u64, write, integer i128, float u64, basis u64, length u32, result
@@ -20,6 +21,7 @@ use bytes::{Buf, BufMut, Bytes};
 const NO_VALUE: u8 = 0;
 const RECORD_VALUE: u8 = 1;
 const OWN_VALUE: u8 = 2;
+const HAS_DEADLINE_WRITE: u8 = 0x80;
 
 impl MergeState {
     /// The stored form. It does not repeat `record_value`, which is stored beside it.
@@ -28,7 +30,12 @@ impl MergeState {
         for write in [self.newest, self.assigned.write, self.added] {
             put_write(&mut out, write);
         }
-        out.put_u8(self.added_kind as u8);
+        if self.deadline_set_at == Timestamp::ZERO {
+            out.put_u8(self.added_kind as u8);
+        } else {
+            out.put_u8(self.added_kind as u8 | HAS_DEADLINE_WRITE);
+            out.put_u64(self.deadline_set_at.0);
+        }
         out.put_u64(self.cleared_at.0);
         out.put_u64(self.expiry_timestamp.0);
         out.put_u64(self.expires_at_ms);
@@ -62,7 +69,10 @@ impl MergeState {
     pub fn decode(mut input: Bytes, record_value: &Bytes) -> Option<MergeState> {
         let input = &mut input;
         let (newest, assigned, added) = (write(input)?, write(input)?, write(input)?);
-        let added_kind = Kind::from_number(input.try_get_u8().ok()?.into())?;
+        let kind = input.try_get_u8().ok()?;
+        let added_kind = Kind::from_number((kind & !HAS_DEADLINE_WRITE).into())?;
+        let deadline_set_at =
+            Timestamp(if kind & HAS_DEADLINE_WRITE == 0 { 0 } else { number(input)? });
         let (cleared_at, expiry_timestamp) = (Timestamp(number(input)?), Timestamp(number(input)?));
         let (expires_at_ms, value_expires_at_ms) = (number(input)?, number(input)?);
         let value = match input.try_get_u8().ok()? {
@@ -83,6 +93,7 @@ impl MergeState {
             cleared_at,
             added,
             added_kind,
+            deadline_set_at,
             expiry_timestamp,
             expires_at_ms,
             increments,

@@ -71,6 +71,8 @@ pub struct MergeState {
     pub added: WriteId,
     /// The kind of value that `added` wrote to. A counter is a string.
     pub added_kind: Kind,
+    /// The newest write that only gave a field a deadline, or 0 if that is hidden or older than `added`.
+    pub deadline_set_at: Timestamp,
     /// The timestamp of the write that set `expires_at_ms`.
     pub expiry_timestamp: Timestamp,
     /// The deadline in Unix milliseconds, or 0 for none. A newer visible put has its own.
@@ -104,6 +106,7 @@ impl MergeState {
         self.newest = self.newest.max(other.newest);
         self.writes.join(&other.writes);
         self.cleared_at = self.cleared_at.max(other.cleared_at);
+        self.deadline_set_at = self.deadline_set_at.max(other.deadline_set_at);
         if other.assigned.write > self.assigned.write {
             self.assigned = other.assigned.clone();
         }
@@ -163,7 +166,7 @@ impl MergeState {
 
     /// Applies a write that hides the value so far, and nothing newer.
     pub fn evict(&mut self, write: WriteId) {
-        self.clear(self.added.timestamp.max(self.assigned.write.timestamp));
+        self.clear(self.newest_element().max(self.assigned.write.timestamp));
         self.note(write);
     }
 
@@ -176,6 +179,14 @@ impl MergeState {
         }
         let hidden_through = self.hidden_through();
         self.increments.retain(|increment| increment.began > hidden_through);
+        if self.deadline_set_at <= hidden_through.max(self.added.timestamp) {
+            self.deadline_set_at = Timestamp::ZERO;
+        }
+    }
+
+    /// No element has a newer row, unless that is a tombstone.
+    pub fn newest_element(&self) -> Timestamp {
+        self.added.timestamp.max(self.deadline_set_at)
     }
 
     /// Elements and increments up to this timestamp are gone for good.
@@ -228,7 +239,7 @@ impl MergeState {
         let deadline = self.collection().map(|_| last_before(self.expires_at_ms));
         let deadline = deadline.unwrap_or_default().min(Timestamp(now.0.saturating_sub(1)));
         // A counter expires whole, even if a store began to add to it after the deadline.
-        self.clear(deadline.max(self.added.timestamp).max(self.assigned.write.timestamp));
+        self.clear(deadline.max(self.newest_element()).max(self.assigned.write.timestamp));
     }
 
     /// The value of a string or an element.

@@ -36,11 +36,19 @@ ssize_t pwrite64(int fd, const void *from, size_t count, off64_t at) {
   return fails("Write") ? -1 : syscall(SYS_pwrite64, fd, from, count, at);
 }
 
-// The start of a file is spared, so that a store cannot notice the fault by its probe alone.
-ssize_t pread64(int fd, void *to, size_t count, off64_t at) {
+static int is_background(void) {
   char thread[16] = "";
   prctl(PR_GET_NAME, thread);
-  const char *kind = strstr(thread, "rocksdb") ? "BackgroundRead" : "Read";
+  return strstr(thread, "rocksdb") != NULL;
+}
+
+ssize_t write(int fd, const void *from, size_t count) {
+  return is_background() && fails("BackgroundWrite") ? -1 : syscall(SYS_write, fd, from, count);
+}
+
+ssize_t pread64(int fd, void *to, size_t count, off64_t at) {
+  int is_probe = count == 4096 && at % 4096 == 0;
+  const char *kind = is_probe ? "ProbeRead" : is_background() ? "BackgroundRead" : "Read";
   return at > 0 && fails(kind) ? -1 : syscall(SYS_pread64, fd, to, count, at);
 }
 

@@ -11,6 +11,9 @@ pub enum Io {
     Read,
     /// By a flush or a compaction.
     BackgroundRead,
+    BackgroundWrite,
+    /// By a store that tests its disk.
+    ProbeRead,
     Write,
     Sync,
 }

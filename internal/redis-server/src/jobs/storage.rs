@@ -189,12 +189,14 @@ fn notices_of(Changes { notices, writes, .. }: &Changes) -> BTreeMap<u64, Notice
 }
 
 fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
-    let rows = changes.rows.get(key).into_iter();
-    let incremented: Vec<_> = rows.flat_map(|rows| rows.incremented.iter().cloned()).collect();
+    let rows = changes.rows.get(key).into_iter().flat_map(|rows| &rows.incremented);
+    let incremented = Vec::from_iter(rows.clone().map(|(subkey, _)| subkey.clone()));
+    let with_deadline =
+        rows.filter(|(_, has_one)| **has_one).map(|(subkey, _)| subkey.clone()).collect();
     let edit = changes.edits.get(key).copied();
     let edit = edit.or_else(|| (!incremented.is_empty()).then(Default::default))?;
     let (increments, sets_expiry) = (edit.increments, edit.sets_expiry);
-    Some(Edit { key: key.clone(), increments, sets_expiry, incremented })
+    Some(Edit { key: key.clone(), increments, sets_expiry, incremented, with_deadline })
 }
 
 /// `kind` is `None` for a delete. Returns `None` if an ordinary put or delete does all that is needed.

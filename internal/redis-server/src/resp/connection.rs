@@ -137,8 +137,10 @@ pub(super) async fn serve(
         {
             let max_bytes = session.max_command_bytes();
             let bytes = parser.expected_bytes(input).min(max_bytes);
-            if bytes + queued.unwrap_or(0) >= LARGE_COMMAND_BYTES {
-                // A transaction does not announce its size.
+            // A transaction does not announce its size, so few have a turn at once. They need none while memory is plentiful.
+            if bytes + queued.unwrap_or(0) >= LARGE_COMMAND_BYTES
+                && (queued.is_none() || account.is_contended())
+            {
                 intake.request(if queued.is_some() { max_bytes } else { bytes }, &account);
             }
         }

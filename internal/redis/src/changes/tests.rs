@@ -45,7 +45,7 @@ fn describe(mut changes: Changes) -> String {
     for (subkey, value) in rows.writes.iter().filter(|(it, _)| Kind::of_member(it).is_some()) {
         let sign = match value {
             None => '-',
-            Some(_) if rows.incremented.contains(subkey) => '+',
+            Some(_) if rows.incremented.contains_key(subkey) => '+',
             Some(_) => '=',
         };
         members.push(format!("{}{sign}", subkey[MEMBER_AT..].escape_ascii()));

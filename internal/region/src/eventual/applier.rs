@@ -644,9 +644,10 @@ const REASON_INCREMENT: &str =
     "a concurrent write replaced or deleted the value that it incremented";
 const REASON_INCREMENT_UNORDERED: &str = "another write replaced or deleted the value that it incremented: whether that had seen the increment is not known";
 
-/// Whether a conflict is a store's total of increments. Its stored reason is the only sign that every release has left.
+/// Whether a conflict is a store's total of increments. Unless it was quarantined, its reason is the only sign.
 pub fn is_lost_increment(row: &rdb_proto::raft::ConflictRow) -> bool {
-    [REASON_INCREMENT, REASON_INCREMENT_UNORDERED].contains(&row.reason.as_str())
+    row.is_increment
+        || [REASON_INCREMENT, REASON_INCREMENT_UNORDERED].contains(&row.reason.as_str())
 }
 
 /// Adapts a reason to the loser. An increment is discarded even if it is newer than the winner.

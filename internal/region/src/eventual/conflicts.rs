@@ -92,6 +92,7 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
         epoch: loser.epoch.0,
         from_backup: false,
         is_stray: false,
+        is_increment: false,
         is_field_expiry: loser.expires_at_ms != 0
             && !loser.kind.is_collection()
             && Element::of_key(key).is_some(),

@@ -44,7 +44,12 @@ impl Writes {
     ) -> Result<Vec<ConflictRow>, StorageError> {
         let record = decode(self.region, stored)?;
         let key = global.slice(PREFIX_BYTES.min(global.len())..);
-        let mut parts = parts(&record, &self.state_of(&record)?);
+        let state = self.state_of(&record)?;
+        let row_of = |part: Part| ConflictRow {
+            is_increment: state.increments.iter().any(|it| it.write == part.0),
+            ..row(key.clone(), record.epoch, part)
+        };
+        let mut parts = parts(&record, &state);
         parts.retain(|(write, ..)| write.dot().is_some_and(&is_wanted));
         if record.kind == Kind::Row && !parts.is_empty() {
             let Some(element) = Element::of_key(&key) else {
@@ -54,10 +59,10 @@ impl Writes {
             parts.retain(|(write, ..)| write.timestamp > hidden_through);
             return Ok(parts
                 .into_iter()
-                .map(|part| inherit(row(key.clone(), record.epoch, part), expires_at_ms))
+                .map(|part| inherit(row_of(part), expires_at_ms))
                 .collect());
         }
-        Ok(parts.into_iter().map(|part| row(key.clone(), record.epoch, part)).collect())
+        Ok(parts.into_iter().map(row_of).collect())
     }
 
     /// The writes of a stored log entry. Increments and changes of expiry are left to [`Writes::of_record`], which lists

@@ -36,7 +36,10 @@ impl MemberService {
         let (store, tables, context) =
             (store_id(member.store_id)?, self.namespaces.tables(), self.store.context());
         if tables.cluster.as_ref().is_none_or(|it| it.cluster_id != inventory.cluster_id) {
-            return wait("it is not a member of the same cluster".to_owned());
+            return wait(format!(
+                "store {} is still joining, or belongs to another cluster",
+                context.me
+            ));
         }
         if tables.member(store)?.member.as_ref().is_none_or(|it| it.store_uuid != member.store_uuid)
         {
@@ -176,6 +179,10 @@ impl View {
         reports_of(self.statuses.get(&store)?.as_ref().ok()?, &[region]).first()
     }
 
+    fn is_reliable(&self, store: StoreId) -> bool {
+        matches!(self.statuses.get(&store), Some(Ok(it)) if it.slow_disk_ms == 0 && !it.is_stopping)
+    }
+
     fn intact_replicas(&self, region: RegionId, except: StoreId) -> Vec<StoreId> {
         let mut stores = self.tables.holders(region);
         stores.retain(|store| {
@@ -196,7 +203,11 @@ impl View {
             let voters = self.newest_report(region.0).map_or(&[][..], |report| &report.voters);
             let others =
                 voters.iter().filter_map(|id| StoreId::new((*id).into())).filter(|id| *id != store);
-            if others.filter(|id| self.report_of(*id, region).is_some()).count() * 2 <= voters.len()
+            if others
+                .filter(|id| self.is_reliable(*id) && self.report_of(*id, region).is_some())
+                .count()
+                * 2
+                <= voters.len()
             {
                 return wait(format!("region {region} has no quorum without it"));
             }

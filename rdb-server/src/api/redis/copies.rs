@@ -151,11 +151,17 @@ impl Target {
 struct Written {
     local: StoreId,
     targets: Vec<Target>,
+    /// The number of leading targets that are the connection's own positions. The others include other clients' writes.
+    own: usize,
 }
 
 impl Written {
     /// Removes the connection's positions whose fate is known. The targets of a later `WAIT` cover the sealed ones.
-    fn settle(&self, reports: &Reports, positions: &Positions) {
+    fn settle(&mut self, reports: &Reports, positions: &Positions) {
+        if self.own > 0 {
+            let is_lost = |target: &mut Target| matches!(target, Target::Origin(it) if Fate::in_any(reports, it) == Some(Fate::Lost));
+            self.targets.extract_if(self.own.., is_lost).for_each(drop);
+        }
         for target in &self.targets {
             if let Target::Origin(position) = target
                 && let Some(fate) = Fate::in_any(reports, position)
@@ -219,6 +225,7 @@ impl RedisStore {
                     .copied()
                     .map(Target::Origin),
             );
+            let own_count = targets.len();
             for region in replica.report.map_or_else(own, |report| vec![report]) {
                 let reports =
                     region.namespaces.iter().filter(|it| it.namespace_id == shards::root_id(row));
@@ -231,11 +238,11 @@ impl RedisStore {
                 false => stores.extend(everyone()),
             }
             stores.insert(local);
-            written.push(Written { local, targets });
+            written.push(Written { local, targets, own: own_count });
         }
         if written.is_empty() {
             stores.extend(everyone());
-            written.push(Written { local: self.store_id, targets: Vec::new() });
+            written.push(Written { local: self.store_id, targets: Vec::new(), own: 0 });
         }
         let (mut reports, count) = (Reports::new(), stores.len());
         let polls = stores.into_iter().map(|store| {
@@ -257,7 +264,7 @@ impl RedisStore {
                 others: one.others.min(other.others),
                 is_lost: false,
             };
-            written.iter().for_each(|it| it.settle(&reports, &positions));
+            written.iter_mut().for_each(|it| it.settle(&reports, &positions));
             let copies = match positions.is_lost() {
                 true => Copies { is_lost: true, ..Copies::default() },
                 false => {

@@ -167,3 +167,38 @@ async fn can_stop_counts_no_store_that_is_shutting_down() {
     cluster.node(2).signal("TERM").unwrap();
     cluster.cli_says(0, &["member", "can-stop", "1"], "store 3 is shutting down").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_hung_flush_is_replaced() {
+    let (cluster, disks) = start(3, &[]).await;
+    let (plain, value) = (Plain::on(&cluster, 0).await, "x".repeat(1 << 20));
+    let inject = async || {
+        disks.hang(0, Io::BackgroundWrite);
+        for key in 0..100 {
+            if plain.put(&key.to_string(), &value).await.is_err() {
+                break;
+            }
+        }
+    };
+    fails_over(&cluster, 0, inject).await;
+    assert_eq!(shows(&cluster, 0, "/readyz", SLOW).await, 503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_and_admin_calls_leave_a_hung_store() {
+    let (cluster, disks) = start(3, &[]).await;
+    let (mut plain, mut watches) = (Plain::on(&cluster, 0).await, Vec::new());
+    for namespace in ["default", "cart"].map(str::to_owned) {
+        let request = rdb_proto::kv::WatchRequest { namespace, ..Default::default() };
+        watches.push(plain.kv.watch(request).await.unwrap().into_inner());
+    }
+    disks.hang(0, Io::Sync);
+    for mut watch in watches {
+        eventually(START, "the watch ends", async || {
+            ensure(watch.message().await.is_err_and(|it| it.message().contains(SLOW)), "it has not")
+        })
+        .await;
+    }
+    let admin = Client::new(ClientOptions::new(cluster.endpoints_from(0))).unwrap();
+    admin.create_namespace("new", None, None).await.unwrap();
+}

@@ -56,7 +56,7 @@ async fn a_clean_scrub_clears_the_marks_of_longer_read_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_lasting_read_errors_cause_a_rebuild() {
+async fn only_lasting_read_errors_cause_a_rebuild_and_it_waits_for_a_hung_voter() {
     let (cluster, disks) = start(3, &[]).await;
     fill(&cluster).await;
     let mark = async |store| {
@@ -67,6 +67,9 @@ async fn only_lasting_read_errors_cause_a_rebuild() {
     tokio::join!(mark(1), mark(2));
     disks.heal(1);
     cluster.says(1, "a scrub found the replica intact").await;
+    disks.hang(1, Io::Sync);
+    cluster.says(2, "has no quorum without it").await;
+    disks.heal(1);
     cluster.says(2, "restarting to rebuild").await;
     assert!(!cluster.log(1).contains("restarting to rebuild"));
 }
@@ -88,4 +91,26 @@ async fn a_store_outlasts_read_errors_that_stop_a_flush_or_a_strong_write() {
         cluster.wait_ready(0).await;
     }
     assert_eq!(Plain::on(&cluster, 0).await.get("k3").await.unwrap().value.len(), 64 << 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_return_as_they_were_after_a_long_outage_of_one_disk_or_of_all() {
+    let outage = async |failing: usize, obstacle| {
+        let (mut cluster, disks) = start(3, &[]).await;
+        fill(&cluster).await;
+        for store in 0..failing {
+            cluster.kill(store);
+            [Io::Read, Io::ProbeRead].into_iter().for_each(|io| disks.fail(store, io));
+            cluster.launch(store);
+        }
+        for store in 0..failing {
+            cluster.says(store, obstacle).await;
+        }
+        (0..failing).for_each(|store| disks.heal(store));
+        for store in 0..failing {
+            cluster.wait_ready(store).await;
+            assert!(!cluster.log(store).contains("under a new id"));
+        }
+    };
+    tokio::join!(outage(1, "cannot rebuild itself"), outage(3, "waits to rebuild itself"));
 }

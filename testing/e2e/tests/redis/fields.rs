@@ -109,8 +109,14 @@ async fn a_deadline_loses_no_increment() {
 
     let [mut here, mut there] = [redis.select(0, "1").await, redis.select(1, "1").await];
     here.expect(&[("HTTL h FIELDS 1 f", "[:59"), ("HSET h text old gone 1", ":2")]).await;
-    redis.converges("HLEN h", ":3").await;
+    here.expect(&[
+        ("HSET replaced f 1", ":1"),
+        ("HSETEX same EXAT 4000000000 FIELDS 1 f 1", ":1"),
+        ("WAIT 2 0", ":2"),
+    ])
+    .await;
     redis.cluster.mesh().isolate(0);
+    there.expect(&[("SET replaced text", "+OK"), ("HEXPIRE same 5999 FIELDS 1 f", "[:1]")]).await;
     there
         .expect(&[("HINCRBY h f 5", ":305"), ("HSET h text new", ":0"), ("HDEL h gone", ":1")])
         .await;
@@ -118,6 +124,8 @@ async fn a_deadline_loses_no_increment() {
     here.expect(&[
         ("HPERSIST h FIELDS 1 f", "[:1]"),
         ("HEXPIREAT h 4000000000 FIELDS 2 text gone", "[:1, :1]"),
+        ("HEXPIRE replaced 5999 FIELDS 1 f", "[:1]"),
+        ("HEXPIREAT same 4000000000 FIELDS 1 f", "[:1]"),
     ])
     .await;
     redis.cluster.mesh().heal();
@@ -125,4 +133,6 @@ async fn a_deadline_loses_no_increment() {
     there.expect(&[("HINCRBY h gone 1", ":1")]).await;
     switch(&redis.cluster.client(), "cart", Mode::Strong).await.unwrap();
     redis.converges("HEXPIRETIME h FIELDS 3 f text gone", "[:-1, :4000000000, :-1]").await;
+    redis.converges("GET replaced", r#""text""#).await;
+    redis.converges("HEXPIRETIME same FIELDS 1 f", "[:4000000000]").await;
 }

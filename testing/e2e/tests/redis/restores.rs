@@ -62,15 +62,19 @@ async fn wait_never_confirms_a_quarantined_write() {
     let connect = || redis.select(ALONE, "1");
     let [mut kept, mut waiting, mut late, mut later] =
         [connect().await, connect().await, connect().await, connect().await];
+    let mut innocent = connect().await;
+    innocent.expect(&[("SET other 1", "+OK")]).await;
     kept.expect(&[("SET k old", "+OK")]).await;
     redis.converges("GET k", r#""old""#).await;
     redis.cluster.mesh().isolate(ALONE);
     waiting.expect(&[("SET k new", "+OK")]).await;
     waiting.send("WAIT 2 0").await;
+    innocent.send("WAIT 2 0").await;
     late.expect(&[("HSET h f v", ":1")]).await;
     later.expect(&[("MSET a 1 b 2", "+OK")]).await;
     redis.switch_without_the_last_store().await;
     redis.heal_and_list(4).await;
+    assert_eq!(innocent.reply().await, ":2");
     let reply = waiting.reply().await;
     assert!(reply.starts_with("-UNBLOCKED"), "{reply}");
     late.expect(&[("WAIT 2 9000", ":0"), ("WAITAOF 1 1 9000", "[:0, :0]")]).await;
@@ -155,4 +159,39 @@ async fn a_restored_sketch_is_a_union_and_a_restored_counter_keeps_its_expiry() 
         }
         switch(&redis.first_store(), "cart", Mode::Strong).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quarantined_counter_is_restored_with_the_current_expiry() {
+    let redis = Redis::start(3, &[]).await;
+    redis.allow_atomics().await;
+    let [mut one, mut alone] = [redis.select(0, "1").await, redis.select(ALONE, "1").await];
+    redis.cluster.mesh().isolate(ALONE);
+    alone.expect(&[("INCRBY n 7", ":7")]).await;
+    redis.switch_without_the_last_store().await;
+    one.expect(&[("SET n 1 EX 5999", "+OK")]).await;
+    redis.heal_and_list(1).await;
+    assert_eq!(redis.restore("", false).await, (1, 0));
+    one.expect(&[("GET n", r#""7""#), ("TTL n", ":59")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_element_leaves_the_expiry_of_its_collection_alone() {
+    let redis = Redis::start(3, &[]).await;
+    redis.allow_atomics().await;
+    let [mut one, mut alone] = [redis.select(0, "1").await, redis.select(ALONE, "1").await];
+    redis.cluster.mesh().isolate(ALONE);
+    alone.expect(&[("HSET h f lost", ":1")]).await;
+    tick(&mut one).await;
+    one.expect(&[
+        ("HSET h f won other 1", ":2"),
+        ("EXPIRE h 8", ":1"),
+        ("SET clock 1 EX 8", "+OK"),
+    ])
+    .await;
+    redis.heal_and_list(1).await;
+    one.expect(&[("PERSIST h", ":1")]).await;
+    redis.converges("EXISTS clock", ":0").await;
+    assert_eq!(redis.restore("", false).await, (1, 0));
+    one.expect(&[("HMGET h f other", r#"["lost", "1"]"#), ("TTL h", ":-1")]).await;
 }

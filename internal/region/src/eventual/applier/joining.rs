@@ -126,8 +126,8 @@ impl EventualApplier<'_> {
         let mut state = MergeState { writes: element.writes.clone(), ..MergeState::default() };
         state.note(element.newest);
         let put = element.assigned.value.as_ref().map(|_| element.assigned.write);
-        let deadline = Some(element.newest).filter(|it| it.timestamp == element.expiry_timestamp);
-        for write in element.increments.iter().map(|it| it.write).chain(put).chain(deadline) {
+        state.deadline_set_at = element.expiry_timestamp;
+        for write in element.increments.iter().map(|it| it.write).chain(put) {
             state.add(write, kind);
         }
         let incoming = Incoming { state, elements: vec![(subkey, element)], epoch: row.epoch };
@@ -279,7 +279,7 @@ impl EventualApplier<'_> {
         let Some(kind) = old.collection().filter(|_| has_changed) else {
             return Ok(count);
         };
-        let is_gone = new.hidden_through() >= old.added.timestamp;
+        let is_gone = new.hidden_through() >= old.newest_element();
         if !kind.merges() && !is_gone {
             return Ok(count);
         }

@@ -191,7 +191,7 @@ impl EventualApplier<'_> {
             return Ok(false);
         }
         // Clearing no further than the last element spares a new value from a store whose clock is behind.
-        state.clear(if has_expired { state.added.timestamp } else { state.visible_above() });
+        state.clear(if has_expired { state.newest_element() } else { state.visible_above() });
         let write = WriteId { timestamp, sequence: self.next_sequence(namespace) };
         state.note(write);
         let entry = OriginEntry {

@@ -150,7 +150,7 @@ impl EventualApplier<'_> {
     ) -> Result<(Applied, Vec<KeyWrite>), Failure> {
         let malformed = || Error::invalid("txn", "the transaction is malformed");
         let (namespace, is_job) = (NamespaceId(op.namespace_id), op.kind() == OpKind::Collections);
-        let request = op.txn().ok_or_else(malformed)?;
+        let mut request = op.txn().ok_or_else(malformed)?;
         let (epoch, timestamp) = (moment.epoch, moment.timestamp.next());
         let commit = Commit {
             timestamp: timestamp.max(moment.time),
@@ -169,6 +169,13 @@ impl EventualApplier<'_> {
             valid_before_ms,
             later_step,
         } = op.collection_writes().ok_or_else(malformed)?;
+        // A restored element gives its expiry only to a collection that it creates.
+        if restored_by(&op.request_id).is_some()
+            && !collections.is_empty()
+            && records.get(&op.key)?.is_some()
+        {
+            request.success.retain(|it| !matches!(it.op, Some(Op::SetExpiry(_))));
+        }
         let is_valid = !is_due(valid_before_ms, moment.time.unix_ms());
         let (mut response, writes) = match is_valid && txn::listings_hold(&records, &listings)? {
             true => txn::evaluate(&records, &request, commit)?,
@@ -283,6 +290,7 @@ impl EventualApplier<'_> {
             return Err(needs_strong());
         }
         let incremented: BTreeSet<_> = edit.incremented.into_iter().collect();
+        let with_deadline = BTreeSet::from_iter(edit.with_deadline);
         for row in written.rows.into_iter().filter(|it| !is_index(&it.subkey)) {
             let kind = Kind::of_member(&row.subkey).ok_or_else(needs_strong)?;
             let mut element = Element {
@@ -291,9 +299,7 @@ impl EventualApplier<'_> {
                 expires_at_ms: row.expires_at_ms,
                 ..Element::default()
             };
-            if element.value.is_some() {
-                state.add(write, kind);
-            }
+            let mut adds = element.value.is_some();
             if let Some(result) = element.value.take_if(|_| incremented.contains(&element.subkey)) {
                 let stored = self.record(&row_of(global, &element.subkey))?;
                 let mut edited = self.merge_state_of(global.namespace(), stored.as_ref())?;
@@ -306,16 +312,23 @@ impl EventualApplier<'_> {
                 }
                 // A field that only gets a deadline need not be a number.
                 let number = number_in(&element.subkey);
-                if kind != Kind::Hash || edited.value(number).as_ref() != Some(&result) {
+                adds = kind != Kind::Hash || edited.value(number).as_ref() != Some(&result);
+                if adds {
                     edited.increment(write, number, result);
                 }
-                if edited.deadline_ms() != row.expires_at_ms {
+                if with_deadline.contains(&element.subkey)
+                    || edited.deadline_ms() != row.expires_at_ms
+                {
+                    state.deadline_set_at = write.timestamp;
                     edited.set_expiry(write, row.expires_at_ms);
                 }
                 if edited.newest != write {
                     continue;
                 }
                 element.merge_state = edited.encode(None);
+            }
+            if adds {
+                state.add(write, kind);
             }
             entry.elements.push(element);
         }

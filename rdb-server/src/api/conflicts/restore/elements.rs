@@ -101,7 +101,7 @@ impl Restore<'_> {
                     element.kind.as_str(),
                     kind.as_str()
                 )),
-                _ if (kind.is_none() || row.is_field_expiry)
+                _ if (owner.is_none() || row.is_field_expiry)
                     && (1..=self.router.unix_ms()).contains(&row.expires_at_ms) =>
                 {
                     Some("it has expired".to_owned())
