@@ -4,10 +4,8 @@ use super::Redis;
 use super::large::TIMEOUTS;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, encode};
-use rdb_e2e::wait::eventually;
-use rdb_testkit::wait::ensure;
 use std::process::Command;
 
 /// Gives the store its own `/proc/meminfo`, from which it derives all budgets. That needs a mount namespace.
@@ -27,10 +25,7 @@ async fn start_in_1_gib(timeouts: [&str; 4]) -> Option<Redis> {
     cluster.node_mut(0).set_wrapper(wrapper.map(str::to_owned).into());
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
-    eventually(START, "the journal has started", async || {
-        ensure(!cluster.node(0).journal_segments().is_empty(), "no segment")
-    })
-    .await;
+    cluster.wait_for_journal(0).await.unwrap();
     let redis = Redis { cluster, ports };
     assert_eq!(redis.connect(0).await.info("total_system_memory:").await, 1 << 30);
     Some(redis)

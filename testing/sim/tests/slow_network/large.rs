@@ -68,7 +68,7 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
 #[tokio::test(start_paused = true)]
 async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
     let cluster = Cluster::with_large_hash().await;
-    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 80_000));
+    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 90_000));
     for (mode, key) in [(Mode::Eventual, "a"), (Mode::Strong, "b")] {
         let process = cluster.stores[0].process().unwrap();
         let target =
