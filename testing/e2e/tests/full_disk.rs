@@ -37,11 +37,12 @@ fn occupy(disk: &Path, mib: usize) {
 
 /// Starts `count` stores and waits until they are ready. Those listed in `on_it` keep their data on `disk`.
 async fn start_on(disk: &Path, count: usize, on_it: &[usize]) -> Cluster {
-    let reserve = match on_it {
-        [_] => RESERVE,
-        _ => SHARED_RESERVE,
+    let args: &[&str] = match on_it {
+        [_] => &["--reserve", RESERVE],
+        // Their memtables are flushed at the same time, and must fit in the reserve together.
+        _ => &["--reserve", SHARED_RESERVE, "--memory", "32MiB"],
     };
-    let mut cluster = Cluster::prepare(count, &["--reserve", reserve]);
+    let mut cluster = Cluster::prepare(count, args);
     for store in on_it {
         let data_dir = disk.join(format!("store-{}", store + 1));
         cluster.node_mut(*store).set_data_dir(data_dir);
@@ -77,8 +78,15 @@ fn assert_no_space(rejection: &CallError) {
 
 /// Puts values until one fails with `NO_SPACE`, and returns the number of that value.
 async fn fill(store: &Plain, from: u64) -> u64 {
+    fill_at_pace(store, from, None).await
+}
+
+async fn fill_at_pace(store: &Plain, from: u64, pause: Option<Duration>) -> u64 {
     let began = Instant::now();
     for number in from.. {
+        if let Some(pause) = pause {
+            tokio::time::sleep(pause).await;
+        }
         match put(store, number).await {
             Ok(()) => {}
             Err(rejection) => {
@@ -367,11 +375,13 @@ fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
         occupy(&disk, 448);
         let mut cluster = start_on(&disk, 3, &[0, 1, 2]).await;
         let store = Plain::on(&cluster, 0).await;
-        let mut written = fill(&store, 0).await;
+        // The reserve must cover what all three write between two checks of the free space, and tmpfs is too fast for that.
+        let pause = Some(Duration::from_millis(3));
+        let mut written = fill_at_pace(&store, 0, pause).await;
         for asked in 0..3 {
             let store = Plain::on(&cluster, asked).await;
             // A running compaction may have freed space since the last put.
-            written = fill(&store, written).await;
+            written = fill_at_pace(&store, written, pause).await;
             assert_found(&store, written / 2).await;
             delete_soon(&store, asked as u64).await;
         }
