@@ -23,6 +23,8 @@ const NO_THREAD: u32 = u32::MAX;
 /// Stands for all of RocksDB's threads.
 const BACKGROUND: u32 = u32::MAX - 1;
 const PROBE_BYTES: usize = 4096;
+/// A probe reads from the largest of this many tables.
+const PROBE_CANDIDATES: usize = 16;
 
 /// The thread's id in the high half and the ticks waited in the low half, or 0 if free. Each has a cache line.
 #[derive(Debug, Default)]
@@ -94,8 +96,9 @@ impl IoWatch {
         let current = File::open(directory.join("CURRENT"))?;
         current.sync_data()?;
         let paths = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
-        let mut tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
-        let file = tables.find_map(|path| File::open(path).ok()).unwrap_or(current);
+        let tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
+        let files = tables.take(PROBE_CANDIDATES).flat_map(File::open);
+        let file = files.max_by_key(|it| it.metadata().map_or(0, |it| it.len())).unwrap_or(current);
         // A device would cache a block that is read every time.
         let blocks = file.metadata()?.len().div_ceil(PROBE_BYTES as u64).max(1);
         read_block(&file, xxh3_64(&self.probes.fetch_add(1, Relaxed).to_be_bytes()) % blocks)
