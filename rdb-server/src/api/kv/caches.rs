@@ -66,7 +66,9 @@ impl KeyService {
                 .collect();
             self.caches
                 .store(Arc::new(running.values().map(|it| (it.0.clone(), it.1.clone())).collect()));
-            self.namespaces.changed(index, Duration::from_secs(1)).await;
+            // Nothing ends the wait early until this store has metadata. Reads go unreported meanwhile.
+            let limit = if index == 0 { 2 * REPORT_INTERVAL } else { Duration::from_secs(1) };
+            self.namespaces.changed(index, limit).await;
         }
     }
 

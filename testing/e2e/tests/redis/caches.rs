@@ -36,6 +36,8 @@ async fn a_cache_refuses_no_write_and_keeps_the_keys_that_another_store_reads_in
             reader.expect(&[("GET h0000", "\"0"), ("STRLEN h0001", ":95")]).await;
             fill(&mut writer, 'c', 5 * round..5 * (round + 1), "").await;
             writer.until_within("DBSIZE", 0..=190).await;
+            // Reads are reported every 10 ms, and the cache must not fill in less.
+            tick(&mut writer).await;
             if round == 80 {
                 redis.cluster.move_leader(DATA, 1).await;
             }
