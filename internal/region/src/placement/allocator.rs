@@ -11,10 +11,12 @@
 
 mod manual;
 mod observed;
+mod rescue;
 mod space;
 
 pub use manual::manual_move;
 pub use observed::{Observed, RegionState, StoreState};
+pub use rescue::awaited_rescues;
 
 use super::{ALL, Role, member, members, spread, voters};
 use crate::meta::MetaState;
@@ -47,7 +49,7 @@ pub struct Limits {
 /// Why a region's voters change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// A voter is dead or missing.
+    /// A voter is dead, missing or corrupt.
     Repair,
     /// A store is leaving or no longer votes, or the region needs fewer replicas.
     Drain,
@@ -80,6 +82,9 @@ pub fn decide(tables: &MetaState, observed: &Observed, limits: Limits) -> Vec<Ac
     let mut plans = Vec::from_iter(tables.plans.values().filter(|plan| !plan.is_splitting));
     plans.sort_by_cached_key(|plan| round.cause(plan));
     for plan in &plans {
+        if let Some(after) = round.rescue(plan) {
+            round.set_voters(plan, &after, Cause::Repair);
+        }
         round.restore(plan);
     }
     if !settings.is_paused {
@@ -107,7 +112,7 @@ struct Round<'a> {
     limits: Limits,
     /// The stores that may keep their votes.
     eligible: BTreeSet<StoreId>,
-    /// Those of them that respond, and so may get more.
+    /// Those of them that respond and are intact, and so may get more.
     targets: BTreeSet<StoreId>,
     dead: BTreeSet<StoreId>,
     /// The weight of each store's planned replicas, and its share of all disk space.
@@ -130,8 +135,11 @@ impl<'a> Round<'a> {
         let dead = silent.filter(|(_, silence)| *silence >= limits.dead_after && !is_partition);
         let dead: BTreeSet<_> = dead.map(|(store, _)| store).collect();
         let eligible = &tables.voters() - &dead;
-        let targets: BTreeSet<_> =
-            eligible.iter().copied().filter(|store| observed.responds(*store)).collect();
+        let targets: BTreeSet<_> = eligible
+            .iter()
+            .copied()
+            .filter(|it| observed.responds(*it) && !observed.is_corrupt(*it))
+            .collect();
         let size = |store: &StoreId| Some(observed.stores.get(store)?.disk_bytes?.0.max(1) as f64);
         let knows_sizes = targets.iter().all(|store| size(store).is_some());
         let capacity = |store| size(store).filter(|_| knows_sizes).unwrap_or(1.0);

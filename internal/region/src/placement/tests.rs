@@ -1,7 +1,7 @@
 //! Tests the map and the allocator together, in a cluster whose moves complete at once.
 
 use super::allocator::{
-    Action, Cause, Limits, Observed, RegionState, StoreState, decide, manual_move,
+    Action, Cause, Limits, Observed, RegionState, StoreState, awaited_rescues, decide, manual_move,
 };
 use super::*;
 use crate::meta::MetaState;
@@ -203,6 +203,22 @@ fn a_dead_store_is_replaced_in_its_zone_but_a_lost_zone_is_not() {
     cluster.store(1).silent_for = None;
     cluster.settle();
     assert_eq!(cluster.counts(), [6; 6]);
+}
+
+#[test]
+fn a_rebuild_waits_for_the_move_of_a_second_corrupt_voter_only_if_that_is_possible() {
+    let mut cluster = Cluster::new(3, 4);
+    let awaited = |it: &Cluster| awaited_rescues(&it.tables, &it.observed).len();
+    [1, 2].into_iter().for_each(|store| cluster.store(store).is_corrupt = true);
+    assert_eq!((awaited(&cluster), cluster.settle()), (0, vec![]), "no store is spare");
+    cluster.grow(5);
+    for (is_paused, count) in [(true, 0), (false, 4)] {
+        cluster.change(Change::Pause(is_paused)).unwrap();
+        assert_eq!(awaited(&cluster), count);
+    }
+    cluster.settle();
+    assert_eq!((awaited(&cluster), cluster.copies, cluster.counts()[2]), (0, 4, 4));
+    assert!(cluster.is_spread());
 }
 
 #[test]

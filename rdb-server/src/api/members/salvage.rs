@@ -3,7 +3,7 @@
 
 use super::MemberService;
 use super::view::{View, stores_with_verb, wait};
-use crate::stores::reports_of;
+use crate::stores::{observed, reports_of};
 use futures::future::{join_all, try_join_all};
 use rdb_diagnostics::events::kind;
 use rdb_proto::events::Event;
@@ -17,6 +17,7 @@ use rdb_proto::raft::{
 use rdb_raft::transport::Lane;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::members::{is_abandoned, refused, shown_state, store_id};
+use rdb_region::placement::allocator::awaited_rescues;
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -223,6 +224,10 @@ impl View {
         let missing = &self.blockers(store) - &BTreeSet::from([store]);
         if !missing.is_empty() {
             return wait(format!("{} not respond", stores_with_verb(&missing)));
+        }
+        let rescues = awaited_rescues(&self.tables, &observed(&self.statuses));
+        if let Some(region) = rescues.intersection(&regions_of(&self.tables, store)).next() {
+            return wait(format!("region {region} must first move a vote to an intact store"));
         }
         // Running stores take turns, so that the regions keep their quorums.
         for (other, status) in self.statuses.range(..store) {

@@ -1,7 +1,9 @@
 //! A rebuild beside another one, on a full disk, and after an upgrade of the program.
 
 use super::*;
+use crate::placement::settled;
 use rdb_e2e::small_disk::{Filler, on_a_small_disk};
+use rdb_types::Mode;
 
 async fn has_members(cluster: &Cluster, is_expected: impl Fn(&[u32]) -> bool) {
     eventually(REBUILD, "the stores are replaced", async || {
@@ -12,6 +14,9 @@ async fn has_members(cluster: &Cluster, is_expected: impl Fn(&[u32]) -> bool) {
 
 /// Flips a bit in a table of each of these running stores. Reading `k3` finds it.
 async fn corrupt(cluster: &Cluster, stores: &[usize]) {
+    for store in stores {
+        cluster.wait_for_journal(*store).await.unwrap();
+    }
     let (client, mut rng) = (client_of(cluster, 0), Rng::new(1));
     let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
     for (key, value) in values.iter().enumerate() {
@@ -74,6 +79,33 @@ async fn two_of_five_running_stores_rebuild_themselves() {
     has_members(&cluster, |ids| ids == [1, 2, 3, 6, 7]).await;
     let cart = Plain::on(&cluster, 4).await.namespace("cart");
     assert_eq!(cart.get("k3").await.unwrap().value, "new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_keeps_its_quorum_if_its_second_corrupt_voter_stops_during_a_rebuild() {
+    let mut cluster = Cluster::start(5, &ARGS[2..]).await;
+    let client = cluster.client();
+    cluster.wait_for_journal(0).await.unwrap();
+    client.enable_placement(Default::default()).await.unwrap();
+    client.create_namespace_with_replicas("cart", Some(Mode::Strong), 3).await.unwrap();
+    let voters = settled(&client, "cart").await.voters;
+    let [first, second] = [1, 2].map(|at| voters[at] as usize - 1);
+    cluster.stop(second).await;
+    cluster.node_mut(second).set_flag("--rebuild", "off");
+    cluster.restart(second).await;
+    corrupt(&cluster, &[first, second]).await;
+    for store in [second, first] {
+        // Another replica may answer in its place.
+        drop(Plain::on(&cluster, store).await.namespace("cart").get("k3").await);
+        cluster.says(store, "checksum mismatch").await;
+    }
+    eventually(REBUILD, "it restarts", async || {
+        ensure(cluster.log(first).contains("restarting to rebuild"), "not yet")
+    })
+    .await;
+    cluster.kill_all(&[first, second]);
+    client.put("cart", "after", "both", Default::default()).await.unwrap();
+    assert!(client.get("cart", "k3", Default::default()).await.unwrap().found);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,7 +172,8 @@ fn a_rebuild_and_a_join_wait_for_disk_space_and_the_status_says_so() {
         let space = rustix::fs::statvfs(&disk).unwrap();
         let filler = Filler::take(&disk, space.f_bavail * space.f_frsize - (26 << 20));
         find_corruption(&cluster, 2).await;
-        cluster.cli_says(0, &["status"], "It cannot rebuild itself: it needs").await;
+        // A compaction that frees space may meet the corruption first, and stop the store.
+        cluster.cli_says(0, &["status"], "cannot rebuild itself: it needs").await;
 
         cluster.kill(2);
         cluster.node_mut(2).set_flag("--rebuild", "force");

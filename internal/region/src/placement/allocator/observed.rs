@@ -14,6 +14,8 @@ pub struct StoreState {
     pub disk_bytes: Option<(u64, u64)>,
     /// Whether its clock is skewed or its disk is almost full, so that it would give leadership away.
     pub is_impaired: bool,
+    /// Whether any of its replicas is corrupt. The whole store may then stop at any time.
+    pub is_corrupt: bool,
 }
 
 /// A region's condition, from its newest report.
@@ -65,6 +67,8 @@ impl Observed {
                 is_impaired: disk.is_some_and(|it| it.room > 0)
                     || clock.is_some_and(|it| it.off)
                     || status.is_ok_and(|it| it.slow_disk_ms > 0),
+                is_corrupt: status
+                    .is_ok_and(|it| it.regions.iter().any(|it| !it.damage.is_empty())),
             };
             observed.stores.insert(store, state);
             for report in status.iter().flat_map(|status| &status.regions) {
@@ -84,6 +88,10 @@ impl Observed {
 
     pub(super) fn responds(&self, store: StoreId) -> bool {
         self.stores.get(&store).is_some_and(|state| state.silent_for.is_none())
+    }
+
+    pub(super) fn is_corrupt(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|state| state.is_corrupt)
     }
 
     /// Whether a store has space for a copy. It holds the snapshot and the installed data at once.
