@@ -10,6 +10,7 @@ use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_long};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Takes a fifth less work per write than the C library's allocator. RocksDB uses it too.
@@ -29,6 +30,10 @@ const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const LARGE_BYTES: usize = 128 << 10;
 /// A thread reclaims each time that it has allocated this much in large blocks.
 const RECLAIM_BYTES: usize = 8 << 20;
+/// On a small store, a thread purges when it frees a block of this size. Each idle thread would otherwise keep its last ones.
+const HUGE_BYTES: usize = 4 << 20;
+
+static IS_SMALL_STORE: AtomicBool = AtomicBool::new(false);
 
 unsafe extern "C" {
     /// Sets an option unless the environment has set it. Not thread-safe.
@@ -60,7 +65,7 @@ impl Reclaiming {
     }
 }
 
-// SAFETY: every call goes to mimalloc unchanged, and `count` neither allocates nor unwinds.
+// SAFETY: every call goes to mimalloc unchanged, and collecting neither allocates nor unwinds.
 unsafe impl GlobalAlloc for Reclaiming {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         Self::count(layout.size());
@@ -82,7 +87,10 @@ unsafe impl GlobalAlloc for Reclaiming {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller meets the same contract.
-        unsafe { MiMalloc.dealloc(block, layout) }
+        unsafe { MiMalloc.dealloc(block, layout) };
+        if layout.size() >= HUGE_BYTES && IS_SMALL_STORE.load(Relaxed) {
+            mi_collect(true);
+        }
     }
 }
 
@@ -94,6 +102,7 @@ fn options_for(budget_bytes: usize) -> &'static [(c_int, c_long)] {
 
 /// Sets the purge delays. Call it before any thread starts.
 pub(crate) fn configure(budget_bytes: usize) {
+    IS_SMALL_STORE.store(options_for(budget_bytes).is_empty(), Relaxed);
     for &(option, value) in options_for(budget_bytes) {
         // SAFETY: mimalloc checks the option's number, and no other thread reads the options yet.
         unsafe { mi_option_set_default(option, value) };

@@ -5,15 +5,44 @@
 
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_runtime::tasks;
+use rdb_runtime::{host, tasks};
 use rdb_types::Reason;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use tokio::time::Instant;
 
 /// The rows that an evaluation may read on a worker, including deleted and expired ones.
 const INLINE_ROWS: i64 = 400;
 /// This many bytes count as another row.
 const BYTES_PER_ROW: usize = 512;
+
+/// The memory that allows one more evaluation than there are cores.
+const BYTES_PER_SLOT: u64 = 256 << 20;
+
+/// The evaluations that may run outside the pool. One that reads a file gives up its worker, so that the next can start, and
+/// nothing limits the size of the row that it is reading.
+static INLINE_SLOTS: LazyLock<usize> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let waiting = host::memory_limit_bytes().map_or(64, |it| it / BYTES_PER_SLOT);
+    cores + waiting as usize
+});
+static TAKEN_SLOTS: AtomicUsize = AtomicUsize::new(0);
+
+/// One of [`INLINE_SLOTS`]. A semaphore would take a lock for every read.
+struct Slot;
+
+impl Slot {
+    fn take() -> Option<Slot> {
+        // A slot beyond the limit is dropped, and so given back.
+        (TAKEN_SLOTS.fetch_add(1, Relaxed) < *INLINE_SLOTS).then_some(Slot)
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        TAKEN_SLOTS.fetch_sub(1, Relaxed);
+    }
+}
 
 /// The rows that may still be read from a snapshot. It is unlimited outside [`evaluate_within_budget`].
 pub struct ReadBudget(AtomicI64);
@@ -62,7 +91,8 @@ where
     T: Send + 'static,
 {
     snapshot.as_ref().0.store(INLINE_ROWS, Relaxed);
-    let result = Some(evaluate(&snapshot)).filter(|_| !snapshot.as_ref().is_exceeded());
+    let result =
+        Slot::take().map(|_slot| evaluate(&snapshot)).filter(|_| !snapshot.as_ref().is_exceeded());
     snapshot.as_ref().0.store(i64::MAX, Relaxed);
     if let Some(result) = result {
         return Ok((snapshot, result));

@@ -48,6 +48,9 @@ async fn members_of_10_mb_fit_in_1_gib() {
             assert_eq!(resp.call(&["ZADD", "z", "0", member]).await, ":1");
         }
         assert!(resp.run("ZRANGE z 0 0").await.ends_with("xa\"]"));
+        // Each reads whole members, and returns none.
+        let count = async |_| redis.select(0, database).await.run("ZINTERCARD 1 z LIMIT 1").await;
+        assert_eq!(join_all((0..48).map(count)).await, [":1"; 48]);
         assert_fits(&redis).await;
     }
 }
@@ -76,6 +79,11 @@ async fn values_of_10_mb_from_32_clients_fit_in_1_gib() {
         assert_eq!(replies, ["+OK"; 32]);
         stalled[0].write(&command[50_000..]).await;
         assert_eq!(stalled[0].reply().await, "+OK");
+        if database == "0" {
+            let append = async |key| redis.connect(0).await.run(&format!("APPEND {key} x")).await;
+            assert_eq!(join_all((0..32).map(append)).await, [":10000001"; 32]);
+            assert_fits(&redis).await;
+        }
     }
 }
 
