@@ -181,17 +181,14 @@ async fn a_restored_element_leaves_the_expiry_of_its_collection_alone() {
     redis.allow_atomics().await;
     let [mut one, mut alone] = [redis.select(0, "1").await, redis.select(ALONE, "1").await];
     redis.cluster.mesh().isolate(ALONE);
-    alone.expect(&[("HSET h f lost", ":1")]).await;
+    alone.expect(&[("HSET h f lost", ":1"), ("HSET gone f lost", ":1")]).await;
     tick(&mut one).await;
-    one.expect(&[
-        ("HSET h f won other 1", ":2"),
-        ("EXPIRE h 8", ":1"),
-        ("SET clock 1 EX 8", "+OK"),
-    ])
-    .await;
-    redis.heal_and_list(1).await;
+    one.expect(&[("HSET h other 1", ":1"), ("EXPIRE h 8", ":1"), ("HSET h f won", ":1")]).await;
+    one.expect(&[("HSET gone f won", ":1"), ("EXPIRE gone 8", ":1")]).await;
+    redis.heal_and_list(2).await;
     one.expect(&[("PERSIST h", ":1")]).await;
-    redis.converges("EXISTS clock", ":0").await;
-    assert_eq!(redis.restore("", false).await, (1, 0));
+    redis.converges("EXISTS gone", ":0").await;
+    assert_eq!(redis.restore("", false).await, (2, 0));
     one.expect(&[("HMGET h f other", r#"["lost", "1"]"#), ("TTL h", ":-1")]).await;
+    one.expect(&[("HGET gone f", r#""lost""#), ("TTL gone", ":-1")]).await;
 }

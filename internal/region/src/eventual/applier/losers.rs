@@ -62,15 +62,18 @@ impl Hider<'_> {
         assigned
             .into_iter()
             .chain(totals)
-            .map(move |(loser, winner)| (self.with_expiry(loser, state), winner))
+            .map(move |(loser, winner)| (self.with_expiry(loser, &winner, state), winner))
     }
 
     /// Gives a loser the expiry that its value had. An element without a deadline takes that of its collection, and its kind.
-    fn with_expiry(self, loser: Record, state: &MergeState) -> Record {
+    fn with_expiry(self, loser: Record, winner: &Record, state: &MergeState) -> Record {
+        // An expiry that followed the winner was not meant for the loser. A counter needs it anyway, or a rate limiter would stick.
+        let shares_expiry = self.key.expires_at_ms > loser.timestamp.unix_ms()
+            && (self.key.expiry_timestamp < winner.timestamp || is_increment(state, &loser));
         match (self.element, state.deadline_ms()) {
             _ if loser.tombstone => loser,
             (None, _) => Record { expires_at_ms: state.expiry().1, ..loser },
-            (Some((kind, _)), 0) if self.key.expires_at_ms > loser.timestamp.unix_ms() => {
+            (Some((kind, _)), 0) if shares_expiry => {
                 Record { kind, expires_at_ms: self.key.expires_at_ms, ..loser }
             }
             (Some(_), expires_at_ms) => Record { expires_at_ms, ..loser },
