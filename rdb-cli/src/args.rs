@@ -13,6 +13,8 @@ use rdb_server::config::{ThisHost, expand_home};
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:50051";
+
 /// Parses a path, in which a leading `~` is the home directory.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path| expand_home(path, &ThisHost))
@@ -25,7 +27,7 @@ pub(crate) struct Shared {
     #[arg(long, global = true, value_name = "HOST:PORT,...", env = "FLAREDB_ENDPOINTS")]
     #[arg(
         value_delimiter = ',',
-        default_value = "127.0.0.1:50051",
+        default_value = DEFAULT_ENDPOINT,
         help_heading = "Global options"
     )]
     pub(crate) endpoints: Vec<String>,

@@ -3,13 +3,14 @@
 //! It must work without knowing the store's CA or the names in its certificate, so it does not verify the certificate.
 //! Invariant: it sends no token and no client certificate, and uses no proxy.
 
-use crate::args::Shared;
+use crate::args::{DEFAULT_ENDPOINT, Shared};
 use crate::exit::{self, Error};
 use crate::output;
 use clap::Args;
 use reqwest::{Client, StatusCode, Url, redirect};
 use std::process::ExitCode;
 
+const DEFAULT_ADDRESS: &str = "127.0.0.1:50061";
 /// The rest of a longer response is not read.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
@@ -17,12 +18,22 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 pub(crate) struct Ready {
     /// The store's HTTP address; a wildcard address means this machine
     #[arg(long, value_name = "HOST:PORT", env = "FLAREDB_STORE__HTTP_ADDR")]
-    #[arg(default_value = "127.0.0.1:50061", value_parser = readyz_url)]
+    #[arg(default_value = DEFAULT_ADDRESS, value_parser = readyz_url)]
     http_addr: Url,
 }
 
 impl Ready {
+    /// Whether the caller seems to have named the store by its gRPC address.
+    fn is_misdirected(&self, endpoints: &[String]) -> bool {
+        endpoints != [DEFAULT_ENDPOINT] && self.http_addr.authority() == DEFAULT_ADDRESS
+    }
+
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        if self.is_misdirected(&shared.endpoints) {
+            exit::note(&format!(
+                "flaredb: asking {DEFAULT_ADDRESS}: `ready` takes --http-addr, and ignores --endpoints"
+            ));
+        }
         let response = tokio::time::timeout(shared.timeout, probe(&client()?, &self.http_addr))
             .await
             .unwrap_or_else(|_| Err("no response within --timeout".to_owned()));
@@ -96,6 +107,15 @@ fn cause(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn endpoints_without_an_http_address_get_a_warning() {
+        let warns = |http, grpc: &str| {
+            Ready { http_addr: readyz_url(http).unwrap() }.is_misdirected(&[grpc.to_owned()])
+        };
+        assert!(warns(DEFAULT_ADDRESS, "db1:50051"));
+        assert!(!warns(DEFAULT_ADDRESS, DEFAULT_ENDPOINT) && !warns("db1:50061", "db1:50051"));
+    }
 
     #[test]
     fn addresses() {
