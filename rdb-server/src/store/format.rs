@@ -33,9 +33,11 @@ impl StoreCore {
         let core = self.clone();
         self.tasks.spawn_vital(async move {
             let (mut has_warned, mut reached) = (false, None);
-while reached != Some(Format::LongKeys) {
+            while reached != Some(Format::LongKeys) {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let Some(format) = core.due_format().filter(|it| Some(*it) > reached) else { continue; };
+                let Some(format) = core.due_format().filter(|it| Some(*it) > reached) else {
+                    continue;
+                };
                 let core = core.clone();
                 // The runtime is shutting down.
                 let Ok(raised) = blocking(move || core.raise_format(format)).await else {

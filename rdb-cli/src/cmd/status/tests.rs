@@ -109,6 +109,9 @@ fn unreachable_store_degrades_but_exits_with_0() {
         verdict.degraded[1].starts_with("2 of 3 stores are left, the minimum for a quorum"),
         "{verdict:?}"
     );
+    let mut hung = answer.clone();
+    hung.stores[0].status.as_mut().unwrap().slow_disk_ms = 20_000;
+    assert!(Verdict::of(&hung).degraded.iter().any(|it| it.contains("strong writes wait")));
     let mut of_five = answer;
     of_five.stores.extend([store(4, &[(1, 7, 40, true)]), store(5, &[(1, 7, 40, true)])]);
     let verdict = Verdict::of(&of_five);

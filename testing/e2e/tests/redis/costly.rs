@@ -55,18 +55,24 @@ async fn costly_reads_cause_no_election() {
 }
 
 /// Repeats `request` until the store answers many pings during one. Its only worker cannot if the request holds it.
-async fn assert_leaves_the_worker(redis: &Redis, what: &str, mut request: impl AsyncFnMut()) {
+/// A `Z` command gets the name of a new sorted set each time.
+async fn assert_leaves_the_worker(redis: &Redis, what: &str, mut request: impl AsyncFnMut(&str)) {
     let mut counts = Vec::new();
     while counts.last().is_none_or(|pings| *pings < 40) {
         assert!(counts.len() < 10, "{what} let only {counts:?} pings pass");
         let (mut connection, mut pings) = (redis.connect(0).await, 0);
+        // One costly read gives a sorted set an index, which makes the next ones cheap.
+        let set = format!("{}{}", &what[..4], counts.len());
+        if what.starts_with('Z') {
+            fill(&mut connection, &format!("ZADD {set}"), |it| format!(" {it} m{it}")).await;
+        }
         let ping = async {
             while connection.run("PING").await == "+PONG" {
                 pings += 1;
             }
         };
         tokio::select! {
-            () = request() => {}
+            () = request(&set) => {}
             () = ping => panic!("a ping failed"),
         }
         counts.push(pings);
@@ -86,8 +92,8 @@ async fn no_costly_request_holds_a_worker() {
     fill(&mut connection, "MSET", |it| format!(" k{it} v")).await;
     let script = format!("x={}!", "(x)or".repeat(8000));
     for (command, reply) in [
-        ("ZRANK z m15000".to_owned(), ":15000"),
-        ("ZCOUNT z 1 15000".to_owned(), ":15000"),
+        ("ZRANK % m15000".to_owned(), ":15000"),
+        ("ZCOUNT % 1 15000".to_owned(), ":15000"),
         (format!("LCS {text}0 {text}1 LEN"), ":4000"),
         (format!("SSCAN set 0 MATCH {pattern}"), r#"["0", []]"#),
         (format!("KEYS a{pattern}"), "[]"),
@@ -95,11 +101,11 @@ async fn no_costly_request_holds_a_worker() {
         (format!("PUBLISH {text} message"), ":0"),
         (format!("SCRIPT LOAD {script}"), "-ERR Error compiling"),
     ] {
-        let run = async || connection.expect(&[(&command, reply)]).await;
+        let run = async |set: &str| connection.expect(&[(&command.replace('%', set), reply)]).await;
         assert_leaves_the_worker(&redis, &command[..12], run).await;
     }
     let mut kv = Plain::on(&redis.cluster, 0).await.kv;
     let count = TxnRequest::when(vec![Compare::count("k", MEMBERS as u64); 2], []);
-    let run = async || assert!(kv.txn(count.clone()).await.unwrap().into_inner().succeeded);
+    let run = async |_: &str| assert!(kv.txn(count.clone()).await.unwrap().into_inner().succeeded);
     assert_leaves_the_worker(&redis, "a transaction", run).await;
 }

@@ -285,3 +285,21 @@ async fn changes_and_denials_are_audited_and_no_file_holds_a_secret() {
         assert!(!text.contains(&secret) && !text.contains(ROOT_TOKEN));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg(target_os = "linux")]
+async fn a_revoked_token_changes_nothing_through_a_store_whose_disk_hangs() {
+    use rdb_e2e::faulty_disk::{Disks, Io};
+
+    let mut secure = Secure::prepare(3, &[]);
+    secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
+    let disks = Disks::of(&mut secure.cluster);
+    secure.start(0..3).await;
+    let leaked = secure.with_token(2, &secure.token("leaked", "root").await);
+    leaked.create_namespace("before", None, None).await.unwrap();
+    [Io::Sync, Io::Write].into_iter().for_each(|io| disks.hang(2, io));
+    secure.cluster.says(2, "gives up leadership").await;
+    secure.root().revoke_token("leaked").await.unwrap();
+    let error = leaked.create_namespace("after", None, None).await.unwrap_err();
+    assert!(error.to_string().contains("slow or hung"), "{error}");
+}
