@@ -110,6 +110,13 @@ impl Corruption {
         mark.may_pass &= !mark.is_proven && !has_lasted;
     }
 
+    /// Takes over the corruption of a replica that is being deleted. All replicas share the corrupt files.
+    pub(crate) fn inherit(&self, other: &Corruption) {
+        if let Some(text) = other.lasting() {
+            self.count_and_log(ReadKind::Scan, text, false);
+        }
+    }
+
     /// Records what an earlier process has found.
     pub(super) fn restore(&self, text: String) {
         tracing::error!(

@@ -160,6 +160,10 @@ impl StoreCore {
     async fn delete_replica(&self, row: ReplicaRow, may_return: bool) -> Result<(), Error> {
         let descriptor = row.descriptor.unwrap_or_default();
         let region = RegionId(descriptor.id);
+        if let Some((meta, peer)) = self.manager.peer(RegionId::META).zip(self.manager.peer(region))
+        {
+            meta.corruption().inherit(peer.corruption());
+        }
         self.manager.close(region).await;
         let (engine, committer) = (self.engine.clone(), self.committer.clone());
         let spool = self.manager.context().spool.clone();
