@@ -159,6 +159,8 @@ pub const WIRE_MINOR_SHARD_STARTS: u32 = 9;
 pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
 /// The first minor version whose stores read a data directory with folded keys.
 pub const WIRE_MINOR_LONG_KEYS: u32 = 9;
+/// The first minor version whose stores apply `WriteOp.rewrite_budget`.
+pub const WIRE_MINOR_REWRITE_BUDGET: u32 = 9;
 /// The first minor version whose stores merge HyperLogLog sketches.
 pub const WIRE_MINOR_SKETCHES: u32 = 8;
 

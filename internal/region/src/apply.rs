@@ -17,6 +17,7 @@ use crate::layout;
 use crate::meta;
 use crate::owned;
 use crate::request_ids::FreshIds;
+use crate::rewrites::Rewritten;
 use crate::sharding::stage::Totals;
 use crate::state::{NamespaceState, RegionState};
 use bytes::Bytes;
@@ -62,6 +63,7 @@ pub struct Applier<'a> {
     nth: u32,
     /// The size of the current entry's transaction results.
     result_bytes: usize,
+    rewritten: Rewritten,
     /// The child's totals, if the first entry splits a shard. Its rows are in the view.
     pub(crate) staged: Option<Totals>,
 }
@@ -88,6 +90,7 @@ impl<'a> Applier<'a> {
             changes: Vec::new(),
             nth: 0,
             result_bytes: 0,
+            rewritten: Rewritten::default(),
             staged: None,
         }
     }
@@ -101,6 +104,7 @@ impl<'a> Applier<'a> {
         self.entries += 1;
         self.nth = 0;
         self.result_bytes = 0;
+        self.rewritten = Rewritten::default();
         self.sweep_budget = collections::ENTRY_BUDGET;
         self.state.applied = Some(log_id);
         if let Some(membership) = membership {
@@ -121,6 +125,11 @@ impl<'a> Applier<'a> {
     /// The number of entries applied in this batch.
     pub fn entries(&self) -> usize {
         self.entries
+    }
+
+    /// The size of the batch so far.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.batch.size_bytes()
     }
 
     /// The meta region's tables after the entries so far. `None` in a data region.

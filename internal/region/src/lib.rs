@@ -20,6 +20,7 @@
 //! | | [`session`] | what a read with a session token must wait for |
 //! | | [`row_index`] | in-memory indexes of the rows of collections |
 //! | | [`deferred`] | the rows of large writes, until they are in place |
+//! | | [`rewrites`] | how many large values one batch stores again |
 //! | | [`eviction`] | which keys a cache removes |
 //! | | [`scrub`] | reading all rows to find corruption |
 //! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
@@ -62,6 +63,7 @@ pub mod recovery;
 pub mod removals;
 pub mod replicas;
 pub mod request_ids;
+pub mod rewrites;
 pub mod row_index;
 pub mod scrub;
 pub mod session;

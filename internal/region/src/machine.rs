@@ -36,6 +36,8 @@ use tokio::sync::Notify;
 
 /// The maximum number of entries applied in one batch.
 const ENTRIES_PER_BATCH: usize = 256;
+/// A batch of this size takes no further entry.
+const BATCH_BYTES: usize = 8 << 20;
 
 /// Fetches a snapshot of the region from another replica.
 pub trait SnapshotSource: Send + Sync {
@@ -333,9 +335,9 @@ impl Decoded {
         }
     }
 
-    /// The keys that its single-key writes read. A restore mostly reads none.
+    /// The keys that its single-key writes read. A restore mostly reads none, and a rewrite may be postponed.
     fn keys(&self) -> impl Iterator<Item = GlobalKey> {
-        let ops = self.writes().iter().filter(|op| op.restore_id == 0);
+        let ops = self.writes().iter().filter(|op| op.restore_id == 0 && op.rewrite_budget == 0);
         ops.map(|op| GlobalKey::new(NamespaceId(op.namespace_id), &op.key))
     }
 
@@ -449,6 +451,7 @@ impl StateMachine for RegionMachine {
                     }
                     // Take only entries that are ready. A batch never waits for one.
                     if applier.entries() < ENTRIES_PER_BATCH
+                        && applier.size_bytes() < BATCH_BYTES
                         && !ends_batch
                         && let Some(Some(item)) = entries.next().now_or_never()
                     {

@@ -27,7 +27,7 @@ use rdb_raft::transport::SharedTransport;
 use rdb_region::machine::SummaryCell;
 use rdb_request::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use rdb_runtime::clock::StoreClock;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, Reason, RegionId};
 use scheduler::{Demand, Scheduler};
@@ -244,6 +244,13 @@ impl StrongQueue {
             let rest = ops.split_off(count);
             let written = self.write_piece(ops, proposer, deadline).await;
             results.extend(written.unwrap_or_else(|error| vec![error.to_write_result(); count]));
+            // The rest must not overtake a postponed write.
+            let mut errors =
+                results.iter().rev().take(count).filter_map(|it| result_of(it.clone()).err());
+            if let Some(error) = errors.find(|it| it.kind == Some(Kind::Postponed)) {
+                results.extend(vec![error.to_write_result(); rest.len()]);
+                break;
+            }
             (count, ops) = (ops_that_fit(&rest), rest);
         }
         Ok(results)

@@ -331,6 +331,10 @@ impl<T: Send> Call<'_, T> {
         let fail = |error: Error| self.fail(error.without_outcome(), count);
         match step {
             Step::Return => unreachable!("a retried item has a further step"),
+            Step::Repeat => {
+                part.search = None;
+                return Ok(());
+            }
             Step::ChangeReplica => {
                 let search = part.search.get_or_insert_with(|| self.new_search());
                 // This store stays a candidate, because its next replica may be about to open.

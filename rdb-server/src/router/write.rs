@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
-use rdb_proto::{WIRE_MINOR_DEFAULT_TTL, WIRE_MINOR_SHARD_STARTS};
+use rdb_proto::{WIRE_MINOR_DEFAULT_TTL, WIRE_MINOR_REWRITE_BUDGET, WIRE_MINOR_SHARD_STARTS};
 use rdb_request::retry::{Effect, Policy, no_answer};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -64,12 +64,18 @@ impl Router {
         // Only a namespace with a region of its own can be sharded.
         let checks_start = row.region_id != 0
             && self.namespaces.tables().require_wire_minor(WIRE_MINOR_SHARD_STARTS, "").is_ok();
-        let ops = Vec::from_iter(ops.into_iter().map(|(op, seen_epoch)| WriteOp {
+        let mut ops = Vec::from_iter(ops.into_iter().map(|(op, seen_epoch)| WriteOp {
             seen_epoch,
             checks_start,
             has_default_ttl: marks_ttl && op.ttl_ms == 0,
             ..op
         }));
+        if let Some(first) = ops.iter().position(|op| op.rewrite_budget != 0) {
+            let support =
+                self.namespaces.tables().require_wire_minor(WIRE_MINOR_REWRITE_BUDGET, "");
+            let budget = support.map_or(0, |()| ops[first].rewrite_budget);
+            ops[first..].iter_mut().for_each(|op| op.rewrite_budget = budget);
+        }
         let is_within_quota = row.shard.is_some() || (row.quota.is_some() && self.is_local(row));
         self.call(
             shard,

@@ -145,6 +145,7 @@ impl Applier<'_> {
             if let Some(expired) = expired.filter(|_| new.is_none()) {
                 self.changed(ChangeKind::Expire, &global, expired);
             }
+            self.rewritten.add(op, new.as_ref().map_or(0, |new| new.value.len()));
             old_bytes += old.as_ref().map_or(0, |old| old.value.len());
             rows.push((global, (old_bytes <= KEPT_BYTES).then_some(old), new, notice, is_visible));
         }

@@ -91,7 +91,7 @@ impl Applier<'_> {
         }
         // Check this after the request id, so that a retry of an applied write succeeds whatever the namespace's state
         // is now.
-        if let Err(error) = self.admit(op, &global) {
+        if let Err(error) = self.admit(op, &global).and_then(|()| self.rewritten.admit(op)) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
         let applied = match Kind::try_from(op.kind).map_err(|_| unknown_to_this_build("write"))? {

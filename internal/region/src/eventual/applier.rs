@@ -46,6 +46,7 @@ use crate::layout as rows;
 use crate::layout::eventual as layout;
 use crate::layout::ranges::Runs;
 use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite};
+use crate::rewrites::Rewritten;
 use crate::sweep;
 use crate::txn::{self, Entries};
 use bytes::Bytes;
@@ -130,6 +131,7 @@ pub struct EventualApplier<'a> {
     /// Whether the batch has left work for a sweep.
     has_new_sweeps: bool,
     fresh_ids: FreshIds,
+    rewritten: Rewritten,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
     /// The results of `seen_by`. Each element of a large entry asks for the same one.
     seen_vectors: parking_lot::Mutex<HashMap<(NamespaceId, Dot), VersionVector>>,
@@ -189,6 +191,7 @@ impl<'a> EventualApplier<'a> {
             fresh_rows: BTreeMap::new(),
             has_new_sweeps: false,
             fresh_ids: FreshIds::default(),
+            rewritten: Rewritten::default(),
             fresh_entries: HashMap::default(),
             seen_vectors: Default::default(),
             own_entries: Vec::new(),

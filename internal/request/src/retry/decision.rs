@@ -22,6 +22,8 @@ pub const SEEN_EPOCH: &str = "seen_epoch";
 pub enum Step {
     /// Give the caller the [concluded](Earlier::conclude) error.
     Return,
+    /// Send it again at once.
+    Repeat,
     /// Back off, and look the namespace up again.
     Wait,
     /// Wait until this store's replica has finished a mode switch.
@@ -111,6 +113,7 @@ pub fn next_step(
     }
     let is_corrupt = error.reason == Reason::Corruption;
     match source {
+        _ if error.kind == Some(Kind::Postponed) && now < policy.deadline => Step::Repeat,
         Source::Local if effect.writes && is_interrupted(error) => Step::Hold,
         Source::Local if is_moved(error) => Step::ChangeReplica,
         Source::Reply if is_moved(error) || is_corrupt => Step::ChangeReplica,

@@ -28,6 +28,8 @@ pub enum Kind {
     CrossGroup,
     /// A large command of this store has yet to finish its steps on the key.
     Busy,
+    /// The write did not fit in its batch. The router sends it again.
+    Postponed,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -50,6 +52,12 @@ static FORMS: &[Form] = &[
         kind: Kind::CrossGroup,
         marker: ("cross_group", "true"),
         code: Code::InvalidArgument,
+        name: None,
+    },
+    Form {
+        kind: Kind::Postponed,
+        marker: ("postponed", "true"),
+        code: Code::ResourceExhausted,
         name: None,
     },
     denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),

@@ -21,8 +21,8 @@ use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_TRANSACTIONS};
-use rdb_region::sharding;
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
+use rdb_region::{rewrites, sharding};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation, name_of};
@@ -151,6 +151,11 @@ impl KeyService {
     /// The log entry's form of a checked transaction.
     pub(super) fn txn_op(&self, request: TxnRequest) -> WriteOp {
         let key = request.bounds().0;
+        let rewrite_budget = match self.is_eager() {
+            true => request.ops().any(|op| matches!(op, Op::Increment(_) | Op::Append(_))).into(),
+            false if rewrites::is_rewrite(&request) => rewrites::BUDGET_BYTES,
+            false => 0,
+        };
         let TxnRequest {
             compare, success, failure, request_id, only_strong, after_version, ..
         } = request;
@@ -162,6 +167,7 @@ impl KeyService {
             request_id: request_id::of_client(request_id),
             max_value_bytes: self.max_value_bytes(),
             only_strong,
+            rewrite_budget,
             after_version,
             ..WriteOp::default()
         }

@@ -34,7 +34,7 @@ async fn start_in_1_gib(timeouts: [&str; 4]) -> Option<Redis> {
 async fn assert_fits(redis: &Redis) {
     let peak = redis.connect(0).await.info("used_memory_peak:").await >> 20;
     println!("the peak memory is {peak} MiB");
-    assert!(peak < 900);
+    assert!(peak < 800);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,7 +50,7 @@ async fn members_of_10_mb_fit_in_1_gib() {
         assert!(resp.run("ZRANGE z 0 0").await.ends_with("xa\"]"));
         // Each reads whole members, and returns none.
         let count = async |_| redis.select(0, database).await.run("ZINTERCARD 1 z LIMIT 1").await;
-        assert_eq!(join_all((0..48).map(count)).await, [":1"; 48]);
+        assert_eq!(join_all((0..64).map(count)).await, [":1"; 64]);
         assert_fits(&redis).await;
     }
 }
@@ -84,6 +84,21 @@ async fn values_of_10_mb_from_32_clients_fit_in_1_gib() {
             assert_eq!(join_all((0..32).map(append)).await, [":10000001"; 32]);
             assert_fits(&redis).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_of_appends_to_a_large_value_keeps_its_order_and_fits_in_1_gib() {
+    for database in ["0", "1"] {
+        let Some(redis) = start_in_1_gib(TIMEOUTS).await else { return };
+        redis.allow_atomics().await;
+        let mut resp = redis.select(0, database).await;
+        resp.expect(&[("SETRANGE log 1999999 x", ":2000000")]).await;
+        let lengths = Vec::from_iter((1..=150).map(|at| format!(":{}", 2_000_000 + at)));
+        let mut steps = Vec::from_iter(lengths.iter().map(|it| ("APPEND log x", it.as_str())));
+        steps.extend([("SET log a", "+OK"), ("APPEND log b", ":2"), ("GET log", r#""ab""#)]);
+        resp.pipeline(&steps).await;
+        assert_fits(&redis).await;
     }
 }
 

@@ -184,7 +184,13 @@ async fn a_restored_element_leaves_the_expiry_of_its_collection_alone() {
     alone.expect(&[("HSET h f lost", ":1"), ("HSET gone f lost", ":1")]).await;
     tick(&mut one).await;
     one.expect(&[("HSET h other 1", ":1"), ("EXPIRE h 8", ":1"), ("HSET h f won", ":1")]).await;
-    one.expect(&[("HSET gone f won", ":1"), ("EXPIRE gone 8", ":1")]).await;
+    one.expect(&[
+        ("MULTI", "+"),
+        ("HSET gone f won", "+"),
+        ("EXPIRE gone 8", "+"),
+        ("EXEC", "[:1, :1]"),
+    ])
+    .await;
     redis.heal_and_list(2).await;
     one.expect(&[("PERSIST h", ":1")]).await;
     redis.converges("EXISTS gone", ":0").await;

@@ -112,6 +112,9 @@ impl EventualApplier<'_> {
             let error = Error::new(Reason::NotReady, text + "; try again");
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         };
+        if let Err(error) = self.rewritten.admit(op) {
+            return Ok(Err(error));
+        }
         if self.is_touched(op)? {
             let error = Error::new(Reason::Refused, "the key was written meanwhile");
             return Ok(Err(error.with(conflicts::TOUCHED, true).outcome(Outcome::NotApplied)));
@@ -138,6 +141,7 @@ impl EventualApplier<'_> {
             }
         }
         for (global, current, entry) in writes {
+            self.rewritten.add(op, current.as_ref().map_or(0, |it| it.value.len()));
             self.append(global, current, entry)?;
         }
         if let Some(recorded) = recorded {

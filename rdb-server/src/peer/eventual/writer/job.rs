@@ -143,7 +143,11 @@ impl Job {
             let entries = run.entries.iter().cloned().flat_map(OriginEntry::decode);
             entries.map(move |entry| key(run.namespace_id, &entry.key))
         });
-        let written = ops.iter().map(move |op| key(op.namespace_id, &op.key));
+        // A rewrite may be postponed.
+        let written = ops
+            .iter()
+            .filter(|op| op.rewrite_budget == 0)
+            .map(move |op| key(op.namespace_id, &op.key));
         written.chain(pushed).chain(records.iter().map(move |record| key(synced, &record.key)))
     }
 
