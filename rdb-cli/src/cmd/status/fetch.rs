@@ -69,6 +69,9 @@ async fn views(shared: &Shared) -> Views {
 
 /// Uses the first view, unless it has no quorum and another endpoint of its cluster sees more.
 pub(crate) fn diagnose(first: ClusterStatusResponse, views: Views) -> Diagnosis {
+    // A store that is still joining knows nothing of its cluster.
+    let first =
+        views.values().next().filter(|_| first.cluster_id.is_empty()).cloned().unwrap_or(first);
     let (cluster, clusters) = (first.cluster_id.clone(), cluster_ids(&views));
     let mut views = Vec::from_iter(views.into_values());
     views.retain(|view| view.cluster_id == cluster);

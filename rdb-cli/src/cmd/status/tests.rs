@@ -602,3 +602,10 @@ fn no_quorum_reports_missing_stores_and_blocked_namespaces() {
         assert!(lost.contains(part), "no {part} in: {lost}");
     }
 }
+
+#[test]
+fn a_joining_first_endpoint_does_not_hide_the_cluster() {
+    let member = cluster(vec![store(1, &[(1, 7, 40, true)])]);
+    let views = [("s1:1".to_owned(), member.clone())].into();
+    assert_eq!(super::fetch::diagnose(Default::default(), views).0, member);
+}
