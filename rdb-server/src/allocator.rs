@@ -32,6 +32,8 @@ const LARGE_BYTES: usize = 128 << 10;
 const RECLAIM_BYTES: usize = 8 << 20;
 /// On a small store, a thread purges when it frees a block of this size. Each idle thread would otherwise keep its last ones.
 const HUGE_BYTES: usize = 4 << 20;
+/// A multiple of the page size of every supported system.
+const MAX_PAGE_BYTES: usize = 64 << 10;
 
 static IS_SMALL_STORE: AtomicBool = AtomicBool::new(false);
 
@@ -86,9 +88,17 @@ unsafe impl GlobalAlloc for Reclaiming {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        let purges = layout.size() >= HUGE_BYTES && IS_SMALL_STORE.load(Relaxed);
+        if purges {
+            // The block may belong to the heap of an idle thread, which this one cannot purge.
+            let skipped = block.align_offset(MAX_PAGE_BYTES);
+            let length = (layout.size() - skipped) / MAX_PAGE_BYTES * MAX_PAGE_BYTES;
+            // SAFETY: these whole pages are within the block, whose contents the caller has given up.
+            unsafe { libc::madvise(block.add(skipped).cast(), length, libc::MADV_DONTNEED) };
+        }
         // SAFETY: the caller meets the same contract.
         unsafe { MiMalloc.dealloc(block, layout) };
-        if layout.size() >= HUGE_BYTES && IS_SMALL_STORE.load(Relaxed) {
+        if purges {
             mi_collect(true);
         }
     }
