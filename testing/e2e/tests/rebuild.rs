@@ -1,6 +1,6 @@
 //! A corrupt store rebuilds itself from the other replicas, or stops and says why not.
 
-mod obstacles;
+pub(crate) mod obstacles;
 mod seeded;
 
 use rdb_client::{Client, ClientOptions};

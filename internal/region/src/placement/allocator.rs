@@ -112,7 +112,7 @@ struct Round<'a> {
     limits: Limits,
     /// The stores that may keep their votes.
     eligible: BTreeSet<StoreId>,
-    /// Those of them that respond and are intact, and so may get more.
+    /// Those of them that respond and have sound disks, and so may get more.
     targets: BTreeSet<StoreId>,
     dead: BTreeSet<StoreId>,
     /// The weight of each store's planned replicas, and its share of all disk space.
@@ -138,7 +138,9 @@ impl<'a> Round<'a> {
         let targets: BTreeSet<_> = eligible
             .iter()
             .copied()
-            .filter(|it| observed.responds(*it) && !observed.is_corrupt(*it))
+            .filter(|it| {
+                observed.responds(*it) && !observed.is_corrupt(*it) && !observed.is_hung(*it)
+            })
             .collect();
         let size = |store: &StoreId| Some(observed.stores.get(store)?.disk_bytes?.0.max(1) as f64);
         let knows_sizes = targets.iter().all(|store| size(store).is_some());
@@ -239,12 +241,13 @@ impl<'a> Round<'a> {
         let (before, wanted) = (voters(plan), self.tables.wanted_voters(plan));
         let learners = members(plan).filter(|(_, it)| it.role() == Role::Learner);
         let learners: BTreeSet<_> = learners.map(|(store, _)| store).collect();
-        // A new voter that has gone silent or run out of space before its promotion has no vote to keep.
+        // A new voter that has gone silent, hangs or has run out of space before its promotion has no vote to keep.
         let silence = |store: &StoreId| self.observed.stores.get(store)?.silent_for;
         let timeout = self.limits.dead_after.min(MOVE_SILENCE_TIMEOUT);
         let is_stuck = |store: &StoreId| {
             let is_full = !state.serving.contains(store) && !self.observed.fits(*store, 0);
-            !state.voters.contains(store) && (silence(store) >= Some(timeout) || is_full)
+            !state.voters.contains(store)
+                && (silence(store) >= Some(timeout) || is_full || self.observed.is_hung(*store))
         };
         let mut staying = before.clone();
         staying.retain(|store| self.eligible.contains(store) && !is_stuck(store));

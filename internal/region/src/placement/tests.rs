@@ -222,6 +222,24 @@ fn a_rebuild_waits_for_the_move_of_a_second_corrupt_voter_only_if_that_is_possib
 }
 
 #[test]
+fn a_move_is_redirected_from_a_store_whose_disk_hangs() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.grow(5);
+    [1, 2].into_iter().for_each(|store| cluster.store(store).is_corrupt = true);
+    for target in [4, 5] {
+        let actions = decide(&cluster.tables, &cluster.observed, LIMITS);
+        let set = actions.into_iter().find_map(|it| match it {
+            Action::SetVoters(set, _) if set.region_id == 3 => Some(set),
+            _ => None,
+        });
+        let set = set.expect("the region gets new voters");
+        assert!(set.voters.contains(&target) && set.voters.len() == 3, "{set:?}");
+        cluster.change(Change::SetVoters(set)).unwrap();
+        cluster.store(target).is_hung = true;
+    }
+}
+
+#[test]
 fn a_leaving_store_drains_unless_paused_or_needed() {
     let mut cluster = Cluster::new(4, 8);
     cluster.change(Change::Pause(true)).unwrap();

@@ -225,7 +225,12 @@ impl View {
         if !missing.is_empty() {
             return wait(format!("{} not respond", stores_with_verb(&missing)));
         }
-        let rescues = awaited_rescues(&self.tables, &observed(&self.statuses));
+        let observed = observed(&self.statuses);
+        // The replacement could not finish, and this store would no longer vote.
+        if let Some(hung) = self.fenced_with(store).into_iter().find(|it| observed.is_hung(*it)) {
+            return wait(format!("the disk of store {hung} hangs"));
+        }
+        let rescues = awaited_rescues(&self.tables, &observed);
         if let Some(region) = rescues.intersection(&regions_of(&self.tables, store)).next() {
             return wait(format!("region {region} must first move a vote to an intact store"));
         }

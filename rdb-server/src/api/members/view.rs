@@ -140,7 +140,7 @@ impl View {
     }
 
     /// The stores that share an eventual namespace with `store`, and so take part in the fences for its removal.
-    fn fenced_with(&self, store: StoreId) -> BTreeSet<StoreId> {
+    pub(super) fn fenced_with(&self, store: StoreId) -> BTreeSet<StoreId> {
         let eventual = convert::mode_to_wire(Mode::Eventual);
         let rows = self.tables.namespaces.values().filter(|row| !row.deleted);
         let rows = rows.filter(|row| row.mode == eventual || row.target == eventual);

@@ -1,6 +1,7 @@
 //! A store with a slow or hung disk leaves its work to the others.
 
 use super::*;
+use crate::rebuild::obstacles::{corrupt, find_corruption};
 use rdb_client::{Client, ClientOptions};
 use rdb_e2e::resp::{DISCOVERY_FLAGS, Resp, add_ports_as};
 use rdb_types::Mode;
@@ -201,4 +202,20 @@ async fn watches_and_admin_calls_leave_a_hung_store() {
     }
     let admin = Client::new(ClientOptions::new(cluster.endpoints_from(0))).unwrap();
     admin.create_namespace("new", None, None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_waits_for_a_hung_store_that_its_fences_need() {
+    let (cluster, disks) = start(5, &[]).await;
+    corrupt(&cluster, &[4]).await;
+    disks.hang(3, Io::Sync);
+    eventually(START, "the disk counts as hung", async || {
+        let stores = cluster.cluster_status(0).await?.stores;
+        ensure(stores.iter().flat_map(|it| &it.status).any(|it| it.slow_disk_ms > 4000), "not yet")
+    })
+    .await;
+    find_corruption(&cluster, 4).await;
+    cluster.says(4, "the disk of store 4 hangs").await;
+    disks.heal(3);
+    cluster.says(4, "restarting to rebuild").await;
 }

@@ -13,7 +13,7 @@ async fn has_members(cluster: &Cluster, is_expected: impl Fn(&[u32]) -> bool) {
 }
 
 /// Flips a bit in a table of each of these running stores. Reading `k3` finds it.
-async fn corrupt(cluster: &Cluster, stores: &[usize]) {
+pub(crate) async fn corrupt(cluster: &Cluster, stores: &[usize]) {
     for store in stores {
         cluster.wait_for_journal(*store).await.unwrap();
     }
@@ -27,7 +27,7 @@ async fn corrupt(cluster: &Cluster, stores: &[usize]) {
     }
 }
 
-async fn find_corruption(cluster: &Cluster, store: usize) {
+pub(crate) async fn find_corruption(cluster: &Cluster, store: usize) {
     let cart = Plain::on(cluster, store).await.namespace("cart");
     eventually(START, "a read fails", async || ensure(cart.get("k3").await.is_err(), "none")).await;
 }

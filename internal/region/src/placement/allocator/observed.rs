@@ -5,6 +5,9 @@ use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// A disk that keeps an operation waiting this long cannot take a copy.
+const HUNG_MS: u64 = 4000;
+
 /// A store's condition.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreState {
@@ -16,6 +19,8 @@ pub struct StoreState {
     pub is_impaired: bool,
     /// Whether any of its replicas is corrupt. The whole store may then stop at any time.
     pub is_corrupt: bool,
+    /// Whether its disk hangs.
+    pub is_hung: bool,
 }
 
 /// A region's condition, from its newest report.
@@ -67,6 +72,7 @@ impl Observed {
                 is_impaired: disk.is_some_and(|it| it.room > 0)
                     || clock.is_some_and(|it| it.off)
                     || status.is_ok_and(|it| it.slow_disk_ms > 0),
+                is_hung: status.is_ok_and(|it| it.slow_disk_ms >= HUNG_MS),
                 is_corrupt: status
                     .is_ok_and(|it| it.regions.iter().any(|it| !it.damage.is_empty())),
             };
@@ -88,6 +94,11 @@ impl Observed {
 
     pub(super) fn responds(&self, store: StoreId) -> bool {
         self.stores.get(&store).is_some_and(|state| state.silent_for.is_none())
+    }
+
+    /// Whether a store responds, but its disk hangs.
+    pub fn is_hung(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|state| state.is_hung)
     }
 
     pub(super) fn is_corrupt(&self, store: StoreId) -> bool {
