@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// A disk error that still occurs after this long is taken to be permanent.
 const LASTING: Duration = Duration::from_secs(15);
+/// Begins the description of corruption that no scrub can reach. The description is all that survives a restart.
+const INHERITED: &str = "in the files of a deleted replica: ";
 
 /// The kind of read that found corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +46,8 @@ struct Mark {
 
 impl Mark {
     fn new(first: String) -> Mark {
-        Mark { first, since: Instant::now(), is_proven: false, may_pass: true }
+        let is_proven = first.starts_with(INHERITED);
+        Mark { first, since: Instant::now(), is_proven, may_pass: !is_proven }
     }
 }
 
@@ -112,8 +115,8 @@ impl Corruption {
 
     /// Takes over the corruption of a replica that is being deleted. All replicas share the corrupt files.
     pub(crate) fn inherit(&self, other: &Corruption) {
-        if let Some(text) = other.lasting() {
-            self.count_and_log(ReadKind::Scan, text, false);
+        if let Some(text) = other.first().filter(|_| other.doubted_for().is_none()) {
+            *self.mark.lock() = Some(Mark::new(format!("{INHERITED}{text}")));
         }
     }
 
@@ -129,7 +132,9 @@ impl Corruption {
 
     /// Clears the mark after a scrub of the whole replica, unless anything was [found](Self::found) since that began.
     pub(crate) fn clear(&self, found_before: u64) {
-        if self.mark.lock().take_if(|_| self.found() == found_before).is_some() {
+        let is_refuted =
+            |it: &mut Mark| self.found() == found_before && !it.first.starts_with(INHERITED);
+        if self.mark.lock().take_if(is_refuted).is_some() {
             self.logged_kinds.lock().clear();
             tracing::info!(region = self.region.0, "a scrub found the replica intact");
         }
@@ -159,6 +164,17 @@ impl Corruption {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_scrub_clears_the_corruption_of_a_deleted_replica() {
+        let [meta, restarted, deleted] = [1, 1, 3].map(|id| Corruption::none(RegionId(id)));
+        deleted.record_error(ReadKind::Scan, &StorageError::corruption("7.sst", "bad checksum"));
+        meta.inherit(&deleted);
+        meta.clear(meta.found());
+        restarted.restore(meta.lasting().unwrap());
+        restarted.clear(restarted.found());
+        assert!(restarted.lasting().unwrap().contains("7.sst"));
+    }
 
     #[test]
     fn records_corruption_and_ignores_other_errors() {
