@@ -173,6 +173,8 @@ pub struct Peer {
     contacts: Arc<Contacts>,
     commits: Mutex<Commits>,
     corruption: Arc<Corruption>,
+    /// Held by the [postponed](rdb_region::rewrites) request that is next.
+    pub(crate) rewrite_turn: Arc<tokio::sync::Mutex<()>>,
     /// Snapshots in flight to other replicas. The log is retained for them.
     snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
@@ -291,6 +293,7 @@ impl Peer {
             requests: AtomicU64::new(0),
             opened_at: Instant::now(),
             corruption,
+            rewrite_turn: Arc::default(),
             snapshots_in_flight,
             progress: Progress::default(),
             member_waits: Mutex::default(),

@@ -33,17 +33,20 @@ pub fn is_rewrite(request: &TxnRequest) -> bool {
     rewrites(&request.success) || rewrites(&request.failure)
 }
 
+/// The error of a postponed write. A client sees it only at its deadline.
+pub fn postponed() -> Error {
+    let text = "too many changes of large values arrived at once; try again";
+    Error::new(Reason::Overloaded, text).kind(Kind::Postponed).outcome(Outcome::NotApplied)
+}
+
 /// The bytes that the writes with a budget have stored in one log entry, or one eventual batch.
 #[derive(Default)]
 pub(crate) struct Rewritten(usize);
 
 impl Rewritten {
     pub(crate) fn admit(&self, op: &WriteOp) -> Result<(), Error> {
-        if op.rewrite_budget == 0 || self.0 < op.rewrite_budget as usize {
-            return Ok(());
-        }
-        let text = "too many changes of large values arrived at once; try again";
-        Err(Error::new(Reason::Overloaded, text).kind(Kind::Postponed).outcome(Outcome::NotApplied))
+        let fits = op.rewrite_budget == 0 || self.0 < op.rewrite_budget as usize;
+        if fits { Ok(()) } else { Err(postponed()) }
     }
 
     pub(crate) fn add(&mut self, op: &WriteOp, bytes: usize) {

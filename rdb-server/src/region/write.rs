@@ -23,6 +23,7 @@ use rdb_types::keyspace::Classes;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 /// The result of a write.
@@ -164,6 +165,11 @@ impl Region {
                 );
             }
         }
+    }
+
+    /// Takes the turn that postponed writes queue for.
+    pub(crate) async fn rewrite_turn(&self) -> OwnedMutexGuard<()> {
+        self.peer.rewrite_turn.clone().lock_owned().await
     }
 
     /// Writes records of a restore through Raft. They already carry their namespace, epoch and expiry.

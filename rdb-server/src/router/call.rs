@@ -23,6 +23,7 @@ use rdb_diagnostics::timeline::{Phase, Timing, keeping_label};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_raft::transport::TransportError;
+use rdb_region::rewrites;
 use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_request::retry::{
     Attempt, Backoff, Earlier, Effect, Policy, Source, Step, next_step, no_answer,
@@ -32,7 +33,8 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use tokio::time::Instant;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout_at};
 
 /// One request reads this many shards at a time.
 const CONCURRENT_READS: usize = 8;
@@ -47,6 +49,11 @@ pub(super) trait Operation: Sync {
     fn key(&self, at: usize) -> Option<&Bytes>;
 
     fn effect(&self, at: usize) -> Effect;
+
+    /// Whether an item can be [postponed](rdb_region::rewrites).
+    fn is_rewrite(&self) -> bool {
+        false
+    }
 
     /// Makes one attempt on this store's replica. Returns `None` if the items must be forwarded.
     fn here<'a>(
@@ -125,6 +132,8 @@ struct Progress<'a, T> {
     backoff: Backoff,
     /// Set while the items are being forwarded.
     search: Option<Search<'a>>,
+    /// Held from a [`Step::Repeat`] until an attempt has any other result.
+    turn: Option<OwnedMutexGuard<()>>,
 }
 
 /// The results of the leading pending items.
@@ -152,19 +161,28 @@ impl<T: Send> Call<'_, T> {
     ) -> BoxFuture<'a, Done<T>> {
         let (done, backoff) =
             (Vec::with_capacity(pending.len()), Backoff::until(self.policy.deadline));
-        let mut part = Progress { row, is_divided, pending, done, backoff, search: None };
+        let mut part =
+            Progress { row, is_divided, pending, done, backoff, search: None, turn: None };
         Box::pin(async move {
-            let mut failed_step = None;
+            let (mut failed_step, mut must_yield) = (None, self.operation.is_rewrite());
             while !part.pending.is_empty() {
                 if self.is_by_key && part.row.shard.is_some() && !part.is_divided {
                     Box::pin(self.divide(&mut part)).await;
                     continue;
                 }
+                if std::mem::take(&mut must_yield) {
+                    // New requests would starve the postponed ones. Keeping the turn would stop small ones from sharing a batch.
+                    let waited = Box::pin(self.turn(&part.row, &part.pending[0])).await;
+                    failed_step = waited.err().map(|it| self.fail(it, part.pending.len()));
+                }
                 let mut tried = match failed_step.take() {
                     Some(results) => Tried::new(Source::Router, None, results),
                     None => self.attempt(&mut part).await,
                 };
+                let count = tried.results.len();
                 let retried = self.decide(&mut part, &mut tried);
+                part.turn
+                    .take_if(|_| retried.iter().filter(|it| it.0 == Step::Repeat).count() < count);
                 if !retried.is_empty() {
                     failed_step = Box::pin(self.take_step(&mut part, tried, retried)).await.err();
                 }
@@ -333,6 +351,9 @@ impl<T: Send> Call<'_, T> {
             Step::Return => unreachable!("a retried item has a further step"),
             Step::Repeat => {
                 part.search = None;
+                if part.turn.is_none() {
+                    part.turn = self.turn(&part.row, &part.pending[0]).await.map_err(fail)?;
+                }
                 return Ok(());
             }
             Step::ChangeReplica => {
@@ -363,6 +384,18 @@ impl<T: Send> Call<'_, T> {
         let row = self.router.find(self.shard, deadline).await.map_err(fail)?;
         (part.row, part.is_divided, part.search) = (Cow::Owned(row), false, None);
         Ok(())
+    }
+
+    /// Waits behind the postponed requests of an item's region, if this store has a replica.
+    async fn turn(
+        &self,
+        row: &NamespaceRow,
+        item: &Item,
+    ) -> Result<Option<OwnedMutexGuard<()>>, Error> {
+        let region = self.operation.key(item.at).and_then(|it| self.router.region_of(row, it).ok());
+        let Some(region) = region else { return Ok(None) };
+        let turn = timeout_at(self.policy.deadline, region.rewrite_turn()).during(Phase::Queue);
+        turn.await.map(Some).map_err(|_| rewrites::postponed())
     }
 
     fn new_search(&self) -> Search<'_> {

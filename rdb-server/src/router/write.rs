@@ -111,6 +111,10 @@ impl Operation for Writes<'_> {
         Effect::of(&self.ops[at])
     }
 
+    fn is_rewrite(&self) -> bool {
+        self.ops.last().is_some_and(|op| op.rewrite_budget != 0)
+    }
+
     fn here<'a>(&'a self, row: &'a NamespaceRow, items: &'a [Item]) -> Option<Local<'a, Written>> {
         let ops = Vec::from_iter(items.iter().map(|item| &self.ops[item.at]));
         if self.policy.may_forward && self.router.has_doubts(row, &ops) {

@@ -22,7 +22,7 @@ pub const SEEN_EPOCH: &str = "seen_epoch";
 pub enum Step {
     /// Give the caller the [concluded](Earlier::conclude) error.
     Return,
-    /// Send it again at once.
+    /// Send it again, after the requests that were postponed before it.
     Repeat,
     /// Back off, and look the namespace up again.
     Wait,

@@ -103,6 +103,24 @@ async fn a_pipeline_of_appends_to_a_large_value_keeps_its_order_and_fits_in_1_gi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_append_to_large_values_take_turns_in_1_gib() {
+    let Some(redis) = start_in_1_gib(TIMEOUTS).await else { return };
+    redis.allow_atomics().await;
+    let mut clients = join_all((0..8).map(|_| redis.select(0, "1"))).await;
+    clients[0].expect(&[("SETRANGE log 8999999 x", ":9000000")]).await;
+    let append = async |mut resp: resp::Resp| {
+        let mut count = 0;
+        while resp.run("APPEND log x").await[1..].parse::<u32>().unwrap() < 9_000_048 {
+            count += 1;
+        }
+        count
+    };
+    let counts = join_all(clients.into_iter().map(append)).await;
+    assert!(counts.iter().all(|count| *count >= 2), "{counts:?}");
+    assert_fits(&redis).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_waits_for_its_script_is_no_slow_reader() {
     let timeouts = ["--request-timeout", "1m", "--script-timeout", "6s"];
     let Some(redis) = start_in_1_gib(timeouts).await else { return };
