@@ -71,7 +71,8 @@ run(async (open) => {
   const takeSecret = async () => {
     const secret = await dialog.locator("pre").innerText();
     await button(dialog, "Done").click();
-    await dialog.waitFor({ state: "detached" });
+    // A closed dialog loses its role before its `close` event removes it.
+    await page.locator("dialog").waitFor({ state: "detached" });
     assert(!(await page.content()).includes(secret));
     return secret;
   };
