@@ -50,7 +50,9 @@ impl Version {
     pub const REDIS_7_2: Version = Version(11);
     /// Adds the deadlines of fields.
     pub const REDIS_7_4: Version = Version(12);
-    /// Adds those in another form.
+    /// Adds a flag that protects a key from eviction, and types that are not read.
+    const REDIS_8_12: Version = Version(17);
+    /// Adds the deadlines of fields to version 11, in another form than Redis.
     pub const VALKEY_9: Version = Version(80);
 }
 
@@ -70,6 +72,12 @@ pub type Visit<'a> = &'a mut dyn FnMut(Element) -> io::Result<()>;
 
 fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+fn unsupported(why: &str) -> io::Error {
+    invalid(format!(
+        "{why}. Import from the running server instead: flaredb import redis://HOST:PORT"
+    ))
 }
 
 /// A payload whose checksum is right.

@@ -2,7 +2,7 @@
 
 use super::blobs::{Items, Layout};
 use super::input::Input;
-use super::{Contents, Version, Visit, invalid};
+use super::{Contents, Visit, invalid, unsupported};
 use crate::elements::Element;
 use bytes::Bytes;
 use rdb_types::collection::Kind::{self, Hash, List, Set, SortedSet};
@@ -22,7 +22,24 @@ fn parse_score(text: &[u8]) -> f64 {
 }
 
 impl<R: Read> Input<R> {
+    /// Rejects a type that is not read. A value has no overall length, so it cannot be skipped.
+    pub(super) fn check_type(&self, code: u8) -> io::Result<()> {
+        match code {
+            0..=5 | 7 | 9..=22 => Ok(()),
+            23..=28 if !self.is_valkey => Ok(()),
+            _ => Err(self.unknown(code)),
+        }
+    }
+
+    fn unknown(&self, code: u8) -> io::Error {
+        let (server, version) = (if self.is_valkey { "Valkey" } else { "Redis" }, self.version.0);
+        unsupported(&format!(
+            "FlareDB does not read type or opcode {code} of {server} format version {version}"
+        ))
+    }
+
     pub(super) fn value(&mut self, code: u8, visit: Visit) -> io::Result<Contents> {
+        self.check_type(code)?;
         let contents = match code {
             0 => Contents::String(self.string()?),
             7 => {
@@ -76,14 +93,12 @@ impl<R: Read> Input<R> {
             18 => self.repeat(|it| it.list_node(visit)).map(|()| List),
             20 => blob(self, Set, Layout::Listpack),
             15 | 19 | 21 | 26 | 27 => self.stream(code, visit).map(|()| Kind::Stream),
-            _ => {
-                Err(invalid(format!("type {code} of format version {} is unknown", self.version.0)))
-            }
+            _ => Err(self.unknown(code)),
         }
     }
 
     fn field(&mut self, code: u8, first_deadline_ms: u64) -> io::Result<Element> {
-        let is_valkey = code == 22 && self.version >= Version::VALKEY_9;
+        let is_valkey = code == 22 && self.is_valkey;
         let offset = if code == 4 || is_valkey { 0 } else { self.length()? };
         let (name, value) = (self.string()?, self.string()?);
         let expires_at_ms = match offset {

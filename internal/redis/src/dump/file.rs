@@ -7,6 +7,10 @@ use bytes::{BufMut, Bytes};
 use crc_fast::Digest;
 use std::io::{self, Read};
 
+// Only Redis Enterprise writes these two. Each is followed by one number.
+const RAM_LRU: u8 = 107;
+const SLOT_NUMBER: u8 = 121;
+const NO_EVICTION: u8 = 241;
 /// In Redis, what modules have attached to a key. In Valkey, an import of slots.
 const KEY_METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -29,9 +33,12 @@ fn version_of(magic: &[u8]) -> Option<Version> {
     str::from_utf8(digits).ok()?.parse().ok().map(Version)
 }
 
-/// Whether these bytes start an RDB file. No UTF-8 text has an opcode.
+/// Whether these bytes start an RDB file. Text has neither a zero byte nor, in UTF-8, a byte from 245 up.
 pub fn is_file(head: &[u8]) -> bool {
-    matches!(head.split_at_checked(9), Some((magic, [LIBRARY..=u8::MAX, ..])) if version_of(magic).is_some())
+    let Some((magic, body)) = head.split_at_checked(9) else { return false };
+    version_of(magic).is_some()
+        && matches!(body, [RAM_LRU | SLOT_NUMBER | NO_EVICTION..=END, ..])
+        && body.iter().any(|it| matches!(it, 0 | LIBRARY..))
 }
 
 /// A part of a file.
@@ -73,8 +80,10 @@ impl<R: Read> FileReader<R> {
     pub fn new(reader: R, max_string_bytes: u64) -> io::Result<FileReader<R>> {
         let mut input =
             Input::new(Checked(reader, Digest::new(Crc64Redis)), Version(0), max_string_bytes);
-        input.version = version_of(&input.array::<9>()?)
-            .ok_or_else(|| invalid("it does not start like an RDB file"))?;
+        let magic = input.array::<9>()?;
+        input.is_valkey = magic.starts_with(b"VALKEY");
+        input.version =
+            version_of(&magic).ok_or_else(|| invalid("it does not start like an RDB file"))?;
         Ok(FileReader { input, database: 0, type_byte: 0 })
     }
 
@@ -88,7 +97,9 @@ impl<R: Read> FileReader<R> {
         let (input, mut expires_at_ms) = (&mut self.input, 0);
         loop {
             match input.byte()? {
-                KEY_METADATA if input.version >= Version::VALKEY_9 => {
+                RAM_LRU | SLOT_NUMBER if !input.is_valkey => input.skip_lengths(1)?,
+                NO_EVICTION if input.is_redis_since(Version::REDIS_8_12) => {}
+                KEY_METADATA if input.is_valkey => {
                     input.whole_string().and_then(|_| input.repeat(|it| it.skip_lengths(2)))?
                 }
                 KEY_METADATA => {
@@ -115,6 +126,8 @@ impl<R: Read> FileReader<R> {
                 }
                 END => return self.finish().map(|()| None),
                 code => {
+                    // An unknown opcode is not followed by a name.
+                    input.check_type(code)?;
                     self.type_byte = code;
                     return Ok(Some(Item::Key {
                         database: self.database,

@@ -10,6 +10,8 @@ const TRUSTED_BYTES: u64 = 64 << 10;
 pub(super) struct Input<R> {
     pub(super) reader: R,
     pub(super) version: Version,
+    /// Selects the meaning of the types from 22 up and of the opcodes below 244.
+    pub(super) is_valkey: bool,
     max_string_bytes: u64,
     /// The length of a string that was over the limit, and has been returned as empty.
     pub(super) oversized: Option<u64>,
@@ -17,7 +19,12 @@ pub(super) struct Input<R> {
 
 impl<R: Read> Input<R> {
     pub(super) fn new(reader: R, version: Version, max_string_bytes: u64) -> Input<R> {
-        Input { reader, version, max_string_bytes, oversized: None }
+        let is_valkey = version >= Version::VALKEY_9;
+        Input { reader, version, is_valkey, max_string_bytes, oversized: None }
+    }
+
+    pub(super) fn is_redis_since(&self, version: Version) -> bool {
+        !self.is_valkey && self.version >= version
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {

@@ -3,8 +3,33 @@
 use super::*;
 
 fn shown(body: &[u8]) -> io::Result<String> {
-    let (payload, mut words) = (Payload::seal(body.to_vec(), Version(14)), Vec::new());
-    let contents = Payload::open(&payload, 1000).unwrap().value(&mut |element| {
+    shown_payload(15, body)
+}
+
+fn shown_payload(version: u16, body: &[u8]) -> io::Result<String> {
+    let payload = Payload::seal(body.to_vec(), Version(version));
+    shown_value(|visit| Payload::open(&payload, 1000).unwrap().value(visit))
+}
+
+fn shown_file(magic: &str, body: &[u8]) -> io::Result<Vec<String>> {
+    let file = [magic.as_bytes(), body, b"\xff", &[0; 8]].concat();
+    let (mut reader, mut keys) = (FileReader::new(&file[..], 1000)?, Vec::new());
+    while let Some(Item::Key { name, expires_at_ms, .. }) = reader.item()? {
+        let value = shown_value(|visit| reader.value(visit))?;
+        keys.push(format!("{}@{expires_at_ms}: {value}", name.escape_ascii()));
+    }
+    Ok(keys)
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: io::Result<T>, why: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(why), "{error}");
+}
+
+fn shown_value(read: impl FnOnce(Visit) -> io::Result<Contents>) -> io::Result<String> {
+    let mut words = Vec::new();
+    let contents = read(&mut |element| {
         words.push(match element {
             Element::Item(it) => it.escape_ascii().to_string(),
             Element::Field { name, value, expires_at_ms } => {
@@ -95,4 +120,47 @@ fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
             "{at}"
         );
     }
+}
+
+#[test]
+fn hints_before_a_key_are_skipped_and_its_expiry_is_kept() {
+    let hints: [(_, &[u8]); 4] = [
+        ("REDIS0012", b"\x6b\x05"),
+        ("REDIS0012", b"\x6b\x80\x01\x02\x03\x04"),
+        ("REDIS0012", b"\x79\x7f\xff"),
+        ("REDIS0017", b"\xf1"),
+    ];
+    for (magic, hint) in hints {
+        let body = [hint, b"\xfd\x02\0\0\0", hint, b"\x01\x01k\x01\x01a"].concat();
+        assert!(is_file(&[magic.as_bytes(), &body].concat()));
+        assert_eq!(shown_file(magic, &body).unwrap(), ["k@2000: a"]);
+    }
+    assert!(!is_file(b"REDIS0012key,value\n") && !is_file(b"REDIS2024year,value\n"));
+}
+
+#[test]
+fn a_version_is_read_up_to_a_type_or_opcode_that_is_unknown_in_it() {
+    let cases: [(_, _, _, &[u8]); 6] = [
+        ("REDIS0014", "Redis", 14, &[6, 8, 29, 32, 101, 241, 242, 246]),
+        ("REDIS0016", "Redis", 16, &[33]),
+        ("REDIS0017", "Redis", 17, &[33, 34, 35, 36]),
+        ("REDIS0019", "Redis", 19, &[37, 240]),
+        ("VALKEY080", "Valkey", 80, &[24, 25, 26, 27, 28, 29, 30, 31, 32, 107, 121, 241]),
+        ("VALKEY081", "Valkey", 81, &[23, 242]),
+    ];
+    for (magic, server, version, codes) in cases {
+        assert_eq!(shown_file(magic, b"\x01\x01k\x01\x01a").unwrap(), ["k@0: a"]);
+        for &code in codes {
+            let why = format!("{code} of {server} format version {version}. Import from the run");
+            assert_fails(shown_file(magic, &[code]), &why);
+            assert_fails(shown_payload(version, &[code]), &why);
+        }
+    }
+}
+
+#[test]
+fn the_magic_of_a_file_selects_the_layout_of_type_22() {
+    let redis = shown_file("REDIS0080", b"\x16\x01k\x01\x09\x01a\x01b");
+    let valkey = shown_file("VALKEY080", b"\x16\x01k\x01\x01a\x01b\x09\0\0\0\0\0\0\0");
+    assert_eq!([redis.unwrap(), valkey.unwrap()], [["k@0: a=b@9"]; 2]);
 }
