@@ -9,7 +9,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`mod@file`] | reads the keys and libraries of a file |
-//! | [`decode`], [`stream`] | turn a value of any encoding into [elements](crate::elements) |
+//! | [`decode`], [`stream`], [`templates`] | turn a value of any encoding into [elements](crate::elements) |
 //! | [`input`], [`blobs`] | lengths and strings; the small collections that are stored as one string |
 //! | [`encode`] | writes values, in the plainest encodings |
 //!
@@ -21,6 +21,7 @@ mod encode;
 mod file;
 mod input;
 mod stream;
+mod templates;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,8 @@ impl Version {
     pub const REDIS_7_2: Version = Version(11);
     /// Adds the deadlines of fields.
     pub const REDIS_7_4: Version = Version(12);
+    /// Adds hash templates.
+    const REDIS_8_10: Version = Version(15);
     /// Adds a flag that protects a key from eviction, and types that are not read.
     const REDIS_8_12: Version = Version(17);
     /// Adds the deadlines of fields to version 11, in another form than Redis.

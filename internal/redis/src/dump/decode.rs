@@ -2,7 +2,7 @@
 
 use super::blobs::{Items, Layout};
 use super::input::Input;
-use super::{Contents, Visit, invalid, unsupported};
+use super::{Contents, Version, Visit, invalid, unsupported};
 use crate::elements::Element;
 use bytes::Bytes;
 use rdb_types::collection::Kind::{self, Hash, List, Set, SortedSet};
@@ -27,14 +27,15 @@ impl<R: Read> Input<R> {
         match code {
             0..=5 | 7 | 9..=22 => Ok(()),
             23..=28 if !self.is_valkey => Ok(()),
-            _ => Err(self.unknown(code)),
+            29..=32 if self.is_redis_since(Version::REDIS_8_10) => Ok(()),
+            _ => Err(self.unknown("type or opcode", code.into())),
         }
     }
 
-    fn unknown(&self, code: u8) -> io::Error {
+    pub(super) fn unknown(&self, what: &str, code: u64) -> io::Error {
         let (server, version) = (if self.is_valkey { "Valkey" } else { "Redis" }, self.version.0);
         unsupported(&format!(
-            "FlareDB does not read type or opcode {code} of {server} format version {version}"
+            "FlareDB does not read {what} {code} of {server} format version {version}"
         ))
     }
 
@@ -93,7 +94,8 @@ impl<R: Read> Input<R> {
             18 => self.repeat(|it| it.list_node(visit)).map(|()| List),
             20 => blob(self, Set, Layout::Listpack),
             15 | 19 | 21 | 26 | 27 => self.stream(code, visit).map(|()| Kind::Stream),
-            _ => Err(self.unknown(code)),
+            29..=32 => self.templated_hash(code, visit).map(|()| Hash),
+            _ => Err(self.unknown("type or opcode", code.into())),
         }
     }
 

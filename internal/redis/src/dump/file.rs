@@ -11,6 +11,7 @@ use std::io::{self, Read};
 const RAM_LRU: u8 = 107;
 const SLOT_NUMBER: u8 = 121;
 const NO_EVICTION: u8 = 241;
+const HASH_TEMPLATE: u8 = 242;
 /// In Redis, what modules have attached to a key. In Valkey, an import of slots.
 const KEY_METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -77,6 +78,7 @@ pub struct FileReader<R> {
 
 impl<R: Read> FileReader<R> {
     /// `reader` should be buffered. A value with a longer string than the limit is skipped.
+    /// The same limit applies to the total size of the file's hash templates.
     pub fn new(reader: R, max_string_bytes: u64) -> io::Result<FileReader<R>> {
         let mut input =
             Input::new(Checked(reader, Digest::new(Crc64Redis)), Version(0), max_string_bytes);
@@ -99,6 +101,9 @@ impl<R: Read> FileReader<R> {
             match input.byte()? {
                 RAM_LRU | SLOT_NUMBER if !input.is_valkey => input.skip_lengths(1)?,
                 NO_EVICTION if input.is_redis_since(Version::REDIS_8_12) => {}
+                HASH_TEMPLATE if input.is_redis_since(Version::REDIS_8_10) => {
+                    input.define_template()?
+                }
                 KEY_METADATA if input.is_valkey => {
                     input.whole_string().and_then(|_| input.repeat(|it| it.skip_lengths(2)))?
                 }

@@ -1,5 +1,6 @@
 //! Reads the numbers, lengths and strings that everything else consists of.
 
+use super::templates::Templates;
 use super::{Version, invalid};
 use bytes::{Buf, Bytes};
 use std::io::{self, Read};
@@ -12,7 +13,8 @@ pub(super) struct Input<R> {
     pub(super) version: Version,
     /// Selects the meaning of the types from 22 up and of the opcodes below 244.
     pub(super) is_valkey: bool,
-    max_string_bytes: u64,
+    pub(super) max_string_bytes: u64,
+    pub(super) templates: Templates,
     /// The length of a string that was over the limit, and has been returned as empty.
     pub(super) oversized: Option<u64>,
 }
@@ -20,7 +22,14 @@ pub(super) struct Input<R> {
 impl<R: Read> Input<R> {
     pub(super) fn new(reader: R, version: Version, max_string_bytes: u64) -> Input<R> {
         let is_valkey = version >= Version::VALKEY_9;
-        Input { reader, version, is_valkey, max_string_bytes, oversized: None }
+        Input {
+            reader,
+            version,
+            is_valkey,
+            max_string_bytes,
+            templates: Templates::default(),
+            oversized: None,
+        }
     }
 
     pub(super) fn is_redis_since(&self, version: Version) -> bool {

@@ -164,3 +164,63 @@ fn the_magic_of_a_file_selects_the_layout_of_type_22() {
     let valkey = shown_file("VALKEY080", b"\x16\x01k\x01\x01a\x01b\x09\0\0\0\0\0\0\0");
     assert_eq!([redis.unwrap(), valkey.unwrap()], [["k@0: a=b@9"]; 2]);
 }
+
+/// Template 7, with the fields `5` and `a`.
+const TEMPLATE: &[u8] = b"\xf2\x07\x02\xc0\x05\x01a";
+/// A listpack of the id 7 and the values `x` and `9`.
+const PACKED_VALUES: &[u8] = b"\x0e\x0e\0\0\0\x03\0\x07\x01\x81x\x02\x09\x01\xff";
+const PLAIN_VALUES: &[u8] = b"\x01x\xc0\x09";
+
+#[test]
+fn a_hash_with_an_inline_template_is_read() {
+    for names in [&b"\0\x0c\x0c\0\0\0\x02\0\x05\x01\x81a\x02\xff"[..], b"\x01\x02\xc0\x05\x01a"] {
+        for (code, values) in [(29, PACKED_VALUES), (31, PLAIN_VALUES)] {
+            let body = [&[code], names, values].concat();
+            assert_eq!(shown(&body).unwrap(), "5=x@0 a=9@0");
+            assert!((0..body.len()).all(|length| shown(&body[..length]).is_err()));
+            // Inline templates do not add up to the memory limit.
+            let keys = [&[code, 1, b'k'], names, values].concat().repeat(100);
+            assert_eq!(shown_file("REDIS0015", &keys).unwrap(), ["k@0: 5=x@0 a=9@0"; 100]);
+        }
+    }
+}
+
+#[test]
+fn the_hashes_of_all_databases_share_the_templates_of_a_file() {
+    let id = b"\x81\x7f\0\0\0\0\0\0\0";
+    let templates = [TEMPLATE, b"\xf2", id, b"\x01\0"].concat();
+    let oversized = b"\x1e\x01j\xc3\x01\x7f\xff\0";
+    let first = [oversized, &b"\x1e\x01k"[..], PACKED_VALUES].concat();
+    let second = [b"\xfe\x01\x20\x01l\x07", PLAIN_VALUES, b"\x20\x01m", id, b"\x01y"].concat();
+    let keys = shown_file("REDIS0015", &[templates, first, second].concat()).unwrap();
+    assert!(keys[0].ends_with("exceeds limits.max_value"));
+    assert_eq!(keys[1..], ["k@0: 5=x@0 a=9@0", "l@0: 5=x@0 a=9@0", "m@0: =y@0"]);
+}
+
+#[test]
+fn a_template_that_is_malformed_or_does_not_match_its_hash_is_rejected() {
+    let cases: [(&[&[u8]], &str); 7] = [
+        (&[TEMPLATE, TEMPLATE], "7 is defined twice"),
+        (&[TEMPLATE, b"\x20\x01k\x08"], "8 is not defined"),
+        (&[b"\x1e\x01k", PACKED_VALUES], "7 is not defined"),
+        (&[b"\xf2\x07\0"], "no fields"),
+        (&[b"\xf2\x07\x01\x01a\x1e\x01k", PACKED_VALUES], "more values than fields"),
+        (&[b"\xf2\x07\x03\x01a\x01b\x01c\x1e\x01k", PACKED_VALUES], "malformed"),
+        (&[b"\x1f\x01k\x02"], "form 2 of Redis format version 15"),
+    ];
+    for (parts, why) in cases {
+        assert_fails(shown_file("REDIS0015", &parts.concat()), why);
+    }
+}
+
+#[test]
+fn the_memory_of_templates_is_bounded() {
+    let why = "exceed the memory limit of 1000 bytes. Import from the running server";
+    let many = Vec::from_iter((0..8).flat_map(|id| [0xf2, id, 1, 0]));
+    assert!(shown_file("REDIS0015", &many[4..]).is_ok());
+    assert_fails(shown_file("REDIS0015", &many), why);
+    let (empty, compressed) = (vec![0; 300], b"\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(4));
+    for names in [empty, compressed] {
+        assert_fails(shown(&[&b"\x1f\x01\x80\xff\xff\xff\xff"[..], &names].concat()), why);
+    }
+}
