@@ -179,6 +179,8 @@ impl Listpack {
         }
     }
 
+    /// Writes the shortest back-length, as Redis 8.8 and Valkey 9.1 do. For a size of 16,383 that is `7f ff`, where older
+    /// servers require `00 ff ff`. No form suits both: the third byte would end the listpack for the newer ones.
     fn item(&mut self, head: &[u8], data: &[u8]) {
         self.body.put(head.chain(data));
         let size = head.len() + data.len();

@@ -224,3 +224,24 @@ fn the_memory_of_templates_is_bounded() {
         assert_fails(shown(&[&b"\x1f\x01\x80\xff\xff\xff\xff"[..], &names].concat()), why);
     }
 }
+
+#[test]
+fn both_forms_of_a_back_length_are_read_and_the_short_one_is_written() {
+    for (length, digits) in [(16_378_u32, 2), (2_097_146, 3)] {
+        let text = vec![b'x'; length as usize];
+        let [short, wide] = [&b"\x7f\xff\xff"[..digits], &b"\0\xff\xff\xff"[..=digits]].map(|it| {
+            let body =
+                [b"\x02\0\xf0", &length.to_le_bytes()[..], &text, it, b"\0\x01\xff"].concat();
+            [&(body.len() as u32 + 4).to_le_bytes()[..], &body].concat()
+        });
+        for blob in [&short, &wide] {
+            let mut items = blobs::Items::new(blobs::Layout::Listpack, blob).unwrap();
+            assert!(items.item().unwrap() == text && items.number().unwrap() == 0);
+            assert!(!items.has_more().unwrap());
+        }
+        let mut pack = blobs::Listpack::default();
+        pack.text(&text);
+        pack.number(0);
+        assert!(pack.finish() == short);
+    }
+}
