@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/collections.proto",
         "src/placement.proto",
         "src/diagnostics.proto",
+        "src/migrations.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

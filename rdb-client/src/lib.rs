@@ -46,6 +46,7 @@ mod fallback;
 mod kv;
 mod lock;
 mod members;
+mod migrations;
 mod namespaces;
 mod node;
 mod options;

@@ -23,6 +23,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.raft.v1");
         }
     }
+    pub mod migrations {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.migrations.v1");
+        }
+    }
     pub mod scrub {
         pub mod v1 {
             tonic::include_proto!("flaredb.scrub.v1");
@@ -84,6 +89,8 @@ pub use flaredb::diagnostics::v1 as diagnostics;
 pub use flaredb::events::v1 as events;
 /// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
+/// `flaredb.migrations.v1`: the record of imports and exports.
+pub use flaredb::migrations::v1 as migrations;
 /// `flaredb.placement.v1`: the stores that hold each region.
 pub use flaredb::placement::v1 as placement;
 /// `flaredb.raft.v1`: the mode endpoints of `raft_server.proto`, and the internal messages of `peer.proto` and
@@ -95,6 +102,7 @@ pub use flaredb::scrub::v1 as scrub;
 pub use flaredb::slowlog::v1 as slowlog;
 
 pub mod convert;
+mod migration;
 mod quota;
 mod slow_request;
 mod txn;
@@ -119,7 +127,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 6 | transactions |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, and long keys |
+/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, and the record of migrations |
 pub const WIRE_MINOR: u32 = 9;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -161,6 +169,8 @@ pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
 pub const WIRE_MINOR_LONG_KEYS: u32 = 9;
 /// The first minor version whose stores apply `WriteOp.rewrite_budget`.
 pub const WIRE_MINOR_REWRITE_BUDGET: u32 = 9;
+/// The first minor version whose stores record migrations.
+pub const WIRE_MINOR_MIGRATIONS: u32 = 9;
 /// The first minor version whose stores merge HyperLogLog sketches.
 pub const WIRE_MINOR_SKETCHES: u32 = 8;
 

@@ -15,6 +15,7 @@
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`backup`], [`restore`] | stream a backup, and load one |
+//! | [`migrations`] | record imports from Redis servers, and exports to them |
 //! | [`scrub`] | check a namespace on the disks of its stores |
 //! | [`slow`] | list and reset slow requests |
 //! | [`diagnostics`] | the stores' history, configuration and Redis connections |
@@ -46,6 +47,7 @@ mod health;
 mod kv;
 mod load;
 mod members;
+mod migrations;
 mod modes;
 mod namespaces;
 mod placement;
@@ -98,6 +100,7 @@ pub struct Api {
     pub(crate) probes: Arc<health::ProbeService>,
     pub(crate) primary: Arc<primary::PrimaryService>,
     pub(crate) loads: Arc<load::LoadService>,
+    pub(crate) migrations: Arc<migrations::MigrationService>,
     pub(crate) forwarded: Arc<forwarded::ForwardedService>,
     /// Runs Redis commands.
     pub redis: Arc<Redis>,
@@ -140,6 +143,7 @@ impl Api {
         );
         let conflicts = conflicts::ConflictService::new(handles, &gate, &catalog, &redis);
         let loads = load::LoadService::new(handles, &gate, &keys, &redis);
+        let migrations = migrations::MigrationService::new(handles, &gate, &redis);
         let forwarded = forwarded::ForwardedService::new(handles, &keys, &conflicts, &redis);
 
         let dispatcher = Arc::new(Dispatcher {
@@ -183,6 +187,7 @@ impl Api {
             scrub,
             probes,
             loads,
+            migrations,
             forwarded,
             redis,
             primary,

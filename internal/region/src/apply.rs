@@ -268,6 +268,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::ChangeLibraries(change)) => {
                 self.meta(|meta| meta.change_libraries(change).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::RecordMigration(request)) => {
+                self.meta(|meta| meta.record_migration(request).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::SetQuota(set)) => {
                 self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?
             }

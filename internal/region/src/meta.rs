@@ -16,6 +16,7 @@ mod libraries;
 pub mod map;
 pub mod members;
 mod merges;
+mod migrations;
 pub mod modes;
 mod namespaces;
 pub mod placement;
@@ -28,6 +29,7 @@ pub use namespaces::updated_policies;
 
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::migrations::Migration;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError, View};
@@ -60,6 +62,8 @@ pub struct MetaState {
     pub plans: BTreeMap<RegionId, raft::RegionPlan>,
     /// The libraries of Redis functions, for the namespaces that have any.
     pub libraries: BTreeMap<NamespaceId, Arc<[raft::Library]>>,
+    /// The imports and exports of Redis databases, by id.
+    pub migrations: Arc<BTreeMap<u64, Migration>>,
     /// The tokens.
     pub auth: Arc<auth::AuthState>,
 }
@@ -70,7 +74,9 @@ pub type Rows = Vec<(Bytes, Bytes)>;
 /// Whether an entry of [`Rows`] deletes its row.
 pub(crate) fn deletes(key: &[u8], value: &[u8]) -> bool {
     value.is_empty()
-        && [placement::PLAN, NAMESPACE, libraries::ROW].iter().any(|it| key.starts_with(it))
+        && [placement::PLAN, NAMESPACE, libraries::ROW, migrations::ROW]
+            .iter()
+            .any(|it| key.starts_with(it))
 }
 
 fn namespace_key(id: u32) -> Bytes {
@@ -119,6 +125,9 @@ impl MetaState {
         } else if key.starts_with(libraries::ROW) {
             let row = raft::LibrariesRow::decode(value)?;
             self.libraries.insert(NamespaceId(row.namespace_id), row.libraries.into());
+        } else if key.starts_with(migrations::ROW) {
+            let row = Migration::decode(value)?;
+            Arc::make_mut(&mut self.migrations).insert(row.id, row);
         } else if key == auth::AUTH {
             Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
         } else if key.starts_with(auth::TOKEN) {
@@ -144,6 +153,9 @@ impl MetaState {
         rows.push((namespace_key(row.id), row.encode_to_vec().into()));
         if row.deleted {
             self.put_libraries(rows, row.id, Vec::new());
+            if shards::root_id(&row) == row.id {
+                self.remove_migrations(rows, |it| it.namespace == row.name);
+            }
         }
         if row.shard.as_ref().is_some_and(|shard| shard.root_id == row.id) {
             self.update_shards(rows, &row);

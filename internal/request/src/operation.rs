@@ -80,6 +80,8 @@ operations! {
     BackUpNamespace: Need::Keys(Read), audited;
     ConfirmBackup: Need::Root, audited;
     ReadLimits: Need::AnyToken;
+    RecordImport: Need::Keys(Write);
+    RecordExport: Need::Keys(Read);
     InspectRestore: Need::AdminOfAll;
     Restore: Need::AdminOfAll, audited;
     Scrub: Need::Keys(Admin);

@@ -132,6 +132,13 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
             "address": it.address,
             "cluster_address": it.cluster_address,
         })),
+        "migrations": Vec::from_iter(answer.migrations.iter().map(|it| json!({
+            "direction": if it.is_export { "export" } else { "import" },
+            "server": it.server,
+            "namespace": it.namespace,
+            "follows": it.follows,
+            "started_at_ms": it.started_at_ms.to_string(),
+        }))),
         "verdict": verdict.word(),
         "findings": verdict.findings().collect::<Vec<_>>(),
         "notes": verdict.notes,

@@ -91,6 +91,7 @@ impl Verdict {
         verdict.check_restores(answer);
         verdict.check_security(answer);
         verdict.check_backup(answer);
+        verdict.note_migrations(answer);
         verdict.check_discovery(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let quotas = rows.clone().map(|row| of_quota(answer, row));
@@ -535,6 +536,15 @@ impl Verdict {
             _ if !self.degraded.is_empty() => "degraded",
             _ => "healthy",
         }
+    }
+
+    fn note_migrations(&mut self, answer: &ClusterStatusResponse) {
+        let mut running = Vec::from_iter(&answer.migrations);
+        running.sort_by_key(|it| it.started_at_ms);
+        self.notes.extend(running.into_iter().map(|it| {
+            let time = age(now_ms(answer).saturating_sub(it.started_at_ms));
+            format!("a migration has been running for {time}: {}", it.describe())
+        }));
     }
 
     /// The problems, worst first, without the notes.

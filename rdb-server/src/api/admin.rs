@@ -111,8 +111,11 @@ impl AdminService {
             expires_at_ms: row.expires_at_ms,
             ttl_ms: row.ttl_ms,
         });
+        let now_ms = self.regions.context().clock.unix_ms();
+        let migrations = tables.migrations.values().filter(|it| it.is_running(now_ms));
         admin::ClusterStatusResponse {
             token_expiries: expiries.collect(),
+            migrations: migrations.map(super::migrations::redacted).collect(),
             cluster_id: cluster.cluster_id,
             stores: stores.collect(),
             removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
@@ -353,6 +356,7 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
         namespaces: status.namespaces.into_iter().map(namespace).collect(),
         last_backup_ms: 0,
         redis_primary: None,
+        migrations: Vec::new(),
         token_expiries: Vec::new(),
         plans: Vec::new(),
         ..status

@@ -99,7 +99,7 @@ impl LoadService {
         let prepare = async {
             let call = Operation::Put.on(&request.namespace).prefix(&request.key);
             let (caller, deadline) = self.gate.admit(context, &call)?;
-            self.keys.check_new_record(&request.key, &[])?;
+            self.keys.check_new_record(&request.key, &request.value)?;
             let (limit, given) = (request_id::MAX_BYTES as u64, request.request_id.len() as u64);
             if given > limit {
                 return Err(Error::over_limit("request_id", limit, given));
@@ -132,7 +132,8 @@ impl LoadService {
         if tables.namespace(name).is_some() || !caller.may(&call) {
             return self.namespaces.find(name, deadline).await.map(drop);
         }
-        let is_writable = kind.merges() || tables.mode_of_new(name) == Mode::Strong;
+        let is_writable =
+            kind == Kind::String || kind.merges() || tables.mode_of_new(name) == Mode::Strong;
         self.namespaces.find_or_create(name, |_| is_writable, deadline).await?;
         if self.namespaces.tables().namespace(name).is_some_and(|row| row.from_default) {
             self.access.audit.begin(context, caller.token(), &call).finish(None);

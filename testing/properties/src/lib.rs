@@ -161,7 +161,7 @@ pub fn sketch(input: &[u8]) -> bool {
 
 /// Any RDB file ends or fails. A payload that `RESTORE` accepts can be read, and its `DUMP` restores to the same value.
 pub fn dump(input: &[u8]) -> bool {
-    let file = [b"REDIS0004", input].concat();
+    let file = [b"REDIS0017", input].concat();
     let mut reader = FileReader::new(&file[..], 1 << 16).unwrap();
     while let Ok(Some(item)) = reader.item() {
         if matches!(item, Item::Key { .. }) && reader.value(&mut |_| Ok(())).is_err() {
@@ -185,8 +185,8 @@ pub fn dump(input: &[u8]) -> bool {
         .map(run);
         Some(payload)
     };
-    let dumps = [Version::REDIS_7_4, Version::VALKEY_9]
-        .map(|it| restored(Payload::seal(input.to_vec(), it)));
+    let dumps =
+        [Version(15), Version::VALKEY_9].map(|it| restored(Payload::seal(input.to_vec(), it)));
     dumps.iter().flatten().for_each(|it| assert_eq!(restored(it.clone()).as_ref(), Some(it)));
     dumps.iter().any(Option::is_some)
 }

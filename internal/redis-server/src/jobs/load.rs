@@ -54,6 +54,10 @@ impl Redis {
                     let text = format!("the key holds another type than {}", request.r#type);
                     Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
                 }
+                reply if reply == false.into() => {
+                    Err(Error::new(Reason::Refused, "the key is not as the request expects")
+                        .with("condition", true))
+                }
                 _ => Ok(()),
             })
         })
@@ -105,9 +109,13 @@ impl Redis {
     }
 }
 
-/// The type of collection that a request names.
+/// The type of value that a request names.
 pub fn kind_of(request: &LoadRequest) -> Result<Kind, String> {
-    let kind = Kind::ALL.into_iter().find(|it| it.is_collection() && it.as_str() == request.r#type);
+    let may_be_string = request.replace && request.elements.is_empty();
+    let kind = Kind::ALL.into_iter().find(|it| {
+        (it.is_collection() || (may_be_string && *it == Kind::String))
+            && it.as_str() == request.r#type
+    });
     kind.ok_or_else(|| "the type must be hash, list, set, zset or stream".to_owned())
 }
 
@@ -120,5 +128,18 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
     db.hold(elements.iter().map(Element::size).sum())?;
     let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(request.expires_at_ms));
     let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
-    elements::load(db, &args[1], batch).map(|()| Reply::ok())
+    let key = &args[1];
+    if let Some(version) = request.expected_version
+        && !elements::has_version(db, key, version)?
+    {
+        return Ok(false.into());
+    }
+    if request.only_extends && !elements::only_extends(db, key, batch)? {
+        return Ok(false.into());
+    }
+    match kind {
+        Kind::String => db.put(key, request.value, expiry.unwrap_or(Expiry::Default))?,
+        _ => elements::load(db, key, batch)?,
+    }
+    Ok(Reply::ok())
 }

@@ -5,6 +5,7 @@ use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::Redis;
 use crate::jobs::{Client, Job};
+use crate::store::Pending;
 use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
@@ -62,6 +63,11 @@ async fn namespace_of(redis: &Redis, number: i64) -> Outcome<String> {
 }
 
 impl Redis {
+    /// The namespace of each database that clients can select.
+    pub fn databases(&self) -> Pending<'_, BTreeMap<u32, String>> {
+        Box::pin(all(self))
+    }
+
     /// Whether this argument of `SELECT` names the namespace.
     pub(crate) fn is_database_of(&self, database: &[u8], namespace: &str) -> bool {
         match parse_integer(database).and_then(|number| u32::try_from(number).ok()) {

@@ -72,6 +72,28 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
     Ok(())
 }
 
+/// Whether a key has this version, which is 0 if it is missing. The commit depends on the answer.
+pub fn has_version(db: &mut Db, key: &Bytes, version: u64) -> Outcome<bool> {
+    db.read(key)?;
+    let stored = db.storage.get(key)?.map_or(0, |it| it.timestamp.0);
+    Ok(stored == version && !db.changes.writes.contains_key(key))
+}
+
+/// Whether the collection exists, and the batch would replace no field's value and no member's score.
+pub fn only_extends(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<bool> {
+    if db.get_any(key)?.is_none_or(|it| it.kind != batch.kind) {
+        return Ok(false);
+    }
+    let name = if batch.kind == Kind::Hash { "hmget" } else { "zmscore" };
+    let mut args = vec![name.into(), key.clone()];
+    args.extend(batch.elements.iter().filter_map(|it| match it {
+        Element::Field { name, .. } | Element::Scored { member: name, .. } => Some(name.clone()),
+        _ => None,
+    }));
+    Ok(args.len() == 2
+        || table::find(&args)?.run(db, &args)? == Reply::Array(vec![Reply::Nil; args.len() - 2]))
+}
+
 fn load_with_command(db: &mut Db, key: &Bytes, kind: Kind, elements: &[Element]) -> Outcome<()> {
     let name = match kind {
         Kind::List => "rpush",

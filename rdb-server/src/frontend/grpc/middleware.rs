@@ -24,6 +24,7 @@ use rdb_proto::collections::{collections_server, functions_server};
 use rdb_proto::diagnostics::diagnostics_server;
 use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
+use rdb_proto::migrations::migrations_server;
 use rdb_proto::placement::placement_server;
 use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
@@ -51,7 +52,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 12] = [
+const SERVICES: [&str; 13] = [
+    migrations_server::SERVICE_NAME,
     diagnostics_server::SERVICE_NAME,
     placement_server::SERVICE_NAME,
     auth_server::SERVICE_NAME,
@@ -67,7 +69,8 @@ const SERVICES: [&str; 12] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 23] = [
+const READS: [&str; 24] = [
+    "ListDatabases",
     "ListLibraries",
     "GetStoreReport",
     "ListRegions",

@@ -13,6 +13,7 @@ use rdb_proto::collections::functions_server::FunctionsServer;
 use rdb_proto::diagnostics::diagnostics_server::DiagnosticsServer;
 use rdb_proto::events::events_server::EventsServer;
 use rdb_proto::kv::kv_server::KvServer;
+use rdb_proto::migrations::migrations_server::MigrationsServer;
 use rdb_proto::placement::placement_server::PlacementServer;
 use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
@@ -71,6 +72,7 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(DiagnosticsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(EventsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(FunctionsServer::new(all.clone()).max_decoding_message_size(limit));
+    routes.add_service(MigrationsServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(PlacementServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(ScrubServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(SlowLogServer::new(all.clone()).max_decoding_message_size(limit));

@@ -7,7 +7,7 @@ use super::real_stores::{TIMEOUT, client, endpoints, json, prepare};
 use super::{run, run_with_input};
 use rdb_client::{PageOptions, WriteOptions};
 use rdb_e2e::resp::{self, Resp};
-use rdb_proto::collections::element::Kind;
+use rdb_proto::collections::element::{Kind, Scored};
 use rdb_proto::collections::{Element, LoadRequest};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::ports::Port;
@@ -271,4 +271,40 @@ async fn a_load_is_applied_once_and_whole() {
     let read = |key| client.read_collection("default", key, PageOptions::default());
     assert!(read("string").await.unwrap_err().is_wrong_type());
     assert!(!read("missing").await.unwrap().found);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_with_a_condition_keeps_another_clients_write() {
+    let (cluster, _ports, mut redis) = start(1).await;
+    let client = client(&cluster);
+    let load = async |member: &'static str, expected_version: Option<u64>| {
+        let scored = Scored { member: member.into(), score: 1.0 };
+        let request = LoadRequest {
+            key: "z".into(),
+            r#type: "zset".into(),
+            elements: vec![Element { kind: Some(Kind::Scored(scored)) }],
+            replace: expected_version.is_some(),
+            only_extends: expected_version.is_none(),
+            expected_version,
+            ..LoadRequest::default()
+        };
+        let loaded = client.load_collection("default", request, WriteOptions::default()).await;
+        loaded.inspect_err(|it| assert!(it.metadata.contains_key("condition"), "{it}")).is_ok()
+    };
+    let version = async || {
+        Some(client.read_collection("default", "z", PageOptions::default()).await.unwrap().version)
+    };
+    assert_eq!(
+        [load("a", None).await, load("a", Some(0)).await, load("a", Some(0)).await],
+        [false, true, false]
+    );
+    let before = version().await;
+    run_all(&mut redis, &["ZADD z 2 a"]).await;
+    assert_eq!(
+        [load("b", before).await, load("a", None).await, load("b", None).await],
+        [false, false, true]
+    );
+    redis.expect(&[("ZRANGE z 0 -1", r#"["b", "a"]"#)]).await;
+    assert!(load("c", version().await).await);
+    redis.expect(&[("ZRANGE z 0 -1", r#"["c"]"#)]).await;
 }

@@ -4,6 +4,7 @@
 use super::*;
 use http_body_util::{BodyExt, Full};
 use prost::Message;
+use rdb_proto::migrations;
 use rdb_proto::{admin, auth, backup, kv, raft, scrub};
 use rdb_testkit::security::channel;
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,6 +173,9 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "1" }), WRITE_ALL),
         ("Functions/ListLibraries", message!(rdb_proto::collections::ListLibrariesRequest { namespace: "shop" }), READ_ALL),
+        ("Migrations/ListDatabases", vec![], ANY_TOKEN),
+        ("Migrations/RecordMigration", message!(migrations::RecordMigrationRequest { migration: migration(false) }), WRITE_ALL),
+        ("Migrations/RecordMigration", message!(migrations::RecordMigrationRequest { migration: migration(true) }), READ_ALL),
         ("Scrub/Poll", message!(scrub::PollRequest { namespace: "gone" }), ADMIN),
         ("SlowLog/ListSlowRequests", vec![], ANY_TOKEN),
         ("SlowLog/ResetSlowLog", vec![], ROOT),
@@ -378,4 +382,8 @@ fn denial(response: &str) -> Code {
         401 | 403 | 500.. => Code::Unknown,
         _ => Code::Ok,
     }
+}
+
+fn migration(is_export: bool) -> migrations::Migration {
+    migrations::Migration { namespace: "shop".to_owned(), is_export, ..Default::default() }
 }

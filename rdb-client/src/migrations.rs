@@ -1,0 +1,41 @@
+//! The calls with which `flaredb import` and `export` coordinate. `migrations.proto` describes the messages.
+
+use crate::call::Call;
+use crate::client::Client;
+use crate::error::ClientError;
+use rdb_proto::migrations::migrations_client::MigrationsClient;
+use rdb_proto::migrations::{
+    ListDatabasesRequest, ListDatabasesResponse, RecordMigrationRequest, RecordMigrationResponse,
+};
+
+impl Client {
+    /// Returns the namespace of each Redis database.
+    ///
+    /// # Errors
+    /// The code is `Unimplemented` if the store runs release 0.4.0 or an earlier one.
+    pub async fn list_databases(&self) -> Result<ListDatabasesResponse, ClientError> {
+        let call = Call::read("listing databases", "", None);
+        self.call_service(
+            call,
+            MigrationsClient::new,
+            ListDatabasesRequest {},
+            |mut client, request| async move { client.list_databases(request).await },
+        )
+        .await
+    }
+
+    /// Starts, renews or ends a migration.
+    ///
+    /// # Errors
+    /// The code is `Unimplemented` if any store runs release 0.4.0 or an earlier one.
+    pub async fn record_migration(
+        &self,
+        request: RecordMigrationRequest,
+    ) -> Result<RecordMigrationResponse, ClientError> {
+        let call = Call::declaration("recording the migration", "");
+        self.call_service(call, MigrationsClient::new, request, |mut client, request| async move {
+            client.record_migration(request).await
+        })
+        .await
+    }
+}

@@ -1,0 +1,21 @@
+//! The `Migrations` gRPC service.
+
+use super::services::{Services, service};
+use super::{Reply, accept, reply};
+use rdb_proto::migrations::migrations_server::Migrations;
+use rdb_proto::migrations::{
+    ListDatabasesRequest, ListDatabasesResponse, RecordMigrationRequest, RecordMigrationResponse,
+};
+use tonic::Request;
+
+service!(impl Migrations for Services {
+    async fn list_databases(services: &Services, request: Request<ListDatabasesRequest>) -> Reply<ListDatabasesResponse> {
+        let (context, _) = accept(request);
+        reply(services.api().migrations.list_databases(&context).await)
+    }
+
+    async fn record_migration(services: &Services, request: Request<RecordMigrationRequest>) -> Reply<RecordMigrationResponse> {
+        let (context, request) = accept(request);
+        reply(services.api().migrations.record_migration(&context, request).await)
+    }
+});
