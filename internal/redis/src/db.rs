@@ -248,7 +248,7 @@ impl<'a> Db<'a> {
     }
 
     /// Stores a string, or deletes the key if it has already expired.
-    pub fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Abort> {
+    pub(crate) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Abort> {
         self.store(key, Value { kind: Kind::String, bytes, expiry }, Intent::Overwrite)
     }
 

@@ -16,7 +16,7 @@ mod tests;
 pub use crate::commands::streams::id::StreamId;
 pub use decode::Decoder;
 pub use edit::{EDIT, Edit};
-pub use load::{Batch, has_version, load, only_extends};
+pub use load::{Batch, has_version, load, load_string, only_extends};
 pub use page::read_page;
 
 use bytes::Bytes;

@@ -138,7 +138,7 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
         return Ok(false.into());
     }
     match kind {
-        Kind::String => db.put(key, request.value, expiry.unwrap_or(Expiry::Default))?,
+        Kind::String => elements::load_string(db, key, request.value, expiry)?,
         _ => elements::load(db, key, batch)?,
     }
     Ok(Reply::ok())

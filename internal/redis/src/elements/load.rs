@@ -72,6 +72,12 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
     Ok(())
 }
 
+/// Replaces a key with a string, in a commit that can carry the load's request id.
+pub fn load_string(db: &mut Db, key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Outcome<()> {
+    db.require(Needs::Merging)?;
+    Ok(db.put(key, value, expiry.unwrap_or(Expiry::Default))?)
+}
+
 /// Whether a key has this version, which is 0 if it is missing. The commit depends on the answer.
 pub fn has_version(db: &mut Db, key: &Bytes, version: u64) -> Outcome<bool> {
     db.read(key)?;
