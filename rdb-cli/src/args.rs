@@ -106,6 +106,16 @@ impl Shared {
         self.has_namespace.then_some(&self.namespace)
     }
 
+    /// Fails for `-n ""`, which elsewhere means `default`. Before deleting many keys, it is more likely an unset variable.
+    pub(crate) fn require_namespace(&self) -> Result<(), Error> {
+        match self.namespace.is_empty() {
+            true => Err(Error::Usage(
+                "-n is empty; if you mean the default namespace, write -n default".to_owned(),
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// Builds a client from the flags. It sends each request as a separate call and, unlike an application's client,
     /// does not wait for stores to start.
     pub(crate) fn client(&self) -> Result<Client, Error> {

@@ -32,6 +32,8 @@ pub(crate) enum Error {
     Usage(String),
     /// Reading or writing a file or a stream failed.
     Io(String),
+    /// Continuing would destroy data. A retry does not help.
+    Stopped(String),
     /// The reader of stdout closed the pipe. This is not reported.
     BrokenPipe,
 }
@@ -94,7 +96,7 @@ impl fmt::Display for Error {
                     None => Ok(()),
                 }
             }
-            Error::Usage(text) | Error::Io(text) => f.write_str(text),
+            Error::Usage(text) | Error::Io(text) | Error::Stopped(text) => f.write_str(text),
             Error::BrokenPipe => Ok(()),
         }
     }
@@ -119,7 +121,7 @@ pub(crate) fn code(error: &Error) -> u8 {
     match error {
         Error::Client(error) => client_code(error),
         Error::Usage(_) => USAGE,
-        Error::Io(_) => ERROR,
+        Error::Io(_) | Error::Stopped(_) => ERROR,
         Error::BrokenPipe => 0,
     }
 }

@@ -13,7 +13,7 @@ use crate::signals::Signals;
 use rdb_server::config::{ThisHost, expand_home};
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Seek, Write};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tempfile::NamedTempFile;
@@ -24,6 +24,21 @@ pub(crate) enum Location {
     Standard,
     Path(PathBuf),
     S3(s3::Object),
+}
+
+/// A file that a write would replace.
+pub(crate) struct Existing {
+    pub(crate) bytes: u64,
+    /// Its first bytes, or none if it cannot be read.
+    pub(crate) head: Vec<u8>,
+}
+
+impl Existing {
+    const HEAD_BYTES: u64 = 64 << 10;
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        encryption::is_encrypted(&self.head)
+    }
 }
 
 impl FromStr for Location {
@@ -71,6 +86,29 @@ impl Location {
     pub(crate) fn extension(&self) -> Option<String> {
         let name = self.plain_name();
         Some(Path::new(&name).extension()?.to_str()?.to_owned())
+    }
+
+    /// Returns `None` if a write would destroy nothing, or if the credentials for S3 allow only writing.
+    pub(crate) async fn existing(&self) -> Option<Existing> {
+        let existing = match self {
+            Location::Standard => return None,
+            Location::S3(object) => object.existing().await.ok()?,
+            Location::Path(path) => {
+                let (metadata, mut head) =
+                    (fs::metadata(path).ok().filter(|it| it.is_file())?, Vec::new());
+                let _ = File::open(path)
+                    .and_then(|it| it.take(Existing::HEAD_BYTES).read_to_end(&mut head));
+                Existing { bytes: metadata.len(), head }
+            }
+        };
+        Some(existing).filter(|it| it.bytes > 0)
+    }
+
+    /// The error for a file that is not replaced.
+    pub(crate) fn kept(&self, why: &str) -> Error {
+        Error::Usage(format!(
+            "{self} {why}. It is unchanged: choose another name, or give --yes to replace it"
+        ))
     }
 
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is

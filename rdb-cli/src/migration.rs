@@ -4,44 +4,67 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`side`] | what both ends offer; [`redis`] and [`cluster`] implement it |
-//! | [`copier`] | copies all keys, or some, and decides what may be deleted |
+//! | [`side`] | all that the engine sees; [`redis`], [`cluster`] and [`setup`] implement it |
+//! | [`copier`], [`database`], [`libraries`] | copy all databases; the keys of one; the functions |
 //! | [`follow`], [`changes`] | keeps up with the source, then drains; the keys that are waiting |
-//! | [`compare`], [`digest`] | finds the keys that differ |
+//! | [`target`], [`ledger`], [`lease`] | rule 1: conditional writes; what the target should hold; the cluster's record |
+//! | [`consent`], [`losses`] | rule 2: before a copy of everything; while following |
+//! | [`compare`], [`digest`], [`evicted`], [`numbering`], [`settings`] | rule 4: what the application will not find |
 //! | [`limits`], [`writer`] | what a namespace accepts, and batches of writes to it |
-//! | [`spool`], [`progress`] | large collections; counts and the status line |
+//! | [`spool`], [`table`], [`progress`] | large collections and many keys; counts and the status line |
 //!
 //! The work blocks, on a thread of its own.
 //!
-//! Invariants:
-//! - The source gets only commands that read.
-//! - The exit code is 0 only if every key was copied whole or has vanished, or after a comparison only if no key differs.
-//! - A key that is not copied keeps its value in the target.
+//! # Rules
+//!
+//! 1. It changes only what it wrote, or what the target held at the start. It deletes the latter only with `--delete`.
+//! 2. Deleting most of a database needs `--delete --yes`, at any time.
+//! 3. The source gets only commands that read, and buffers a bounded amount for it.
+//! 4. The exit code is 0 only if the application will find every key. One that is not copied is named, and keeps its value.
 
 mod changes;
 pub(crate) mod cluster;
 mod compare;
+mod consent;
 mod copier;
+mod database;
 mod digest;
+pub(crate) mod evicted;
 mod follow;
+mod lease;
+mod ledger;
+mod libraries;
 pub(crate) mod limits;
+mod losses;
+pub(crate) mod numbering;
 pub(crate) mod progress;
 pub(crate) mod redis;
+mod settings;
+mod setup;
 pub(crate) mod side;
 pub(crate) mod spool;
+pub(crate) mod table;
+mod target;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 use crate::args::Shared;
-use crate::exit::{self, Error};
+use crate::exit::Error;
 use crate::output::{Item, Output};
-use crate::signals::Signals;
+use crate::signals::{Signals, is_ignored};
 use crate::text;
 use clap::Args;
-use copier::Copier;
+use futures::future::OptionFuture;
+use lease::Lease;
 use progress::Status;
+use rdb_proto::migrations::migration::State;
 use serde_json::json;
+use std::net::Shutdown;
 use std::process::ExitCode;
+use std::sync::Weak;
 use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
 
 const TICK: Duration = Duration::from_millis(200);
 const HANGUP: u8 = 129;
@@ -59,21 +82,23 @@ pub(crate) struct Mode {
     /// Also delete the keys that were in the target before, and that the source lacks
     #[arg(long)]
     delete: bool,
-    /// Let --delete empty a database in which the source has no keys
-    #[arg(long, requires = "delete")]
-    yes: bool,
-    /// The name of the primary, if the URL is that of a Sentinel with several
+    /// Do not count other applications' keys in the target as differences
+    #[arg(long, conflicts_with = "delete")]
+    merge: bool,
+    /// The name of the primary, if the URL is that of a Sentinel with several. A Sentinel's own password is FLAREDB_SENTINEL_PASSWORD
     #[arg(long, value_name = "NAME")]
     pub(crate) sentinel_primary: Option<String>,
 }
 
 /// One run of a command.
+#[derive(Clone)]
 pub(crate) struct Migration {
     pub(crate) access: redis::Access,
     pub(crate) mode: Mode,
     /// Whether each database goes with the namespace of its number.
     pub(crate) takes_all: bool,
     pub(crate) dry_run: bool,
+    pub(crate) yes: bool,
     pub(crate) shared: Shared,
 }
 
@@ -95,31 +120,46 @@ impl Migration {
         let (database, namespace) = (address.database, self.shared.given_namespace());
         let is_ambiguous = match (database, namespace) {
             (Some(number), None) => number > 0,
-            (None, Some(name)) => side::database_of(name) > Some(0),
+            (None, Some(name)) => numbering::usual_number(name) > Some(0),
             _ => false,
         };
         if self.mode.delete && is_ambiguous {
             return Err(Error::Usage("with --delete, name both the database in the URL and the namespace with -n, or neither".to_owned()));
         }
-        supervise(self.mode.follow, move |status| {
-            let mut copier = Copier::connect(self, status.clone())?;
-            if copier.migration.mode.follow {
-                return follow::run(copier);
-            }
-            if copier.migration.mode.verify {
-                return copier.compare(None)?.report(&copier);
-            }
-            copier.copy_all()?;
-            let Migration { access, dry_run, shared, .. } = &copier.migration;
-            report(status, access.role == redis::Role::Source, *dry_run, shared)
+        if self.mode.delete {
+            self.shared.require_namespace()?;
+        }
+        let lease = Lease::new(self.shared.waiting_client()?);
+        supervise(self.mode.follow, Some(lease.clone()), move |status| {
+            let mut copier = setup::connect(self.clone(), lease, status.clone())?;
+            let comparison = match self.mode {
+                Mode { follow: true, .. } => follow::run(copier)?,
+                Mode { verify: true, .. } => copier.compare()?,
+                _ => {
+                    copier.copy_all()?;
+                    return report(status, copier.options.is_import, self.dry_run, &self.shared);
+                }
+            };
+            status.lock().finish();
+            comparison.report(&self.shared)
         })
         .await
     }
 }
 
+/// Closes the connections on which a server would buffer for a stopped process, and stops it.
+fn suspend(status: &Status) {
+    let progress = status.lock();
+    for socket in progress.feeds.iter().filter_map(Weak::upgrade) {
+        let _ = socket.shutdown(Shutdown::Both);
+    }
+    let _ = signal_hook::low_level::raise(libc::SIGSTOP);
+}
+
 /// Runs `work` on a thread, and shows its progress. A signal ends it, except that the first only asks it to if it `drains`.
 pub(crate) async fn supervise(
     drains: bool,
+    lease: Option<Lease>,
     work: impl FnOnce(&Status) -> Result<ExitCode, Error> + Send + 'static,
 ) -> Result<ExitCode, Error> {
     let (status, mut signals, (sender, mut ended)) =
@@ -130,24 +170,36 @@ pub(crate) async fn supervise(
         let _context = runtime.enter();
         sender.send(work(&shared)).is_ok()
     });
-    let stopped = loop {
+    let mut ctrl_z = (drains && !is_ignored(libc::SIGTSTP))
+        .then(|| signal(SignalKind::from_raw(libc::SIGTSTP)).ok())
+        .flatten();
+    let ended = loop {
         tokio::select! {
             () = tokio::time::sleep(TICK) => status.lock().show(),
+            Some(_) = OptionFuture::from(ctrl_z.as_mut().map(|it| it.recv())) => suspend(&status),
             code = signals.next() => if !(drains && code != HANGUP && status.lock().ask_to_drain()) {
-                break Ok(code);
+                break Err(code);
             },
-            ended = &mut ended => match ended.unwrap_or_else(|_| Err(Error::Io("the copy has crashed".to_owned()))) {
-                Ok(code) => return Ok(code),
-                Err(error) => break Err(error),
-            },
+            ended = &mut ended => break Ok(ended.unwrap_or_else(|_| Err(Error::Io("the copy has crashed".to_owned())))),
         }
+    };
+    let outcome = if drains { status.lock().outcome() } else { State::Discarded };
+    if let Some(lease) = lease
+        && let Err(error) = lease.end(outcome).await
+    {
+        status.lock().note(&format!("warning: the cluster has not recorded the end, so do not run this command again: {error}"));
+    }
+    let stopped = match ended {
+        Ok(Ok(code)) => return Ok(code),
+        Ok(Err(error)) => Err(error),
+        Err(code) => Ok(code),
     };
     let mut progress = status.lock();
     progress.finish();
     if let Some(key) = &progress.incomplete {
         progress.note(&format!("the collection {} is incomplete", text::cell(key)));
     }
-    if progress.is_writing {
+    if progress.is_writing && !matches!(stopped, Err(Error::Stopped(_))) {
         let (how, copied) =
             (if stopped.is_ok() { "interrupted" } else { "failed" }, keys(progress.copied));
         progress.note(&format!("{how} after {copied}. Run the command again: it starts over, and replaces what was copied"));
@@ -188,7 +240,7 @@ pub(crate) fn report(
         row: vec![records, expired, not_copied],
     })?;
     out.end()?;
-    Ok(if progress.not_copied == 0 { ExitCode::SUCCESS } else { ExitCode::from(exit::ERROR) })
+    Ok(progress.exit_code())
 }
 
 pub(crate) fn keys(count: u64) -> String {
@@ -196,6 +248,6 @@ pub(crate) fn keys(count: u64) -> String {
 }
 
 /// Waits for a future, on the thread of [`supervise`].
-fn wait<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Handle::current().block_on(future)
 }

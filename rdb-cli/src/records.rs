@@ -12,12 +12,12 @@ mod open;
 mod rows;
 mod scanner;
 
-pub(crate) use open::{decompress, read};
+pub(crate) use open::{HEAD_BYTES, decompress, read};
 
 use crate::location::Location;
 use bytes::Bytes;
 use clap::ValueEnum;
-use rdb_proto::collections::Element;
+use rdb_proto::collections::{Element, element};
 use rdb_types::collection::Kind;
 
 /// The limit of a record's text. It fits the largest value or element with every byte escaped.
@@ -80,6 +80,12 @@ impl Record {
 
     pub(crate) fn elements(&self) -> &[Element] {
         self.part.as_ref().map_or(&[], |part| &part.elements)
+    }
+
+    pub(crate) fn has_field_expiry(&self) -> bool {
+        self.elements().iter().any(
+            |it| matches!(&it.kind, Some(element::Kind::Field(field)) if field.expires_at_ms != 0),
+        )
     }
 
     /// Whether the next record continues its collection.

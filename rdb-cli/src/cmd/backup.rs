@@ -22,7 +22,7 @@ use std::process::ExitCode;
 pub(crate) enum Backup {
     /// Back up all namespaces, or the one given with -n, while the cluster runs
     ///
-    /// An existing FILE is replaced only once the new backup is complete.
+    /// An earlier backup in FILE is replaced only once the new one is complete.
     Create(create::Create),
     /// Check a backup and list its contents, without a cluster
     Verify {

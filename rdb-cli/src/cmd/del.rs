@@ -32,6 +32,7 @@ impl Del {
         let Some(prefix) = &self.prefix else {
             return self.delete_key(shared).await;
         };
+        shared.require_namespace()?;
         let prefix = text::argument("PREFIX", prefix, self.base64_key)?;
         let deleted = shared.bulk_client()?.delete_prefix(&shared.namespace, prefix).await;
         let deleted = deleted.map_err(|mut error| {

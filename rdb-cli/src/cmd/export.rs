@@ -5,14 +5,15 @@
 mod compression;
 mod name;
 mod rdb;
+mod replaced;
 pub(crate) mod source;
 
 use super::receipt;
 use crate::args::{Shared, path};
 use crate::exit::{self, Error};
 use crate::location::{Location, Recipients};
+use crate::migration::numbering::usual_number;
 use crate::migration::redis::{Access, Address, Role};
-use crate::migration::side::database_of;
 use crate::migration::{Migration, Mode};
 use crate::records::{FileFormat, csv, jsonl};
 use crate::text;
@@ -20,6 +21,7 @@ use clap::Args;
 use compression::Sink;
 use rdb::RdbExport;
 use rdb_client::{ReadOptions, ScanOptions};
+use replaced::Replaced;
 use source::Source;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -37,6 +39,9 @@ pub(crate) struct Export {
     /// Read the store's local data, even without a quorum, and report the staleness bound
     #[arg(long)]
     stale: bool,
+    /// Replace a file that is no earlier export, let --delete remove most of a database, and copy again after a cutover
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     file: FileFlags,
     #[command(flatten)]
@@ -80,23 +85,6 @@ fn usage(why: &str) -> Error {
     Error::Usage(format!("invalid TARGET: {why}"))
 }
 
-/// Names the namespaces that an export of all databases leaves out.
-async fn note_unnumbered(shared: &Shared) -> Result<(), Error> {
-    let others = shared
-        .client()?
-        .list_namespaces()
-        .await?
-        .into_iter()
-        .filter(|it| it.keys > 0 && database_of(&it.name).is_none());
-    let names = Vec::from_iter(others.map(|it| it.name)).join(", ");
-    if !names.is_empty() {
-        exit::note(&format!(
-            "flaredb: these namespaces have no database number, and need an export of their own with -n: {names}"
-        ));
-    }
-    Ok(())
-}
-
 impl Export {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match Address::parse(&self.target).map_err(usage)? {
@@ -104,6 +92,9 @@ impl Export {
                 Err(usage("--format, --prefix, --rdb-for and --encrypt-to apply only to a file"))
             }
             Some(address) => self.export_to_server(address, shared).await,
+            None if Address::is_mistyped(&self.target) => Err(usage(
+                "it looks like the address of a server. Write redis://HOST:PORT, or ./NAME for a file",
+            )),
             None if self.server != Server::default() => Err(usage(
                 "--follow, --verify and the other flags for a server apply only to a Redis URL",
             )),
@@ -125,12 +116,10 @@ impl Export {
         mut address: Address,
         shared: &Shared,
     ) -> Result<ExitCode, Error> {
-        address.database = address.database.or(shared.given_namespace().and_then(database_of));
+        address.database = address.database.or(shared.given_namespace().and_then(usual_number));
         let Server { mode, target_ca: ca, target_cert, target_key } = self.server;
         let takes_all = address.database.is_none() && shared.given_namespace().is_none();
-        if takes_all {
-            note_unnumbered(shared).await?;
-        }
+
         let access = Access {
             address,
             role: Role::Target,
@@ -141,7 +130,9 @@ impl Export {
             stale: self.stale,
             timeout: shared.timeout,
         };
-        Migration { access, mode, takes_all, dry_run: false, shared: shared.clone() }.run().await
+        Migration { access, mode, takes_all, dry_run: false, yes: self.yes, shared: shared.clone() }
+            .run()
+            .await
     }
 
     async fn export_to_file(&self, file: &Location, shared: &Shared) -> Result<(), Error> {
@@ -162,11 +153,8 @@ impl Export {
         }
         let count = match format {
             FileFormat::Rdb => {
-                if shared.given_namespace().is_none() {
-                    note_unnumbered(shared).await?;
-                }
                 let export = RdbExport::plan(shared, options, *rdb_for).await?;
-                self.write(file, is_gzip, async |out| export.write(out).await).await?
+                self.write(file, is_gzip, async |out, old| export.write(out, old).await).await?
             }
             _ if rdb_for.is_some() => return Err(usage("--rdb-for applies only to an RDB file")),
             _ => {
@@ -183,11 +171,16 @@ impl Export {
         &self,
         file: &Location,
         is_gzip: bool,
-        fill: impl AsyncFnOnce(&mut Sink<'_, '_>) -> Result<usize, Error>,
+        fill: impl AsyncFnOnce(&mut Sink<'_, '_>, &mut Replaced) -> Result<usize, Error>,
     ) -> Result<usize, Error> {
         let written = file.write(&self.file.recipients, async |out| {
             let mut sink = Sink::new(out, is_gzip);
-            let count = fill(&mut sink).await?;
+            let mut old = match self.yes {
+                true => Replaced::Nothing,
+                false => Replaced::at(file, !self.file.recipients.is_empty()).await,
+            };
+            let count = fill(&mut sink, &mut old).await?;
+            old.check(file)?;
             sink.finish().await.map(|()| count)
         });
         written.await
@@ -212,13 +205,14 @@ impl Export {
         // A namespace that cannot be read produces no output at all.
         let (mut source, receipt) =
             Source::open(client.clone(), namespace, options, is_csv).await?;
-        let written = self.write(file, is_gzip, async |out| {
+        let written = self.write(file, is_gzip, async |out, old| {
             let mut count = 0;
             if is_csv {
                 out.write(csv::HEADER).await?;
             }
             while let Some(records) = source.next().await? {
                 count += records.iter().filter(|record| !record.is_continuation()).count();
+                records.iter().for_each(|it| old.note_exported(&it.key));
                 let text = match is_csv {
                     true => csv::encode(&records)
                         .map_err(|error| Error::io("cannot encode CSV", &error))?,

@@ -4,7 +4,7 @@
 
 pub(crate) mod collections;
 mod file;
-mod rdb;
+pub(super) mod rdb;
 mod skipped;
 pub(crate) mod write;
 
@@ -45,7 +45,10 @@ pub(crate) struct Import {
 struct Server {
     #[command(flatten)]
     mode: Mode,
-    /// Copy database 0 to the namespace default, 1 to db1, and so on; the default of --follow, --verify and --delete
+    /// Let --delete remove most of a database, and copy again after a cutover
+    #[arg(long)]
+    yes: bool,
+    /// Copy each database to the namespace in which SELECT finds it; the default of --follow, --verify and --delete
     #[arg(long)]
     all_databases: bool,
     /// Trust the CA certificates in this PEM file for rediss:// [default: the system's]
@@ -139,7 +142,14 @@ impl Server {
             timeout: shared.timeout,
         };
         let takes_all = !names_one && (self.all_databases || self.mode.is_beyond_copy());
-        Ok(Migration { access, mode: self.mode, takes_all, dry_run, shared: shared.clone() })
+        Ok(Migration {
+            access,
+            mode: self.mode,
+            takes_all,
+            dry_run,
+            yes: self.yes,
+            shared: shared.clone(),
+        })
     }
 }
 
@@ -151,6 +161,9 @@ pub(super) fn location(text: &str) -> Result<Location, String> {
     match (text.parse(), text.split_once("://")) {
         (Ok(Location::Path(path)), _) if has_password && !path.exists() => {
             Err(format!("it is neither a file nor a URL; {FORMS}"))
+        }
+        (Ok(Location::Path(path)), _) if Address::is_mistyped(text) && !path.exists() => {
+            Err(format!("it looks like the address of a server; {FORMS}"))
         }
         (Err(_), Some((scheme, _))) if !scheme.eq_ignore_ascii_case("s3") => {
             Err(format!("this kind of URL is not supported; {FORMS}"))

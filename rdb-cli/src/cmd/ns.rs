@@ -115,8 +115,8 @@ pub(crate) enum Ns {
         /// Let it split by key range, which cannot be undone; a transaction must then stay in one key group
         #[arg(long)]
         sharded: bool,
-        /// Skip the confirmation of --sharded, which only a terminal gets
-        #[arg(long, requires = "sharded")]
+        /// Skip the confirmation of --sharded, which only a terminal gets, and let a new cache evict most of its keys
+        #[arg(long)]
         yes: bool,
         /// Only show the bytes that --replicas moves, or the recent operations that would fail with --sharded (exit
         /// code 1 if there are any)
@@ -203,6 +203,29 @@ pub(crate) struct PolicyArgs {
 }
 
 impl PolicyArgs {
+    /// Fails if this would make a cache of the namespace, and evict most of it.
+    async fn check_eviction(&self, client: &Client, name: &str) -> Result<(), Error> {
+        if self.max_bytes.or(self.max_keys).is_none() && self.evict.is_none() {
+            return Ok(());
+        }
+        let raft::Namespace { name, keys, bytes, quota, .. } =
+            client.describe_namespace(name).await?;
+        let old = quota.unwrap_or_default();
+        let new = raft::Quota {
+            max_bytes: self.max_bytes.unwrap_or(old.max_bytes),
+            max_keys: self.max_keys.unwrap_or(old.max_keys),
+            evict: self.evict.map_or(old.evict, i32::from),
+            ..old
+        };
+        let [max_keys, max_bytes] = new.size_limits();
+        match new.evicts() && !old.evicts() && (max_keys < keys / 2 || max_bytes < bytes / 2) {
+            true => Err(Error::Usage(format!(
+                "namespace {name} has {keys} keys and {bytes} bytes, so this quota could evict most of it. If you intend that, use `flaredb ns update` with --yes"
+            ))),
+            false => Ok(()),
+        }
+    }
+
     /// Sets the given quotas, if any, and returns the namespace as it then is.
     async fn set_quota(
         &self,
@@ -271,6 +294,7 @@ impl Ns {
                     sharded: create.sharded,
                 };
                 let made = client.create_namespace_from(request).await?;
+                create.policies.check_eviction(&client, &made.name).await?;
                 replicas::warn_of_new(&made);
                 show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
@@ -293,6 +317,9 @@ impl Ns {
                 }
             }
             Ns::Update { name, replicas, sharded, yes, policies, .. } => {
+                if !yes {
+                    policies.check_eviction(&client, &name).await?;
+                }
                 if sharded {
                     shards::convert(&client, &name, yes).await?;
                 }

@@ -130,6 +130,10 @@ impl Identities {
     }
 }
 
+pub(super) fn is_encrypted(head: &[u8]) -> bool {
+    MAGIC.iter().any(|it| head.starts_with(it))
+}
+
 /// A file that can be read repeatedly. Errors are messages for the user.
 pub(crate) struct Input {
     file: File,
@@ -141,8 +145,7 @@ impl Input {
     pub(super) fn new(file: File, keys: Keys) -> Result<Input, String> {
         let mut head = Vec::new();
         (&file).take(64).read_to_end(&mut head).map_err(|error| error.to_string())?;
-        let input =
-            Input { file, keys: MAGIC.iter().any(|it| head.starts_with(it)).then_some(keys) };
+        let input = Input { file, keys: is_encrypted(&head).then_some(keys) };
         drop(input.reader()?);
         Ok(input)
     }

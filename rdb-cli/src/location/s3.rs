@@ -2,6 +2,7 @@
 
 mod settings;
 
+use super::Existing;
 use futures::TryStreamExt;
 use object_store::path::Path;
 use object_store::{
@@ -91,6 +92,21 @@ impl Object {
                 return Ok(());
             }
         }
+    }
+
+    pub(super) async fn existing(&self) -> io::Result<Existing> {
+        let response = Settings::from_env()?
+            .client(&self.bucket)?
+            .get_opts(&self.key, GetOptions::default())
+            .await?;
+        let (bytes, mut chunks, mut head) =
+            (response.meta.size, response.into_stream(), Vec::new());
+        while (head.len() as u64) < Existing::HEAD_BYTES
+            && let Some(chunk) = chunks.try_next().await?
+        {
+            head.extend(chunk);
+        }
+        Ok(Existing { bytes, head })
     }
 
     pub(super) async fn upload(&self) -> io::Result<Upload> {

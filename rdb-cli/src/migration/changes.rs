@@ -1,4 +1,4 @@
-//! The keys that have changed at the source, and have not been copied since.
+//! The keys that have changed on one side, and have not been read since.
 //!
 //! Invariant: a key is unmarked before it is read, so a later change marks it again.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// If more keys wait than fit in this, everything is copied again instead.
-const MAX_BYTES: usize = 256 << 20;
+const MAX_BYTES: usize = 128 << 20;
 const KEY_OVERHEAD_BYTES: usize = 80;
 
 /// Keys with their databases. Redis does not say in which one a key has changed.
@@ -27,6 +27,8 @@ struct State {
     taken: Option<(usize, Instant)>,
     /// Whether any key may have changed.
     is_lost: bool,
+    /// Whether a whole database may be gone.
+    is_wiped: bool,
     newest_ms: u64,
 }
 
@@ -47,6 +49,24 @@ impl Changes {
         self.0.lock().is_lost = true;
     }
 
+    /// Marks all keys, after a flush, a restart or a failover.
+    pub(super) fn wipe(&self) {
+        let mut state = self.0.lock();
+        (state.is_lost, state.is_wiped) = (true, true);
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.0.lock().is_lost
+    }
+
+    pub(super) fn is_wiped(&self) -> bool {
+        self.0.lock().is_wiped
+    }
+
+    pub(super) fn take_wiped(&self) -> bool {
+        std::mem::take(&mut self.0.lock().is_wiped)
+    }
+
     /// Unmarks the keys. `None` stands for all.
     pub(super) fn take(&self) -> Option<Keys> {
         let state = &mut *self.0.lock();
@@ -54,7 +74,12 @@ impl Changes {
         let taken = earlier.or(state.waiting_since).map(|since| (state.waiting.len(), since));
         let before = std::mem::replace(
             state,
-            State { taken, newest_ms: state.newest_ms, ..State::default() },
+            State {
+                taken,
+                is_wiped: state.is_wiped,
+                newest_ms: state.newest_ms,
+                ..State::default()
+            },
         );
         (!before.is_lost).then_some(before.waiting)
     }

@@ -2,28 +2,36 @@
 
 use super::changes::Changes;
 use super::limits::Limits;
+use super::numbering::Numbering;
 use super::progress::Status;
-use super::side::{Emit, Event, Pair, Side, database_of};
+use super::side::{Continuity, Emit, Event, Eviction, Pair, Side};
 use super::wait;
-use super::writer::{Write, Writer};
+use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
 use crate::cmd::export::source::record_of;
-use crate::cmd::import::write::{now_ms, within_rate};
+use crate::cmd::import::write::{is_loaded, now_ms, within_rate};
 use crate::exit::Error;
 use crate::records::{Part, Record};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use rdb_client::{Client, ClientError, PageOptions, ReadOptions, ScanOptions, WatchOptions};
-use rdb_proto::kv::Mode;
+use rdb_proto::collections::element::Kind as Contents;
 use rdb_proto::kv::watch_response::event::Type;
+use rdb_proto::kv::{Mode, Receipt};
 use rdb_redis::reply::Failure;
 use rdb_types::collection::Kind;
 use rdb_types::{Reason, Timestamp};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
+/// A group of reads starts at this size, and grows while it finds only short strings.
 const CONCURRENT_READS: usize = 64;
+const MAX_CONCURRENT_READS: usize = 256;
+const SHORT_BYTES: usize = 4 << 10;
+/// A cache evicts in the background, down to this percentage of its quota.
+const CACHE_PERCENT: u64 = 95;
+const EVICTION_WAIT: Duration = Duration::from_secs(2);
 const PAGE_ELEMENTS: u32 = 1000;
 /// The usual time within which a watch reports a write. The comparison finds those that take longer.
 const WATCH_DELAY: Duration = Duration::from_millis(50);
@@ -36,6 +44,7 @@ pub(crate) struct Cluster {
     writer: Writer,
     dry_run: bool,
     read: ReadOptions,
+    numbering: Numbering,
     /// By database.
     watches: BTreeMap<u32, JoinHandle<()>>,
 }
@@ -47,14 +56,17 @@ fn or_empty<T: Default>(result: Result<T, ClientError>) -> Result<T, ClientError
     })
 }
 
-/// The numbers of the namespaces that Redis clients see as databases, with their numbers of keys.
-pub(crate) async fn numbered(client: &Client) -> Result<BTreeMap<u32, u64>, ClientError> {
-    let may_have_keys = client
-        .list_namespaces()
-        .await?
-        .into_iter()
-        .filter(|it| it.keys > 0 || it.regions == 0 || it.missing_regions > 0);
-    Ok(may_have_keys.filter_map(|it| Some((database_of(&it.name)?, it.keys))).collect())
+/// Moves the deadlines of a record to another clock.
+fn shift(mut record: Record, by_ms: i64) -> Record {
+    let elements = record.part.iter_mut().flat_map(|it| &mut it.elements);
+    let fields = elements.filter_map(|it| match &mut it.kind {
+        Some(Contents::Field(field)) => Some(&mut field.expires_at_ms),
+        _ => None,
+    });
+    for at_ms in fields.chain([&mut record.expires_at_ms]).filter(|it| **it > 0) {
+        *at_ms = at_ms.saturating_add_signed(by_ms).max(1);
+    }
+    record
 }
 
 /// The code of a namespace's libraries. Release 0.3.0 has none.
@@ -81,6 +93,7 @@ impl Cluster {
             dry_run,
             read,
             watches: BTreeMap::new(),
+            numbering: Numbering::default(),
         })
     }
 
@@ -97,13 +110,12 @@ impl Cluster {
         Ok((Pair { database, namespace, limits }, notes))
     }
 
-    /// Fails if the namespace is missing.
-    pub(super) fn require(&self, namespace: &str) -> Result<(), Error> {
-        Ok(wait(self.shared.client()?.describe_namespace(namespace)).map(drop)?)
+    pub(super) fn with(self, numbering: Numbering) -> Cluster {
+        Cluster { numbering, ..self }
     }
 
     /// Fails if the namespace is eventual, and a store that cannot be reached may have more writes.
-    pub(super) fn check_current(&self, pair: &Pair) -> Result<(), Error> {
+    fn check_current(&self, pair: &Pair) -> Result<(), Error> {
         if self.read.consistency == ReadOptions::stale().consistency {
             return Ok(());
         }
@@ -139,7 +151,10 @@ impl Cluster {
                 if only.is_some_and(|key| *key != part.key) {
                     break 'pages;
                 }
-                emit(Event::Record(record_of(part, &mut parts)?))?;
+                emit(Event::Record(shift(
+                    record_of(part, &mut parts)?,
+                    -self.numbering.clock_offset_ms,
+                )))?;
                 if only.is_some() && parts == 0 {
                     return Ok(());
                 }
@@ -148,70 +163,105 @@ impl Cluster {
         only.map_or(Ok(()), |key| emit(Event::Gone(key.clone())))
     }
 
-    /// Returns `None` if the key takes more than one page, or keeps changing its type.
+    /// Returns no event if the key takes more than one page, or keeps changing its type.
     async fn read_small(
         &self,
         Pair { namespace, limits, .. }: &Pair,
         key: Bytes,
-    ) -> Result<Option<Event>, ClientError> {
-        if limits.check_key(&key).is_err() {
-            return Ok(Some(Event::Gone(key)));
-        }
-        let (found, expires_at_ms, value, part) =
-            match or_empty(self.client.get(namespace, key.clone(), self.read.clone()).await) {
-                Err(error) if error.is_wrong_type() => {
-                    let options = PageOptions {
-                        limit: PAGE_ELEMENTS,
-                        read: self.read.clone(),
-                        ..PageOptions::default()
-                    };
-                    let page =
-                        match self.client.read_collection(namespace, key.clone(), options).await {
-                            Err(error) if error.is_wrong_type() => return Ok(None),
-                            page => page?,
-                        };
-                    let Some(kind) =
-                        Kind::named(page.r#type.as_bytes()).filter(|_| page.next_cursor.is_empty())
-                    else {
-                        return Ok(None);
-                    };
-                    (
-                        true,
-                        page.expires_at_ms,
-                        Bytes::new(),
-                        Some(Part { kind, number: 1, more: false, elements: page.elements }),
-                    )
-                }
-                got => got.map(|it| (it.found, it.expires_at_ms, it.value, None))?,
+    ) -> Result<(Option<Event>, Seen), ClientError> {
+        let at = Instant::now();
+        let seen = |version, receipt: &Option<Receipt>| Seen {
+            version,
+            at,
+            is_eventual: receipt.as_ref().is_some_and(|it| it.mode() == Mode::Eventual),
+        };
+        let event = |expires_at_ms: i64, value, part| {
+            let record = Record {
+                key: key.clone(),
+                value,
+                expires_at_ms: expires_at_ms.unsigned_abs(),
+                part,
             };
-        Ok(Some(if found {
-            Event::Record(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part })
-        } else {
-            Event::Gone(key)
-        }))
+            Event::Record(shift(record, -self.numbering.clock_offset_ms))
+        };
+        if limits.check_key(&key).is_err() {
+            return Ok((Some(Event::Gone(key)), seen(0, &None)));
+        }
+        match or_empty(self.client.get(namespace, key.clone(), self.read.clone()).await) {
+            Err(error) if error.is_wrong_type() => {}
+            Err(error) => return Err(error),
+            Ok(got) => {
+                let found = got.found.then(|| event(got.expires_at_ms, got.value, None));
+                return Ok((found.or(Some(Event::Gone(key))), seen(got.version, &got.receipt)));
+            }
+        }
+        let options =
+            PageOptions { limit: PAGE_ELEMENTS, read: self.read.clone(), ..PageOptions::default() };
+        let page = match self.client.read_collection(namespace, key.clone(), options).await {
+            Err(error) if error.is_wrong_type() => Default::default(),
+            page => page?,
+        };
+        let kind = Kind::named(page.r#type.as_bytes()).filter(|_| page.next_cursor.is_empty());
+        let part = kind.map(|kind| Part { kind, number: 1, more: false, elements: page.elements });
+        Ok((
+            part.map(|it| event(page.expires_at_ms, Bytes::new(), Some(it))),
+            seen(page.version, &page.receipt),
+        ))
+    }
+
+    fn read_keys(
+        &mut self,
+        pair: &Pair,
+        mut keys: &[Bytes],
+        watches: bool,
+        emit: Emit,
+    ) -> Result<(), Error> {
+        let mut count = CONCURRENT_READS;
+        while let Some(group @ [_, ..]) = keys.split_off(..count.min(keys.len())) {
+            let reads =
+                group.iter().map(|key| within_rate(true, || self.read_small(pair, key.clone())));
+            count = MAX_CONCURRENT_READS;
+            for (key, (event, seen)) in
+                group.iter().zip(wait(futures::future::try_join_all(reads))?)
+            {
+                self.writer.watched.extend(watches.then(|| (key.clone(), seen)));
+                match &event {
+                    Some(Event::Gone(_)) => {}
+                    Some(Event::Record(it))
+                        if it.part.is_none() && it.value.len() <= SHORT_BYTES => {}
+                    _ => count = CONCURRENT_READS,
+                }
+                match event {
+                    Some(event) => emit(event)?,
+                    None => self.export(pair, Some(key), emit)?,
+                }
+            }
+        }
+        Ok(())
     }
 }
 
 impl Side for Cluster {
-    fn refresh(&mut self) -> Result<bool, Error> {
+    fn refresh(&mut self) -> Result<Continuity, Error> {
         self.writer.abandon();
-        Ok(self.watches.extract_if(.., |_, task| task.is_finished()).count() > 0)
+        let ended = self.watches.extract_if(.., |_, task| task.is_finished()).count();
+        Ok(if ended > 0 { Continuity::Reconnected } else { Continuity::Unbroken })
     }
 
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error> {
-        Ok(wait(numbered(&self.client))?)
+        Ok(wait(self.numbering.in_use(&self.client))?)
     }
 
-    fn count(&mut self, pair: &Pair) -> Option<u64> {
-        Some(wait(self.client.describe_namespace(&pair.namespace)).ok()?.keys)
+    fn count(&mut self, _: u32, namespace: &str) -> Result<Option<u64>, Error> {
+        Ok(wait(self.client.describe_namespace(namespace)).ok().map(|it| it.keys))
     }
 
-    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes)) -> Result<(), Error> {
+    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes, u64)) -> Result<(), Error> {
         let mut pages = self
             .client
             .scanner(&pair.namespace, ScanOptions { keys_only: true, ..ScanOptions::default() });
         while let Some(page) = or_empty(wait(pages.next()).transpose())? {
-            page.entries.into_iter().for_each(|it| visit(it.key));
+            page.entries.into_iter().for_each(|it| visit(it.key, Timestamp(it.version).unix_ms()));
         }
         Ok(())
     }
@@ -221,21 +271,16 @@ impl Side for Cluster {
     }
 
     fn read(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error> {
-        for keys in keys.chunks(CONCURRENT_READS) {
-            let reads =
-                keys.iter().map(|key| within_rate(true, || self.read_small(pair, key.clone())));
-            for (key, event) in keys.iter().zip(wait(futures::future::try_join_all(reads))?) {
-                match event {
-                    Some(event) => emit(event)?,
-                    None => self.export(pair, Some(key), emit)?,
-                }
-            }
-        }
-        Ok(())
+        self.read_keys(pair, keys, false, emit)
+    }
+
+    fn watch(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error> {
+        self.read_keys(pair, keys, true, emit)
     }
 
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
-        self.writer.add(pair, Write::Record(record))
+        let offset_ms = if is_loaded(&record) { self.numbering.clock_offset_ms } else { 0 };
+        self.writer.add(pair, Write::Record(shift(record, offset_ms)))
     }
 
     fn delete(&mut self, pair: &Pair, key: Bytes) -> Result<(), Error> {
@@ -243,8 +288,24 @@ impl Side for Cluster {
         pair.limits.check_key(&key).map_or(Ok(()), |()| self.writer.add(pair, Write::Delete(key)))
     }
 
-    fn flush(&mut self, pair: &Pair) -> Result<(), Error> {
+    fn flush(&mut self, pair: &Pair) -> Result<bool, Error> {
         self.writer.flush(pair)
+    }
+
+    fn eviction(&mut self, pair: &Pair) -> Result<Eviction, Error> {
+        let began = Instant::now();
+        loop {
+            let found = or_empty(wait(self.client.describe_namespace(&pair.namespace)))?;
+            let Some(quota) = found.quota.filter(|it| it.evicts()) else {
+                return Ok(Eviction::Never);
+            };
+            let [keys, bytes] =
+                quota.size_limits().map(|it| it.saturating_mul(CACHE_PERCENT).div_ceil(100));
+            if (found.keys <= keys && found.bytes <= bytes) || began.elapsed() > EVICTION_WAIT {
+                return Ok(Eviction::Possible);
+            }
+            std::thread::sleep(WATCH_DELAY);
+        }
     }
 
     fn libraries(&mut self, pair: &Pair) -> Result<Vec<Bytes>, Error> {
@@ -291,6 +352,7 @@ impl Side for Cluster {
         changes.lose();
         let (mut watch, changes, database) =
             (stream::iter([Ok(first)]).chain(watch), changes.clone(), pair.database);
+        let offset_ms = self.numbering.clock_offset_ms;
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = watch.next().await {
                 for event in message.events {
@@ -299,19 +361,26 @@ impl Side for Cluster {
                     changes.mark(
                         Some(database),
                         &entry.key,
-                        if is_expiry { now_ms() } else { Timestamp(entry.version).unix_ms() },
+                        if is_expiry {
+                            now_ms()
+                        } else {
+                            Timestamp(entry.version).unix_ms().saturating_sub_signed(offset_ms)
+                        },
                     );
                 }
             }
+            // A large flush ends a watch, and so does deleting the namespace.
+            changes.wipe();
         });
         self.watches.insert(database, task);
         Ok(())
     }
 
-    fn catch_up(&mut self) -> Result<(), Error> {
-        if !self.watches.is_empty() {
-            std::thread::sleep(WATCH_DELAY);
-        }
-        Ok(())
+    fn catch_up(&mut self) {
+        std::thread::sleep(WATCH_DELAY);
+    }
+
+    fn await_writes(&mut self, pairs: &[Pair]) -> Result<(), Error> {
+        pairs.iter().try_for_each(|it| self.check_current(it))
     }
 }

@@ -1,75 +1,55 @@
 //! Finds and reports the keys that differ. Writes nothing.
 //!
 //! Whichever is the source, the namespace is read in key order, and each key is looked up in Redis. Then the other keys of Redis are
-//! listed. A key that seems to differ is read once more on both sides, because a scan can repeat an element.
+//! listed. A key that seems to differ is read once more on both sides, because it may have expired or changed in between.
 
 use super::changes::Keys;
 use super::copier::{Copier, keys_in};
-use super::digest::Digest;
-use super::side::{Event, Pair, Side};
-use crate::cmd::import::write::now_ms;
+use super::digest::{Digests, ONLY_IN_TARGET};
+use super::side::{Host, Pair, Side};
+use super::spool::KeyList;
+use super::table::{Id, Table};
+use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use crate::text;
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
-use xxhash_rust::xxh3::xxh3_64;
 
 const BATCH_KEYS: usize = 2000;
-/// If more keys of a database differ, no second look will make it equal.
-const RECHECKED_KEYS: usize = 10_000;
+/// Further differences wait in a temporary file.
+const SORTED_KEYS: usize = 10_000;
 
-/// Each key's value, or why it cannot be read.
-#[derive(Default)]
-struct Digests(HashMap<Bytes, Result<Digest, String>>);
+type Differences = Vec<(Bytes, String)>;
 
-impl Digests {
-    fn read(side: &mut dyn Side, pair: &Pair, keys: &[Bytes]) -> Result<Digests, Error> {
-        let mut all = Digests(HashMap::with_capacity(keys.len()));
-        side.read(pair, keys, &mut |event| {
-            all.add(event);
-            Ok(())
-        })?;
-        Ok(all)
-    }
+/// Both sides, whichever is the source.
+struct Sides<'a> {
+    cluster: &'a mut dyn Side,
+    redis: Lookup<'a>,
+}
 
-    fn add(&mut self, event: Event) {
-        match event {
-            Event::Record(record) => {
-                // The key shares its memory with a page of values.
-                if let Ok(digest) = self
-                    .0
-                    .entry(Bytes::copy_from_slice(&record.key))
-                    .or_insert_with(|| Ok(Digest::default()))
-                {
-                    digest.add(record);
-                }
-            }
-            Event::Gone(key) => drop(self.0.insert(key, Ok(Digest::default()))),
-            Event::Omitted(key, why) => drop(self.0.insert(key, Err(why))),
-        }
-    }
+struct Lookup<'a> {
+    side: &'a mut dyn Side,
+    host: &'a dyn Host,
+    is_source: bool,
+}
 
+impl Lookup<'_> {
     /// The differences between these values of the cluster and those that Redis has.
-    fn against(
-        self,
-        redis: &mut dyn Side,
-        pair: &Pair,
-        is_import: bool,
-    ) -> Result<Vec<(Bytes, String)>, Error> {
+    fn compare(&mut self, pair: &Pair, ours: Digests) -> Result<Differences, Error> {
+        let keys = Vec::from_iter(ours.0.keys().cloned());
         let (mut theirs, now_ms) =
-            (Digests::read(redis, pair, &Vec::from_iter(self.0.keys().cloned()))?, now_ms());
-        let differences = self.0.into_iter().filter_map(|(key, ours)| {
-            match (ours, theirs.0.remove(&key).unwrap_or(Ok(Digest::default()))) {
+            (Digests::of(|emit| self.side.read(pair, &keys, emit))?, self.host.now_ms());
+        let differences =
+            ours.0.into_iter().filter_map(|(key, ours)| match (ours, theirs.take(&key)) {
                 (_, Err(why)) | (Err(why), _) => Some((key, why)),
-                (Ok(ours), Ok(theirs)) if is_import => {
+                (Ok(ours), Ok(theirs)) if self.is_source => {
                     Some((key, theirs.difference(&ours, now_ms)?.to_owned()))
                 }
                 (Ok(ours), Ok(theirs)) => Some((key, ours.difference(&theirs, now_ms)?.to_owned())),
-            }
-        });
+            });
         Ok(differences.collect())
     }
 }
@@ -77,87 +57,113 @@ impl Digests {
 #[derive(Default)]
 pub(super) struct Comparison {
     keys: u64,
-    /// By namespace and key.
-    differences: BTreeMap<(String, Bytes), String>,
+    /// The first ones, by namespace and key.
+    pub(super) differences: BTreeMap<(String, Bytes), String>,
+    /// The others, by namespace.
+    overflow: BTreeMap<String, KeyList>,
 }
 
 impl Copier {
-    /// Compares some keys, or else all keys and the functions.
-    pub(super) fn compare(&mut self, only: Option<&Keys>) -> Result<Comparison, Error> {
+    fn sides(&mut self) -> Sides<'_> {
+        let (source, target, is_source) =
+            (&mut *self.source, &mut *self.target.side, self.options.is_import);
+        let (side, cluster) = if is_source { (source, target) } else { (target, source) };
+        Sides { cluster, redis: Lookup { side, host: &*self.target.host, is_source } }
+    }
+
+    /// Compares all keys and the functions.
+    pub(super) fn compare(&mut self) -> Result<Comparison, Error> {
         let mut comparison = Comparison::default();
-        let pairs = Vec::from_iter(
-            self.databases
-                .iter()
-                .map(|it| Pair { limits: it.pair.limits.for_reading(), ..it.pair.clone() }),
-        );
-        let total = pairs.iter().map(|it| self.cluster.count(it)).sum();
-        self.status.lock().begin("compared ", total);
-        for pair in &pairs {
-            let differences = match only {
-                Some(keys) => self.compare_keys(pair, &keys_in(keys, pair))?,
-                None => {
-                    [self.compare_all(pair, &mut comparison.keys)?, self.compare_libraries(pair)?]
-                        .concat()
-                }
-            };
-            comparison.differences.extend(
-                differences.into_iter().map(|(key, why)| ((pair.namespace.clone(), key), why)),
-            );
+        let counts =
+            self.databases.iter().map(|it| self.source.count(it.pair.database, &it.pair.namespace));
+        let counts: Vec<_> = counts.collect::<Result<_, _>>()?;
+        self.status.lock().begin("compared ", counts.iter().copied().sum());
+        for (at, count) in counts.into_iter().enumerate() {
+            let pair = &self.databases[at].pair.for_reading();
+            if let Some(why) = self.target.host.misplacement(pair).filter(|_| count != Some(0)) {
+                comparison.add(pair, format!("SELECT {}", pair.database).into(), why);
+            }
+            for line in self.missing_libraries(pair)? {
+                comparison.add(pair, line, "this library of functions differs".to_owned());
+            }
+            for page in self.suspects(pair, &mut comparison.keys)?.pages() {
+                self.recheck(at, &page?.0, &mut comparison)?;
+            }
         }
         Ok(comparison)
     }
 
-    fn compare_keys(&mut self, pair: &Pair, keys: &[Bytes]) -> Result<Vec<(Bytes, String)>, Error> {
-        let (is_import, mut differences) = (self.is_import(), Vec::new());
-        for keys in keys.chunks(BATCH_KEYS) {
-            differences.extend(Digests::read(&mut self.cluster, pair, keys)?.against(
-                &mut self.redis,
-                pair,
-                is_import,
-            )?);
-        }
-        Ok(differences)
-    }
-
-    fn compare_all(&mut self, pair: &Pair, count: &mut u64) -> Result<Vec<(Bytes, String)>, Error> {
-        let (is_import, mut seen, mut batch, mut differences) =
-            (self.is_import(), HashSet::new(), Digests::default(), Vec::new());
-        let Copier { cluster, redis, status, .. } = self;
-        if !is_import {
-            cluster.check_current(pair)?;
-        }
-        cluster.read_all(pair, &mut |event| {
-            if let Event::Record(record) = &event
-                && seen.insert(xxh3_64(&record.key))
-                && batch.0.len() >= BATCH_KEYS
-            {
-                status.lock().compared += batch.0.len() as u64;
-                differences.extend(std::mem::take(&mut batch).against(redis, pair, is_import)?);
+    /// Adds the differences among some keys, and returns whether there are any.
+    pub(super) fn compare_some(
+        &mut self,
+        keys: &Keys,
+        comparison: &mut Comparison,
+    ) -> Result<bool, Error> {
+        let mut differs = false;
+        for at in 0..self.databases.len() {
+            for keys in keys_in(keys, &self.databases[at].pair).chunks(BATCH_KEYS) {
+                differs |= self.recheck(at, keys, comparison)?;
             }
-            batch.add(event);
-            Ok(())
-        })?;
-        differences.extend(batch.against(redis, pair, is_import)?);
-        let mut others = Vec::new();
-        redis.list(pair, &mut |key| others.extend(seen.insert(xxh3_64(&key)).then_some(key)))?;
-        *count += seen.len() as u64;
-        if differences.len() <= RECHECKED_KEYS {
-            others.extend(differences.drain(..).map(|(key, _)| key));
         }
-        Ok([differences, self.compare_keys(pair, &others)?].concat())
+        Ok(differs)
     }
 
-    /// The target may have more libraries. Those of a Redis server belong to all its databases.
-    fn compare_libraries(&mut self, pair: &Pair) -> Result<Vec<(Bytes, String)>, Error> {
-        let (source, target, _) = self.sides();
-        let wanted = source.libraries(pair)?;
-        let found = if wanted.is_empty() { Vec::new() } else { target.libraries(pair)? };
-        let first_line =
-            |code: &Bytes| code.slice(..code.iter().position(|it| *it == b'\n').unwrap_or(0));
-        let missing = wanted.iter().filter(|it| !found.contains(it));
-        Ok(missing
-            .map(|it| (first_line(it), "this library of functions differs".to_owned()))
-            .collect())
+    fn recheck(
+        &mut self,
+        at: usize,
+        keys: &[Bytes],
+        comparison: &mut Comparison,
+    ) -> Result<bool, Error> {
+        let pair = &self.databases[at].pair.for_reading();
+        let mut differences = self.compare_keys(pair, keys)?;
+        let ledger = &self.databases[at].ledger;
+        differences.retain(|(key, why)| {
+            !self.options.mode.merge || why != ONLY_IN_TARGET || ledger.is_copied(Id::of(key))
+        });
+        let differs = !differences.is_empty();
+        differences.into_iter().for_each(|(key, why)| comparison.add(pair, key, why));
+        Ok(differs)
+    }
+
+    pub(super) fn compare_keys(
+        &mut self,
+        pair: &Pair,
+        keys: &[Bytes],
+    ) -> Result<Differences, Error> {
+        let Sides { cluster, mut redis } = self.sides();
+        redis.compare(pair, Digests::of(|emit| cluster.read(pair, keys, emit))?)
+    }
+
+    /// The keys that seem to differ.
+    fn suspects(&mut self, pair: &Pair, count: &mut u64) -> Result<KeyList, Error> {
+        let (mut seen, mut batch, mut suspects) =
+            (Table::default(), Digests::default(), KeyList::default());
+        let (status, Sides { cluster, mut redis }) = (self.status.clone(), self.sides());
+        let mut is_new = |key: &[u8]| {
+            let is_new = seen.set(Id::of(key), Some(())).is_none();
+            *count += u64::from(is_new);
+            is_new
+        };
+        let mut check = |batch: Digests| {
+            status.lock().compared += batch.0.keys().filter(|it| is_new(it)).count() as u64;
+            redis
+                .compare(pair, batch)
+                .map(|it| it.iter().for_each(|(key, _)| suspects.push(key, &[])))
+        };
+        cluster.read_all(
+            pair,
+            &mut |event| match batch.add(event) && batch.0.len() >= BATCH_KEYS {
+                true => check(std::mem::take(&mut batch)),
+                false => Ok(()),
+            },
+        )?;
+        check(batch)?;
+        redis.side.list(pair, &mut |key, _| {
+            if is_new(&key) {
+                suspects.push(&key, &[])
+            }
+        })?;
+        Ok(suspects)
     }
 }
 
@@ -166,16 +172,19 @@ impl Comparison {
         self.differences.is_empty()
     }
 
-    pub(super) fn merge(&mut self, other: Comparison) {
-        self.differences.extend(other.differences);
+    fn add(&mut self, Pair { namespace, .. }: &Pair, key: Bytes, why: String) {
+        match self.differences.len() < SORTED_KEYS {
+            true => drop(
+                self.differences.insert((namespace.clone(), Bytes::copy_from_slice(&key)), why),
+            ),
+            false => self.overflow.entry(namespace.clone()).or_default().push(&key, why.as_bytes()),
+        }
     }
 
     /// Lists the differences on stdout, and gives the verdict on stderr.
-    pub(super) fn report(&self, copier: &Copier) -> Result<ExitCode, Error> {
-        copier.status.lock().finish();
-        let mut out =
-            Output::list(copier.migration.shared.output, &["NAMESPACE", "KEY", "DIFFERENCE"]);
-        let listed = self.differences.iter().try_for_each(|((namespace, key), why)| {
+    pub(super) fn report(mut self, shared: &Shared) -> Result<ExitCode, Error> {
+        let mut out = Output::list(shared.output, &["NAMESPACE", "KEY", "DIFFERENCE"]);
+        let mut list = |namespace: &String, key: &Bytes, why: &String| {
             let mut json = Map::from_iter(
                 [("namespace", namespace), ("difference", why)]
                     .map(|(name, it)| (name.to_owned(), it.as_str().into())),
@@ -186,6 +195,21 @@ impl Comparison {
                 raw: key.to_vec(),
                 row: vec![namespace.clone(), text::cell(key), why.clone()],
             })
+        };
+        let listed = self
+            .differences
+            .iter()
+            .try_for_each(|((namespace, key), why)| list(namespace, key, why));
+        let listed = listed.and_then(|()| {
+            for (namespace, keys) in &mut self.overflow {
+                for page in keys.pages() {
+                    let (keys, reasons) = page?;
+                    keys.iter().zip(reasons).try_for_each(|(key, why)| {
+                        list(namespace, key, &String::from_utf8_lossy(&why).into())
+                    })?;
+                }
+            }
+            Ok(())
         });
         match listed
             .and_then(|()| if self.is_equal() && out.is_table() { Ok(()) } else { out.end() })
@@ -194,13 +218,16 @@ impl Comparison {
             Ok(()) | Err(Error::BrokenPipe) => {}
             Err(error) => return Err(error),
         }
-        let (keys, differing) = (super::keys(self.keys), self.differences.len());
+        let (keys, differing) = (
+            super::keys(self.keys),
+            self.differences.len() as u64 + self.overflow.values().map(|it| it.count).sum::<u64>(),
+        );
         if self.is_equal() {
             exit::note(&format!("flaredb: both sides are equal: {keys}"));
             return Ok(ExitCode::SUCCESS);
         }
         exit::note(&format!(
-            "flaredb: the sides are not equal: {keys} compared, {differing} listed above. A copy with --delete updates the target, and warns of what it cannot keep"
+            "flaredb: the sides are not equal: {keys} compared, {differing} listed above. Unless the application has moved, a copy with --delete updates the target"
         ));
         Ok(ExitCode::from(exit::ERROR))
     }

@@ -1,34 +1,54 @@
-//! Copies keys from the source to the target.
+//! Chooses the databases of a migration, and copies all of them.
 //!
-//! Invariant: without `--delete`, a value that the target had at the start is never deleted. The source's may replace it.
+//! Invariant: a copy of everything counts what it would delete in every database, before it writes to any.
 
+use super::Mode;
 use super::changes::{Changes, Keys};
-use super::cluster::Cluster;
+use super::database::Database;
+use super::digest::{Digests, Fingerprint};
+use super::evicted::Written;
+use super::ledger::Origin;
 use super::progress::Status;
-use super::redis::{Redis, Role};
-use super::side::{Event, Pair, Side, namespace_of};
-use super::{Migration, keys};
+use super::side::{Eviction, Host, Pair, Side};
+use super::table::Id;
+use super::target::Target;
 use crate::exit::Error;
 use bytes::Bytes;
-use rdb_types::collection::Kind;
-use std::collections::{BTreeSet, HashMap, HashSet};
-use xxhash_rust::xxh3::xxh3_64;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-pub(super) struct Copier {
-    pub(super) migration: Migration,
-    pub(super) redis: Redis,
-    pub(super) cluster: Cluster,
-    pub(super) databases: Vec<Database>,
-    pub(super) status: Status,
-    pub(super) changes: Changes,
+/// What the command line asks of the engine.
+#[derive(Clone)]
+pub(super) struct Options {
+    pub(super) mode: Mode,
+    pub(super) is_import: bool,
+    /// `None` for all.
+    pub(super) database: Option<u32>,
+    pub(super) dry_run: bool,
+    pub(super) yes: bool,
+    pub(super) timeout: Duration,
 }
 
-pub(super) struct Database {
-    pub(super) pair: Pair,
-    /// The hashes of the keys whose value was in the target at the start.
-    protected: HashSet<u64>,
-    /// The keys to copy again at the end: those that failed, and streams, because Redis reports no change of their groups.
-    unsure: BTreeSet<Bytes>,
+impl Options {
+    /// Whether the target may lose most of its keys.
+    pub(super) fn accepts_loss(&self) -> bool {
+        self.mode.delete && self.yes
+    }
+
+    /// Whether it keeps a ledger of the target.
+    fn mirrors(&self) -> bool {
+        self.mode.follow || self.mode.delete
+    }
+}
+
+pub(super) struct Copier {
+    pub(super) options: Options,
+    pub(super) source: Box<dyn Side>,
+    pub(super) target: Target,
+    pub(super) databases: Vec<Database>,
+    pub(super) status: Status,
+    /// Of the source.
+    pub(super) changes: Changes,
 }
 
 /// The keys of a set that may be in a database.
@@ -38,286 +58,148 @@ pub(super) fn keys_in(all: &Keys, pair: &Pair) -> Vec<Bytes> {
 }
 
 impl Copier {
-    pub(super) fn connect(migration: Migration, status: Status) -> Result<Copier, Error> {
-        let Migration { access, mode, takes_all, dry_run, shared } = &migration;
-        let cluster = Cluster::new(
-            shared,
-            status.clone(),
-            *dry_run,
-            access.stale && access.role == Role::Target,
-        )?;
-        // A mistyped name must not read as an empty source.
-        if access.role == Role::Target {
-            cluster.require(&shared.namespace)?;
+    pub(super) fn open(
+        options: Options,
+        [source, side]: [Box<dyn Side>; 2],
+        host: Box<dyn Host>,
+        status: Status,
+    ) -> Result<Copier, Error> {
+        let changes = Changes::default();
+        let source_changes = (!options.accepts_loss()).then(|| changes.clone());
+        let target = Target { side, host, status: status.clone(), source_changes };
+        let mut copier = Copier { options, source, target, databases: Vec::new(), status, changes };
+        for number in copier.first_databases()? {
+            copier.add(number, true)?;
         }
-        let redis = Redis::connect(access.clone(), status.clone())?;
-        if !mode.follow && !mode.verify && access.role == Role::Source {
-            status.lock().note("this is not a snapshot: writes to the source from now on may be missed, or copied in part");
+        // Only a run that will delete or compare has to stop here.
+        if let Err(error) = copier.await_source() {
+            match &copier.options.mode {
+                Mode { follow: true, .. } => {
+                    copier.status.lock().predict_failure(&error.to_string())
+                }
+                mode if mode.is_beyond_copy() => return Err(error),
+                _ => copier.status.lock().list(b"the latest writes", &error.to_string()),
+            }
         }
-        let (takes_all, database, namespace) =
-            (*takes_all, access.address.database.unwrap_or(0), shared.namespace.clone());
-        let mut copier = Copier {
-            migration,
-            redis,
-            cluster,
-            databases: Vec::new(),
-            status,
-            changes: Changes::default(),
-        };
-        copier.add(database, namespace)?;
-        if takes_all {
-            copier.add_new_databases()?;
-            copier.add_emptied_databases()?;
-        } else if copier.is_import() {
-            copier.note_other_databases(database);
-        }
-        copier.check_emptying()?;
-        copier.status.lock().is_writing =
-            !copier.migration.mode.verify && !copier.migration.dry_run;
         Ok(copier)
     }
 
-    pub(super) fn is_import(&self) -> bool {
-        self.migration.access.role == Role::Source
+    pub(super) fn await_source(&mut self) -> Result<(), Error> {
+        self.source.await_writes(&Vec::from_iter(self.databases.iter().map(|it| it.pair.clone())))
     }
 
-    /// The source, the target, and the databases.
-    pub(super) fn sides(&mut self) -> (&mut dyn Side, &mut dyn Side, &mut [Database]) {
-        match self.is_import() {
-            true => (&mut self.redis, &mut self.cluster, &mut self.databases),
-            false => (&mut self.cluster, &mut self.redis, &mut self.databases),
+    fn first_databases(&mut self) -> Result<BTreeSet<u32>, Error> {
+        let Options { mode, database: None, dry_run, .. } = &self.options else {
+            return Ok(self.options.database.into_iter().collect());
+        };
+        let mut all = BTreeSet::from_iter(self.source.databases()?.into_keys().chain([0]));
+        // Keys that only the target has are differences too.
+        let others = match dry_run {
+            true => self.target.side.databases().unwrap_or_default(),
+            false if mode.is_beyond_copy() && !mode.merge => self.target.side.databases()?,
+            false => return Ok(all),
+        };
+        for number in others.into_keys() {
+            all.extend(self.source.has_database(number)?.then_some(number));
         }
-    }
-
-    fn note_other_databases(&mut self, database: u32) {
-        let others = self
-            .redis
-            .databases()
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|(it, _)| *it != database);
-        let others =
-            Vec::from_iter(others.map(|(number, count)| format!("{number} ({})", keys(count))))
-                .join(", ");
-        if !others.is_empty() {
-            self.status.lock().note(&format!(
-                "other databases need --all-databases, or an import of their own: {others}"
-            ));
-        }
-        if database > 0 && self.migration.shared.given_namespace().is_none() {
-            self.status.lock().note(&format!("Redis clients see namespace default as database 0; to keep the number, use -n db{database}"));
-        }
+        Ok(all)
     }
 
     /// Adds the databases of the source that have their first keys.
     pub(super) fn add_new_databases(&mut self) -> Result<(), Error> {
-        let found =
-            if self.migration.takes_all { self.sides().0.databases()? } else { Default::default() };
-        for number in found.into_keys() {
-            if self.databases.iter().all(|it| it.pair.database != number) {
-                self.add(number, namespace_of(number))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds the databases in which only the target has keys, because those keys are differences too.
-    fn add_emptied_databases(&mut self) -> Result<(), Error> {
-        if !self.migration.mode.is_beyond_copy() {
-            return Ok(());
-        }
-        for number in self.sides().1.databases()?.into_keys() {
-            if self.databases.iter().all(|it| it.pair.database != number)
-                && self.redis.has_database(number)?
-            {
-                self.add(number, namespace_of(number))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if `--delete` would empty a database, which is what the wrong direction or address looks like.
-    fn check_emptying(&mut self) -> Result<(), Error> {
-        let (mode, (source, target, databases)) = (self.migration.mode.clone(), self.sides());
-        for Database { pair, .. } in databases.iter().filter(|_| mode.delete && !mode.yes) {
-            if let (None | Some(0), Some(count @ 1..)) = (source.count(pair), target.count(pair)) {
-                let (Pair { database, namespace, .. }, keys) = (pair, keys(count));
-                return Err(Error::Usage(format!(
-                    "the source has no keys for database {database} (namespace {namespace}), so --delete would remove all that the target has there: {keys}. If you intend that, add --yes. Nothing was changed"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, database: u32, namespace: String) -> Result<(), Error> {
-        let (mode, is_import, count) =
-            (self.migration.mode.clone(), self.is_import(), self.redis.count_in(database)?);
-        let (pair, mut notes) = self.cluster.pair(database, namespace, count)?;
-        notes.retain(|_| is_import && !mode.verify);
-        if is_import && pair.limits.has_default_ttl {
-            let name = &pair.namespace;
-            let why = format!(
-                "namespace {name} has a default TTL, so the copy of a key without an expiry expires, and differs from the source. Remove it for the migration with `flaredb ns update {name} --ttl none`"
-            );
-            if mode.follow {
-                return Err(Error::Usage(why));
-            }
-            notes.extend(mode.verify.then_some(why));
-        }
-        let mut names = [
-            self.migration.access.address.of_database(database).to_string(),
-            format!("namespace {}", pair.namespace),
-        ];
-        names.rotate_left(usize::from(!is_import));
-        let ([from, to], dry_run, mut protected) = (names, self.migration.dry_run, HashSet::new());
-        let (source, target, _) = self.sides();
-        if mode.follow && !mode.delete {
-            target.list(&pair, &mut |key| _ = protected.insert(xxh3_64(&key)))?;
-        }
-        if let Some(count @ 1..) = target.count(&pair).filter(|_| !mode.verify) {
-            let others = match mode.delete {
-                true => "are deleted",
-                false if mode.follow => {
-                    "stay, and will fail the comparison unless you give --delete"
+        if self.options.database.is_none() {
+            for number in self.source.databases()?.into_keys() {
+                if self.databases.iter().all(|it| it.pair.database != number) {
+                    self.add(number, false)?;
                 }
-                false => "stay",
-            };
-            notes.push(format!("{to} already has {}; those that the source has are overwritten, and the others {others}", keys(count)));
+            }
         }
-        let size = source.count(&pair).map_or("the keys".to_owned(), keys);
-        let progress = self.status.lock();
-        progress.note(&match dry_run {
-            _ if mode.verify => format!("comparing {size} of {from} with {to}"),
-            true => format!("checking {size} of {from} for {to}"),
-            false => format!("copying {size} of {from} to {to}"),
-        });
-        notes.iter().for_each(|it| progress.note(it));
-        self.databases.push(Database { pair, protected, unsure: BTreeSet::new() });
+        Ok(())
+    }
+
+    /// Only what the target holds at the start may be replaced.
+    fn add(&mut self, number: u32, is_start: bool) -> Result<(), Error> {
+        let namespace = self.target.host.namespace_of(number)?;
+        if let Some(other) = self.databases.iter().find(|it| it.pair.namespace == namespace) {
+            return Err(super::numbering::collision([other.pair.database, number], &namespace));
+        }
+        let counts =
+            [self.source.count(number, &namespace)?, self.target.side.count(number, &namespace)?];
+        let (pair, earlier) = self.target.host.open(number, counts)?;
+        if let Some(why) = self.target.host.misplacement(&pair).filter(|_| counts[0] != Some(0)) {
+            match &self.options.mode {
+                Mode { follow: true, .. } => self.status.lock().predict_failure(&why),
+                Mode { verify: true, .. } => {}
+                _ => self
+                    .status
+                    .lock()
+                    .list(format!("the number of database {number}").as_bytes(), &why),
+            }
+        }
+        let mut database = Database::new(pair.clone(), self.options.mode.delete);
+        let mut note =
+            |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
+        if is_start && !self.options.yes {
+            earlier.iter().try_for_each(|it| self.check_rerun(&pair, it))?;
+        }
+        if is_start && self.options.mirrors() {
+            let mut found = Digests::default();
+            self.status.lock().begin("checked ", counts[1]);
+            self.target.side.read_all(&pair.for_reading(), &mut |event| {
+                if found.add(event) {
+                    self.status.lock().compared += 1;
+                    found.0.drain().for_each(|(key, value)| note(&key, Fingerprint::of(&value)));
+                }
+                Ok(())
+            })?;
+        } else if self.options.dry_run && counts[1] > Some(0) {
+            // The token may not allow this.
+            let _ = self.target.side.list(&pair, &mut |key, _| note(&key, Fingerprint::OPAQUE));
+        }
+        self.databases.push(database);
         self.changes.lose();
         Ok(())
     }
 
     /// Copies everything, and deletes what it may of the keys that the source lacks.
     pub(super) fn copy_all(&mut self) -> Result<(), Error> {
-        let (status, deletes) = (self.status.clone(), self.migration.mode.is_beyond_copy());
-        let (source, target, databases) = self.sides();
-        let total = databases.iter().map(|it| source.count(&it.pair)).sum();
-        status.lock().begin("", total);
-        for database in databases {
-            let (pair, mut seen, mut surplus) = (database.pair.clone(), HashSet::new(), Vec::new());
-            source.read_all(&pair, &mut |event| {
-                match &event {
-                    Event::Record(record) if deletes => drop(seen.insert(xxh3_64(&record.key))),
-                    Event::Gone(_) => status.lock().expired += 1,
-                    _ => {}
-                }
-                database.apply(target, &status, event, deletes)
-            })?;
-            target.flush(&pair)?;
-            if deletes {
-                let is_surplus = |key: &Bytes| {
-                    [&seen, &database.protected].iter().all(|it| !it.contains(&xxh3_64(key)))
-                };
-                target.list(&pair, &mut |key| {
-                    surplus.extend(is_surplus(&key).then(|| Bytes::copy_from_slice(&key)))
-                })?;
-                if !surplus.is_empty() {
-                    status.lock().note(&format!(
-                        "deleting {} that only the target has (database {})",
-                        keys(surplus.len() as u64),
-                        pair.database
-                    ));
-                }
-                database.copy(source, target, &status, &surplus)?;
+        let is_wiped = self.changes.take_wiped();
+        let surveyed = (0..self.databases.len()).map(|at| self.survey(at, is_wiped)).collect();
+        let surplus: Vec<u64> = Result::inspect_err(surveyed, |_| {
+            if is_wiped {
+                self.changes.wipe()
             }
+        })?;
+        let Copier { options, source, target, databases, status, .. } = self;
+        let counts = databases.iter().map(|it| source.count(it.pair.database, &it.pair.namespace));
+        let total = counts.sum::<Result<_, _>>()?;
+        status.lock().begin("", total);
+        status.lock().is_writing = !options.dry_run;
+        let mut all_written = Vec::new();
+        for (database, surplus) in databases.iter_mut().zip(surplus) {
+            // A follower ends with a comparison instead.
+            let checks = !options.mode.follow && !options.dry_run;
+            let mut written =
+                Written::new(checks && target.side.eviction(&database.pair)? != Eviction::Never);
+            let before = database.ledger.copied();
+            match options.mirrors() {
+                true => database.mirror(&mut **source, target, &mut written)?,
+                false => {
+                    database.overwrite(&mut **source, target, options.is_import, &mut written)?
+                }
+            }
+            let after = database.ledger.copied();
+            database.losses.held.clear();
+            database.losses.observe(
+                after,
+                before.saturating_sub(after + surplus),
+                target.host.now_ms(),
+            );
+            all_written.push(written);
+        }
+        for (database, written) in databases.iter().zip(all_written) {
+            written.check(&mut *target.side, &database.pair, status)?;
         }
         self.copy_libraries()
-    }
-
-    /// Copies or deletes these keys.
-    pub(super) fn copy(&mut self, keys: &Keys) -> Result<(), Error> {
-        let (status, (source, target, databases)) = (self.status.clone(), self.sides());
-        databases
-            .iter_mut()
-            .try_for_each(|it| it.copy(source, target, &status, &keys_in(keys, &it.pair)))
-    }
-
-    /// Marks the keys that may differ although no change of them is waiting.
-    pub(super) fn mark_unsure(&self) {
-        for Database { pair, unsure, .. } in self.databases.iter().filter(|_| self.is_import()) {
-            unsure.iter().for_each(|key| self.changes.mark(Some(pair.database), key, 0));
-        }
-    }
-
-    pub(super) fn copy_libraries(&mut self) -> Result<(), Error> {
-        // Release 0.3.0 copies no functions, so its users may lack the permissions.
-        let is_optional = self.is_import() && !self.migration.mode.is_beyond_copy();
-        let (status, (source, target, databases)) = (self.status.clone(), self.sides());
-        let mut first = HashMap::new();
-        for Database { pair, .. } in &*databases {
-            // A Redis server has one library of a name for all its databases.
-            let mut is_consistent = |code: &Bytes| {
-                let Ok(library) = rdb_redis_server::library_of(code) else { return true };
-                let (kept, owner) =
-                    first.entry(library.name.clone()).or_insert((code.clone(), &pair.namespace));
-                if kept != code {
-                    let what = format!("library {} of namespace {}", library.name, pair.namespace);
-                    status.lock().list(what.as_bytes(), &format!("namespace {owner} has another version. Remove the outdated one with FUNCTION DELETE"));
-                }
-                kept == code
-            };
-            let sources = source
-                .libraries(pair)
-                .map(|all| Vec::from_iter(all.into_iter().filter(&mut is_consistent)));
-            match sources.and_then(|sources| target.load_libraries(pair, &sources)) {
-                Err(error) if is_optional => {
-                    status.lock().note(&format!("the functions were not copied: {error}"))
-                }
-                copied => copied?,
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Database {
-    fn copy(
-        &mut self,
-        source: &mut dyn Side,
-        target: &mut dyn Side,
-        status: &Status,
-        keys: &[Bytes],
-    ) -> Result<(), Error> {
-        source
-            .read(&self.pair.clone(), keys, &mut |event| self.apply(target, status, event, true))?;
-        target.flush(&self.pair)
-    }
-
-    fn apply(
-        &mut self,
-        target: &mut dyn Side,
-        status: &Status,
-        event: Event,
-        deletes: bool,
-    ) -> Result<(), Error> {
-        match event {
-            Event::Record(record) => {
-                if deletes && record.kind() == Kind::Stream {
-                    self.unsure.insert(Bytes::copy_from_slice(&record.key));
-                }
-                self.protected.remove(&xxh3_64(&record.key));
-                target.write(&self.pair, record)?;
-            }
-            Event::Gone(key) if deletes && !self.protected.contains(&xxh3_64(&key)) => {
-                self.unsure.remove(&key);
-                target.delete(&self.pair, key)?;
-            }
-            Event::Omitted(key, why) if !deletes || self.unsure.insert(key.clone()) => {
-                status.lock().list(&key, &why)
-            }
-            _ => {}
-        }
-        Ok(())
     }
 }

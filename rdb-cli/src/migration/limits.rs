@@ -8,6 +8,7 @@ use rdb_client::Client;
 use rdb_proto::backup::InspectResponse;
 use rdb_proto::collections::{Element, element};
 use rdb_proto::kv::Mode;
+use rdb_proto::raft::Quota;
 use rdb_server::config::LimitsConfig;
 use rdb_types::Reason;
 use rdb_types::collection::{self, Kind};
@@ -16,17 +17,19 @@ use rdb_types::grant::{Grant, Keys, Level};
 /// The backup format from which a cluster holds collections.
 const COLLECTIONS_FORMAT: u32 = 2;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) cluster: InspectResponse,
     is_eventual: bool,
     pub(super) has_default_ttl: bool,
+    pub(crate) quota: Quota,
+    pub(super) keyspace_events: String,
 }
 
 impl Limits {
     /// The limits of a strong namespace without policies.
     fn of(cluster: InspectResponse) -> Limits {
-        Limits { cluster, is_eventual: false, has_default_ttl: false }
+        Limits { cluster, ..Limits::default() }
     }
 
     /// Returns the limits, and warnings about copying `source_keys` keys to it. A dry run needs no cluster.
@@ -75,7 +78,16 @@ impl Limits {
         let token = client.auth_status().await.ok().and_then(|status| status.caller);
         notes.extend(token.and_then(|token| missing_grant(&token.grants, namespace)));
         let is_eventual = found.mode == Mode::Eventual as i32;
-        Ok((Limits { cluster: limits, is_eventual, has_default_ttl }, notes))
+        Ok((
+            Limits {
+                cluster: limits,
+                is_eventual,
+                has_default_ttl,
+                quota,
+                keyspace_events: found.keyspace_events,
+            },
+            notes,
+        ))
     }
 
     pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), String> {

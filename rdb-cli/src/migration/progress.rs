@@ -9,8 +9,11 @@ use crate::text;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
+use rdb_proto::migrations::migration::State;
 use std::io::{self, IsTerminal};
-use std::sync::Arc;
+use std::net::TcpStream;
+use std::process::ExitCode;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +37,14 @@ pub(crate) struct Progress {
     pub(super) signal_ms: Option<u64>,
     /// Set once everything has been copied.
     pub(super) following: Option<Changes>,
-    pub(super) failing_since: Option<Instant>,
+    pub(super) failing_since_ms: Option<u64>,
+    /// The deletions that are held back.
+    pub(super) held: u64,
+    pub(super) has_foreign_write: bool,
+    /// Whether a follower has ended with both sides equal.
+    pub(super) is_cut_over: bool,
+    /// The connections on which a server sends without being asked.
+    pub(super) feeds: Vec<Weak<TcpStream>>,
     /// The elements of `incomplete` so far.
     elements: u64,
     phase: Option<Phase>,
@@ -67,6 +77,9 @@ impl Progress {
         {
             let (keys, seconds) =
                 (super::keys(self.done() - done_before), started.elapsed().as_secs_f64());
+            if self.not_copied > 0 {
+                self.predict_failure("what is listed above was not copied. Remove it from the source, or fix the cause");
+            }
             self.note(&format!("read {keys} in {seconds:.2} s; following changes. To finish, stop the writers, then press Ctrl-C"));
         }
         self.following = Some(changes.clone());
@@ -93,10 +106,29 @@ impl Progress {
         self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
     }
 
+    /// Warns of a difference while the application still runs.
+    pub(super) fn predict_failure(&self, why: &str) {
+        self.note(&format!("warning: this will fail the comparison at the end of --follow: {why}"));
+    }
+
+    /// What the cluster should remember of a follower that ends now.
+    pub(super) fn outcome(&self) -> State {
+        match self {
+            Progress { is_writing: false, .. } => State::Discarded,
+            Progress { has_foreign_write: true, .. } => State::TakenOver,
+            Progress { is_cut_over: true, .. } => State::CutOver,
+            _ => State::Unfinished,
+        }
+    }
+
     /// Lists a key that is not copied.
     pub(crate) fn list(&mut self, key: &[u8], why: &str) {
         self.not_copied += 1;
         self.note(&format!("not copied: {:.1000}: {why}", text::cell(key)));
+    }
+
+    pub(crate) fn exit_code(&self) -> ExitCode {
+        if self.not_copied == 0 { ExitCode::SUCCESS } else { ExitCode::from(exit::ERROR) }
     }
 
     pub(super) fn show(&mut self) {
@@ -126,14 +158,18 @@ impl Progress {
         let rate = done as f64 / elapsed.as_secs_f64().max(0.001);
         let mut line = match (
             self.following.as_ref().map(Changes::lag),
-            self.failing_since,
+            self.failing_since_ms,
             phase.total.filter(|it| *it >= done.max(1)),
         ) {
-            (Some(_), Some(since), _) => {
-                format!("retrying: at least {} s behind", since.elapsed().as_secs())
+            (Some(_), Some(since_ms), _) => {
+                format!("retrying: at least {} s behind", now_ms().saturating_sub(since_ms) / 1000)
             }
             (Some((keys, lag)), ..) => {
-                format!("following: {} and {:.1} s behind", super::keys(keys), lag.as_secs_f64())
+                format!(
+                    "following: {} and {:.1} s behind",
+                    super::keys(keys + self.held),
+                    lag.as_secs_f64()
+                )
             }
             (.., Some(total)) => format!(
                 "{label}{done} of {} ({}%), {rate:.0} keys/s",

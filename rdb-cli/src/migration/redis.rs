@@ -21,14 +21,18 @@ mod topology;
 mod tracking;
 
 pub(crate) use address::Address;
+pub(crate) use commands::check_encoding;
 
 use super::changes::Changes;
+use super::lease::ServerIds;
 use super::progress::Status;
-use super::side::{Emit, Pair, Side};
+use super::settings::Settings;
+use super::side::{Continuity, Emit, Event, Eviction, Pair, Side};
 use crate::exit::Error;
 use crate::records::Record;
 use bytes::Bytes;
 use connection::INDIVISIBLE_BYTES;
+use rdb_proto::migrations::Migration;
 use reply::Failure;
 use scan::{KEYS_PER_READ, Scan};
 use server::Node;
@@ -38,6 +42,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use topology::Topology;
 use tracking::Tracker;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A node's writes are sent once they have this size.
 const PIPELINE_BYTES: usize = 256 << 10;
@@ -91,28 +96,85 @@ pub(super) struct Redis {
     status: Status,
     /// The keys whose last write is queued.
     queued_keys: u64,
-    /// Whether the rest of the current collection is left out.
-    is_skipping: bool,
+    /// Whether a watched key has changed. Later writes are then dropped.
+    has_raced: bool,
+    /// Whether the server has allowed `WATCH`, and tracking, so far.
+    can_watch: bool,
+    can_track: bool,
+    /// The identity of the topology, and its flushes, when it was last known to be current.
+    last_seen: (String, u64),
+    evicted_before: u64,
+    server_ids: ServerIds,
     stream: Vec<rdb_redis::elements::Element>,
 }
 
 impl Redis {
-    pub(super) fn connect(access: Access, status: Status) -> Result<Redis, Error> {
+    pub(super) fn connect(
+        access: Access,
+        server_ids: ServerIds,
+        status: Status,
+    ) -> Result<Redis, Error> {
         let verb = if access.role == Role::Source { "imported" } else { "exported" };
         let topology = Topology::discover(&access)
             .map_err(|it| Error::Io(format!("{}. Nothing was {verb}", access.error(it))))?;
         if topology.nodes[0].info.get("master_link_status") == Some("down") {
             status.lock().note("this replica has lost its primary, so its data may be old");
         }
-        Ok(Redis {
+        let mut redis = Redis {
             topology,
             is_broken: false,
             trackers: Vec::new(),
             status,
             queued_keys: 0,
-            is_skipping: false,
+            has_raced: false,
+            can_watch: true,
+            can_track: true,
+            last_seen: Default::default(),
+            evicted_before: 0,
+            server_ids,
             stream: Vec::new(),
-        })
+        };
+        redis.evicted_before = redis.total("evicted_keys");
+        redis.take_note();
+        Ok(redis)
+    }
+
+    fn access(&self) -> &Access {
+        &self.topology.nodes[0].access
+    }
+
+    /// The sum of a number of `INFO` over the nodes.
+    fn total(&self, name: &str) -> u64 {
+        self.topology.nodes.iter().filter_map(|it| it.info.number(name)).sum()
+    }
+
+    /// Remembers the current servers, and returns whether they may have lost data since the last call.
+    fn take_note(&mut self) -> bool {
+        let names =
+            self.topology.nodes.iter().flat_map(Node::names).take(Migration::MAX_SERVER_IDS);
+        *self.server_ids.lock() = names.map(|it| xxh3_64(it.as_bytes())).collect();
+        // A flush of the target is another client's write.
+        let sources = self.topology.nodes.iter().filter(|it| it.access.role == Role::Source);
+        let now = (self.topology.identity(), sources.map(|it| it.info.flushes()).sum());
+        std::mem::replace(&mut self.last_seen, now) != self.last_seen
+    }
+
+    pub(super) fn settings(&mut self, reads_config: bool) -> Result<Settings, Error> {
+        const EVENTS: &str = "notify-keyspace-events";
+        let get = |node: &mut Node| node.connection.call(&[b"CONFIG", b"GET", EVENTS.as_bytes()]);
+        let reply = reads_config.then(|| self.on(0, get)).transpose()?;
+        // They become part of a command line.
+        let letters = |text: &Bytes| {
+            text.iter()
+                .map(|it| char::from(*it))
+                .filter(|it| it.is_ascii_alphabetic() || *it == '$')
+                .collect()
+        };
+        let eviction = self.topology.nodes[0]
+            .info
+            .eviction()
+            .map(|it| (it.to_owned(), self.total("maxmemory")));
+        Ok(Settings { eviction, events: reply.and_then(|it| it.field(EVENTS).map(letters)) })
     }
 
     fn on<T>(
@@ -134,19 +196,10 @@ impl Redis {
         (0..self.topology.nodes.len()).map(|node| self.on(node, &mut work)).collect()
     }
 
-    /// Like [`Side::count`]. Fails if the server has no such database.
-    pub(super) fn count_in(&mut self, database: u32) -> Result<Option<u64>, Error> {
-        Ok(self.on_all(|node| node.count(database))?.into_iter().sum())
-    }
-
-    pub(super) fn has_database(&mut self, database: u32) -> Result<bool, Error> {
-        self.on(0, |Node { connection, .. }| match connection.select(database) {
-            Ok(()) => Ok(true),
-            // This tells a rejection from a broken connection.
-            Err(_) => connection.call(&[b"PING"]).and_then(|it| {
-                (it.bytes()? == "PONG").then_some(false).ok_or_else(reply::unexpected)
-            }),
-        })
+    fn by_node(&self, keys: &[Bytes]) -> Vec<Vec<Bytes>> {
+        let mut by_node = vec![Vec::new(); self.topology.nodes.len()];
+        keys.iter().for_each(|key| by_node[self.topology.node_of(key)].push(key.clone()));
+        by_node
     }
 
     /// Visits each page of `SCAN` with its node.
@@ -156,6 +209,7 @@ impl Redis {
         mut visit: impl FnMut(&mut Redis, usize, Vec<Bytes>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         for node in 0..self.topology.nodes.len() {
+            let before = self.on(node, |it| it.census(pair.database))?;
             let mut cursor = Some(Bytes::from("0"));
             while let Some(from) = cursor {
                 let keys;
@@ -163,6 +217,10 @@ impl Redis {
                     self.on(node, |it| scan::page(&mut it.connection, pair.database, &from))?;
                 visit(self, node, keys)?;
             }
+            self.on(node, |it| match it.census(pair.database)?.has_lost(&before) {
+                true => server::fatal("the database was flushed or swapped while it was read"),
+                false => Ok(()),
+            })?;
         }
         // Keys may have moved to a node that had been scanned.
         if self.topology.nodes.len() > 1 && self.topology.is_current() != Ok(true) {
@@ -193,24 +251,32 @@ impl Redis {
         let at = self.topology.node_of(key);
         self.on(at, |node| node.connection.select(pair.database))?;
         add(&mut self.topology.nodes[at], &mut self.stream);
-        if self.topology.nodes[at].connection.queued_bytes() >= PIPELINE_BYTES {
-            self.flush(pair)
+        let connection = &self.topology.nodes[at].connection;
+        if !connection.is_watching && connection.queued_bytes() >= PIPELINE_BYTES {
+            self.commit(None)
         } else {
             Ok(())
         }
     }
+
+    fn commit(&mut self, unfinished: Option<&[u8]>) -> Result<(), Error> {
+        self.has_raced |= self.on_all(|node| node.connection.commit(unfinished))?.contains(&false);
+        self.status.lock().copied += std::mem::take(&mut self.queued_keys);
+        Ok(())
+    }
 }
 
 impl Side for Redis {
-    fn refresh(&mut self) -> Result<bool, Error> {
+    fn refresh(&mut self) -> Result<Continuity, Error> {
         // The source has failed in the middle of a round, which is repeated.
         self.topology.nodes.iter_mut().for_each(|it| it.connection.discard());
-        self.queued_keys = 0;
-        if !self.is_broken
+        (self.queued_keys, self.has_raced) = (0, false);
+        if self.on_all(|it| it.connection.unwatch()).is_ok()
             && !self.trackers.iter().any(Tracker::has_failed)
             && self.topology.is_current() == Ok(true)
         {
-            return Ok(false);
+            self.take_note();
+            return Ok(Continuity::Unbroken);
         }
         (self.is_broken, self.trackers) = (true, Vec::new());
         self.topology =
@@ -219,7 +285,7 @@ impl Side for Redis {
         let addresses =
             Vec::from_iter(self.topology.nodes.iter().map(|it| it.access.address.to_string()));
         self.status.lock().note(&format!("connected again, to {}", addresses.join(", ")));
-        Ok(true)
+        Ok(if self.take_note() { Continuity::Replaced } else { Continuity::Reconnected })
     }
 
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error> {
@@ -233,13 +299,23 @@ impl Side for Redis {
         Ok(all)
     }
 
-    fn count(&mut self, pair: &Pair) -> Option<u64> {
-        self.count_in(pair.database).ok()?
+    fn has_database(&mut self, database: u32) -> Result<bool, Error> {
+        self.on(0, |Node { connection, .. }| match connection.select(database) {
+            Ok(()) => Ok(true),
+            // This tells a rejection from a broken connection.
+            Err(_) => connection.call(&[b"PING"]).and_then(|it| {
+                (it.bytes()? == "PONG").then_some(false).ok_or_else(reply::unexpected)
+            }),
+        })
     }
 
-    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes)) -> Result<(), Error> {
+    fn count(&mut self, database: u32, _: &str) -> Result<Option<u64>, Error> {
+        Ok(self.on_all(|node| node.count(database))?.into_iter().sum())
+    }
+
+    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes, u64)) -> Result<(), Error> {
         self.pages(pair, |_, _, keys| {
-            keys.into_iter().for_each(&mut *visit);
+            keys.into_iter().for_each(|key| visit(key, 0));
             Ok(())
         })
     }
@@ -249,46 +325,76 @@ impl Side for Redis {
     }
 
     fn read(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error> {
-        let mut by_node = vec![Vec::new(); self.topology.nodes.len()];
-        keys.iter().for_each(|key| by_node[self.topology.node_of(key)].push(key.clone()));
-        by_node
+        let access = self.access().clone();
+        // In a target, such a key would look as if another client had replaced it.
+        let emit = &mut |event| match event {
+            Event::Omitted(_, why) if why == reply::SLOT_MOVED && access.role == Role::Target => {
+                Err(access.error(Failure::Fatal("a slot is moving".to_owned())))
+            }
+            event => emit(event),
+        };
+        self.by_node(keys)
             .iter()
             .enumerate()
             .try_for_each(|(node, keys)| self.read_from(node, pair, keys, emit))
     }
 
-    fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
-        self.is_skipping &= record.is_continuation();
-        if !self.is_skipping
-            && let Err(why) =
-                commands::check(&self.topology.nodes[self.topology.node_of(&record.key)], &record)
-        {
-            self.status.lock().list(&record.key, why);
-            self.is_skipping = true;
+    fn watch(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error> {
+        for (node, keys) in self.by_node(keys).iter().enumerate().filter(|(_, it)| !it.is_empty()) {
+            let watch = |it: &mut Node| {
+                it.connection.select(pair.database)?;
+                it.connection.watch(keys, it.mode == "cluster" && keys.len() > 1)
+            };
+            if self.can_watch && !self.on(node, watch)? {
+                self.can_watch = false;
+                self.status.lock().note("warning: the target does not allow WATCH, or in a cluster EVAL, so another client's write can be overwritten just after its check");
+            }
         }
-        if self.is_skipping {
+        self.read(pair, keys, emit)
+    }
+
+    fn check(&self, record: &Record) -> Result<(), &'static str> {
+        commands::check(&self.topology.nodes[self.topology.node_of(&record.key)], record)
+    }
+
+    fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
+        if self.has_raced {
             return Ok(());
         }
-        self.queued_keys += u64::from(!record.has_more());
-        if record.has_more() {
+        let (has_more, was_whole) = (record.has_more(), self.status.lock().incomplete.is_none());
+        self.queued_keys += u64::from(!has_more);
+        if has_more {
             self.status.lock().begin_part(&record);
         }
         self.queue(pair, &record.key, |node, stream| commands::queue(node, &record, stream))?;
-        if record.is_continuation() && !record.has_more() {
-            self.flush(pair)?;
-            self.status.lock().incomplete = None;
+        if has_more || record.is_continuation() {
+            self.commit(has_more.then_some(&record.key))?;
+            self.status
+                .lock()
+                .incomplete
+                .take_if(|_| if self.has_raced { was_whole } else { !has_more });
         }
         Ok(())
     }
 
     fn delete(&mut self, pair: &Pair, key: Bytes) -> Result<(), Error> {
-        self.queue(pair, &key, |node, _| node.connection.queue(&[b"UNLINK", &key]))
+        self.queue(pair, &key, |node, _| node.connection.queue_write(&[b"UNLINK", &key]))
     }
 
-    fn flush(&mut self, _: &Pair) -> Result<(), Error> {
-        self.on_all(|node| node.connection.commit())?;
-        self.status.lock().copied += std::mem::take(&mut self.queued_keys);
-        Ok(())
+    fn flush(&mut self, _: &Pair) -> Result<bool, Error> {
+        self.commit(None)?;
+        self.on_all(|node| node.connection.unwatch())?;
+        Ok(!std::mem::take(&mut self.has_raced))
+    }
+
+    fn eviction(&mut self, pair: &Pair) -> Result<Eviction, Error> {
+        let evicted: u64 =
+            self.on_all(|it| it.census(pair.database))?.iter().map(|it| it.evicted).sum();
+        Ok(match self.topology.nodes.iter().any(|it| it.info.eviction().is_some()) {
+            _ if evicted > 0 && evicted != self.evicted_before => Eviction::Possible,
+            true => Eviction::NotYet,
+            false => Eviction::Never,
+        })
     }
 
     fn libraries(&mut self, _: &Pair) -> Result<Vec<Bytes>, Error> {
@@ -319,17 +425,33 @@ impl Side for Redis {
     }
 
     fn follow(&mut self, _: &Pair, changes: &Changes) -> Result<(), Error> {
-        if self.trackers.is_empty() {
-            self.trackers = self.on_all(|node| Tracker::start(node, changes.clone()))?;
+        if self.trackers.is_empty() && self.can_track {
+            let start = |it: &Node| {
+                Tracker::start(it, changes.clone(), &self.status)
+                    .map_err(|why| it.access.error(why))
+            };
+            match self.topology.nodes.iter().map(start).collect::<Result<_, _>>() {
+                Err(_) if self.access().role == Role::Target => self.can_track = false,
+                started => self.trackers = started.inspect_err(|_| self.is_broken = true)?,
+            }
         }
         Ok(())
     }
 
-    fn catch_up(&mut self) -> Result<(), Error> {
+    fn catch_up(&mut self) {
         Tracker::catch_up(&self.trackers);
-        // A primary that is cut off does not know that it has been replaced.
+    }
+
+    fn confirm_primary(&mut self) {
         self.is_broken |=
             !self.topology.rediscover().is_ok_and(|it| it.identity() == self.topology.identity());
-        Ok(())
+    }
+
+    fn await_writes(&mut self, _: &[Pair]) -> Result<(), Error> {
+        let node = &self.topology.nodes[0];
+        if !node.is_replica || node.access.stale {
+            return Ok(());
+        }
+        node.await_primary().map_err(|why| Error::Io(format!("the replica {} may lack writes: {}. Give the address of the primary, or --stale to accept that", node.access.address, why.into_message())))
     }
 }

@@ -1,12 +1,13 @@
-//! One end of a migration.
+//! All that the engine sees of the world: the two ends of a migration, and its host.
 
 use super::changes::Changes;
 use super::limits::Limits;
 use crate::exit::Error;
 use crate::records::Record;
 use bytes::Bytes;
-use rdb_types::NamespaceName;
+use rdb_proto::migrations::Migration;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A database, and the namespace that goes with it.
 #[derive(Clone)]
@@ -16,15 +17,29 @@ pub(crate) struct Pair {
     pub(crate) limits: Limits,
 }
 
-/// The namespace that Redis clients see as a database, unless the stores map it to another.
-pub(crate) fn namespace_of(database: u32) -> String {
-    if database == 0 { NamespaceName::DEFAULT.to_owned() } else { format!("db{database}") }
+impl Pair {
+    pub(super) fn for_reading(&self) -> Pair {
+        Pair { limits: self.limits.for_reading(), ..self.clone() }
+    }
 }
 
-/// The inverse of [`namespace_of`].
-pub(crate) fn database_of(namespace: &str) -> Option<u32> {
-    let number = namespace.strip_prefix("db").and_then(|it| it.parse().ok()).unwrap_or(0);
-    (namespace_of(number) == namespace).then_some(number)
+/// What has happened to a side since its last refresh.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Continuity {
+    #[default]
+    Unbroken,
+    /// Changes may have gone unreported.
+    Reconnected,
+    /// Data may have been lost too, in a restart or a failover.
+    Replaced,
+}
+
+/// Whether a side has deleted keys to make space.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Eviction {
+    Never,
+    NotYet,
+    Possible,
 }
 
 /// What reading a key gives.
@@ -41,28 +56,62 @@ pub(crate) type Emit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 
 /// Every method blocks. After an error, [`Side::refresh`] must come first.
 pub(crate) trait Side {
-    /// Reconnects if necessary. Returns whether data may have changed unnoticed since the last call, as in a failover.
-    fn refresh(&mut self) -> Result<bool, Error>;
+    /// Reconnects if necessary.
+    fn refresh(&mut self) -> Result<Continuity, Error>;
     /// The databases that have keys, with their numbers of keys.
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error>;
-    /// The number of keys, if it is known.
-    fn count(&mut self, pair: &Pair) -> Option<u64>;
-    /// Visits every key that exists throughout, at least once.
-    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes)) -> Result<(), Error>;
+    fn has_database(&mut self, _database: u32) -> Result<bool, Error> {
+        Ok(true)
+    }
+    /// An estimate of the number of keys, if there is one. No decision may depend on it.
+    fn count(&mut self, database: u32, namespace: &str) -> Result<Option<u64>, Error>;
+    /// Visits every key that exists throughout, at least once, with the Unix time of its last write or 0. A flush meanwhile is an error.
+    fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes, u64)) -> Result<(), Error>;
     /// Reads the keys that [`Side::list`] would visit.
     fn read_all(&mut self, pair: &Pair, emit: Emit) -> Result<(), Error>;
     /// Reads some keys, in any order.
     fn read(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error>;
+    /// Like [`Side::read`]. Until the next flush, a write of one of these keys applies only if nobody else has changed it.
+    fn watch(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error>;
+    /// Says why it cannot take a record.
+    fn check(&self, _record: &Record) -> Result<(), &'static str> {
+        Ok(())
+    }
     /// Starts a write. Writes of different keys may pass each other until [`Side::flush`], which must precede another pair.
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error>;
     fn delete(&mut self, pair: &Pair, key: Bytes) -> Result<(), Error>;
-    fn flush(&mut self, pair: &Pair) -> Result<(), Error>;
+    /// Returns false if a watched key may have changed. Any of the other writes may then be missing too.
+    fn flush(&mut self, pair: &Pair) -> Result<bool, Error>;
+    fn eviction(&mut self, pair: &Pair) -> Result<Eviction, Error>;
     /// The code of the libraries of functions.
     fn libraries(&mut self, pair: &Pair) -> Result<Vec<Bytes>, Error>;
     /// Adds libraries, or replaces those with their names.
     fn load_libraries(&mut self, pair: &Pair, sources: &[Bytes]) -> Result<(), Error>;
-    /// Reports later changes, until [`Side::refresh`] returns true. Repeating it has no effect.
+    /// Reports later changes, for as long as it is [`Continuity::Unbroken`]. Repeating it has no effect.
     fn follow(&mut self, pair: &Pair, changes: &Changes) -> Result<(), Error>;
     /// Waits for the reports of the changes so far.
-    fn catch_up(&mut self) -> Result<(), Error>;
+    fn catch_up(&mut self);
+    /// Makes the next refresh notice a failover of which the old primary does not know.
+    fn confirm_primary(&mut self) {}
+    /// Waits until it has every write that its clients have had acknowledged, or fails.
+    fn await_writes(&mut self, pairs: &[Pair]) -> Result<(), Error>;
+}
+
+/// The clock, and what the cluster knows about databases and migrations.
+pub(super) trait Host {
+    /// Unix time.
+    fn now_ms(&self) -> u64;
+    fn sleep(&self, time: Duration);
+    fn namespace_of(&self, database: u32) -> Result<String, Error>;
+    /// Records and announces the migration of a database, given the [counts](Side::count) of the source and the target.
+    /// Also returns its earlier followers.
+    fn open(
+        &mut self,
+        database: u32,
+        counts: [Option<u64>; 2],
+    ) -> Result<(Pair, Vec<Migration>), Error>;
+    /// Fails unless the migration still holds its lease.
+    fn check_lease(&self) -> Result<(), Error>;
+    /// Says why the application will not find the copy with `SELECT`.
+    fn misplacement(&self, pair: &Pair) -> Option<String>;
 }

@@ -1,10 +1,11 @@
-//! Holds the parts of a large collection until it has been read whole.
+//! Holds the parts of a large collection until it has been read whole, or a long list of keys.
 
 use crate::cmd::import::collections::footprint;
 use crate::exit::Error;
 use crate::records::{Part, Record};
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::collections::element::{Field, Kind as Contents};
 use rdb_proto::collections::{Element, LoadRequest};
 use rdb_types::collection::Kind;
 use std::io::{self, Read, Seek, Write};
@@ -60,34 +61,67 @@ impl Spool {
         }
     }
 
-    /// One record for each part.
-    pub(crate) fn records(
-        self,
-        key: Bytes,
-        kind: Kind,
-        expires_at_ms: u64,
-    ) -> impl Iterator<Item = Result<Record, Error>> {
-        let Spool { mut file, part_bytes, unwritten, last, .. } = self;
-        let count = (part_bytes.len() + unwritten.len() + 1) as u64;
-        let stored = part_bytes.into_iter().enumerate().map(move |(at, bytes)| -> io::Result<_> {
-            let mut part = vec![0; bytes];
+    fn parts(&mut self) -> impl Iterator<Item = Result<Vec<Element>, Error>> {
+        let Spool { file, part_bytes, unwritten, last, .. } = self;
+        let stored = part_bytes.iter().enumerate().map(|(at, bytes)| -> io::Result<_> {
+            let mut part = vec![0; *bytes];
             if at == 0 {
                 file.rewind()?;
             }
             file.read_exact(&mut part)?;
             Ok(LoadRequest::decode(Bytes::from(part))?.elements)
         });
-        stored.chain(unwritten.into_iter().chain([last]).map(Ok)).zip(1..).map(
-            move |(elements, number)| {
-                let elements =
-                    elements.map_err(|error| Error::io("cannot read a temporary file", &error))?;
-                Ok(Record {
-                    key: key.clone(),
-                    expires_at_ms,
-                    part: Some(Part { kind, number, more: number < count, elements }),
-                    value: Bytes::new(),
-                })
-            },
-        )
+        let stored =
+            stored.map(|it| it.map_err(|error| Error::io("cannot read a temporary file", &error)));
+        stored.chain(unwritten.iter().chain([&*last]).cloned().map(Ok))
+    }
+
+    /// One record for each part. Nothing may be added afterwards.
+    pub(crate) fn records(
+        &mut self,
+        key: Bytes,
+        kind: Kind,
+        expires_at_ms: u64,
+    ) -> impl Iterator<Item = Result<Record, Error>> {
+        let count = (self.part_bytes.len() + self.unwritten.len() + 1) as u64;
+        self.parts().zip(1..).map(move |(elements, number)| {
+            let part = Some(Part { kind, number, more: number < count, elements: elements? });
+            Ok(Record { key: key.clone(), expires_at_ms, part, value: Bytes::new() })
+        })
+    }
+}
+
+/// Any number of keys, each with a few bytes of its user's.
+pub(super) struct KeyList {
+    spool: Spool,
+    pub(super) count: u64,
+}
+
+impl Default for KeyList {
+    fn default() -> KeyList {
+        KeyList { spool: Spool::new(), count: 0 }
+    }
+}
+
+impl KeyList {
+    const PAGE_BYTES: usize = 256 << 10;
+
+    pub(super) fn push(&mut self, key: &[u8], note: &[u8]) {
+        // A key can share its memory with a page of values.
+        let [name, value] = [key, note].map(Bytes::copy_from_slice);
+        let kind = Some(Contents::Field(Field { name, value, expires_at_ms: 0 }));
+        self.spool.push(Element { kind }, KeyList::PAGE_BYTES);
+        self.count += 1;
+    }
+
+    /// Some keys at a time, and their notes.
+    pub(super) fn pages(
+        &mut self,
+    ) -> impl Iterator<Item = Result<(Vec<Bytes>, Vec<Bytes>), Error>> {
+        let entry = |element: Element| match element.kind? {
+            Contents::Field(it) => Some((it.name, it.value)),
+            _ => None,
+        };
+        self.spool.parts().map(move |part| Ok(part?.into_iter().filter_map(entry).unzip()))
     }
 }

@@ -8,13 +8,15 @@ use super::progress::Status;
 use super::side::Pair;
 use super::wait;
 use crate::cmd::import::collections::footprint;
-use crate::cmd::import::write::{now_ms, within_rate, write};
+use crate::cmd::import::write::{is_loaded, now_ms, replace, write};
 use crate::exit::Error;
 use crate::records::Record;
 use bytes::Bytes;
-use futures::future::try_join_all;
-use rdb_client::{Client, ClientError, WriteOptions};
+use futures::future::join_all;
+use rdb_client::{Client, ClientError};
 use rdb_types::deadlines::is_due;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// A batch has at most this many writes, or about this many bytes.
@@ -24,6 +26,17 @@ const BATCH_BYTES: usize = 1 << 20;
 const COLLECTION_WEIGHT: usize = 8;
 /// Together they stay well below a store's default `max_inflight`.
 const BATCHES_IN_FLIGHT: usize = 6;
+
+/// An eventual namespace has no compare-and-swap, so a string is written only this soon after it was read.
+const EVENTUAL_WINDOW: Duration = Duration::from_secs(2);
+
+/// The state in which a watched key was read.
+#[derive(Clone, Copy)]
+pub(super) struct Seen {
+    pub(super) version: u64,
+    pub(super) is_eventual: bool,
+    pub(super) at: Instant,
+}
 
 pub(super) enum Write {
     Record(Record),
@@ -36,25 +49,32 @@ impl Write {
         client: &Client,
         namespace: &str,
         max_request_bytes: u64,
-    ) -> Result<(), ClientError> {
+        seen: Option<Seen>,
+    ) -> Result<bool, ClientError> {
+        let is_loaded = matches!(&self, Write::Record(it) if is_loaded(it));
+        let mut version = match seen {
+            Some(Seen { is_eventual: true, at, .. }) if !is_loaded => {
+                if at.elapsed() > EVENTUAL_WINDOW {
+                    return Ok(false);
+                }
+                None
+            }
+            seen => seen.map(|it| it.version),
+        };
         let record = match self {
             Write::Record(record) => record,
             Write::Delete(key) => {
-                return within_rate(true, || {
-                    client.delete(namespace, key.clone(), WriteOptions::default())
-                })
-                .await
-                .map(drop);
+                return replace(client, namespace, &key, None, &mut version).await;
             }
         };
         let expires_at_ms = record.expires_at_ms;
-        match write(client, namespace, record, max_request_bytes).await {
+        match write(client, namespace, record, max_request_bytes, version).await {
             // A stream that expires between two parts has lost the groups that the second one needs.
             Err(error)
                 if error.code == tonic::Code::InvalidArgument
                     && is_due(expires_at_ms, now_ms()) =>
             {
-                Ok(())
+                Ok(true)
             }
             written => written,
         }
@@ -63,7 +83,7 @@ impl Write {
 
 #[derive(Default)]
 struct Batch {
-    writes: Vec<Write>,
+    writes: Vec<(Write, Option<Seen>)>,
     weight: usize,
     bytes: usize,
     /// The number of keys that it completes.
@@ -75,21 +95,37 @@ pub(super) struct Writer {
     client: Option<Client>,
     status: Status,
     batch: Batch,
-    in_flight: JoinSet<Result<(), ClientError>>,
+    in_flight: JoinSet<Result<bool, ClientError>>,
+    pub(super) watched: HashMap<Bytes, Seen>,
+    /// Whether a watched key has changed. Later writes are then dropped.
+    has_raced: bool,
 }
 
 impl Writer {
     pub(super) fn new(client: Option<Client>, status: Status) -> Writer {
-        Writer { client, status, batch: Batch::default(), in_flight: JoinSet::new() }
+        Writer {
+            client,
+            status,
+            batch: Batch::default(),
+            in_flight: JoinSet::new(),
+            watched: HashMap::new(),
+            has_raced: false,
+        }
     }
 
     pub(super) fn add(&mut self, pair: &Pair, write: Write) -> Result<(), Error> {
+        if self.has_raced {
+            return Ok(());
+        }
+        let (Write::Record(Record { key, .. }) | Write::Delete(key)) = &write;
+        let (seen, was_whole) =
+            (self.watched.get(key).copied(), self.status.lock().incomplete.is_none());
         let (mut weight, mut is_part, mut has_more) = (1, false, false);
         if let Write::Record(record) = &write {
             (is_part, has_more) =
                 (record.has_more() || record.is_continuation(), record.has_more());
             if is_part {
-                self.flush(pair)?;
+                self.drain(pair)?;
                 self.status.lock().begin_part(record);
             }
             weight = if record.part.is_some() { COLLECTION_WEIGHT } else { 1 };
@@ -99,17 +135,26 @@ impl Writer {
             self.batch.keys += u64::from(!has_more);
         }
         self.batch.weight += weight;
-        self.batch.writes.push(write);
+        self.batch.writes.push((write, seen));
         if is_part {
-            self.flush(pair)?;
-            self.status.lock().incomplete.take_if(|_| !has_more);
+            self.drain(pair)?;
+            self.status
+                .lock()
+                .incomplete
+                .take_if(|_| if self.has_raced { was_whole } else { !has_more });
         } else if self.batch.weight >= BATCH_WRITES || self.batch.bytes >= BATCH_BYTES {
             self.send(pair)?;
         }
         Ok(())
     }
 
-    pub(super) fn flush(&mut self, pair: &Pair) -> Result<(), Error> {
+    pub(super) fn flush(&mut self, pair: &Pair) -> Result<bool, Error> {
+        self.drain(pair)?;
+        self.watched.clear();
+        Ok(!std::mem::take(&mut self.has_raced))
+    }
+
+    fn drain(&mut self, pair: &Pair) -> Result<(), Error> {
         if !self.batch.writes.is_empty() {
             self.send(pair)?;
         }
@@ -120,6 +165,7 @@ impl Writer {
     pub(super) fn abandon(&mut self) {
         self.batch = Batch::default();
         while self.wait_until(0).is_err() {}
+        (self.watched, self.has_raced) = Default::default();
     }
 
     fn send(&mut self, pair: &Pair) -> Result<(), Error> {
@@ -129,12 +175,16 @@ impl Writer {
         let (namespace, max_bytes) =
             (pair.namespace.clone(), pair.limits.cluster.max_request_bytes);
         self.in_flight.spawn(async move {
+            let mut applied = Vec::new();
             if let Some(client) = &client {
-                try_join_all(writes.into_iter().map(|it| it.apply(client, &namespace, max_bytes)))
-                    .await?;
+                let writes = writes
+                    .into_iter()
+                    .map(|(it, seen)| it.apply(client, &namespace, max_bytes, seen));
+                // A write that is dropped halfway could arrive after a newer one.
+                applied = join_all(writes).await.into_iter().collect::<Result<_, _>>()?;
             }
             status.lock().copied += keys;
-            Ok(())
+            Ok(!applied.contains(&false))
         });
         Ok(())
     }
@@ -143,7 +193,7 @@ impl Writer {
         while self.in_flight.len() > batches
             && let Some(joined) = wait(self.in_flight.join_next())
         {
-            joined.map_err(|error| Error::Io(error.to_string()))??;
+            self.has_raced |= !joined.map_err(|error| Error::Io(error.to_string()))??;
         }
         Ok(())
     }

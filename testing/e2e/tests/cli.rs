@@ -4,6 +4,7 @@ mod backup;
 mod bench;
 mod caches;
 mod collections;
+mod consent;
 mod credentials;
 mod debug;
 mod encryption;

@@ -4,17 +4,19 @@ use super::contents::{Checker, Contents};
 use super::{Missing, client_of_one_cluster, format, report};
 use crate::args::{self, Shared};
 use crate::exit::{self, Error};
-use crate::location::{Location, Recipients, Writer};
+use crate::location::{Existing, Location, Recipients, Writer};
 use crate::output;
 use crate::signals::Signals;
 use clap::Args;
 use rdb_client::{BackupBlocks, Client};
-use rdb_proto::backup::{CreateRequest, Header};
+use rdb_proto::backup::{CreateRequest, Header, block::Kind};
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// About what the header of an encrypted file takes.
+const OVERHEAD_BYTES: u64 = 1 << 10;
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
@@ -26,6 +28,9 @@ pub(crate) struct Create {
     /// Keep trying for this long while the cluster is unavailable, as after a boot
     #[arg(long, value_name = "DURATION", value_parser = args::duration)]
     wait: Option<Duration>,
+    /// Replace FILE even if it is no backup, or holds data that this one lacks
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     missing: Missing,
     #[command(flatten)]
@@ -42,7 +47,13 @@ impl Create {
         }
         let written = self.file.write(&self.recipients, async |out| {
             let (client, blocks) = self.start_when_available(shared).await?;
-            Ok((client, copy(blocks, out).await?))
+            let (contents, bytes) = copy(blocks, out).await?;
+            if !self.yes
+                && let Some(old) = self.file.existing().await
+            {
+                self.check_replacing(&old, &contents, bytes).map_err(|why| self.file.kept(why))?;
+            }
+            Ok((client, contents))
         });
         let (client, contents) = written.await.map_err(|error| match error {
             Error::BrokenPipe => {
@@ -66,6 +77,44 @@ impl Create {
             output::line(&report)?;
         }
         self.missing.check(&contents, None, "was saved")
+    }
+
+    /// A complete backup of the same cluster replaces an earlier one, so that a job can reuse its names.
+    fn check_replacing(
+        &self,
+        old: &Existing,
+        new: &Contents,
+        bytes: u64,
+    ) -> Result<(), &'static str> {
+        let (is_empty, is_far_smaller) = (
+            new.namespaces.iter().all(|it| it.records == 0),
+            2 * bytes + OVERHEAD_BYTES < old.bytes,
+        );
+        if old.is_encrypted() {
+            return if is_empty && is_far_smaller {
+                Err("holds data, and this backup has none")
+            } else {
+                Ok(())
+            };
+        }
+        let header = match format::Decoder::new(&old.head[..]).and_then(|mut it| it.next()) {
+            Ok(Some(Kind::Header(header))) => header,
+            _ if old.head.starts_with(format::MAGIC) => return Ok(()),
+            _ => return Err("is not a backup"),
+        };
+        let was_empty = Contents::read(&old.head[..])
+            .is_ok_and(|it| it.namespaces.iter().all(|it| it.records == 0));
+        if header.cluster_id != new.header.cluster_id && (is_far_smaller || is_empty) && !was_empty
+        {
+            return Err(
+                "is the backup of another cluster with far more data. To load it, use `flaredb backup restore`",
+            );
+        }
+        let was_complete = !Contents { header, namespaces: Vec::new() }.is_partial(None);
+        match was_complete && new.is_partial(None) && !self.missing.accept_missing {
+            true => Err("is a complete backup, and this one lacks regions that cannot be reached"),
+            false => Ok(()),
+        }
     }
 
     async fn start_when_available(&self, shared: &Shared) -> Result<(Client, BackupBlocks), Error> {
@@ -98,7 +147,9 @@ impl Create {
     }
 }
 
-async fn copy(mut blocks: BackupBlocks, out: &mut Writer<'_>) -> Result<Contents, Error> {
+/// Also returns the size.
+async fn copy(mut blocks: BackupBlocks, out: &mut Writer<'_>) -> Result<(Contents, u64), Error> {
+    let mut bytes = 0;
     let invalid = |why| Error::Io(format!("the store did not send a valid backup: {why}"));
     let (mut encoder, mut checker) = (format::Encoder::default(), Checker::default());
     while let Some(block) = blocks.next().await? {
@@ -108,8 +159,9 @@ async fn copy(mut blocks: BackupBlocks, out: &mut Writer<'_>) -> Result<Contents
         checker.add(kind).map_err(invalid)?;
         let frame = encoder.encode(&block).map_err(|error| Error::io("cannot compress", &error))?;
         out.write(&frame).await?;
+        bytes += frame.len() as u64;
     }
-    checker.finish().map_err(invalid)
+    Ok((checker.finish().map_err(invalid)?, bytes))
 }
 
 /// Records the backup in the cluster. Writing the file replaced the default signal handlers, so this listens too.

@@ -329,6 +329,32 @@ fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32>
     namespace.replicas.or(default).filter(|_| max_replicas > 0).map(|it| it.min(max_replicas))
 }
 
+/// Keeps the namespace's other libraries, unless the backup has one of their functions.
+async fn add_libraries(
+    client: &Client,
+    namespace: &str,
+    restored: &[raft::Library],
+) -> Result<(), Error> {
+    let mut all = restored.to_vec();
+    for old in
+        client.libraries(namespace).await?.iter().flat_map(|it| rdb_redis_server::library_of(it))
+    {
+        let has = |name: &str| old.functions.iter().any(|it| it.name.eq_ignore_ascii_case(name));
+        match restored
+            .iter()
+            .find(|it| it.name == old.name || it.functions.iter().any(|it| has(&it.name)))
+        {
+            None => all.push(old),
+            Some(new) if new.source == old.source => {}
+            Some(_) => exit::note(&format!(
+                "flaredb: the backup replaces library {} of {namespace}",
+                old.name
+            )),
+        }
+    }
+    Ok(client.restore_libraries(namespace, all).await.map(drop)?)
+}
+
 fn is_records(step: &Result<Step, Error>) -> bool {
     !matches!(step, Ok(Step::Conflicts(_)))
 }
@@ -444,7 +470,7 @@ impl Job<'_> {
         client.set_atomics(&run.name, atomics).await?;
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
-            client.restore_libraries(&run.name, namespace.libraries.clone()).await?;
+            add_libraries(client, &run.name, &namespace.libraries).await?;
         }
         if let Some(quota) = namespace.quota {
             let request = raft::SetQuota {

@@ -3,17 +3,19 @@
 //! The file starts with its version, which should be the oldest that fits. The namespaces are therefore read twice.
 
 use super::compression::Sink;
+use super::replaced::Replaced;
 use super::source::Source;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::migration::cluster;
-use crate::migration::side::namespace_of;
+use crate::migration::numbering::Numbering;
+use crate::migration::redis::check_encoding;
 use crate::migration::spool::Spool;
 use crate::records::Record;
+use crate::text;
 use bytes::Bytes;
 use clap::ValueEnum;
 use rdb_client::{Client, ScanOptions};
-use rdb_proto::collections::element::Kind as Contents;
 use rdb_redis::dump::{FileWriter, Shape, Version, put_library, put_string};
 use rdb_redis::elements::Element;
 use rdb_redis_server::elements::from_message;
@@ -36,13 +38,6 @@ pub(super) struct RdbExport {
     namespaces: BTreeMap<u32, String>,
     libraries: BTreeSet<Bytes>,
     version: Version,
-}
-
-fn has_deadline(record: &Record) -> bool {
-    record
-        .elements()
-        .iter()
-        .any(|it| matches!(&it.kind, Some(Contents::Field(field)) if field.expires_at_ms != 0))
 }
 
 fn elements_of(record: &Record) -> Vec<Element> {
@@ -74,9 +69,17 @@ impl RdbExport {
         let (client, mut namespaces) =
             (shared.client()?, BTreeMap::from([(0, shared.namespace.clone())]));
         if shared.given_namespace().is_none() {
-            namespaces.extend(
-                cluster::numbered(&client).await?.into_keys().map(|it| (it, namespace_of(it))),
-            );
+            let numbering = Numbering::fetch(shared, false).await?;
+            numbering
+                .omissions(&client)
+                .await?
+                .iter()
+                .for_each(|it| exit::note(&format!("flaredb: {it}")));
+            // A mapped namespace exists only after its first write.
+            namespaces.retain(|_, name| numbering.database_of(name) == Some(0));
+            for number in numbering.in_use(&client).await?.into_keys() {
+                namespaces.insert(number, numbering.namespace_of(number)?);
+            }
         }
         let mut export = RdbExport {
             client,
@@ -91,7 +94,7 @@ impl RdbExport {
             exit::note(&format!("flaredb: namespace {namespace} becomes database {database}"));
             while !has_deadlines && let Some(records) = source.next().await? {
                 has_streams |= records.iter().any(|it| it.kind() == Kind::Stream);
-                has_deadlines = records.iter().any(has_deadline);
+                has_deadlines = records.iter().any(Record::has_field_expiry);
             }
             drop(source);
             if export.options.prefix.is_empty() {
@@ -118,7 +121,11 @@ impl RdbExport {
     }
 
     /// Returns the number of keys.
-    pub(super) async fn write(&self, out: &mut Sink<'_, '_>) -> Result<usize, Error> {
+    pub(super) async fn write(
+        &self,
+        out: &mut Sink<'_, '_>,
+        old: &mut Replaced,
+    ) -> Result<usize, Error> {
         let (mut file, mut count, mut open) = (FileWriter::new(self.version), 0, None);
         self.libraries.iter().for_each(|it| put_library(&mut file.buffer, it));
         for (database, namespace) in &self.namespaces {
@@ -127,6 +134,13 @@ impl RdbExport {
             while let Some(records) = source.next().await? {
                 for record in records {
                     count += usize::from(!record.is_continuation());
+                    old.note_exported(&record.key);
+                    if let Err(why) = check_encoding(&record) {
+                        exit::note(&format!(
+                            "flaredb: warning: {:.1000}: {why}. Other servers crash on this file",
+                            text::cell(&record.key)
+                        ));
+                    }
                     self.add(record, &mut open, &mut file, out).await?;
                 }
                 out.write(&file.take()).await?;
@@ -144,7 +158,7 @@ impl RdbExport {
         out: &mut Sink<'_, '_>,
     ) -> Result<(), Error> {
         let (version, elements) = (self.version, elements_of(&record));
-        if version < Version::REDIS_7_4 && has_deadline(&record) {
+        if version < Version::REDIS_7_4 && record.has_field_expiry() {
             return Err(Error::Io(
                 "a field has got the first expiry during the export, so start again".to_owned(),
             ));
@@ -157,7 +171,7 @@ impl RdbExport {
         let (shape, spool) = open.get_or_insert_with(|| (Shape::new(part.kind), Spool::new()));
         shape.add(&elements);
         spool.push_part(part.elements);
-        let Some((shape, spool)) = open.take_if(|_| !part.more) else { return Ok(()) };
+        let Some((shape, mut spool)) = open.take_if(|_| !part.more) else { return Ok(()) };
         file.key(&record.key, shape.type_byte(version), record.expires_at_ms);
         shape.put_start(&mut file.buffer, version);
         for record in spool.records(record.key, part.kind, 0) {

@@ -189,16 +189,16 @@ pub(crate) fn request_capacity(key: &[u8], max_request_bytes: u64) -> usize {
     max_bytes.saturating_sub(key.len() + REQUEST_OVERHEAD_BYTES)
 }
 
-/// Splits a collection's record into requests, to be sent in order.
+/// Splits a record into requests, to be sent in order.
 pub(crate) fn requests(record: Record, max_request_bytes: u64) -> Vec<LoadRequest> {
-    let Some(part) = record.part else {
-        return Vec::new();
-    };
     let empty = LoadRequest {
+        r#type: record.kind().as_str().to_owned(),
         key: record.key,
-        r#type: part.kind.as_str().to_owned(),
         expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
         ..LoadRequest::default()
+    };
+    let Some(part) = record.part else {
+        return vec![LoadRequest { value: record.value, replace: true, ..empty }];
     };
     let max_bytes = request_capacity(&empty.key, max_request_bytes);
     let (mut requests, mut bytes) = (Vec::new(), 0);

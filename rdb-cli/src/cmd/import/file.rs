@@ -10,6 +10,9 @@ use super::write::{ttl_of, write};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::{Input, Location};
+use crate::migration::cluster::Cluster;
+use crate::migration::evicted::Written;
+use crate::migration::{keys, supervise};
 use crate::output::{Item, Output};
 use crate::records::{self, FileFormat, Parsed, Record};
 use crate::text;
@@ -47,6 +50,7 @@ struct Counts {
     has_collections: bool,
     /// Whether there is a list or a stream.
     needs_strong: bool,
+    written: Written,
 }
 
 impl Counts {
@@ -85,13 +89,34 @@ impl FileImport {
         if counts.has_collections && (limits.is_some() || !self.dry_run) {
             collections::check_target(&client, &shared.namespace, counts.needs_strong).await?;
         }
+        let target = match limits {
+            Some(_) => client.describe_namespace(&shared.namespace).await.unwrap_or_default(),
+            None => Default::default(),
+        };
+        if self.dry_run && target.keys > 0 {
+            exit::note(&format!(
+                "flaredb: namespace {} already has {}; those that the file has are overwritten, and the others stay",
+                target.name,
+                keys(target.keys)
+            ));
+        }
+        let mut code = ExitCode::SUCCESS;
         if !self.dry_run {
             // A cluster that was down from the start is reported at once.
             let client = if limits.is_some() { shared.waiting_client()? } else { client };
             // The session orders two writes of one key, even in an eventual namespace.
             let (client, namespace) = (client.session(), &shared.namespace);
             let max_bytes = limits.as_ref().map_or(u64::MAX, |it| it.max_request_bytes);
-            counts = self.write(file, counts.expired_on, &client, namespace, max_bytes).await?;
+            let is_cache = target.quota.is_some_and(|it| it.evicts());
+            let fresh = Counts {
+                expired_on: counts.expired_on,
+                written: Written::new(is_cache),
+                ..Counts::default()
+            };
+            counts = self.write(file, fresh, &client, namespace, max_bytes).await?;
+            if is_cache {
+                code = list_evicted(std::mem::take(&mut counts.written), shared.clone()).await?;
+            }
         } else if limits.is_none() {
             exit::note("flaredb: no store reported its size limits, so they were not checked");
         }
@@ -109,7 +134,7 @@ impl FileImport {
             row: vec![records, expired],
         })?;
         out.end()?;
-        Ok(ExitCode::SUCCESS)
+        Ok(code)
     }
 
     fn check(&self, file: &Input, limits: Option<&InspectResponse>) -> Result<Counts, Error> {
@@ -118,15 +143,20 @@ impl FileImport {
         let mut counts = Counts::default();
         let (mut last_key, mut is_ascending) = (Bytes::new(), true);
         let (mut collections, mut last_line) = (Checker::default(), 0);
+        let mut distant = None;
         for parsed in self.records(file, true).map_err(invalid)? {
             let (line, record) = parsed.map_err(invalid)?;
             let checked = check(&record, limits).and_then(|()| collections.add(&record, limits));
             checked.map_err(|why| invalid(format!("line {line}: {why}{}", naming(&record))))?;
             counts.add(line, &record);
+            if ttl_of(&record) > Some(Duration::from_millis(MAX_TTL_MS.unsigned_abs())) {
+                distant.get_or_insert(line);
+            }
             is_ascending &= last_key < record.key || record.is_continuation();
             (last_key, last_line) = (record.key, line);
         }
         collections.finish().map_err(|why| invalid(format!("line {last_line}: {why}")))?;
+        self.report(distant.map(|line| format!("line {line} is the first that expires in more than 100 years; expires_at_ms counts milliseconds")));
         // Exports are sorted, so one of any size imports without the memory for this search.
         if !is_ascending {
             let lines = self.records(file, false).and_then(skipped::overwritten);
@@ -146,7 +176,7 @@ impl FileImport {
     async fn write(
         &self,
         file: &Input,
-        expired_on: HashMap<u128, u64>,
+        mut counts: Counts,
         client: &Client,
         namespace: &str,
         max_request_bytes: u64,
@@ -154,7 +184,6 @@ impl FileImport {
         let changed =
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let mut records = self.records(file, false).map_err(changed)?.peekable();
-        let mut counts = Counts { expired_on, ..Counts::default() };
         while records.peek().is_some() {
             let (mut batch, mut weight, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0, 0);
             while weight < BATCH_RECORDS
@@ -162,6 +191,7 @@ impl FileImport {
                 && let Some((line, record)) = records.next().transpose().map_err(changed)?
             {
                 if counts.add(line, &record) {
+                    counts.written.add_record(&record);
                     let elements = record.part.iter().flat_map(|part| &part.elements);
                     bytes += elements.map(collections::footprint).sum::<usize>();
                     bytes += record.key.len() + record.value.len();
@@ -175,7 +205,7 @@ impl FileImport {
             }
             let puts = batch.into_values().map(async |records| {
                 for (line, record) in records {
-                    let written = write(client, namespace, record, max_request_bytes).await;
+                    let written = write(client, namespace, record, max_request_bytes, None).await;
                     written.map_err(|error| (line, error))?;
                 }
                 Ok::<_, (u64, ClientError)>(())
@@ -202,6 +232,16 @@ impl FileImport {
     }
 }
 
+async fn list_evicted(written: Written, shared: Shared) -> Result<ExitCode, Error> {
+    supervise(false, None, move |status| {
+        let mut cluster = Cluster::new(&shared, status.clone(), false, false)?;
+        let (pair, _) = cluster.pair(0, shared.namespace, None)?;
+        written.check(&mut cluster, &pair, status)?;
+        Ok(status.lock().exit_code())
+    })
+    .await
+}
+
 /// Identifies a record in a message, because a line can hold many.
 fn naming(record: &Record) -> String {
     match record.key.is_empty() {
@@ -213,12 +253,6 @@ fn naming(record: &Record) -> String {
 fn check(record: &Record, limits: Option<&InspectResponse>) -> Result<(), String> {
     if record.key.is_empty() {
         return Err("the key is empty".to_owned());
-    }
-    if ttl_of(record) > Some(Duration::from_millis(MAX_TTL_MS.unsigned_abs())) {
-        return Err(
-            "the expiry time is more than 100 years away; expires_at_ms counts milliseconds"
-                .to_owned(),
-        );
     }
     let sizes = limits.iter().flat_map(|limits| {
         [

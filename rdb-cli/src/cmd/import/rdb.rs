@@ -8,24 +8,25 @@ use crate::args::Shared;
 use crate::exit::Error;
 use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
+use crate::migration::evicted::Written;
 use crate::migration::limits::Limits;
+use crate::migration::numbering::{Numbering, collision};
 use crate::migration::progress::Status;
-use crate::migration::side::{Pair, Side, namespace_of};
+use crate::migration::side::{Pair, Side};
 use crate::migration::spool::Spool;
-use crate::migration::{keys, report, supervise};
+use crate::migration::{keys, report, supervise, wait};
 use crate::records::{self, Record};
 use bytes::Bytes;
 use rdb_redis::dump::{Contents, FileReader, Item};
 use rdb_redis::elements::Element;
 use rdb_redis_server::elements::to_message;
 use rdb_types::deadlines::is_due;
-use rdb_types::namespace::MAX_TTL_MS;
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
 use std::process::ExitCode;
 
 /// A longer string is not read into memory. No store accepts one.
-const MAX_STRING_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_STRING_BYTES: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 const SORTED_BYTES: usize = 16 << 20;
 
@@ -76,7 +77,7 @@ impl Sorter {
     }
 
     fn flush(&mut self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
-        self.send(cluster, pair).and_then(|()| cluster.flush(pair))
+        self.send(cluster, pair).and_then(|()| cluster.flush(pair)).map(drop)
     }
 }
 
@@ -91,7 +92,7 @@ fn describe(error: &io::Error, offset: u64) -> String {
 
 impl RdbImport {
     pub(super) async fn run(self) -> Result<ExitCode, Error> {
-        supervise(false, move |status| self.import(status)).await
+        supervise(false, None, move |status| self.import(status)).await
     }
 
     fn open(&self) -> Result<Reader<'_>, String> {
@@ -110,12 +111,23 @@ impl RdbImport {
         let (mut cluster, mut pairs) =
             (Cluster::new(&self.shared, status.clone(), self.dry_run, false)?, BTreeMap::new());
         let databases = self.select(survey.databases)?;
+        let numbering = wait(Numbering::fetch(&self.shared, self.dry_run))?;
         for (&number, &count) in &databases {
-            let namespace =
-                self.shared.given_namespace().map_or_else(|| namespace_of(number), str::to_owned);
+            let given = self.shared.given_namespace().map(str::to_owned);
+            let namespace = given.clone().map_or_else(|| numbering.namespace_of(number), Ok)?;
+            if let Some(other) = pairs.values().find(|it: &&Pair| it.namespace == namespace) {
+                return Err(collision([other.database, number], &namespace));
+            }
+            if let Some(why) =
+                numbering.misplacement(number, &namespace).filter(|_| given.is_none())
+            {
+                status.lock().list(format!("the number of database {number}").as_bytes(), &why);
+            }
             let (pair, mut notes) = cluster.pair(number, namespace, Some(count))?;
-            let (name, earlier) =
-                (&pair.namespace, cluster.count(&pair).filter(|it| *it > 0).map(keys));
+            let (name, earlier) = (
+                &pair.namespace,
+                cluster.count(number, &pair.namespace)?.filter(|it| *it > 0).map(keys),
+            );
             notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
             notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; those that the file has are overwritten, and the others stay")));
             notes.iter().for_each(|it| status.lock().note(it));
@@ -161,6 +173,10 @@ impl RdbImport {
         let (mut reader, mut current) = (self.open().map_err(changed)?, None::<&Pair>);
         let changed = |error: io::Error| changed(error.to_string());
         let mut strings = Sorter::default();
+        let written = pairs
+            .iter()
+            .map(|(number, it)| (*number, Written::new(it.limits.quota.evicts() && !self.dry_run)));
+        let mut written = BTreeMap::from_iter(written);
         while let Some(item) = reader.item().map_err(changed)? {
             let Item::Key { database, name: key, expires_at_ms } = item else { continue };
             let Some(pair) = pairs.get(&database) else {
@@ -170,20 +186,27 @@ impl RdbImport {
             if let Some(earlier) = current.replace(pair).filter(|it| it.database != database) {
                 strings.flush(cluster, earlier)?;
             }
+            let mut noted = |record| {
+                written.entry(database).or_default().add_record(&record);
+                record
+            };
             match read_key(&mut reader, &key, expires_at_ms, &pair.limits).map_err(changed)? {
-                Verdict::String(value) => {
-                    strings.add(Record { key, value, expires_at_ms, part: None }, cluster, pair)?
-                }
-                Verdict::Collection(kind, spool) => spool
+                Verdict::String(value) => strings.add(
+                    noted(Record { key, value, expires_at_ms, part: None }),
+                    cluster,
+                    pair,
+                )?,
+                Verdict::Collection(kind, mut spool) => spool
                     .records(key, kind, expires_at_ms)
-                    .try_for_each(|it| cluster.write(pair, it?))?,
+                    .try_for_each(|it| cluster.write(pair, noted(it?)))?,
                 Verdict::Expired => status.lock().expired += 1,
                 Verdict::Omitted(why) => {
                     status.lock().list(&key, &format!("{why} (database {database})"))
                 }
             }
         }
-        current.map_or(Ok(()), |pair| strings.flush(cluster, pair))
+        current.map_or(Ok(()), |pair| strings.flush(cluster, pair))?;
+        written.into_iter().try_for_each(|(number, it)| it.check(cluster, &pairs[&number], status))
     }
 }
 
@@ -224,9 +247,6 @@ fn read_key(
     })?;
     let verdict = match fits.map(|()| contents) {
         _ if is_due(expires_at_ms, now_ms) => Ok(Verdict::Expired),
-        _ if expires_at_ms > now_ms + MAX_TTL_MS.unsigned_abs() => {
-            Err("it expires in more than 100 years".to_owned())
-        }
         Err(why) | Ok(Contents::Skipped(why)) => Err(why),
         Ok(Contents::String(value)) => {
             limits.check_value(value.len() as u64).map(|_| Verdict::String(value))

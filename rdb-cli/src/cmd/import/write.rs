@@ -2,41 +2,89 @@
 
 use super::collections;
 use crate::records::Record;
-use rdb_client::{Client, ClientError, Outcome, PutOptions, WriteOptions};
+use bytes::Bytes;
+use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
+use rdb_types::Reason;
+use rdb_types::namespace::MAX_TTL_MS;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const MAX_EXPIRY_DRIFT: Duration = Duration::from_millis(1500);
 
+/// Whether a record takes a `Load`, with an absolute expiry time. A put's TTL has a limit.
+pub(crate) fn is_loaded(record: &Record) -> bool {
+    record.part.is_some() || ttl_of(record) > Some(Duration::from_millis(MAX_TTL_MS.unsigned_abs()))
+}
+
 /// Writes a record. A collection's record may take several requests.
+///
+/// With a `version`, returns false if the key has another, or if a later part finds another client's elements.
 pub(crate) async fn write(
     client: &Client,
     namespace: &str,
     record: Record,
     max_request_bytes: u64,
-) -> Result<(), ClientError> {
-    if record.part.is_none() {
-        let put = || {
-            let ttl = ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1)));
-            let options = PutOptions { ttl, ..PutOptions::default() };
-            client.put(namespace, record.key.clone(), record.value.clone(), options)
-        };
+    mut version: Option<u64>,
+) -> Result<bool, ClientError> {
+    if !is_loaded(&record) {
         // A TTL counts from when the write is applied, so one that was delayed by an election is repeated.
         for _ in 0..3 {
             let began = Instant::now();
-            within_rate(true, put).await?;
+            if !replace(client, namespace, &record.key, Some(&record), &mut version).await? {
+                return Ok(false);
+            }
             if record.expires_at_ms == 0 || began.elapsed() < MAX_EXPIRY_DRIFT {
                 break;
             }
         }
-        return Ok(());
+        return Ok(true);
     }
-    for request in collections::requests(record, max_request_bytes) {
-        within_rate(false, || {
-            client.load_collection(namespace, request.clone(), WriteOptions::default())
-        })
-        .await?;
+    for mut request in collections::requests(record, max_request_bytes) {
+        request.expected_version = version.filter(|_| request.replace);
+        request.only_extends = version.is_some() && !request.replace;
+        let load = || client.load_collection(namespace, request.clone(), WriteOptions::default());
+        match within_rate(false, load).await {
+            Err(error) if error.metadata.contains_key("condition") => return Ok(false),
+            loaded => loaded?,
+        }
     }
-    Ok(())
+    Ok(true)
+}
+
+/// Puts a string, or deletes a key. Checks and updates the `version`, unless the namespace has no conditions.
+pub(crate) async fn replace(
+    client: &Client,
+    namespace: &str,
+    key: &Bytes,
+    string: Option<&Record>,
+    version: &mut Option<u64>,
+) -> Result<bool, ClientError> {
+    let options = || PutOptions {
+        ttl: string.and_then(ttl_of).map(|ttl| ttl.max(Duration::from_millis(1))),
+        ..PutOptions::default()
+    };
+    if let Some(expected) = version.take() {
+        let change = || string.map_or(Change::Delete, |it| Change::Put(it.value.clone()));
+        let swap =
+            || client.compare_and_swap(namespace, key.clone(), expected, change(), options());
+        match within_rate(false, swap).await {
+            Err(error) if error.reason == Some(Reason::WrongMode) => {}
+            swapped => {
+                return swapped.inspect(|it| *version = Some(it.new_version)).map(|it| it.success);
+            }
+        }
+    }
+    match string {
+        Some(it) => {
+            within_rate(true, || client.put(namespace, key.clone(), it.value.clone(), options()))
+                .await
+                .map(|_| true)
+        }
+        None => {
+            within_rate(true, || client.delete(namespace, key.clone(), WriteOptions::default()))
+                .await
+                .map(|_| true)
+        }
+    }
 }
 
 /// Repeats a write while the namespace's rate limit rejects it.

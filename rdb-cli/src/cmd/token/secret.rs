@@ -10,10 +10,12 @@ use crate::output::Output;
 use clap::Args;
 use rdb_client::{ClientError, Outcome};
 use rdb_proto::auth::{Token, TokenChange};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
+const MAX_FILE_BYTES: usize = 1024;
 const WITH_SECRET: &[&str] = &["NAME", "SECRET", "GRANTS", "EXPIRES", "NOTES"];
 
 #[derive(Args, Debug)]
@@ -36,6 +38,15 @@ impl Secret {
             if path.is_file() && !may_replace {
                 return Err(io::Error::other(
                     "it exists and may hold another secret; remove it or choose another file",
+                ));
+            }
+            let is_secret = |text: String| {
+                text.len() <= MAX_FILE_BYTES && !text.trim().contains(char::is_whitespace)
+            };
+            let read = || io::read_to_string(File::open(path)?.take(MAX_FILE_BYTES as u64 + 1));
+            if path.is_file() && !read().is_ok_and(is_secret) {
+                return Err(io::Error::other(
+                    "it holds something else than a token's secret; choose another file",
                 ));
             }
             secret_file::prepare(path, &format!("{text}\n"), 0o600)

@@ -62,6 +62,26 @@ impl Address {
         Ok(Some(Address { is_tls, host: host.to_owned(), port, database, user, password }))
     }
 
+    /// Whether a file's name is more likely a server's address without its scheme.
+    pub(crate) fn is_mistyped(text: &str) -> bool {
+        let has_scheme = text.split_once([':', '/']).is_some_and(|(scheme, _)| {
+            matches!(Address::parse(&format!("{scheme}://host")), Ok(Some(_)))
+                && [":/", "//"].iter().any(|it| text[scheme.len()..].starts_with(it))
+        });
+        let Ok(Some(Address { host, port, password, .. })) =
+            Address::parse(&format!("redis://{text}"))
+        else {
+            return has_scheme;
+        };
+        // A time of day, as in backup-12:30, is no port.
+        let has_port = port >= 1000 && text.contains(&format!(":{port}"));
+        !text.starts_with(['.', '/'])
+            && (has_port
+                || password.is_some()
+                || host == "localhost"
+                || host.parse::<std::net::IpAddr>().is_ok())
+    }
+
     pub(crate) fn of_database(&self, database: u32) -> Address {
         Address { database: Some(database), ..self.clone() }
     }
@@ -118,6 +138,32 @@ mod tests {
             assert_eq!(address.to_string(), shown);
             assert_eq!(address.login(None).join(&b' '), login.as_bytes(), "{url}");
             assert_eq!(address.login(Some("env".into())).join(&b' '), with_variable.as_bytes());
+        }
+    }
+
+    #[test]
+    fn an_address_without_a_scheme_is_told_from_a_file() {
+        for text in [
+            "10.0.0.1",
+            "localhost",
+            "cache:6379",
+            "[::1]:7000/2",
+            ":pw@cache",
+            "redis:/cache",
+            "redis//cache",
+        ] {
+            assert!(Address::is_mistyped(text), "{text}");
+        }
+        for text in [
+            "dump.rdb",
+            "redis/dump.rdb",
+            "./cache:6379",
+            "at-12:30",
+            "2030-01-01T10:30:00",
+            "out/1",
+            "me@home",
+        ] {
+            assert!(!Address::is_mistyped(text), "{text}");
         }
     }
 

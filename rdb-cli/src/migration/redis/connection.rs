@@ -5,6 +5,7 @@
 use super::reply::{self, Budget, Failure, Reply};
 use super::server::Node;
 use super::{Access, Address};
+use bytes::Bytes;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -19,6 +20,8 @@ const PIPELINE_BYTES: u64 = 8 << 20;
 /// The memory for a reply that cannot be requested in smaller parts.
 pub(super) const INDIVISIBLE_BYTES: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
+/// Runs its arguments as a command. In a Redis Cluster, only keys that a script does not declare may differ in their slots.
+const ANY_SLOT: [&[u8]; 3] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"0"];
 
 trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
@@ -32,6 +35,11 @@ pub(super) struct Connection {
     database: u32,
     /// How to reconnect, and the server's `run_id`.
     pub(super) origin: Option<(Access, String)>,
+    pub(super) socket: Arc<TcpStream>,
+    /// Whether it has watched keys. Its writes then form one transaction, and it does not reconnect.
+    pub(super) is_watching: bool,
+    /// Whether that transaction runs each write in [`ANY_SLOT`].
+    spans_slots: bool,
 }
 
 impl Connection {
@@ -41,6 +49,7 @@ impl Connection {
         let config = address.is_tls.then(|| tls_config(access)).transpose()?;
         let socket =
             connect(address, timeout).map_err(|error| format!("cannot connect: {error}"))?;
+        let handle = socket.try_clone().map_err(|error| format!("cannot connect: {error}"))?;
         let stream: Box<dyn Stream> = match config {
             None => Box::new(socket),
             Some(config) => Box::new(handshake(config, address, socket).map_err(|error| {
@@ -54,6 +63,9 @@ impl Connection {
             max_string_bytes: INDIVISIBLE_BYTES,
             database: 0,
             origin: None,
+            socket: Arc::new(handle),
+            is_watching: false,
+            spans_slots: false,
         })
     }
 
@@ -102,12 +114,60 @@ impl Connection {
         self.queued.0.len()
     }
 
-    /// Sends the queued commands at most once, and fails if one of them does.
-    pub(super) fn commit(&mut self) -> Result<(), Failure> {
-        let (bytes, count @ 1..) = std::mem::take(&mut self.queued) else { return Ok(()) };
-        // This reopens a connection that has been idle for too long.
-        self.call(&[b"PING"])?;
-        self.send(&bytes, count, INDIVISIBLE_BYTES)?.into_iter().try_for_each(Reply::check)
+    /// Watches keys until the next commit. Returns false if the server does not allow that.
+    pub(super) fn watch(&mut self, keys: &[Bytes], spans_slots: bool) -> Result<bool, Failure> {
+        keys.iter().for_each(|key| self.queue(&[b"WATCH", key]));
+        if spans_slots {
+            self.queue(&[&ANY_SLOT[..], &[b"PING"]].concat());
+        }
+        let watched = self.pipeline()?.into_iter().try_for_each(Reply::check);
+        (self.is_watching, self.spans_slots) = (true, spans_slots);
+        match watched {
+            Err(Failure::Fatal(why))
+                if why.contains("NOPERM") || why.contains("unknown command") =>
+            {
+                self.unwatch().map(|()| false)
+            }
+            watched => watched.map(|()| true),
+        }
+    }
+
+    pub(super) fn unwatch(&mut self) -> Result<(), Failure> {
+        match std::mem::take(&mut self.is_watching) {
+            true => self.call(&[b"UNWATCH"]).map(drop),
+            false => Ok(()),
+        }
+    }
+
+    /// Adds a command to the next commit.
+    pub(super) fn queue_write(&mut self, args: &[&[u8]]) {
+        if self.is_watching && self.queued.1 == 0 {
+            self.queue(&[b"MULTI"]);
+        }
+        match self.is_watching && self.spans_slots {
+            true => self.queue(&[&ANY_SLOT[..], args].concat()),
+            false => self.queue(args),
+        }
+    }
+
+    /// Sends the queued commands at most once, and fails if one of them does. Returns false if a watched key has changed.
+    /// The key of an `unfinished` collection stays watched.
+    pub(super) fn commit(&mut self, unfinished: Option<&[u8]>) -> Result<bool, Failure> {
+        let (writes @ 1.., is_watching) = (self.queued.1, self.is_watching) else {
+            return Ok(true);
+        };
+        if is_watching {
+            self.queue(&[b"EXEC"]);
+            self.is_watching = unfinished.inspect(|key| self.queue(&[b"WATCH", key])).is_some();
+        }
+        let (bytes, count) = std::mem::take(&mut self.queued);
+        if !is_watching {
+            // This reopens a connection that has been idle for too long.
+            self.call(&[b"PING"])?;
+        }
+        let replies = self.send(&bytes, count, INDIVISIBLE_BYTES)?;
+        let is_applied = replies.get(writes) != Some(&Reply::Nil);
+        replies.into_iter().try_for_each(Reply::check).map(|()| is_applied)
     }
 
     /// Reads one more reply, or a push.
@@ -125,11 +185,11 @@ impl Connection {
     }
 
     fn reopen(&mut self) -> Option<()> {
-        let (access, run_id) = self.origin.as_ref()?;
+        let (access, run_id) = self.origin.as_ref().filter(|_| !self.is_watching)?;
         let mut new = Node::open(access.clone()).ok()?.connection;
         new.origin.take().filter(|(_, id)| id == run_id)?;
         new.select(self.database).ok()?;
-        self.stream = new.stream;
+        (self.stream, self.socket) = (new.stream, new.socket);
         Some(())
     }
 

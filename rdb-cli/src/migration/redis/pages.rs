@@ -6,10 +6,12 @@ use super::connection::Connection;
 use super::reply::{Failure, Reply, unexpected};
 use super::stream;
 use crate::cmd::import::collections::footprint;
+use crate::migration::table::Recent;
 use bytes::Bytes;
 use rdb_proto::collections::Element;
 use rdb_proto::collections::element::{Field, Kind as Contents, Scored};
 use rdb_types::collection::Kind;
+use xxhash_rust::xxh3::xxh3_128;
 
 const FIRST_PAGE_ELEMENTS: usize = 64;
 const MAX_PAGE_ELEMENTS: usize = 1000;
@@ -22,6 +24,8 @@ pub(super) struct Pages {
     position: Option<Position>,
     /// The number of elements to ask for.
     count: usize,
+    /// A table that shrinks repeats the members just before its cursor.
+    scanned: Recent,
 }
 
 enum Position {
@@ -39,7 +43,13 @@ impl Pages {
             Kind::Stream => Position::Stream(stream::Position::default()),
             _ => Position::Cursor("0".into()),
         };
-        Pages { key, kind, position: Some(position), count: FIRST_PAGE_ELEMENTS }
+        Pages {
+            key,
+            kind,
+            position: Some(position),
+            count: FIRST_PAGE_ELEMENTS,
+            scanned: Recent::default(),
+        }
     }
 
     /// Starts over, and returns the reply for a first page of `count` elements, or of the usual number.
@@ -123,7 +133,16 @@ impl Pages {
             Some(Position::Cursor(_)) => {
                 let [cursor, items] = reply.tuple()?;
                 self.position = Some(cursor.bytes()?).filter(|it| it != "0").map(Position::Cursor);
-                scanned(self.kind, items)
+                let mut page = scanned(self.kind, items)?;
+                page.retain(|it| match it {
+                    Contents::Field(Field { name, .. })
+                    | Contents::Member(name)
+                    | Contents::Scored(Scored { member: name, .. }) => {
+                        self.scanned.insert(xxh3_128(name))
+                    }
+                    _ => true,
+                });
+                Ok(page)
             }
             Some(Position::Index(at, length)) => {
                 let items = reply.array()?;
@@ -148,7 +167,7 @@ impl Pages {
     }
 }
 
-/// Decodes the items of `HSCAN`, `SSCAN` or `ZSCAN`. One that comes twice is written twice, to no effect.
+/// Decodes the items of `HSCAN`, `SSCAN` or `ZSCAN`.
 fn scanned(kind: Kind, items: Reply) -> Result<Vec<Contents>, Failure> {
     if kind == Kind::Set {
         return items.array()?.into_iter().map(|it| it.bytes().map(Contents::Member)).collect();

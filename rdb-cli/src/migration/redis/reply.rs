@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use std::io::{self, BufRead, Read};
 
+pub(super) const SLOT_MOVED: &str = "its slot has moved to another node";
 /// The longest status or error line.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 /// `XINFO STREAM` and `XRANGE` nest three arrays.
@@ -193,7 +194,7 @@ impl Reply {
         match text.split(' ').next() {
             _ if text == "ERR no such key" => Failure::Gone,
             Some("WRONGTYPE" | "NOGROUP") => changed(),
-            Some("MOVED" | "ASK") => Failure::Key("its slot has moved to another node".to_owned()),
+            Some("MOVED" | "ASK") => Failure::Key(SLOT_MOVED.to_owned()),
             // The other form of this error denies a command, whatever its key.
             Some("NOPERM") if !text.contains("to run the") => {
                 Failure::Key("the source's user may not read it".to_owned())

@@ -21,7 +21,6 @@ use bytes::Bytes;
 use rdb_proto::collections::Element;
 use rdb_proto::collections::element::Kind as Contents;
 use rdb_types::collection::Kind;
-use rdb_types::namespace::MAX_TTL_MS;
 
 /// The most keys of one [`Scan::run`]. `SCAN` is asked for half as many.
 pub(super) const KEYS_PER_READ: usize = 2000;
@@ -266,8 +265,7 @@ fn expiry(ttl: Reply, now_ms: u64) -> Result<u64, Failure> {
     match ttl.integer()? {
         -1 => Ok(0),
         -2 | 0 => Err(Failure::Gone),
-        ms @ 1..=MAX_TTL_MS => Ok(now_ms + ms.unsigned_abs()),
-        1.. => Err(Failure::Key("it expires in more than 100 years".to_owned())),
+        ms @ 1.. => Ok(ms.saturating_add_unsigned(now_ms).unsigned_abs()),
         _ => Err(unexpected()),
     }
 }

@@ -4,9 +4,15 @@
 
 use super::connection::{Connection, INDIVISIBLE_BYTES};
 use super::reply::{Failure, Reply};
-use super::{Access, Address};
+use super::{Access, Address, Role};
 use rdb_redis::dump::Version;
 use std::os::unix::ffi::OsStringExt;
+use std::time::{Duration, Instant};
+
+const SENTINEL_PASSWORD: &str = "FLAREDB_SENTINEL_PASSWORD";
+/// The longest chain of replicas that is followed to its primary.
+const MAX_CHAIN: usize = 8;
+const POLL: Duration = Duration::from_millis(10);
 
 pub(super) struct Node {
     pub(super) access: Access,
@@ -43,6 +49,10 @@ impl Node {
         if node.mode == "cluster" && node.access.cluster_node {
             node.connection.call(&[b"READONLY"])?;
         }
+        // Otherwise the copy would make every key of a cache look recently used.
+        if node.access.role == Role::Source && node.info.eviction().is_some() {
+            node.connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"])?;
+        }
         node.connection.origin =
             node.info.get("run_id").map(|id| (node.access.clone(), id.to_owned()));
         Ok(node)
@@ -68,6 +78,61 @@ impl Node {
         let facts =
             ["run_id", "master_link_status", "cmdstat_swapdb"].map(|name| self.info.get(name));
         format!("{} {} {facts:?}", self.access.address, self.is_replica)
+    }
+
+    /// Unlike [`Node::survey`], this leaves its identity for a refresh to compare.
+    pub(super) fn census(&mut self, database: u32) -> Result<Census, Failure> {
+        let info = Info::of(&mut self.connection, "all")?;
+        Ok(Census {
+            keys: info.databases().find(|it| it.0 == database).map_or(0, |it| it.1),
+            flushes: info.flushes(),
+            swaps: info.calls("swapdb"),
+            evicted: info.number("evicted_keys").unwrap_or(0),
+        })
+    }
+
+    /// Names that it shares with its replicas, and that do not depend on its address if `INFO` is allowed.
+    pub(super) fn names(&self) -> Vec<String> {
+        let ids = ["run_id", "master_replid"]
+            .into_iter()
+            .filter_map(|it| Some(self.info.get(it)?.to_owned()));
+        let ids = Vec::from_iter(ids);
+        if ids.is_empty() { vec![self.access.address.of_database(0).to_string()] } else { ids }
+    }
+
+    /// Waits until a replica has applied all that its primary has by now.
+    pub(super) fn await_primary(&self) -> Result<(), Failure> {
+        let (mut replica, mut primary) = (Node::open(self.access.clone())?, None::<Node>);
+        for _ in 0..MAX_CHAIN {
+            let Some(address) = primary.as_ref().unwrap_or(&replica).primary() else { break };
+            let opened = Node::open(self.access.at(address.clone()));
+            primary =
+                Some(opened.or_else(|it| {
+                    fatal(&format!("its primary {address}: {}", it.into_message()))
+                })?);
+        }
+        let (goal, began) = (primary.map(|it| it.info).unwrap_or_default(), Instant::now());
+        while replica.is_replica {
+            match (goal.number("master_repl_offset"), replica.info.number("slave_repl_offset")) {
+                (Some(wanted), Some(applied))
+                    if goal.get("master_replid") == replica.info.get("master_replid") =>
+                {
+                    if applied >= wanted {
+                        break;
+                    }
+                    if began.elapsed() > self.access.timeout {
+                        return fatal(&format!(
+                            "it is still {} bytes behind after --timeout",
+                            wanted - applied
+                        ));
+                    }
+                }
+                _ => return fatal("INFO does not show that it has its primary's history"),
+            }
+            std::thread::sleep(POLL);
+            replica.survey()?;
+        }
+        Ok(())
     }
 
     pub(super) fn primary(&self) -> Option<Address> {
@@ -119,6 +184,22 @@ impl Node {
     }
 }
 
+/// The size of a database, and the server's counts of what can remove many keys.
+pub(super) struct Census {
+    keys: u64,
+    flushes: u64,
+    swaps: u64,
+    pub(super) evicted: u64,
+}
+
+impl Census {
+    /// The server does not count flushes by database.
+    pub(super) fn has_lost(&self, before: &Census) -> bool {
+        self.swaps > before.swaps
+            || (self.flushes > before.flushes && self.keys * 10 < before.keys * 9)
+    }
+}
+
 pub(super) fn fatal<T>(why: &str) -> Result<T, Failure> {
     Err(Failure::Fatal(why.to_owned()))
 }
@@ -143,12 +224,23 @@ fn log_in(
         Ok(Reply::Error(text)) => text,
         other => return other.map(drop),
     };
+    let [user, password] = ["FLAREDB_SENTINEL_USER", SENTINEL_PASSWORD]
+        .map(|it| std::env::var_os(it).filter(|it| !it.is_empty()).map(OsStringExt::into_vec));
+    // A server does not say whether it is a Sentinel before the login.
+    if password.is_some() && !text.starts_with("DENIED") {
+        let command = Vec::from_iter(
+            [&b"AUTH"[..]].into_iter().chain(user.as_deref()).chain(password.as_deref()),
+        );
+        if connection.call(&command).and_then(Reply::check).is_ok() {
+            return Ok(());
+        }
+    }
     match (text.split(' ').next(), login.is_empty()) {
         (Some("DENIED"), _) => {
             fatal("the server is in protected mode, and accepts only local clients")
         }
         (Some("NOAUTH"), true) => fatal(&format!(
-            "the server requires a password. Set {variable}, or write redis://USER:PASSWORD@HOST"
+            "the server requires a password. Set {variable}, or write redis://USER:PASSWORD@HOST. A Sentinel can have its own, in {SENTINEL_PASSWORD}"
         )),
         (Some("NOPERM"), true) => Ok(()),
         (_, true) => Err(Reply::Error(text).failure()),
@@ -162,7 +254,9 @@ fn log_in(
         _ if text.starts_with("ERR max number of clients") => {
             fatal("the server has too many clients")
         }
-        _ => fatal("the server rejected the user or the password. In a URL, write % as %25"),
+        _ => fatal(&format!(
+            "the server rejected the user or the password. In a URL, write % as %25. A Sentinel can have its own password, in {SENTINEL_PASSWORD}"
+        )),
     }
 }
 
@@ -185,6 +279,26 @@ impl Info {
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    pub(super) fn number(&self, name: &str) -> Option<u64> {
+        self.get(name)?.parse().ok()
+    }
+
+    /// The eviction policy, if there is one.
+    pub(super) fn eviction(&self) -> Option<&str> {
+        let is_name = |text: &str| text.bytes().all(|it| it.is_ascii_lowercase() || it == b'-');
+        self.get("maxmemory_policy").filter(|it| *it != "noeviction" && is_name(it))
+    }
+
+    fn calls(&self, command: &str) -> u64 {
+        self.get(&format!("cmdstat_{command}"))
+            .and_then(|it| part(it, "calls")?.parse().ok())
+            .unwrap_or(0)
+    }
+
+    pub(super) fn flushes(&self) -> u64 {
+        self.calls("flushall") + self.calls("flushdb")
     }
 
     fn mode(&self) -> Option<&str> {

@@ -1,16 +1,21 @@
 //! Receives the names of a server's changed keys, through `CLIENT TRACKING`.
 //!
+//! The connection also subscribes to a channel, because a server limits its output buffer only then.
+//!
 //! Invariant: it never reconnects. While it runs, no change has been missed.
 
+use super::Role;
 use super::reply::{Failure, Reply, unexpected};
 use super::server::{Node, fatal};
 use crate::cmd::import::write::now_ms;
 use crate::migration::changes::Changes;
+use crate::migration::progress::Status;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+const CHANNEL: &str = "__redis__:invalidate";
 /// The pause between two pings. They also keep the connection from being closed as idle.
 const INTERVAL: Duration = Duration::from_millis(10);
 
@@ -21,7 +26,7 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    pub(super) fn start(of: &Node, changes: Changes) -> Result<Tracker, Failure> {
+    pub(super) fn start(of: &Node, changes: Changes, status: &Status) -> Result<Tracker, Failure> {
         let node = Node::open(of.access.clone())?;
         if node.identity() != of.identity() {
             return fatal("two connections have reached different servers");
@@ -29,19 +34,27 @@ impl Tracker {
         let (mut connection, pings) = (node.connection, Arc::new(AtomicU64::new(0)));
         connection.origin = None;
         connection.queue(&[b"HELLO", b"3"]);
+        connection.queue(&[b"SUBSCRIBE", CHANNEL.as_bytes()]);
         connection.queue(&[b"CLIENT", b"TRACKING", b"ON", b"BCAST"]);
-        if let Err(failure) = connection.pipeline()?.into_iter().try_for_each(Reply::check) {
+        let [hello, subscribed, tracking] = Reply::Array(connection.pipeline()?).tuple()?;
+        if let Err(failure) = [hello, tracking].into_iter().try_for_each(Reply::check) {
             return fatal(&format!(
                 "--follow needs CLIENT TRACKING, which Redis has since version 6, but {}",
                 failure.into_message()
             ));
         }
-        let counter = Arc::downgrade(&pings);
-        let thread = thread::spawn(move || {
+        match subscribed.check() {
+ Err(failure) if of.access.role == Role::Target => return Err(failure),
+ Err(_) => status.lock().note(&format!("warning: the source's user may not subscribe, so the source buffers changes without a limit if this process or its network hangs. Add `+subscribe &{CHANNEL}` to its ACL")),
+ Ok(()) => {}
+}
+        status.lock().feeds.retain(|it| it.strong_count() > 0);
+        status.lock().feeds.push(Arc::downgrade(&connection.socket));
+        let (counter, missed) = (Arc::downgrade(&pings), changes.clone());
+        let mut listen = move || {
             while let Some(pings) = counter.upgrade() {
                 let mut reply = connection.call(&[b"PING"])?;
                 while !matches!(reply, Reply::Text(_) | Reply::Error(_)) {
-                    // A flush has no list of keys.
                     mark(reply, &changes).unwrap_or_else(|_| changes.lose());
                     reply = connection.receive()?;
                 }
@@ -49,7 +62,8 @@ impl Tracker {
                 thread::sleep(INTERVAL);
             }
             Ok(())
-        });
+        };
+        let thread = thread::spawn(move || listen().inspect_err(|_| missed.lose()));
         Ok(Tracker { pings, thread })
     }
 
@@ -72,9 +86,18 @@ impl Tracker {
 }
 
 fn mark(push: Reply, changes: &Changes) -> Result<(), Failure> {
-    let ([kind, keys], now_ms) = (push.tuple()?, now_ms());
-    (kind.bytes()? == "invalidate").then_some(()).ok_or_else(unexpected)?;
-    keys.array()?
-        .into_iter()
-        .try_for_each(|key| key.bytes().map(|key| changes.mark(None, &key, now_ms)))
+    match &push.array()?[..] {
+        [Reply::Text(kind), Reply::Array(keys)] if kind == "invalidate" => {
+            let now_ms = now_ms();
+            for key in keys {
+                let Reply::Text(key) = key else { return Err(unexpected()) };
+                changes.mark(None, key, now_ms);
+            }
+        }
+        // A flush has no list of keys.
+        [Reply::Text(kind), Reply::Nil] if kind == "invalidate" => changes.wipe(),
+        [Reply::Text(kind), ..] if kind == "message" => {}
+        _ => return Err(unexpected()),
+    }
+    Ok(())
 }

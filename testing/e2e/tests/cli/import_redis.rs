@@ -1,9 +1,11 @@
 //! Imports from a real Valkey, and exports to one. Its replies are the reference for those of the store.
 
 mod changing;
+mod completeness;
 mod connecting;
 mod failover;
 mod following;
+mod mistakes;
 mod rdb_files;
 
 use super::collections::{fill, run_all};
@@ -75,7 +77,7 @@ impl Valkey {
     }
 }
 
-async fn start(args: &[&str]) -> (Cluster, Vec<Port>, Resp) {
+pub(super) async fn start(args: &[&str]) -> (Cluster, Vec<Port>, Resp) {
     let mut cluster = prepare(1, args);
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
@@ -259,7 +261,6 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         "private: the source's user may not read it",
         "eee: the key has 101 bytes",
         "eee: the key has 9001 bytes",
-        "later: it expires in more than 100 years",
         "long: it holds 2049 bytes",
     ];
     run_all(&mut target, &["RPUSH long old"]).await;
@@ -267,7 +268,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         let ran = run(&at, &[&["import", &url], flags].concat());
         assert_eq!(ran.code, 1, "{}", ran.err);
         assert!(
-            ran.out().contains(r#""not_copied":"7","records":"4""#),
+            ran.out().contains(r#""not_copied":"6","records":"5""#),
             "{}{}",
             ran.out(),
             ran.err
@@ -278,7 +279,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
     }
     target
         .expect(&[
-            ("DBSIZE", ":5"),
+            ("DBSIZE", ":6"),
             ("LRANGE long 0 -1", r#"["old"]"#),
             ("HPERSIST kept-hash FIELDS 2 a b", "[:-1, :1]"),
         ])
@@ -289,7 +290,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
     for part in ["kept-list: a list needs a strong namespace", "the default TTL"] {
         assert!(ran.err.contains(part), "{part}: {}", ran.err);
     }
-    target.expect(&[("SELECT cart", "+OK"), ("DBSIZE", ":3")]).await;
+    target.expect(&[("SELECT cart", "+OK"), ("DBSIZE", ":4")]).await;
 
     json(&at, &["ns", "create", "small"]);
     json(&at, &["ns", "update", "small", "--max-keys", "2"]);

@@ -7,12 +7,13 @@ use rdb_testkit::ports::Port;
 
 /// A Valkey with a password, the application, and recorded output of `etcdctl` and `consul`.
 const BEFORE: &str = r#"
-valkey-server --bind 127.0.0.1 --port $OLD_PORT --requirepass secret --save '' >old.log &
-old() { valkey-cli -e -p $OLD_PORT -a secret --no-auth-warning "$@"; }
+valkey-server --bind 127.0.0.1 --port $OLD_PORT --requirepass 'se/cr#et' --save '' >old.log &
+old() { valkey-cli -e -p $OLD_PORT -a 'se/cr#et' --no-auth-warning "$@"; }
 until old ping; do sleep 0.1; done
 old set greeting hello; old -n 1 hset user:1 name Ada; old save
-echo secret >redis.password
-echo REDIS_URL=redis://:secret@127.0.0.1:$OLD_PORT >app.env
+echo 'se/cr#et' >redis.password
+echo REDIS_URL=redis://:se%2Fcr%23et@127.0.0.1:$OLD_PORT >app.env
+flaredb put sample 1
 touch done.log
 systemctl() {
   [[ $1 == start ]] && { env $(cat app.env) node-ioredis "$APP" & app=$!; }

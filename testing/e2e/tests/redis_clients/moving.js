@@ -8,7 +8,7 @@ const { URL } = require("node:url");
 const { Queue, Worker } = require("bullmq");
 
 const { hostname, port, password } = new URL(process.env.REDIS_URL);
-const connection = { host: hostname, port: Number(port), password };
+const connection = { host: hostname, port: Number(port), password: decodeURIComponent(password) };
 const finishes = process.argv[2] === "finish";
 
 function fail(error) {

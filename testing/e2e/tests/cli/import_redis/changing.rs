@@ -2,6 +2,7 @@
 
 use super::{Valkey, start, timeless};
 use crate::cli::collections::run_all;
+use crate::cli::consent::expect;
 use crate::cli::real_stores::{TIMEOUT, endpoints};
 use crate::cli::{flaredb, run};
 use rdb_e2e::resp::Resp;
@@ -158,4 +159,23 @@ async fn a_source_that_is_loading_is_rejected() {
         let ran = run(&endpoints(&cluster), &["import", &url, "--timeout", "30s"]);
         assert!(ran.code == 1 && ran.err.contains("LOADING"), "{}", ran.err);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_during_the_copy_is_an_error() {
+    let Some(mut source) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, _) = start(&[]).await;
+    run_all(&mut source.redis, &["DEBUG POPULATE 3000"]).await;
+    let url = with_worker(&source, "STRLEN", "redis.call('FLUSHALL')").await;
+    expect(&endpoints(&cluster), &["import", &url], 1, "was flushed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_just_after_the_check_of_its_key_is_kept() {
+    let Some(mut target) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    run_all(&mut store, &["MSET a ours b ours"]).await;
+    let url = with_worker(&target, "MULTI", "redis.call('SETNX', 'b', 'theirs')").await;
+    expect(&endpoints(&cluster), &["export", &url, "--delete"], 1, "another client has changed b");
+    target.redis.expect(&[("GET b", "\"theirs\"")]).await;
 }

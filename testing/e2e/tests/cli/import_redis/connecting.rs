@@ -115,3 +115,27 @@ async fn a_store_is_no_source() {
     let (_cluster, ports, _) = start(&[]).await;
     expect(&[&format!("redis://{}", ports[0].addr())], "", 1, "flaredb export");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sentinel_may_have_its_own_password() {
+    let Some(mut source) = Valkey::start(&[]).await else { return };
+    run_all(&mut source.redis, &["SET k v", &format!("CONFIG SET requirepass {SECRET}")]).await;
+    let config = source.file("sentinel.conf");
+    std::fs::write(
+        &config,
+        format!(
+            "requirepass own\nsentinel monitor app {} 1\nsentinel auth-pass app {SECRET}\n",
+            source.host_and_port()
+        ),
+    )
+    .unwrap();
+    let sentinel = Valkey::start_as(&[config, "--sentinel".to_owned()], &[]).await.unwrap();
+    expect(&[&sentinel.url()], SECRET, 1, "FLAREDB_SENTINEL_PASSWORD");
+    let mut command = flaredb(&nowhere());
+    command.args(["import", "--dry-run", &sentinel.url()]);
+    let output = command
+        .envs([("FLAREDB_SOURCE_PASSWORD", SECRET), ("FLAREDB_SENTINEL_PASSWORD", "own")])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(ONE_KEY), "{output:?}");
+}

@@ -8,11 +8,11 @@ use rdb_e2e::resp::Resp;
 use rustix::process::Signal;
 
 impl Valkey {
-    fn host_and_port(&self) -> String {
+    pub(super) fn host_and_port(&self) -> String {
         self.node.addr().to_string().replace(':', " ")
     }
 
-    async fn replica(&self) -> Valkey {
+    pub(super) async fn replica(&self) -> Valkey {
         let mut replica = Valkey::start(&[("--replicaof", &self.host_and_port())]).await.unwrap();
         until(&mut replica.redis, "INFO replication", "master_link_status:up").await;
         replica
@@ -44,7 +44,7 @@ async fn changes_are_not_lost_while_the_connections_are_closed_as_idle() {
     let followers = follow(&endpoints(&cluster), &source, &target).await;
     followers.iter().for_each(|it| it.signal(Signal::STOP));
     for Valkey { redis, .. } in [&mut source, &mut target] {
-        run_all(redis, &["CONFIG SET timeout 2"]).await;
+        run_all(redis, &["CONFIG SET timeout 2", "CLIENT KILL TYPE pubsub"]).await;
         until(redis, "INFO clients", "connected_clients:1").await;
         run_all(redis, &["CONFIG SET timeout 0"]).await;
     }
@@ -52,7 +52,11 @@ async fn changes_are_not_lost_while_the_connections_are_closed_as_idle() {
     followers.iter().for_each(|it| it.signal(Signal::CONT));
     until(&mut target.redis, "MGET changed deleted", r#"["2", $-1]"#).await;
     // The signal follows the failure at once.
-    run_all(&mut source.redis, &["CLIENT KILL TYPE normal", "INCR changed"]).await;
+    run_all(
+        &mut source.redis,
+        &["CLIENT KILL TYPE normal", "CLIENT KILL TYPE pubsub", "INCR changed"],
+    )
+    .await;
     finish(followers, &mut source, &mut target).await;
 }
 
@@ -150,4 +154,11 @@ async fn every_primary_of_a_redis_cluster_is_followed_and_written() {
     assert_eq!(json(&at, &["export", &high.url()])["records"], "2");
     high.redis.expect(&[("LPOP a", "\"3\"")]).await;
     replica.redis.expect(&[("SPOP b", "\"3\"")]).await;
+
+    // One transaction covers keys of many slots.
+    run_all(&mut store, &["MSET c 1 d 1 e 1 f 1 g 1", "XADD h 1-1 a b"]).await;
+    let follower = Follower::start(&at, &["export", &high.url()]).await;
+    run_all(&mut store, &["MSET c 2 d 2 e 2 f 2", "DEL g h"]).await;
+    let output = follower.finish(0).await;
+    assert!(!output.contains("warning") && !output.contains("retrying"), "{output}");
 }

@@ -41,9 +41,22 @@ impl Follower {
             .unwrap();
     }
 
+    /// Waits until it has stopped itself, and continues it.
+    pub(super) async fn resume(&self) {
+        let stat = format!("/proc/{}/stat", self.child.id().unwrap());
+        let is_stopped =
+            async || ensure(std::fs::read_to_string(&stat).unwrap().contains(") T "), "it runs");
+        eventually(TIMEOUT, "it is suspended", is_stopped).await.unwrap();
+        self.signal(Signal::CONT);
+    }
+
     /// Sends SIGINT, checks the exit code, and returns the output.
-    pub(super) async fn finish(mut self, code: i32) -> String {
+    pub(super) async fn finish(self, code: i32) -> String {
         self.signal(Signal::INT);
+        self.ends(code).await
+    }
+
+    pub(super) async fn ends(mut self, code: i32) -> String {
         let status = tokio::time::timeout(2 * TIMEOUT, self.child.wait()).await;
         assert_eq!(status.map(|it| it.unwrap().code()), Ok(Some(code)), "{}", self.output());
         self.output()
@@ -77,7 +90,7 @@ async fn follow_changes(at: &str, args: &[&str], source: &mut Resp, target: &mut
         ("HPEXPIRE hash 100 FIELDS 1 a", "HKEYS hash", "[\"b\"]"),
         ("SELECT 3", "SELECT 3", "+OK"),
         ("SET kept 3", "GET kept", "\"3\""),
-        ("FLUSHDB", "EXISTS kept", ":0"),
+        ("DEL kept", "EXISTS kept", ":0"),
         ("SELECT 0", "SELECT 0", "+OK"),
     ] {
         run_all(source, &[write]).await;
@@ -96,7 +109,7 @@ async fn an_import_follows_every_kind_of_change_as_a_user_who_cannot_write() {
     let (cluster, _ports, mut store) = start(&[]).await;
     run_all(
         &mut valkey.redis,
-        &["ACL SETUSER copier on >pw %R~* +@read +@connection +info +function|list +cluster|slots"],
+        &["ACL SETUSER copier on >pw %R~* +@read +@connection +info +function|list +cluster|slots +subscribe &__redis__:invalidate"],
     )
     .await;
     let url = valkey.url().replace("//", "//copier:pw@");
@@ -121,8 +134,12 @@ async fn earlier_keys_of_the_target_are_deleted_only_on_request() {
     for (command, database) in [("import", 2), ("export", 3)] {
         run_all(target, &["SET earlier 1"]).await;
         let follower = Follower::start(&at, &[command, &url]).await;
+        follower
+            .wait_for("only the target has 1 key in database 0 (namespace default): earlier")
+            .await;
         // Redis reports a key without its database.
-        run_all(source, &["SELECT 1", "SET earlier 2", "DEL earlier", "SELECT 0", "FLUSHDB"]).await;
+        run_all(source, &["SELECT 1", "SET earlier 2", "DEL earlier", "SELECT 0", "DEL kept"])
+            .await;
         assert!(follower.finish(1).await.contains(r#"only in the target","key":"earlier""#));
         target.expect(&[("GET earlier", "\"1\"")]).await;
         run_all(source, &["SET kept 1"]).await;

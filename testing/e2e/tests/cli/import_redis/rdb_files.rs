@@ -6,7 +6,7 @@ use crate::cli::real_stores::{endpoints, json};
 use crate::cli::run;
 
 impl Valkey {
-    fn file(&self, name: &str) -> String {
+    pub(super) fn file(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
 }
@@ -64,11 +64,11 @@ async fn a_truncated_or_damaged_file_writes_nothing() {
 async fn a_key_of_a_module_is_named_and_the_rest_is_imported() {
     let (cluster, _ports, mut store) = start(&[]).await;
     let file = cluster.dir().join("module.rdb");
-    // A value of the module ReJSON-RL with one string, a plain key, and no checksum.
+    // A value of the module ReJSON-RL with one string, opcode 107 of Redis Enterprise, a plain key, and no checksum.
     let module = b"\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02{}\x00";
     std::fs::write(
         &file,
-        [&b"REDIS0009\xfe\x00"[..], module, b"\x00\x01k\x01v\xff", &[0; 8]].concat(),
+        [&b"REDIS0009\xfe\x00"[..], module, b"\x6b\x05\x00\x01k\x01v\xff", &[0; 8]].concat(),
     )
     .unwrap();
     let ran = run(&endpoints(&cluster), &["import", file.to_str().unwrap()]);

@@ -1,0 +1,91 @@
+//! Keeps an export from replacing somebody else's file, if most of its keys would be lost.
+//!
+//! An earlier export is recognized by its first bytes: only a server's RDB file starts with properties, and the text formats are
+//! always laid out in one way.
+
+use crate::cmd::import::rdb::MAX_STRING_BYTES;
+use crate::exit::Error;
+use crate::location::{Identities, Location};
+use crate::migration::keys;
+use crate::migration::table::{Id, Table};
+use crate::records::{self, csv, jsonl};
+use rdb_redis::dump::{self, FileReader, Item};
+use std::io::BufReader;
+
+pub(super) enum Replaced {
+    Nothing,
+    Unreadable,
+    /// The keys that have not been exported yet, and the numbers of those and of the others.
+    Keys(Table<()>, [u64; 2]),
+}
+
+fn is_export(head: &[u8]) -> bool {
+    if dump::is_file(head) {
+        let first = FileReader::new(head, MAX_STRING_BYTES).and_then(|mut it| it.item());
+        return head >= b"REDIS0009".as_slice() && !matches!(first, Ok(Some(Item::Property(..))));
+    }
+    let is_ours = |line: &[u8]| match jsonl::read(line, drop).next() {
+        // The head ends within this record.
+        _ if !line.ends_with(b"\n") => {
+            head.len() as u64 == records::HEAD_BYTES
+                && line.iter().zip(b"{\"key").all(|(a, b)| a == b)
+        }
+        Some(Ok((_, record))) => jsonl::encode(&[record]) == line,
+        _ => false,
+    };
+    head.starts_with(csv::HEADER) || head.split_inclusive(|it| *it == b'\n').all(is_ours)
+}
+
+async fn visit_keys(file: &Location, mut visit: impl FnMut(&[u8])) -> Option<()> {
+    let input = file.open(&Identities::default()).await.ok()?;
+    let (head, contents, _) = records::decompress(input.reader().ok()?).ok()?;
+    if !dump::is_file(&head) {
+        return records::read(contents, file, None, drop)
+            .ok()?
+            .try_for_each(|it| it.map(|(_, record)| visit(&record.key)).ok());
+    }
+    let mut reader = FileReader::new(BufReader::new(contents), MAX_STRING_BYTES).ok()?;
+    while let Some(item) = reader.item().ok()? {
+        if let Item::Key { name, .. } = item {
+            visit(&name);
+            reader.value(&mut |_| Ok(())).ok()?;
+        }
+    }
+    Some(())
+}
+
+impl Replaced {
+    /// An encrypted file cannot be read, and is taken for an earlier export if the new one `is_encrypted` too.
+    pub(super) async fn at(file: &Location, is_encrypted: bool) -> Replaced {
+        let Some(old) = file.existing().await else { return Replaced::Nothing };
+        let is_ours = !old.head.is_empty()
+            && records::decompress(Box::new(&old.head[..]))
+                .is_ok_and(|(head, ..)| is_export(&head));
+        if is_ours || (is_encrypted && old.is_encrypted()) {
+            return Replaced::Nothing;
+        }
+        let (mut keys, mut count) = (Table::default(), 0);
+        let read =
+            visit_keys(file, |key| count += u64::from(keys.set(Id::of(key), Some(())).is_none()))
+                .await;
+        read.map_or(Replaced::Unreadable, |()| Replaced::Keys(keys, [count, 0]))
+    }
+
+    pub(super) fn note_exported(&mut self, key: &[u8]) {
+        if let Replaced::Keys(keys, [lost, kept]) = self
+            && keys.set(Id::of(key), None).is_some()
+        {
+            (*lost, *kept) = (*lost - 1, *kept + 1);
+        }
+    }
+
+    pub(super) fn check(&self, file: &Location) -> Result<(), Error> {
+        match *self {
+            Replaced::Unreadable => Err(file.kept("is not an earlier export")),
+            Replaced::Keys(_, [lost, kept]) if lost > kept => Err(file.kept(&format!(
+                "is not an earlier export, and would lose {lost} of its {}. To load it, use `flaredb import`", keys(lost + kept)
+            ))),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Pairs the numbers of Redis databases with the namespaces in which `SELECT` finds them.
+
+use crate::args::Shared;
+use crate::cmd::import::write::now_ms;
+use crate::exit::Error;
+use rdb_client::{Client, ClientError};
+use rdb_types::NamespaceName;
+use std::collections::BTreeMap;
+
+/// A smaller difference between the clocks is ignored.
+const MIN_CLOCK_OFFSET_MS: u64 = 1000;
+
+#[derive(Clone, Default)]
+pub(crate) struct Numbering {
+    /// Empty if no store has told, as none of release 0.4.0 does.
+    selectable: BTreeMap<u32, String>,
+    /// How far the store's clock is ahead of this machine's.
+    pub(super) clock_offset_ms: i64,
+}
+
+fn usual_name(database: u32) -> String {
+    if database == 0 { NamespaceName::DEFAULT.to_owned() } else { format!("db{database}") }
+}
+
+/// The number of `default` or `dbN`, unless the stores map it to another namespace.
+pub(crate) fn usual_number(namespace: &str) -> Option<u32> {
+    let number = namespace.strip_prefix("db").and_then(|it| it.parse().ok()).unwrap_or(0);
+    (usual_name(number) == namespace).then_some(number)
+}
+
+pub(crate) fn collision([one, other]: [u32; 2], namespace: &str) -> Error {
+    Error::Usage(format!(
+        "databases {one} and {other} would overwrite each other in namespace {namespace}. Change the stores' --resp-db, or copy one database at a time, with -n"
+    ))
+}
+
+impl Numbering {
+    /// A dry run needs no cluster.
+    pub(crate) async fn fetch(shared: &Shared, dry_run: bool) -> Result<Numbering, Error> {
+        let asked_ms = now_ms();
+        let listed = match shared.client()?.list_databases().await {
+            Err(error) if dry_run || error.code == tonic::Code::Unimplemented => {
+                return Ok(Numbering::default());
+            }
+            listed => listed?,
+        };
+        let offset_ms =
+            listed.now_ms.wrapping_sub(listed.now_ms.max(asked_ms).min(now_ms())).cast_signed();
+        let clock_offset_ms =
+            if offset_ms.unsigned_abs() < MIN_CLOCK_OFFSET_MS { 0 } else { offset_ms };
+        Ok(Numbering { selectable: listed.namespaces, clock_offset_ms })
+    }
+
+    pub(crate) fn namespace_of(&self, database: u32) -> Result<String, Error> {
+        match self.selectable.get(&database) {
+            Some(name) if name.is_empty() => Err(Error::Usage(format!(
+                "the stores map database {database} to a namespace for which the token has no grant. Name another with -n"
+            ))),
+            name => Ok(name.cloned().unwrap_or_else(|| usual_name(database))),
+        }
+    }
+
+    /// The namespace of a command that names no database.
+    pub(crate) fn first_namespace(&self, shared: &Shared) -> Result<String, Error> {
+        match shared.given_namespace().is_some() {
+            true if shared.namespace.is_empty() => Ok(usual_name(0)),
+            true => Ok(shared.namespace.clone()),
+            false => self.namespace_of(0),
+        }
+    }
+
+    fn numbers_of(&self, namespace: &str) -> impl Iterator<Item = u32> {
+        self.selectable.iter().filter(move |(_, it)| *it == namespace).map(|(number, _)| *number)
+    }
+
+    pub(crate) fn database_of(&self, namespace: &str) -> Option<u32> {
+        let unmapped = usual_number(namespace).filter(|it| !self.selectable.contains_key(it));
+        self.numbers_of(namespace).next().or(unmapped)
+    }
+
+    /// Says why `SELECT` does not find a database that is imported to this namespace.
+    pub(crate) fn misplacement(&self, database: u32, namespace: &str) -> Option<String> {
+        (!self.selectable.is_empty() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
+            format!("its keys go to namespace {namespace}, which SELECT {database} finds only once every store has --resp-db {database}={namespace}")
+        })
+    }
+
+    /// The databases that may have keys, with their numbers of keys.
+    pub(crate) async fn in_use(&self, client: &Client) -> Result<BTreeMap<u32, u64>, ClientError> {
+        let may_have_keys = client
+            .list_namespaces()
+            .await?
+            .into_iter()
+            .filter(|it| it.keys > 0 || it.regions == 0 || it.missing_regions > 0);
+        Ok(may_have_keys.filter_map(|it| Some((self.database_of(&it.name)?, it.keys))).collect())
+    }
+
+    /// Names what an export of all databases leaves out.
+    pub(crate) async fn omissions(&self, client: &Client) -> Result<Vec<String>, ClientError> {
+        let (mut notes, mut unnumbered) = (Vec::new(), Vec::new());
+        for name in
+            client.list_namespaces().await?.into_iter().filter(|it| it.keys > 0).map(|it| it.name)
+        {
+            notes.extend(self.numbers_of(&name).skip(1).map(|it| format!("database {it} is a second number of namespace {name}, and needs an export of its own")));
+            unnumbered.extend(self.database_of(&name).is_none().then_some(name));
+        }
+        notes.extend(self.numbers_of("").map(|it| {
+            format!("database {it} is left out, because the token has no grant for its namespace")
+        }));
+        notes.extend((!unnumbered.is_empty()).then(|| format!("these namespaces have no database number, and need an export of their own with -n: {}", unnumbered.join(", "))));
+        Ok(notes)
+    }
+}

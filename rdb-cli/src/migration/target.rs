@@ -1,0 +1,234 @@
+//! Writes to the target without undoing another client's write.
+//!
+//! Each batch watches its keys, checks their values against the [`Ledger`], and writes on the condition that they have not changed.
+//! A single copy without `--delete` has been told to overwrite, and skips all that.
+
+use super::changes::Changes;
+use super::digest::{Digest, Digests, Fingerprint};
+use super::ledger::{Doubt, Ledger, Origin};
+use super::progress::Status;
+use super::side::{Eviction, Host, Pair, Side};
+use super::spool::Spool;
+use super::table::Id;
+use crate::exit::Error;
+use crate::records::Record;
+use crate::text;
+use bytes::Bytes;
+use std::time::Duration;
+
+/// An unexpected value is read this often, because an eventual replica can lag, and a slow read shifts a TTL.
+const LOOKS: u32 = 4;
+const LOOK_INTERVAL: Duration = Duration::from_millis(300);
+/// A key whose condition fails this often with its value as expected is written without one. Its fields keep expiring.
+const MAX_RACES: u32 = 8;
+const SLOW_WRITE_MS: u64 = 1500;
+
+/// The new value of a key. Without a record, it deletes the key.
+#[derive(Default)]
+pub(super) struct Update {
+    pub(super) key: Bytes,
+    /// Without its elements, if there are `parts`.
+    record: Option<Record>,
+    parts: Option<Box<Spool>>,
+    digest: Digest,
+    prefixes: Vec<u32>,
+    /// Why the target cannot take it.
+    pub(super) rejection: Option<&'static str>,
+}
+
+impl Update {
+    pub(super) fn of(key: Bytes) -> Update {
+        Update { key, ..Update::default() }
+    }
+
+    pub(super) fn add(&mut self, mut record: Record) {
+        self.digest.add(&record);
+        if let Some(part) = record.part.as_mut().filter(|it| it.more || it.number > 1) {
+            self.prefixes.extend(part.more.then(|| self.digest.short_hash()));
+            self.parts
+                .get_or_insert_with(|| Box::new(Spool::new()))
+                .push_part(std::mem::take(&mut part.elements));
+        }
+        self.record = Some(record);
+    }
+
+    pub(super) fn write(&mut self, side: &mut dyn Side, pair: &Pair) -> Result<(), Error> {
+        match (&self.record, &mut self.parts) {
+            (None, _) => side.delete(pair, self.key.clone()),
+            (Some(record), None) => side.write(pair, record.clone()),
+            (Some(last), Some(parts)) => parts
+                .records(self.key.clone(), last.kind(), last.expires_at_ms)
+                .try_for_each(|it| side.write(pair, it?)),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Action {
+    Create,
+    Replace,
+    /// The target has the value already.
+    Adopt,
+    Leave,
+    Stop,
+}
+
+/// Decides about a key for which the target holds `found`.
+fn action(
+    ledger: &Ledger,
+    update: &Update,
+    found: &Result<Digest, String>,
+    may_be_evicted: bool,
+    now_ms: u64,
+) -> Action {
+    let (id, fingerprint) = (Id::of(&update.key), Fingerprint::of(found));
+    let is_same = found.as_ref().is_ok_and(|it| it.is_same(&update.digest));
+    let write = match is_same {
+        true => Action::Adopt,
+        false if fingerprint.is_missing() => Action::Create,
+        false => Action::Replace,
+    };
+    match (ledger.is_copied(id), fingerprint.is_missing()) {
+        _ if ledger.explains(id, &fingerprint, now_ms) => write,
+        (false, true) => write,
+        (false, false) if is_same || (update.record.is_none() && !ledger.knows(id)) => {
+            Action::Leave
+        }
+        // A client may have deleted it instead, so only a newer value is written.
+        (true, true) if may_be_evicted => {
+            match ledger.explains(id, &update.digest.fingerprint(), now_ms) {
+                true => Action::Leave,
+                false => write,
+            }
+        }
+        _ => Action::Stop,
+    }
+}
+
+pub(super) struct Target {
+    pub(super) side: Box<dyn Side>,
+    pub(super) host: Box<dyn Host>,
+    pub(super) status: Status,
+    /// The source's, unless the target may lose its data with it.
+    pub(super) source_changes: Option<Changes>,
+}
+
+impl Target {
+    /// Applies the updates of different keys. One of several parts must be alone.
+    pub(super) fn apply(
+        &mut self,
+        pair: &Pair,
+        ledger: &mut Ledger,
+        updates: &mut [Update],
+    ) -> Result<(), Error> {
+        let copied = self.status.lock().copied
+            + updates.iter().filter(|it| it.record.is_some()).count() as u64;
+        let mut races = 0;
+        while !updates.is_empty() && !self.attempt(pair, ledger, updates, races < MAX_RACES)? {
+            if updates.len() > 1 {
+                let half = updates.len().div_ceil(2);
+                updates.chunks_mut(half).try_for_each(|it| self.apply(pair, ledger, it))?;
+                break;
+            }
+            races += 1;
+        }
+        self.status.lock().copied = copied;
+        Ok(())
+    }
+
+    fn attempt(
+        &mut self,
+        pair: &Pair,
+        ledger: &mut Ledger,
+        updates: &mut [Update],
+        watches: bool,
+    ) -> Result<bool, Error> {
+        let actions = self.decide(pair, ledger, updates, watches)?;
+        self.host.check_lease()?;
+        if actions.contains(&Action::Replace)
+            && self.source_changes.as_ref().is_some_and(Changes::is_wiped)
+        {
+            return Err(Error::Io("the source may have lost keys meanwhile".to_owned()));
+        }
+        let began_ms = self.host.now_ms();
+        let writes = |action| matches!(action, Action::Create | Action::Replace);
+        let mut changed = updates.iter_mut().zip(&actions).filter(|(_, it)| writes(**it));
+        let written = changed
+            .try_for_each(|(it, _)| it.write(&mut *self.side, pair))
+            .and_then(|()| self.side.flush(pair));
+        let is_slow = self.host.now_ms() > began_ms + SLOW_WRITE_MS;
+        for (update, action) in updates.iter().zip(actions).filter(|(_, it)| *it != Action::Leave) {
+            let (id, whole) = (Id::of(&update.key), update.digest.fingerprint());
+            ledger.note_parts(id, &update.prefixes);
+            match writes(action) && !matches!(written, Ok(true)) {
+                true => ledger.doubt(id, Doubt { whole, prefixes: update.prefixes.clone() }),
+                false => ledger.record(
+                    id,
+                    whole,
+                    if is_slow { Origin::CopiedSlowly } else { Origin::Copied },
+                ),
+            }
+        }
+        written
+    }
+
+    /// Fails instead of returning [`Action::Stop`].
+    fn decide(
+        &mut self,
+        pair: &Pair,
+        ledger: &Ledger,
+        updates: &[Update],
+        watches: bool,
+    ) -> Result<Vec<Action>, Error> {
+        let (keys, pair) =
+            (Vec::from_iter(updates.iter().map(|it| it.key.clone())), &pair.for_reading());
+        let mut looks = 0;
+        loop {
+            let mut found = Digests::of(|emit| match watches {
+                true => self.side.watch(pair, &keys, emit),
+                false => self.side.read(pair, &keys, emit),
+            })?;
+            let (found, now_ms) =
+                (Vec::from_iter(keys.iter().map(|it| found.take(it))), self.host.now_ms());
+            let decide = |evicts| {
+                Vec::from_iter(
+                    updates
+                        .iter()
+                        .zip(&found)
+                        .map(|(it, found)| action(ledger, it, found, evicts, now_ms)),
+                )
+            };
+            let mut actions = decide(false);
+            if actions.contains(&Action::Stop) && self.side.eviction(pair)? == Eviction::Possible {
+                actions = decide(true);
+            }
+            let Some(at) = actions.iter().position(|it| *it == Action::Stop) else {
+                return Ok(actions);
+            };
+            self.side.flush(pair)?;
+            looks += 1;
+            if looks == LOOKS {
+                self.status.lock().has_foreign_write = true;
+                return Err(Error::Stopped(format!(
+                    "stopped: another client has changed {:.200} in the target (database {}, namespace {}), and its writes are kept. If the application has moved there, --verify lists what differs. To overwrite them, stop that client, and run the command again with --yes",
+                    text::cell(&keys[at]),
+                    pair.database,
+                    pair.namespace
+                )));
+            }
+            self.host.sleep(LOOK_INTERVAL);
+        }
+    }
+
+    /// Fails if another client has changed one of the copied keys among these. Otherwise returns a key that one has created.
+    pub(super) fn audit(
+        &mut self,
+        pair: &Pair,
+        ledger: &Ledger,
+        keys: &[Bytes],
+    ) -> Result<Option<Bytes>, Error> {
+        let updates = Vec::from_iter(keys.iter().cloned().map(Update::of));
+        let actions = self.decide(pair, ledger, &updates, false)?;
+        Ok(actions.iter().position(|it| *it == Action::Leave).map(|at| keys[at].clone()))
+    }
+}

@@ -1,0 +1,72 @@
+//! Commands that delete or overwrite, after an ordinary mistake. `import_redis` has those of a migration.
+
+use super::import_redis::start;
+use super::real_stores::endpoints;
+use super::{nowhere, run};
+use rdb_e2e::resp::Resp;
+use std::fs;
+
+/// Runs a Lua statement for each `i` from 1 to `count`.
+pub(super) async fn repeat(redis: &mut Resp, count: u32, statement: &str) {
+    let script = format!("for i = 1, {count} do {statement} end");
+    assert_eq!(redis.call(&["EVAL", &script, "0"]).await, "$-1", "{script}");
+}
+
+/// Checks the exit code and a part of the output.
+#[track_caller]
+pub(super) fn expect(at: &str, args: &[&str], code: i32, part: &str) {
+    let ran = run(at, &[args, &["--timeout", "20s"]].concat());
+    let said = format!("{}{}", ran.err, ran.out());
+    assert!(ran.code == code && said.contains(part), "{args:?}: {}: {said:.3000}", ran.code);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_replaces_only_an_earlier_one_of_its_cluster() {
+    let ((old, _old_ports, mut store), (new, _ports, mut restored)) =
+        tokio::join!(start(&[]), start(&[]));
+    let [backup, notes] = ["backup", "notes"].map(|it| old.dir().join(it).display().to_string());
+    let (old, new) = (endpoints(&old), endpoints(&new));
+    store.expect(&[("SET k v", "+OK")]).await;
+    store.load_library().await;
+    fs::write(&notes, "mine").unwrap();
+    expect(&old, &["backup", "create", &notes], 2, "is not a backup");
+    assert_eq!(fs::read(&notes).unwrap(), b"mine");
+    expect(&old, &["backup", "create", &notes, "--yes"], 0, "");
+    expect(&old, &["backup", "create", &backup], 0, "");
+    expect(&new, &["backup", "create", &backup], 2, "backup restore");
+
+    let code = "#!lua name=other\nredis.register_function('two', function() return 2 end)";
+    assert_eq!(restored.call(&["FUNCTION", "LOAD", code]).await, "\"other\"");
+    expect(&new, &["backup", "restore", &backup], 0, "");
+    restored.expect(&[("FCALL_RO get 1 k", "\"v\""), ("FCALL two 0", ":2")]).await;
+    store.expect(&[("DEL k", ":1")]).await;
+    expect(&old, &["backup", "create", &backup], 0, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_tiny_cache_nor_an_empty_name_empties_a_namespace() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    repeat(&mut store, 200, "redis.call('SET', 'key:' .. i, i)").await;
+    let cache = |verb, rest: &[&'static str]| {
+        [&["ns", verb, "default", "--max-bytes", "512", "--evict", "allkeys-lru"], rest].concat()
+    };
+    for verb in ["create", "update"] {
+        expect(&at, &cache(verb, &[]), 2, "could evict most of it");
+    }
+    expect(&at, &["del", "-n", "", "--prefix", "key:"], 2, "-n is empty");
+    store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory", r#"["maxmemory", "0"]"#)]).await;
+    expect(&at, &cache("update", &["--yes"]), 0, "allkeys-lru");
+}
+
+#[test]
+fn a_rotated_secret_replaces_no_other_kind_of_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "two\nlines\n").unwrap();
+    expect(
+        &nowhere(),
+        &["token", "rotate", "app", "--save", file.path().to_str().unwrap()],
+        1,
+        "choose another file",
+    );
+}

@@ -1,0 +1,248 @@
+//! Ordinary mistakes, none of which may destroy data on either side.
+
+use super::following::Follower;
+use super::{Valkey, start, until};
+use crate::cli::collections::run_all;
+use crate::cli::consent::{expect, repeat};
+use crate::cli::real_stores::{endpoints, json};
+use rdb_e2e::resp::Resp;
+use rustix::process::Signal;
+
+struct Scene {
+    at: String,
+    command: &'static str,
+    valkey: Valkey,
+    source: Resp,
+    target: Resp,
+}
+
+impl Scene {
+    async fn follow(&self, flags: &[&str]) -> Follower {
+        Follower::start(&self.at, &[&[self.command, &self.valkey.url()], flags].concat()).await
+    }
+
+    #[track_caller]
+    fn expect(&self, flags: &[&str], code: i32, part: &str) {
+        expect(&self.at, &[&[self.command, &self.valkey.url()], flags].concat(), code, part);
+    }
+
+    async fn disconnect(&mut self) {
+        run_all(&mut self.valkey.redis, &["CLIENT KILL TYPE pubsub"]).await;
+    }
+}
+
+/// The source starts with 200 strings.
+async fn in_both_directions(test: impl AsyncFn(&mut Scene)) {
+    for command in ["import", "export"] {
+        let Some(valkey) = Valkey::start(&[]).await else { return };
+        let ((cluster, _ports, store), server) =
+            (start(&[]).await, Resp::connect(valkey.node.addr()).await);
+        let (mut source, target) =
+            if command == "import" { (server, store) } else { (store, server) };
+        repeat(&mut source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
+        test(&mut Scene { at: endpoints(&cluster), command, valkey, source, target }).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_new_keys_of_another_application_are_kept() {
+    in_both_directions(async |it| {
+        run_all(&mut it.target, &["SELECT 3", "SET earlier 1"]).await;
+        let follower = it.follow(&[]).await;
+        run_all(&mut it.target, &["MSET k1 theirs new theirs"]).await;
+        follower.wait_for("another client has created k1 in database 3").await;
+        run_all(&mut it.source, &["SET k1 changed"]).await;
+        it.disconnect().await;
+        follower.finish(1).await;
+        it.follow(&["--merge"]).await.finish(0).await;
+        it.target.expect(&[("MGET k1 new", r#"["theirs", "theirs"]"#)]).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_sources_share_a_namespace_unless_one_deletes() {
+    let Some(mut one) = Valkey::start(&[]).await else { return };
+    let (mut other, (cluster, _ports, mut store)) =
+        (Valkey::start(&[]).await.unwrap(), start(&[]).await);
+    let at = endpoints(&cluster);
+    let first = Follower::start(&at, &["import", &one.url(), "--merge"]).await;
+    expect(&at, &["import", &other.url(), "--delete", "--yes"], 1, "another migration is running");
+    let second = Follower::start(&at, &["import", &other.url(), "--merge"]).await;
+    run_all(&mut one.redis, &["SET a 1"]).await;
+    run_all(&mut other.redis, &["SET b 2"]).await;
+    until(&mut store, "DBSIZE", ":2").await;
+    for (follower, source) in [(first, &mut one), (second, &mut other)] {
+        run_all(&mut source.redis, &["CLIENT KILL TYPE pubsub"]).await;
+        follower.finish(0).await;
+    }
+    store.expect(&[("MGET a b", r#"["1", "2"]"#)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_stops_when_the_application_has_moved() {
+    in_both_directions(async |it| {
+        let follower = it.follow(&["--delete"]).await;
+        follower.signal(Signal::STOP);
+        repeat(&mut it.target, 100, "redis.call('MSET', 'k' .. i, 'new', 'n' .. i, 'new')").await;
+        repeat(&mut it.source, 50, "redis.call('SET', 'k' .. i, 'late')").await;
+        it.disconnect().await;
+        follower.signal(Signal::CONT);
+        assert!(follower.ends(1).await.contains("another client has changed k"));
+        it.expect(&["--follow"], 2, "stopped at another client's write");
+        repeat(
+            &mut it.target,
+            100,
+            "assert(redis.call('GET', 'k' .. i) .. redis.call('GET', 'n' .. i) == 'newnew')",
+        )
+        .await;
+
+        // It also notices while the source is idle.
+        for write in ["DEL k7", "EXPIRE k7 1000"] {
+            let follower = it.follow(&["--yes"]).await;
+            run_all(&mut it.target, &[write]).await;
+            assert!(follower.ends(1).await.contains("another client has changed k7"));
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rerun_after_the_cutover_needs_consent() {
+    in_both_directions(async |it| {
+        it.follow(&[]).await.finish(0).await;
+        run_all(&mut it.target, &["SET k1 new"]).await;
+        for flags in [&[][..], &["--follow"], &["--delete"]] {
+            it.expect(flags, 2, "completed its cutover");
+        }
+        it.target.expect(&[("GET k1", "\"new\"")]).await;
+        it.expect(&["--yes"], 0, r#""records":"200""#);
+        // After a rehearsal, there is nothing to destroy.
+        run_all(&mut it.target, &["FLUSHALL"]).await;
+        it.expect(&[], 0, r#""records":"200""#);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_way_back_is_refused_while_the_way_in_runs_or_is_unfinished() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, _) = start(&[]).await;
+    let (at, url) = (endpoints(&cluster), valkey.url());
+    repeat(&mut valkey.redis, 20_000, "redis.call('HSET', 'h', i, i)").await;
+    let follower = Follower::start(&at, &["import", &url]).await;
+    let running = format!("`import --follow` from {url}/0 to namespace default");
+    expect(&at, &["status"], 0, &running);
+    assert_eq!(json(&at, &["status"])["migrations"][0]["direction"], "import");
+    expect(
+        &at,
+        &["export", &url.replace("127.0.0.1", "localhost"), "--follow", "--yes"],
+        1,
+        &running,
+    );
+    expect(&at, &["export", &url, "--verify"], 0, "equal");
+
+    follower.signal(Signal::STOP);
+    run_all(&mut valkey.redis, &["HSET h newer 1"]).await;
+    expect(&at, &["export", &url], 2, "without a cutover");
+    Follower::start(&at, &["import", &url]).await.finish(0).await;
+    follower.signal(Signal::CONT);
+    assert!(follower.ends(1).await.contains("another migration has replaced this one"));
+    valkey.redis.expect(&[("HLEN h", ":20001")]).await;
+    assert_eq!(json(&at, &["status"])["migrations"], serde_json::json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copy_of_a_flushed_source_is_kept() {
+    in_both_directions(async |it| {
+        let follower = it.follow(&["--delete"]).await;
+        run_all(&mut it.source, &["FLUSHALL", "SET new 1"]).await;
+        assert!(follower.ends(1).await.contains("the source has lost most of database 0"));
+        it.expect(&["--follow", "--delete"], 2, "would remove 200 of");
+        repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i))").await;
+
+        repeat(&mut it.source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
+        let follower = it.follow(&["--delete", "--yes"]).await;
+        run_all(&mut it.source, &["FLUSHALL"]).await;
+        follower.finish(0).await;
+        it.target.expect(&[("DBSIZE", ":0")]).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copy_of_a_source_that_restarts_empty_is_kept() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    run_all(&mut valkey.redis, &["HSET everything a 1"]).await;
+    let follower = Follower::start(&endpoints(&cluster), &["import", &valkey.url()]).await;
+    valkey.node.kill();
+    valkey.node.launch().unwrap();
+    assert!(follower.ends(1).await.contains("--delete --yes"));
+    store.expect(&[("HLEN everything", ":1")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn export_typed_for_import_keeps_the_server_and_its_files() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, url) = (endpoints(&cluster), valkey.url());
+    run_all(&mut valkey.redis, &["DEBUG POPULATE 50", "SAVE", "ACL SETUSER default -dbsize"]).await;
+    run_all(&mut store, &["SET sample 1"]).await;
+    expect(&at, &["export", &url, "--delete"], 2, "would remove 50 of the target's 50 keys");
+    valkey.redis.expect(&[("EXISTS sample key:0 key:49", ":2")]).await;
+
+    std::fs::copy(valkey.file("dump.rdb"), valkey.file("kept.rdb")).unwrap();
+    for (name, text) in [
+        ("a.csv", "key,value\na,1\n"),
+        ("a.json", r#"[{"key": "a", "value": 1}]"#),
+        ("notes", "mine"),
+    ] {
+        std::fs::write(valkey.file(name), text).unwrap();
+    }
+    for file in ["dump.rdb", "a.csv", "a.json", "notes"].map(|it| valkey.file(it)) {
+        let before = std::fs::read(&file).unwrap();
+        expect(&at, &["export", &file], 2, "is not an earlier export");
+        assert_eq!(std::fs::read(&file).unwrap(), before);
+        expect(&at, &["export", &file, "--yes"], 0, "exported 1 records");
+        expect(&at, &["export", &file, "--prefix", "none"], 0, "exported 0 records");
+    }
+    expect(&at, &["import", &valkey.file("kept.rdb")], 0, "");
+    expect(&at, &["export", &valkey.file("kept.rdb")], 0, "exported 51 records");
+    for command in ["export", "import"] {
+        expect(&at, &[command, &valkey.node.addr().to_string()], 2, "redis://HOST:PORT");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_follower_costs_the_source_no_key() {
+    let Some(mut valkey) =
+        Valkey::start(&[("--maxmemory", "64mb"), ("--maxmemory-policy", "allkeys-lru")]).await
+    else {
+        return;
+    };
+    let (cluster, _ports, _) = start(&[]).await;
+    run_all(&mut valkey.redis, &["DEBUG POPULATE 1000"]).await;
+    let follower = Follower::start(&endpoints(&cluster), &["import", &valkey.url()]).await;
+    follower.signal(Signal::STOP);
+    for _ in 0..100 {
+        repeat(
+            &mut valkey.redis,
+            1000,
+            "local k = i .. string.rep('k', 1000); redis.call('SET', k, 1); redis.call('DEL', k)",
+        )
+        .await;
+    }
+    until(&mut valkey.redis, "INFO stats", "client_output_buffer_limit_disconnections:1").await;
+    valkey.redis.expect(&[("DBSIZE", ":1000")]).await;
+    follower.signal(Signal::CONT);
+
+    // After Ctrl-Z, the source buffers nothing at all.
+    follower.wait_for("copying everything again").await;
+    until(&mut valkey.redis, "INFO clients", "tracking_clients:1").await;
+    follower.signal(Signal::TSTP);
+    until(&mut valkey.redis, "INFO clients", "tracking_clients:0").await;
+    run_all(&mut valkey.redis, &["SET last 1"]).await;
+    follower.resume().await;
+    follower.finish(0).await;
+}
