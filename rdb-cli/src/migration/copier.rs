@@ -68,11 +68,13 @@ impl Copier {
         let source_changes = (!options.accepts_loss()).then(|| changes.clone());
         let target = Target { side, host, status: status.clone(), source_changes };
         let mut copier = Copier { options, source, target, databases: Vec::new(), status, changes };
+        // A replica may lack a whole database.
+        let awaited = copier.await_source();
         for number in copier.first_databases()? {
             copier.add(number, true)?;
         }
         // Only a run that will delete or compare has to stop here.
-        if let Err(error) = copier.await_source() {
+        if let Err(error) = awaited.and_then(|()| copier.await_source()) {
             match &copier.options.mode {
                 Mode { follow: true, .. } => {
                     copier.status.lock().predict_failure(&error.to_string())
@@ -96,7 +98,7 @@ impl Copier {
         // Keys that only the target has are differences too.
         let others = match dry_run {
             true => self.target.side.databases().unwrap_or_default(),
-            false if mode.is_beyond_copy() && !mode.merge => self.target.side.databases()?,
+            false if mode.is_beyond_copy() => self.target.side.databases()?,
             false => return Ok(all),
         };
         for number in others.into_keys() {
@@ -181,14 +183,14 @@ impl Copier {
             let checks = !options.mode.follow && !options.dry_run;
             let mut written =
                 Written::new(checks && target.side.eviction(&database.pair)? != Eviction::Never);
-            let before = database.ledger.copied();
+            let before = database.ledger.owned();
             match options.mirrors() {
                 true => database.mirror(&mut **source, target, &mut written)?,
                 false => {
                     database.overwrite(&mut **source, target, options.is_import, &mut written)?
                 }
             }
-            let after = database.ledger.copied();
+            let after = database.ledger.owned();
             database.losses.held.clear();
             database.losses.observe(
                 after,

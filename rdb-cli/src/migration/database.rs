@@ -143,7 +143,7 @@ impl Database {
         let (mut batch, mut gone, mut expired) = (Batch::default(), Vec::new(), Vec::new());
         source.read(&self.pair.clone(), keys, &mut |event| {
             match event {
-                Event::Gone(key) if self.ledger.is_copied(Id::of(&key)) => {
+                Event::Gone(key) if self.ledger.owns(Id::of(&key)) => {
                     match self.ledger.is_fading(Id::of(&key), target.host.now_ms()) {
                         _ if self.losses.held.contains(&key) => {}
                         true => expired.push(key),
@@ -154,9 +154,9 @@ impl Database {
             }
             Ok(())
         })?;
-        let new = batch.updates.keys().filter(|it| !self.ledger.is_copied(Id::of(it))).count();
+        let new = batch.updates.keys().filter(|it| !self.ledger.owns(Id::of(it))).count();
         let missing = (gone.len() + self.losses.held.len()) as u64;
-        let left = (self.ledger.copied() + new as u64).saturating_sub(missing);
+        let left = (self.ledger.owned() + new as u64).saturating_sub(missing);
         if self.losses.is_loss(gone.len() as u64, left) {
             return Err(self.loss(missing, left));
         }
@@ -165,7 +165,7 @@ impl Database {
             .iter()
             .try_for_each(|key| self.add(&mut batch, target, Event::Gone(key.clone())))?;
         self.apply(&mut batch, target)?;
-        self.losses.observe(self.ledger.copied(), expired.len() as u64, target.host.now_ms());
+        self.losses.observe(self.ledger.owned(), expired.len() as u64, target.host.now_ms());
         Ok(())
     }
 

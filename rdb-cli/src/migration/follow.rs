@@ -241,7 +241,7 @@ impl Follower {
                 &Vec::from_iter(database.losses.held.iter().cloned()),
             )?;
             database.losses.held.clear();
-            database.losses.observe(database.ledger.copied(), 0, target.host.now_ms());
+            database.losses.observe(database.ledger.owned(), 0, target.host.now_ms());
         }
         Ok(())
     }

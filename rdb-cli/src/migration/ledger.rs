@@ -88,8 +88,13 @@ impl Ledger {
         self.counts == [0, 0]
     }
 
-    pub(super) fn copied(&self) -> u64 {
-        self.counts[1]
+    /// The number of keys that follow the source's deletions.
+    pub(super) fn owned(&self) -> u64 {
+        self.counts[usize::from(!self.deletes_earlier)..].iter().sum()
+    }
+
+    pub(super) fn owns(&self, id: Id) -> bool {
+        self.knows(id) && self.may_delete(id)
     }
 
     fn entry(&self, id: Id) -> Entry {

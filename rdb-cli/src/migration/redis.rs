@@ -35,7 +35,7 @@ use connection::INDIVISIBLE_BYTES;
 use rdb_proto::migrations::Migration;
 use reply::Failure;
 use scan::{KEYS_PER_READ, Scan};
-use server::Node;
+use server::{Info, Node};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -290,7 +290,7 @@ impl Side for Redis {
 
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error> {
         let mut all = BTreeMap::new();
-        for Node { info, .. } in &self.topology.nodes {
+        for info in self.on_all(|it| Info::of(&mut it.connection, "keyspace"))? {
             if info.is_empty() {
                 return Err(Error::Usage("listing the databases needs INFO: allow it, or end the URL with one, such as /0".to_owned()));
             }

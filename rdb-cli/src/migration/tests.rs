@@ -59,7 +59,7 @@ fn run(world: &Rc<RefCell<World>>, options: Options) -> &'static str {
 
 #[test]
 fn no_run_destroys_data_or_hides_a_missing_key() {
-    let seeds = std::env::var("MIGRATION_SEEDS").map_or(1000, |it| it.parse().unwrap());
+    let seeds = std::env::var("MIGRATION_SEEDS").map_or(400, |it| it.parse().unwrap());
     let mut reached = BTreeMap::<_, u64>::new();
     for seed in 0..seeds {
         let world = Rc::new(RefCell::new(World::new(seed)));

@@ -265,7 +265,7 @@ fn log_in(
 pub(super) struct Info(String);
 
 impl Info {
-    fn of(connection: &mut Connection, section: &str) -> Result<Info, Failure> {
+    pub(super) fn of(connection: &mut Connection, section: &str) -> Result<Info, Failure> {
         connection.max_string_bytes = INDIVISIBLE_BYTES;
         match connection.call(&[b"INFO", section.as_bytes()])? {
             Reply::Error(text) if text.starts_with("BUSY") => Err(Reply::Error(text).failure()),

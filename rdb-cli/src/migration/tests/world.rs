@@ -248,7 +248,10 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, at: usize) {
-        let Server { feed, reports, .. } = &mut self.servers[at];
+        let Server { feed, reports, data, .. } = &mut self.servers[at];
+        let expired = data
+            .extract_if(.., |_, it| at == SOURCE && (1..=self.now_ms).contains(&it.expires_at_ms));
+        reports.extend(expired.map(|(key, _)| Some(key)));
         for report in reports.drain(..) {
             feed.iter().for_each(|feed| {
                 report
