@@ -45,6 +45,8 @@ pub(crate) struct Cluster {
     dry_run: bool,
     read: ReadOptions,
     numbering: Numbering,
+    /// Whether each database was eventual at its last read.
+    eventual: BTreeMap<u32, bool>,
     /// By database.
     watches: BTreeMap<u32, JoinHandle<()>>,
 }
@@ -94,6 +96,7 @@ impl Cluster {
             read,
             watches: BTreeMap::new(),
             numbering: Numbering::default(),
+            eventual: BTreeMap::new(),
         })
     }
 
@@ -224,6 +227,7 @@ impl Cluster {
             for (key, (event, seen)) in
                 group.iter().zip(wait(futures::future::try_join_all(reads))?)
             {
+                self.eventual.insert(pair.database, seen.is_eventual);
                 self.writer.watched.extend(watches.then(|| (key.clone(), seen)));
                 match &event {
                     Some(Event::Gone(_)) => {}
@@ -276,6 +280,18 @@ impl Side for Cluster {
 
     fn watch(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error> {
         self.read_keys(pair, keys, true, emit)
+    }
+
+    fn is_eventual(&self, pair: &Pair) -> bool {
+        self.eventual.get(&pair.database) == Some(&true)
+    }
+
+    fn watch_missing(&mut self, pair: &Pair, keys: &[Bytes]) -> bool {
+        let seen = Seen { version: 0, is_eventual: false, at: Instant::now() };
+        let can_check =
+            self.eventual.get(&pair.database) == Some(&false) && self.numbering.is_known();
+        self.writer.watched.extend(keys.iter().filter(|_| can_check).map(|it| (it.clone(), seen)));
+        can_check
     }
 
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {

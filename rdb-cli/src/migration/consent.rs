@@ -1,11 +1,12 @@
 //! Finds what a copy would destroy, and refuses it without `--yes`. Writes nothing.
 
 use super::copier::Copier;
-use super::digest::ONLY_IN_TARGET;
+use super::database::Database;
+use super::digest::{Digests, Fingerprint, MISSING_IN_TARGET, ONLY_IN_TARGET};
 use super::keys;
-use super::ledger::Tally;
-use super::losses::is_most;
-use super::side::Pair;
+use super::lease::LAST_WRITE_MS;
+use super::losses::Tally;
+use super::side::{Continuity, Event, Pair};
 use super::spool::KeyList;
 use super::table::Id;
 use crate::exit::Error;
@@ -25,37 +26,62 @@ impl Copier {
     pub(super) fn check_rerun(&mut self, pair: &Pair, earlier: &Migration) -> Result<(), Error> {
         let (what, time) = (earlier.describe(), utc(earlier.renewed_at_ms));
         let (is_repeat, state) = (earlier.is_export != self.options.is_import, earlier.state());
-        let (event, since_ms) = match (is_repeat, state) {
-            (false, State::CutOver) => return Ok(()),
-            (true, State::CutOver) => ("completed its cutover", 0),
-            (_, State::TakenOver) => ("stopped at another client's write", 0),
-            (false, _) => ("ended without a cutover", 0),
-            // One that was killed may have written for as long as its lease allowed.
-            (true, State::Running) => {
-                ("was last seen", earlier.renewed_at_ms + Migration::LEASE_MS)
+        let ended_ms = earlier.renewed_at_ms;
+        // Only the cluster knows when a key was written. As the target it has newer keys to lose, and as the source its older keys
+        // can differ only through a write to the target.
+        let suspect_ms = |checkpoint_ms: u64| {
+            Some(if self.options.is_import {
+                checkpoint_ms + 1..u64::MAX
+            } else {
+                0..checkpoint_ms
+            })
+        };
+        let checkpoint_ms = match earlier.checkpoint_age_ms {
+            None | Some(..LAST_WRITE_MS) if self.options.is_import && state == State::Running => {
+                ended_ms + LAST_WRITE_MS
             }
-            (true, _) => ("ended", earlier.renewed_at_ms + 1),
+            Some(age_ms) => ended_ms.saturating_sub(age_ms),
+            None if self.options.is_import => earlier.started_at_ms,
+            None => 0,
+        };
+        let (event, times) = match (is_repeat, state) {
+            (false, State::CutOver) => ("completed its cutover", suspect_ms(ended_ms)),
+            (true, State::CutOver) => ("completed its cutover", None),
+            (_, State::TakenOver) => ("stopped at another client's write", None),
+            (_, State::SourceLost) => {
+                ("may have made the only copy of its source, and ended", None)
+            }
+            (false, _) => ("ended without a cutover", None),
+            (true, _) => ("was last seen", suspect_ms(checkpoint_ms)),
         };
         let refuse = |data: &str| {
-            Err(refusal(&format!(
-                "{what} {event} at {time}. The application may be using the target, and this would replace {data}"
-            )))
+            Err(refusal(&format!("{what} {event} at {time}. This command would replace {data}")))
         };
         let mut at_risk = KeyList::default();
-        self.target.side.list(pair, &mut |key, written_ms| {
-            if written_ms >= since_ms {
+        let side = if times.is_some() && !self.options.is_import {
+            &mut self.source
+        } else {
+            &mut self.target.side
+        };
+        side.list(pair, &mut |key, written_ms| {
+            if times.as_ref().is_none_or(|it| it.contains(&written_ms)) {
                 at_risk.push(&key, &[])
             }
         })?;
-        if is_repeat && since_ms == 0 && at_risk.count > 0 {
-            return refuse(&format!("its data ({})", keys(at_risk.count)));
+        if is_repeat && matches!(state, State::CutOver | State::TakenOver) && at_risk.count > 0 {
+            return refuse(&format!(
+                "the target's data ({}), which the application may be using",
+                keys(at_risk.count)
+            ));
         }
         for page in at_risk.pages() {
             let mut differences = self.compare_keys(&pair.for_reading(), &page?.0)?;
-            differences.retain(|(_, why)| self.options.mode.delete || why != ONLY_IN_TARGET);
+            differences.retain(|(_, why)| {
+                why != MISSING_IN_TARGET && (self.options.mode.delete || why != ONLY_IN_TARGET)
+            });
             if let Some((key, _)) = differences.iter().min() {
                 return refuse(&format!(
-                    "keys that may be newer there, such as {:.200}",
+                    "values that only the target has, such as that of {:.200}",
                     text::cell(key)
                 ));
             }
@@ -63,26 +89,56 @@ impl Copier {
         Ok(())
     }
 
-    /// Lists the source's keys, and returns how many of the target's will be deleted. `is_wiped` makes even a few a loss.
-    pub(super) fn survey(&mut self, at: usize, is_wiped: bool) -> Result<u64, Error> {
-        let (database, mut total) = (&mut self.databases[at], 0);
-        if database.ledger.is_empty() {
+    /// Goes through the source's keys, and after a possible loss through their values too.
+    fn tally(&mut self, at: usize) -> Result<Tally, Error> {
+        let (Database { pair, ledger, .. }, mut tally, mut found) =
+            (&mut self.databases[at], Tally::default(), Digests::default());
+        ledger.begin_survey();
+        let mut add = |key: &[u8], value: Option<Fingerprint>| {
+            tally.total += 1;
+            ledger.note_in_source(Id::of(key));
+            tally.unchanged +=
+                u64::from(value.as_ref().is_none_or(|it| ledger.has_contents(Id::of(key), it)));
+            tally.source_elements +=
+                1 << value.map_or(ledger.magnitude(Id::of(key)), |it| it.magnitude);
+        };
+        if self.gap < Continuity::Replaced || self.options.accepts_loss() {
+            self.source.list(pair, &mut |key, _| add(&key, None))?;
+        } else {
+            self.source.read_all(pair, &mut |event| {
+                if !matches!(event, Event::Gone(_)) && found.add(event) {
+                    found
+                        .0
+                        .drain()
+                        .for_each(|(key, value)| add(&key, value.ok().map(|it| it.fingerprint())));
+                }
+                Ok(())
+            })?;
+        }
+        ledger.tally(&mut tally, self.target.host.now_ms());
+        Ok(tally)
+    }
+
+    /// Returns how many of the target's keys a copy of everything will delete.
+    pub(super) fn survey(&mut self, at: usize) -> Result<u64, Error> {
+        if self.databases[at].ledger.is_empty() {
             return Ok(0);
         }
-        database.ledger.begin_survey();
-        self.source.list(&database.pair, &mut |key, _| {
-            total += 1;
-            database.ledger.note_in_source(Id::of(&key));
-        })?;
-        let Tally { shared, surplus, protected } = database.ledger.tally(self.target.host.now_ms());
+        let tally @ Tally { total, shared, surplus, protected, .. } = self.tally(at)?;
+        let database = &self.databases[at];
         let (Pair { database: number, namespace, .. }, is_start) =
             (&database.pair, !self.status.lock().is_writing);
         let place = format!("database {number} (namespace {namespace})");
-        // Locks and jobs that came and went have been replaced by others.
-        let unnoticed = surplus.saturating_sub(database.losses.held.len() as u64);
-        let is_loss = match is_start || is_wiped {
-            true => is_most(surplus, shared, total),
-            false => database.losses.is_loss(unnoticed, total),
+        let unreported = surplus.saturating_sub(database.losses.held.len() as u64);
+        let is_loss = match self.gap {
+            _ if is_start => tally.deletes_most(),
+            Continuity::Unbroken | Continuity::Reconnected => {
+                database.losses.is_loss(unreported, total)
+            }
+            gap => {
+                tally.is_wiped(gap == Continuity::Restarted)
+                    || database.losses.is_loss(unreported, total)
+            }
         };
         if is_loss && !self.options.accepts_loss() {
             return Err(match is_start {
@@ -91,7 +147,7 @@ impl Copier {
                     keys(total),
                     keys(surplus + shared)
                 )),
-                false => database.loss(surplus, total),
+                false => database.loss(total, &self.status),
             });
         }
         if surplus > 0 {

@@ -9,7 +9,7 @@ use super::digest::{Digests, Fingerprint};
 use super::evicted::Written;
 use super::ledger::Origin;
 use super::progress::Status;
-use super::side::{Eviction, Host, Pair, Side};
+use super::side::{Continuity, Eviction, Host, Pair, Side};
 use super::table::Id;
 use super::target::Target;
 use crate::exit::Error;
@@ -49,6 +49,8 @@ pub(super) struct Copier {
     pub(super) status: Status,
     /// Of the source.
     pub(super) changes: Changes,
+    /// The worst that has happened to the source since the last survey.
+    pub(super) gap: Continuity,
 }
 
 /// The keys of a set that may be in a database.
@@ -65,9 +67,17 @@ impl Copier {
         status: Status,
     ) -> Result<Copier, Error> {
         let changes = Changes::default();
-        let source_changes = (!options.accepts_loss()).then(|| changes.clone());
-        let target = Target { side, host, status: status.clone(), source_changes };
-        let mut copier = Copier { options, source, target, databases: Vec::new(), status, changes };
+        let (source_changes, accepts_loss) = (changes.clone(), options.accepts_loss());
+        let target = Target { side, host, status: status.clone(), source_changes, accepts_loss };
+        let mut copier = Copier {
+            options,
+            source,
+            target,
+            databases: Vec::new(),
+            status,
+            changes,
+            gap: Continuity::Unbroken,
+        };
         // A replica may lack a whole database.
         let awaited = copier.await_source();
         for number in copier.first_databases()? {
@@ -138,7 +148,7 @@ impl Copier {
                     .list(format!("the number of database {number}").as_bytes(), &why),
             }
         }
-        let mut database = Database::new(pair.clone(), self.options.mode.delete);
+        let mut database = Database::new(pair.clone(), &self.options);
         let mut note =
             |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
         if is_start && !self.options.yes {
@@ -165,13 +175,12 @@ impl Copier {
 
     /// Copies everything, and deletes what it may of the keys that the source lacks.
     pub(super) fn copy_all(&mut self) -> Result<(), Error> {
-        let is_wiped = self.changes.take_wiped();
-        let surveyed = (0..self.databases.len()).map(|at| self.survey(at, is_wiped)).collect();
-        let surplus: Vec<u64> = Result::inspect_err(surveyed, |_| {
-            if is_wiped {
-                self.changes.wipe()
-            }
-        })?;
+        if self.changes.take_wiped() {
+            self.gap = self.gap.max(Continuity::Replaced);
+        }
+        let surplus: Vec<u64> =
+            (0..self.databases.len()).map(|at| self.survey(at)).collect::<Result<_, _>>()?;
+        self.gap = Continuity::Unbroken;
         let Copier { options, source, target, databases, status, .. } = self;
         let counts = databases.iter().map(|it| source.count(it.pair.database, &it.pair.namespace));
         let total = counts.sum::<Result<_, _>>()?;

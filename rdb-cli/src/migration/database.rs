@@ -1,8 +1,10 @@
 //! Copies the keys of one database, in batches.
 
+use super::copier::Options;
 use super::evicted::Written;
 use super::ledger::Ledger;
 use super::losses::Losses;
+use super::progress::Status;
 use super::side::{Event, Pair, Side};
 use super::spool::KeyList;
 use super::table::Id;
@@ -52,11 +54,11 @@ impl Batch {
 }
 
 impl Database {
-    pub(super) fn new(pair: Pair, deletes_earlier: bool) -> Database {
+    pub(super) fn new(pair: Pair, options: &Options) -> Database {
         Database {
             pair,
-            ledger: Ledger::new(deletes_earlier),
-            losses: Losses::default(),
+            ledger: Ledger::new(options.mode.delete),
+            losses: Losses::new(!options.is_import, options.yes),
             unsure: BTreeSet::new(),
             libraries: Vec::new(),
         }
@@ -158,7 +160,7 @@ impl Database {
         let missing = (gone.len() + self.losses.held.len()) as u64;
         let left = (self.ledger.owned() + new as u64).saturating_sub(missing);
         if self.losses.is_loss(gone.len() as u64, left) {
-            return Err(self.loss(missing, left));
+            return Err(self.loss(left, &target.status));
         }
         self.losses.held.extend(gone);
         expired
@@ -169,11 +171,12 @@ impl Database {
         Ok(())
     }
 
-    pub(super) fn loss(&self, missing: u64, left: u64) -> Error {
-        let (Pair { database, namespace, .. }, [missing, left]) =
-            (&self.pair, [missing, left].map(super::keys));
+    pub(super) fn loss(&self, left: u64, status: &Status) -> Error {
+        let (Pair { database, namespace, .. }, [kept, left]) =
+            (&self.pair, [self.ledger.owned(), left].map(super::keys));
+        status.lock().has_lost_source = true;
         Error::Stopped(format!(
-            "stopped: the source has lost most of database {database} (namespace {namespace}), and has {left} left. The target keeps {missing} that the source no longer has, and may be the only copy. To delete them too, run the command again with --delete --yes"
+            "stopped: the source has lost most of database {database} (namespace {namespace}), and now has {left}. The target keeps its {kept}, which may be the only copy. To follow the source anyway, run the command again with --delete --yes"
         ))
     }
 

@@ -17,6 +17,7 @@ const TOLERANCE_MS: u64 = 3000;
 const TOLERANCE_S: u32 = 4;
 /// A key is not written again to move its expiry by this much.
 const NEGLIGIBLE_MS: u64 = 100;
+pub(super) const MISSING_IN_TARGET: &str = "missing in the target";
 pub(super) const ONLY_IN_TARGET: &str = "only in the target";
 
 /// The default is that of a missing key.
@@ -37,7 +38,16 @@ impl Digest {
         (self.kind, self.expires_at_ms) = (Some(record.kind()), record.expires_at_ms);
         match &record.part {
             Some(part) => part.elements.iter().cloned().for_each(|it| self.add_element(it)),
-            None => self.contents = (1, xxh3_128(&record.value)),
+            // Redis keeps the result of the last PFCOUNT in the header of a HyperLogLog.
+            None => {
+                self.contents = match record.value.split_at_checked(16) {
+                    Some((
+                        [b'H', b'Y', b'L', b'L', encoding @ (0 | 1), 0, 0, 0, ..],
+                        registers,
+                    )) => (1, xxh3_128_with_seed(registers, 1 + u64::from(*encoding))),
+                    _ => (1, xxh3_128(&record.value)),
+                }
+            }
         }
     }
 
@@ -96,6 +106,7 @@ impl Digest {
         let fields = self.deadlines.iter().map(|(hash, ms)| ((hash >> 64) as u64, seconds(*ms)));
         Fingerprint {
             hash: self.short_hash(),
+            magnitude: (self.count() + self.deadlines.len() as u64).max(1).ilog2() as u8,
             expiry_s: seconds(self.expires_at_ms),
             fields: fields.collect(),
         }
@@ -125,7 +136,7 @@ impl Digest {
         Some(match (self.kind, target.kind) {
             (None, _) | (_, None) if is_gone(self) && is_gone(target) => return None,
             (None, _) => ONLY_IN_TARGET,
-            (_, None) => "missing in the target",
+            (_, None) => MISSING_IN_TARGET,
             (one, other) if one != other => "the type differs",
             _ if self.contents != target.contents => "the value differs",
             _ if self.expires_at_ms.abs_diff(target.expires_at_ms) > TOLERANCE_MS => {
@@ -151,6 +162,8 @@ pub(super) fn is_fading(at_ms: u64, now_ms: u64) -> bool {
 pub(super) struct Fingerprint {
     /// Of the type and of everything without a deadline of its own, or 0 if there is no such thing.
     pub(super) hash: u32,
+    /// The binary logarithm of the number of elements.
+    pub(super) magnitude: u8,
     /// Unix time; 0: never.
     pub(super) expiry_s: u32,
     /// The hash and the deadline of each field that has one, in order.
@@ -159,7 +172,8 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     /// Stands for any value that cannot be read.
-    pub(super) const OPAQUE: Fingerprint = Fingerprint { hash: 1, expiry_s: 0, fields: Vec::new() };
+    pub(super) const OPAQUE: Fingerprint =
+        Fingerprint { hash: 1, magnitude: 0, expiry_s: 0, fields: Vec::new() };
 
     pub(super) fn of(value: &Result<Digest, String>) -> Fingerprint {
         value.as_ref().map_or(Fingerprint::OPAQUE, Digest::fingerprint)

@@ -20,6 +20,8 @@ const ROUND: Duration = Duration::from_millis(50);
 const REFRESH: Duration = Duration::from_secs(1);
 /// The least time after the drain in which a running writer can show.
 const QUIET: Duration = Duration::from_millis(300);
+/// A change has usually been reported after this long.
+const REPORT_DELAY_MS: u64 = 1000;
 /// After the signal, failures are retried for this many times `--timeout`.
 const DRAIN_TIMEOUTS: u32 = 3;
 
@@ -107,8 +109,15 @@ impl Follower {
         has_failed: bool,
     ) -> Result<Option<Comparison>, Error> {
         if has_failed || self.elapsed(self.refreshed_ms) >= REFRESH {
-            self.refresh()?;
-            self.check_target()?;
+            // The application often moves just when the source is shut down.
+            let refreshed = self.refresh();
+            if refreshed.as_ref().err().is_none_or(may_pass)
+                && let Err(error) = self.check_target()
+                && (refreshed.is_ok() || !may_pass(&error))
+            {
+                return Err(error);
+            }
+            refreshed?;
             self.refreshed_ms = self.now_ms();
         }
         match signal_ms {
@@ -120,7 +129,7 @@ impl Follower {
     /// A failover of the target looks like another client's write, until a refresh has noticed it.
     fn reconsider(&mut self, error: Error) -> Error {
         if self.copier.status.lock().has_foreign_write
-            && self.refresh_target().is_ok_and(|it| it == Continuity::Replaced)
+            && self.refresh_target().is_ok_and(|it| it >= Continuity::Replaced)
         {
             self.copier.status.lock().has_foreign_write = false;
             return Error::Io("the target has failed over".to_owned());
@@ -130,7 +139,7 @@ impl Follower {
 
     fn refresh_target(&mut self) -> Result<Continuity, Error> {
         let continuity = self.copier.target.side.refresh()?;
-        if continuity == Continuity::Replaced {
+        if continuity >= Continuity::Replaced {
             self.copier.changes.lose();
             for database in &mut self.copier.databases {
                 database.ledger.roll_back();
@@ -141,13 +150,16 @@ impl Follower {
     }
 
     fn refresh(&mut self) -> Result<(), Error> {
+        self.refresh_target()?;
+        self.copier.target.host.check_lease()?;
         match self.copier.source.refresh()? {
             Continuity::Unbroken => {}
             Continuity::Reconnected => self.copier.changes.lose(),
-            Continuity::Replaced => self.copier.changes.wipe(),
+            gap => {
+                self.copier.gap = self.copier.gap.max(gap);
+                self.copier.changes.wipe();
+            }
         }
-        self.refresh_target()?;
-        self.copier.target.host.check_lease()?;
         self.copier.add_new_databases()?;
         let Copier { source, databases, changes, .. } = &mut self.copier;
         databases.iter().try_for_each(|it| source.follow(&it.pair, changes))
@@ -177,7 +189,8 @@ impl Follower {
         for Database { pair, ledger, .. } in databases {
             let mut keys = keys_in(keys, pair);
             keys.retain(|it| {
-                ledger.is_copied(Id::of(it)) || (self.warns && !ledger.knows(Id::of(it)))
+                ledger.is_copied(Id::of(it))
+                    || ((self.warns || ledger.may_be_reordered) && !ledger.knows(Id::of(it)))
             });
             for keys in keys.chunks(BATCH_KEYS) {
                 if let Some(key) = target.audit(pair, ledger, keys)?
@@ -196,7 +209,8 @@ impl Follower {
     /// Copies the keys that are marked.
     fn round(&mut self) -> Result<(), Error> {
         let Copier { options, source, target, databases, changes, .. } = &mut self.copier;
-        let taken = changes.take();
+        let (began_ms, taken) = (target.host.now_ms(), changes.take());
+        let synced_ms = began_ms - if taken.is_some() { REPORT_DELAY_MS } else { 0 };
         let copy = if options.accepts_loss() { Database::copy } else { Database::copy_with_care };
         match &taken {
             Some(keys) => databases
@@ -206,8 +220,9 @@ impl Follower {
         }
         .inspect_err(|_| self.copier.changes.put_back(taken))?;
         self.copier.changes.confirm();
-        self.copier.status.lock().held =
-            self.copier.databases.iter().map(|it| it.losses.held.len() as u64).sum();
+        let mut progress = self.copier.status.lock();
+        progress.synced_ms = progress.synced_ms.max(Some(synced_ms));
+        progress.held = self.copier.databases.iter().map(|it| it.losses.held.len() as u64).sum();
         Ok(())
     }
 

@@ -17,6 +17,8 @@ use std::time::Duration;
 const RENEWAL: Duration = Duration::from_millis(Migration::LEASE_MS / 4);
 /// The rest of the lease is for the writes in flight.
 const VALID_MS: u64 = Migration::LEASE_MS * 3 / 4;
+/// A follower that was killed has usually written nothing later than this after its last renewal.
+pub(super) const LAST_WRITE_MS: u64 = Migration::LEASE_MS / 4 + 500;
 const POLL: Duration = Duration::from_millis(250);
 
 /// The current [`Migration::server_ids`].
@@ -35,6 +37,7 @@ struct Held {
     records: Vec<Migration>,
     renewed_ms: u64,
     is_lost: bool,
+    status: Status,
 }
 
 impl Lease {
@@ -57,7 +60,12 @@ impl Lease {
         state: State,
         is_new: bool,
     ) -> Result<RecordMigrationResponse, ClientError> {
+        let status = self.held.lock().status.clone();
+        let checkpoint_ms =
+            if migration.is_export { status.lock().synced_ms } else { status.lock().written_ms };
+        let checkpoint_age_ms = checkpoint_ms.map(|it| now_ms().saturating_sub(it));
         let migration = Migration {
+            checkpoint_age_ms,
             server_ids: self.server_ids.lock().clone(),
             state: state.into(),
             ..migration.clone()
@@ -73,6 +81,7 @@ impl Lease {
         migration: Migration,
         status: &Status,
     ) -> Result<Vec<Migration>, Error> {
+        self.held.lock().status = status.clone();
         let mut first_seen = None;
         loop {
             let response = wait(self.record(&migration, State::Running, true))?;
@@ -131,7 +140,7 @@ impl Lease {
         // The record of a migration that has been replaced must not replace its successor's.
         let was_lost = std::mem::replace(&mut self.held.lock().is_lost, true);
         match if was_lost { State::Discarded } else { state } {
-            State::CutOver | State::TakenOver => self.update(state).await,
+            State::CutOver | State::TakenOver | State::SourceLost => self.update(state).await,
             state => {
                 let _ = tokio::time::timeout(RENEWAL, self.update(state)).await;
                 Ok(())

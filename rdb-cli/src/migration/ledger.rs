@@ -3,13 +3,18 @@
 //! Invariant: any other value there is another client's.
 
 use super::digest::Fingerprint;
+use super::losses::Tally;
 use super::table::{Id, Recent, Table};
 use std::collections::HashMap;
+
+/// A key with less than this to live, such as a lock, is no loss.
+const SHORT_LIFE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Default)]
 #[repr(C, packed)]
 struct Entry {
     hash: u32,
+    magnitude: u8,
     expiry_s: u32,
     origin: Origin,
     /// Whether the source had the key, at or after the last survey.
@@ -35,17 +40,6 @@ pub(super) struct Doubt {
     pub(super) prefixes: Vec<u32>,
 }
 
-/// The keys of the target that have not expired, after a survey of the source.
-#[derive(Default)]
-pub(super) struct Tally {
-    /// The source has them too.
-    pub(super) shared: u64,
-    /// The source lacks them, and they may be deleted.
-    pub(super) surplus: u64,
-    /// The source lacks them, and they must stay.
-    pub(super) protected: u64,
-}
-
 #[derive(Default)]
 pub(super) struct Ledger {
     entries: Table<Entry>,
@@ -59,6 +53,8 @@ pub(super) struct Ledger {
     deletes_earlier: bool,
     /// Whether the target may have lost deletions, which no pass has repeated yet.
     pub(super) is_rolled_back: bool,
+    /// Whether a store of an eventual namespace has hung. It can apply an abandoned write after a newer one.
+    pub(super) may_be_reordered: bool,
 }
 
 impl Entry {
@@ -69,6 +65,7 @@ impl Entry {
     fn fingerprint(self, fields: Option<&Vec<(u64, u32)>>) -> Fingerprint {
         Fingerprint {
             hash: self.hash,
+            magnitude: self.magnitude,
             expiry_s: self.expiry_s,
             fields: fields.cloned().unwrap_or_default(),
         }
@@ -122,9 +119,9 @@ impl Ledger {
 
     /// A rollback can bring back a key that was deleted.
     pub(super) fn may_delete(&self, id: Id) -> bool {
-        self.entries
-            .get(id)
-            .map_or(self.is_rolled_back, |it| it.is_copied() || self.deletes_earlier)
+        self.entries.get(id).map_or(self.is_rolled_back || self.may_be_reordered, |it| {
+            it.is_copied() || self.deletes_earlier
+        })
     }
 
     pub(super) fn is_in_source(&self, id: Id) -> bool {
@@ -134,7 +131,9 @@ impl Ledger {
     /// Whether the key is about to expire anyway.
     pub(super) fn is_fading(&self, id: Id, now_ms: u64) -> bool {
         let entry = self.entries.get(id).filter(|_| !self.doubts.contains_key(&id));
-        entry.is_some_and(|it| it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms))
+        entry.is_some_and(|it| {
+            it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms + SHORT_LIFE_MS)
+        })
     }
 
     /// Whether the target can hold this value without another client's write.
@@ -150,13 +149,22 @@ impl Ledger {
             now_ms,
             entry.origin == Origin::CopiedSlowly,
         ) || self.doubts.get(&id).is_some_and(|it| it.iter().any(is_outcome))
+            || self.is_outdated(id, found)
             || (entry.is_rolled_back
                 && (found.is_missing() || self.replaced.contains(value_id(id, found.hash))))
+    }
+
+    /// Whether an earlier write of this run has overtaken the last.
+    pub(super) fn is_outdated(&self, id: Id, found: &Fingerprint) -> bool {
+        self.may_be_reordered
+            && self.entry(id).hash != found.hash
+            && self.replaced.contains(value_id(id, found.hash))
     }
 
     pub(super) fn record(&mut self, id: Id, value: Fingerprint, origin: Origin) {
         let entry = Entry {
             hash: value.hash,
+            magnitude: value.magnitude,
             expiry_s: value.expiry_s,
             origin,
             is_in_source: true,
@@ -206,19 +214,32 @@ impl Ledger {
         }
     }
 
-    pub(super) fn tally(&mut self, now_ms: u64) -> Tally {
-        let mut tally = Tally::default();
+    /// Adds the target's keys to a survey of the source.
+    pub(super) fn tally(&mut self, tally: &mut Tally, now_ms: u64) {
         self.entries.retain(|id, it| {
+            let is_fading =
+                it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms + SHORT_LIFE_MS)
+                    && !self.doubts.contains_key(&id);
             match it.is_in_source {
                 true => tally.shared += 1,
-                _ if it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms)
-                    && !self.doubts.contains_key(&id) => {}
+                _ if is_fading => {}
                 _ if it.is_copied() || self.deletes_earlier => tally.surplus += 1,
-                _ => tally.protected += 1,
+                _ => {
+                    tally.protected += 1;
+                    return true;
+                }
             }
+            tally.target_elements += u64::from(!is_fading) << it.magnitude;
             true
         });
-        tally
+    }
+
+    pub(super) fn magnitude(&self, id: Id) -> u8 {
+        self.entry(id).magnitude
+    }
+
+    pub(super) fn has_contents(&self, id: Id, value: &Fingerprint) -> bool {
+        self.entries.get(id).is_some_and(|it| it.hash == value.hash)
     }
 
     /// Ends a copy of everything, and drops the keys that neither side has.

@@ -1,14 +1,16 @@
 //! Tells the loss of a database from its ordinary deletions.
 //!
-//! A queue or a set of locks often becomes empty, so small numbers count only if they go at once. Deletions are held back while
-//! the source shrinks, so that the target is still whole when a purge shows as one.
+//! A queue or a set of locks often becomes empty, so ordinary deletions count only against a size that has lasted. They are held
+//! back while the source shrinks, so that the target is still whole when a purge shows as one.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// The fewest keys that make a loss if they go at once, and if they go one by one.
 const SUDDEN_KEYS: u64 = 10;
-const GRADUAL_KEYS: u64 = 100;
+const GRADUAL_KEYS: u64 = 500;
+/// The fewest recent keys, or elements, that make a loss if nearly all go at once.
+const MANY: u64 = 100;
 /// Deletions are applied once the source has not shrunk for this long, or has grown back.
 const QUIET_MS: u64 = 1000;
 const MAX_HOLD_MS: u64 = 60_000;
@@ -16,9 +18,39 @@ const MAX_HELD_KEYS: usize = 500_000;
 /// A size that lasts this long is no longer taken for a backlog.
 const LASTING_MS: u64 = 600_000;
 
-/// Whether it needs consent that `lost` keys go and `kept` ones stay, when `total` keys take their place.
-pub(super) fn is_most(lost: u64, kept: u64, total: u64) -> bool {
-    lost > kept && (lost > total || lost >= SUDDEN_KEYS)
+/// Both sides of a database. Keys that are about to expire are not counted as missing.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// The source's keys.
+    pub(super) total: u64,
+    /// The keys of both sides.
+    pub(super) shared: u64,
+    /// The source lacks them, and they may be deleted.
+    pub(super) surplus: u64,
+    /// The source lacks them, and they must stay.
+    pub(super) protected: u64,
+    /// A value that was not read counts as unchanged.
+    pub(super) unchanged: u64,
+    /// Each key's number of elements is rounded down to a power of two.
+    pub(super) source_elements: u64,
+    pub(super) target_elements: u64,
+}
+
+impl Tally {
+    pub(super) fn deletes_most(&self) -> bool {
+        self.surplus > self.shared && (self.surplus > self.total || self.surplus >= SUDDEN_KEYS)
+    }
+
+    /// Whether a flush, a failover or a restart has taken this database. The application may have begun to fill it again.
+    pub(super) fn is_wiped(&self, has_restarted: bool) -> bool {
+        let before = self.shared + self.surplus;
+        2 * self.total < before
+            || (self.deletes_most()
+                && (self.unchanged == 0
+                    || (self.surplus >= GRADUAL_KEYS && self.surplus > 9 * self.shared)))
+            || (self.target_elements >= MANY && 4 * self.source_elements < self.target_elements)
+            || (has_restarted && 2 * self.unchanged < before)
+    }
 }
 
 /// A number of keys, and a Unix time.
@@ -39,16 +71,27 @@ pub(super) struct Losses {
     usual_keys: u64,
     /// The lowest size of the current period, and its start.
     period: Option<Size>,
+    /// Whether the source reports a flush as the deletion of each key, as a cluster does.
+    hides_flushes: bool,
+    /// Whether the user has accepted that most keys go one by one.
+    may_drain: bool,
 }
 
 impl Losses {
+    pub(super) fn new(hides_flushes: bool, may_drain: bool) -> Losses {
+        Losses { hides_flushes, may_drain, ..Losses::default() }
+    }
+
     /// Whether the source has lost its data, now that `gone` more keys are missing and `left` remain.
     pub(super) fn is_loss(&self, gone: u64, left: u64) -> bool {
-        let in_all = self.usual_keys.saturating_sub(left).max(gone);
-        (gone > 0 && in_all >= GRADUAL_KEYS && in_all > left)
-            || (gone >= SUDDEN_KEYS
-                && (gone > 9 * left || gone.min(self.usual_keys.saturating_sub(left)) > left))
-            || (left == 0 && gone.min(self.usual_keys) > 1)
+        let (usual, held) = (self.usual_keys, self.held.len() as u64);
+        let is_sudden = gone.min(usual) >= SUDDEN_KEYS && gone > left + held && 2 * gone > usual;
+        let is_gradual = gone > 0 && usual >= left + GRADUAL_KEYS && !self.may_drain;
+        let looks_flushed = match left {
+            0 => gone >= SUDDEN_KEYS || gone.min(usual) > 1,
+            _ => gone >= MANY && gone > 9 * (left + held),
+        };
+        (2 * left < usual && (is_sudden || is_gradual)) || (self.hides_flushes && looks_flushed)
     }
 
     /// Notes the number of copied keys, which includes the held ones, after `expired` have gone.
@@ -90,17 +133,17 @@ mod tests {
 
     /// Follows a source whose size changes once in each interval. Returns the size of the target if that stops.
     fn stops(interval_ms: u64, sizes: impl IntoIterator<Item = u64>) -> Option<u64> {
-        let (mut losses, mut before) = (Losses::default(), 0);
+        let (mut losses, mut before) = (Losses::new(true, false), 0);
         for (size, now_ms) in sizes.into_iter().zip((0..).map(|it| it * interval_ms)) {
             if losses.is_due(now_ms) {
                 losses.held.clear();
                 losses.observe(before, 0, now_ms);
             }
-            losses.held.extend((size..before).map(|it| format!("{now_ms} {it}").into()));
-            let copied = size + losses.held.len() as u64;
+            let copied = size.max(before) + losses.held.len() as u64;
             if losses.is_loss(before.saturating_sub(size), size) {
                 return Some(copied);
             }
+            losses.held.extend((size..before).map(|it| format!("{now_ms} {it}").into()));
             losses.observe(copied, 0, now_ms);
             before = size;
         }
@@ -110,7 +153,7 @@ mod tests {
     #[test]
     fn a_purge_stops_before_the_first_deletion_and_a_slow_one_at_half() {
         assert_eq!(stops(50, [3, 0]), Some(3));
-        assert_eq!(stops(50, [0, 40, 1]), Some(40));
+        assert_eq!(stops(50, [0, 400, 1]), Some(400));
         assert_eq!(stops(50, (0..=1000).rev()), Some(1000));
         assert_eq!(stops(5000, (0..=1000).rev()), Some(500));
         assert_eq!(
@@ -120,10 +163,37 @@ mod tests {
     }
 
     #[test]
+    fn a_refilled_source_is_told_from_a_busy_one() {
+        for (
+            what,
+            [total, shared, surplus, unchanged, source_elements, target_elements],
+            expected,
+        ) in [
+            ("empty", [0, 0, 1, 0, 0, 1], [true, true]),
+            ("swapped", [50, 0, 50, 0, 50, 50], [true, true]),
+            ("hashes begun again", [5, 5, 0, 0, 5, 20_000], [true, true]),
+            ("other values", [1000, 1000, 900, 0, 1000, 1900], [false, true]),
+            ("other jobs", [35, 5, 30, 3, 35, 35], [false, true]),
+            ("some writes", [1000, 900, 100, 700, 1000, 1000], [false, false]),
+        ] {
+            let tally = Tally {
+                total,
+                shared,
+                surplus,
+                protected: 0,
+                unchanged,
+                source_elements,
+                target_elements,
+            };
+            assert_eq!([false, true].map(|it| tally.is_wiped(it)), expected, "{what}");
+        }
+    }
+
+    #[test]
     fn locks_backlogs_and_expiry_are_no_loss() {
         assert_eq!(stops(50, [1, 0, 4, 0, 9, 0]), None);
-        assert_eq!(stops(50, (0..=60).rev()), None);
-        assert_eq!(stops(50, [5].into_iter().chain((0..250).rev().map(|it| 5 + 20 * it))), None);
+        assert_eq!(stops(50, (0..=300).rev()), None);
+        assert_eq!(stops(50, [5].into_iter().chain((0..250).rev().map(|it| 5 + 200 * it))), None);
         let mut losses = Losses::default();
         losses.observe(1000, 0, 0);
         losses.observe(100, 900, 1);

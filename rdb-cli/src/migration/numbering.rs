@@ -51,6 +51,11 @@ impl Numbering {
         Ok(Numbering { selectable: listed.namespaces, clock_offset_ms })
     }
 
+    /// False for a store of release 0.4.0, which also ignores the conditions of a load.
+    pub(super) fn is_known(&self) -> bool {
+        !self.selectable.is_empty()
+    }
+
     pub(crate) fn namespace_of(&self, database: u32) -> Result<String, Error> {
         match self.selectable.get(&database) {
             Some(name) if name.is_empty() => Err(Error::Usage(format!(
@@ -80,7 +85,7 @@ impl Numbering {
 
     /// Says why `SELECT` does not find a database that is imported to this namespace.
     pub(crate) fn misplacement(&self, database: u32, namespace: &str) -> Option<String> {
-        (!self.selectable.is_empty() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
+        (self.is_known() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
             format!("its keys go to namespace {namespace}, which SELECT {database} finds only once every store has --resp-db {database}={namespace}")
         })
     }

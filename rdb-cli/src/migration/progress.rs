@@ -41,6 +41,11 @@ pub(crate) struct Progress {
     /// The deletions that are held back.
     pub(super) held: u64,
     pub(super) has_foreign_write: bool,
+    pub(super) has_lost_source: bool,
+    /// The target has every write from before this Unix time.
+    pub(super) synced_ms: Option<u64>,
+    /// The Unix time of the last write to the target.
+    pub(super) written_ms: Option<u64>,
     /// Whether a follower has ended with both sides equal.
     pub(super) is_cut_over: bool,
     /// The connections on which a server sends without being asked.
@@ -116,6 +121,7 @@ impl Progress {
         match self {
             Progress { is_writing: false, .. } => State::Discarded,
             Progress { has_foreign_write: true, .. } => State::TakenOver,
+            Progress { has_lost_source: true, .. } => State::SourceLost,
             Progress { is_cut_over: true, .. } => State::CutOver,
             _ => State::Unfinished,
         }

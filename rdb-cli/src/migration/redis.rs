@@ -104,6 +104,8 @@ pub(super) struct Redis {
     /// The identity of the topology, and its flushes, when it was last known to be current.
     last_seen: (String, u64),
     evicted_before: u64,
+    /// Whether it has keys that no write may displace.
+    is_shared_cache: bool,
     server_ids: ServerIds,
     stream: Vec<rdb_redis::elements::Element>,
 }
@@ -131,12 +133,31 @@ impl Redis {
             can_track: true,
             last_seen: Default::default(),
             evicted_before: 0,
+            is_shared_cache: false,
             server_ids,
             stream: Vec::new(),
         };
         redis.evicted_before = redis.total("evicted_keys");
         redis.take_note();
         Ok(redis)
+    }
+
+    /// Makes writing stop at the first eviction, if the server has keys now.
+    pub(super) fn protect_from_eviction(&mut self) {
+        self.is_shared_cache = self
+            .topology
+            .nodes
+            .iter()
+            .any(|it| it.info.eviction().is_some() && it.info.databases().next().is_some());
+    }
+
+    fn has_evicted(&mut self) -> Result<bool, Error> {
+        let evicted: u64 = self
+            .on_all(|it| Info::of(&mut it.connection, "stats"))?
+            .iter()
+            .filter_map(|it| it.number("evicted_keys"))
+            .sum();
+        Ok(evicted > 0 && evicted != self.evicted_before)
     }
 
     fn access(&self) -> &Access {
@@ -262,6 +283,9 @@ impl Redis {
     fn commit(&mut self, unfinished: Option<&[u8]>) -> Result<(), Error> {
         self.has_raced |= self.on_all(|node| node.connection.commit(unfinished))?.contains(&false);
         self.status.lock().copied += std::mem::take(&mut self.queued_keys);
+        if self.is_shared_cache && self.has_evicted()? {
+            return Err(Error::Stopped("stopped: the target is full, and has begun to evict keys, which may be its earlier ones. Raise its maxmemory, or accept that with --yes".to_owned()));
+        }
         Ok(())
     }
 }
@@ -279,13 +303,26 @@ impl Side for Redis {
             return Ok(Continuity::Unbroken);
         }
         (self.is_broken, self.trackers) = (true, Vec::new());
-        self.topology =
-            self.topology.rediscover().map_err(|it| self.topology.nodes[0].access.error(it))?;
+        let new = self.topology.rediscover().map_err(|it| self.access().error(it))?;
+        let old = std::mem::replace(&mut self.topology, new);
         self.is_broken = false;
         let addresses =
             Vec::from_iter(self.topology.nodes.iter().map(|it| it.access.address.to_string()));
         self.status.lock().note(&format!("connected again, to {}", addresses.join(", ")));
-        Ok(if self.take_note() { Continuity::Replaced } else { Continuity::Reconnected })
+        let has_restarted = |new: &Node| {
+            let is_same = |old: &Node| old.access.address == new.access.address;
+            new.info.get("aof_enabled") != Some("1")
+                && !new.is_replica
+                && old
+                    .nodes
+                    .iter()
+                    .any(|it| is_same(it) && it.info.get("run_id") != new.info.get("run_id"))
+        };
+        Ok(match (self.topology.nodes.iter().any(has_restarted), self.take_note()) {
+            (true, _) => Continuity::Restarted,
+            (_, true) => Continuity::Replaced,
+            _ => Continuity::Reconnected,
+        })
     }
 
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error> {
@@ -387,11 +424,10 @@ impl Side for Redis {
         Ok(!std::mem::take(&mut self.has_raced))
     }
 
-    fn eviction(&mut self, pair: &Pair) -> Result<Eviction, Error> {
-        let evicted: u64 =
-            self.on_all(|it| it.census(pair.database))?.iter().map(|it| it.evicted).sum();
+    fn eviction(&mut self, _: &Pair) -> Result<Eviction, Error> {
+        let has_evicted = self.has_evicted()?;
         Ok(match self.topology.nodes.iter().any(|it| it.info.eviction().is_some()) {
-            _ if evicted > 0 && evicted != self.evicted_before => Eviction::Possible,
+            _ if has_evicted => Eviction::Possible,
             true => Eviction::NotYet,
             false => Eviction::Never,
         })

@@ -30,6 +30,9 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
     let Migration { access, mode, takes_all, dry_run, yes, shared } = migration.clone();
     let (is_import, database) = (access.role == Role::Source, access.address.database.unwrap_or(0));
     let mut redis = Redis::connect(access.clone(), lease.server_ids.clone(), status.clone())?;
+    if !(is_import || yes || (mode.delete && takes_all)) {
+        redis.protect_from_eviction();
+    }
     let numbering = wait(Numbering::fetch(&shared, dry_run))?;
     let (namespace, mut notes) = (numbering.first_namespace(&shared)?, Vec::new());
     let cluster = Cluster::new(&shared, status.clone(), dry_run, access.stale && !is_import)?

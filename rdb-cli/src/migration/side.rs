@@ -30,8 +30,10 @@ pub(crate) enum Continuity {
     Unbroken,
     /// Changes may have gone unreported.
     Reconnected,
-    /// Data may have been lost too, in a restart or a failover.
+    /// Data may have been lost too, in a flush or a failover.
     Replaced,
+    /// It has started from a snapshot of any age, or from nothing.
+    Restarted,
 }
 
 /// Whether a side has deleted keys to make space.
@@ -73,6 +75,14 @@ pub(crate) trait Side {
     fn read(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error>;
     /// Like [`Side::read`]. Until the next flush, a write of one of these keys applies only if nobody else has changed it.
     fn watch(&mut self, pair: &Pair, keys: &[Bytes], emit: Emit) -> Result<(), Error>;
+    /// Like [`Side::watch`] for keys that should not exist, without reading them. Returns false if it cannot do that.
+    fn watch_missing(&mut self, _: &Pair, _: &[Bytes]) -> bool {
+        false
+    }
+    /// Whether it was an eventual namespace at the last read.
+    fn is_eventual(&self, _: &Pair) -> bool {
+        false
+    }
     /// Says why it cannot take a record.
     fn check(&self, _record: &Record) -> Result<(), &'static str> {
         Ok(())

@@ -109,8 +109,8 @@ pub(super) struct Target {
     pub(super) side: Box<dyn Side>,
     pub(super) host: Box<dyn Host>,
     pub(super) status: Status,
-    /// The source's, unless the target may lose its data with it.
-    pub(super) source_changes: Option<Changes>,
+    pub(super) source_changes: Changes,
+    pub(super) accepts_loss: bool,
 }
 
 impl Target {
@@ -143,20 +143,39 @@ impl Target {
         updates: &mut [Update],
         watches: bool,
     ) -> Result<bool, Error> {
-        let actions = self.decide(pair, ledger, updates, watches)?;
+        // After a failed attempt, the ledger knows the keys.
+        let are_new =
+            updates.iter().all(|it| it.record.is_some() && !ledger.knows(Id::of(&it.key)));
+        let actions = match are_new
+            && self
+                .side
+                .watch_missing(pair, &Vec::from_iter(updates.iter().map(|it| it.key.clone())))
+        {
+            true => vec![Action::Create; updates.len()],
+            false => self.decide(pair, ledger, updates, watches)?,
+        };
         self.host.check_lease()?;
         if actions.contains(&Action::Replace)
-            && self.source_changes.as_ref().is_some_and(Changes::is_wiped)
+            && !self.accepts_loss
+            && self.source_changes.is_wiped()
         {
             return Err(Error::Io("the source may have lost keys meanwhile".to_owned()));
         }
         let began_ms = self.host.now_ms();
         let writes = |action| matches!(action, Action::Create | Action::Replace);
+        let note_time = |ms| {
+            if actions.iter().copied().any(writes) {
+                self.status.lock().written_ms = Some(ms)
+            }
+        };
+        note_time(began_ms + SLOW_WRITE_MS);
         let mut changed = updates.iter_mut().zip(&actions).filter(|(_, it)| writes(**it));
         let written = changed
             .try_for_each(|(it, _)| it.write(&mut *self.side, pair))
             .and_then(|()| self.side.flush(pair));
         let is_slow = self.host.now_ms() > began_ms + SLOW_WRITE_MS;
+        note_time(self.host.now_ms().min(began_ms + SLOW_WRITE_MS));
+        ledger.may_be_reordered |= (is_slow || written.is_err()) && self.side.is_eventual(pair);
         for (update, action) in updates.iter().zip(actions).filter(|(_, it)| *it != Action::Leave) {
             let (id, whole) = (Id::of(&update.key), update.digest.fingerprint());
             ledger.note_parts(id, &update.prefixes);
@@ -203,11 +222,16 @@ impl Target {
                 actions = decide(true);
             }
             let Some(at) = actions.iter().position(|it| *it == Action::Stop) else {
+                for (key, found) in keys.iter().zip(&found).filter(|_| !watches) {
+                    if ledger.is_outdated(Id::of(key), &Fingerprint::of(found)) {
+                        self.source_changes.mark(Some(pair.database), key, 0);
+                    }
+                }
                 return Ok(actions);
             };
             self.side.flush(pair)?;
             looks += 1;
-            if looks == LOOKS {
+            if looks == if ledger.may_be_reordered { 4 * LOOKS } else { LOOKS } {
                 self.status.lock().has_foreign_write = true;
                 return Err(Error::Stopped(format!(
                     "stopped: another client has changed {:.200} in the target (database {}, namespace {}), and its writes are kept. If the application has moved there, --verify lists what differs. To overwrite them, stop that client, and run the command again with --yes",

@@ -111,11 +111,7 @@ impl MigrationService {
         Ok(RecordMigrationResponse {
             is_recorded,
             rival: tables.rival_of(&migration).map(redacted),
-            earlier: tables
-                .migrations_before(&migration)
-                .filter(|it| it.follows)
-                .map(redacted)
-                .collect(),
+            earlier: tables.followers_before(&migration).iter().map(redacted).collect(),
         })
     }
 }

@@ -50,16 +50,24 @@ impl MetaState {
     }
 
     /// The migrations of the same database and namespace that no longer run. A server that has restarted keeps only its URL.
-    pub fn migrations_before<'a>(
-        &'a self,
-        new: &'a Migration,
-    ) -> impl Iterator<Item = &'a Migration> {
+    fn migrations_before<'a>(&'a self, new: &'a Migration) -> impl Iterator<Item = &'a Migration> {
         self.migrations.values().filter(|it| {
             it.id != new.id
                 && it.namespace == new.namespace
                 && !it.is_running(new.renewed_at_ms)
                 && (share_database(it, new) || it.server == new.server)
         })
+    }
+
+    /// The followers among those.
+    pub fn followers_before(&self, new: &Migration) -> Vec<Migration> {
+        let mut all = Vec::from_iter(self.migrations_before(new).filter(|it| it.follows).cloned());
+        for old in all.iter_mut().filter(|it| !it.is_export && !share_database(it, new)) {
+            if matches!(old.state(), State::Running | State::Unfinished) {
+                old.set_state(State::SourceLost);
+            }
+        }
+        all
     }
 
     pub(crate) fn record_migration(
@@ -176,6 +184,8 @@ mod tests {
         let (tables, [old, new]) = (&mut MetaState::default(), [1, 2].map(import));
         assert!(record(tables, &old, true, 0, State::Running));
         assert!(record(tables, &old, false, 20_000, State::Running));
+        let restarted = Migration { server_ids: vec![8], ..import(3) };
+        assert_eq!(tables.followers_before(&restarted)[0].state(), State::SourceLost);
         assert!(record(tables, &new, true, 40_000, State::Running));
         assert!(!record(tables, &old, false, 40_001, State::Running));
         assert!(record(tables, &new, false, 40_002, State::CutOver));

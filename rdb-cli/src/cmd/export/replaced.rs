@@ -1,7 +1,7 @@
 //! Keeps an export from replacing somebody else's file, if most of its keys would be lost.
 //!
 //! An earlier export is recognized by its first bytes: only a server's RDB file starts with properties, and the text formats are
-//! always laid out in one way.
+//! always sorted, and laid out in one way.
 
 use crate::cmd::import::rdb::MAX_STRING_BYTES;
 use crate::exit::Error;
@@ -9,8 +9,11 @@ use crate::location::{Identities, Location};
 use crate::migration::keys;
 use crate::migration::table::{Id, Table};
 use crate::records::{self, csv, jsonl};
+use bytes::Bytes;
 use rdb_redis::dump::{self, FileReader, Item};
 use std::io::BufReader;
+
+const FIRST_FIELDS: [&str; 3] = [r#"{"key"#, r#"{"expires_at_ms":""#, r#"{"elements":["#];
 
 pub(super) enum Replaced {
     Nothing,
@@ -24,13 +27,17 @@ fn is_export(head: &[u8]) -> bool {
         let first = FileReader::new(head, MAX_STRING_BYTES).and_then(|mut it| it.item());
         return head >= b"REDIS0009".as_slice() && !matches!(first, Ok(Some(Item::Property(..))));
     }
+    let mut last_key = Bytes::new();
     let is_ours = |line: &[u8]| match jsonl::read(line, drop).next() {
         // The head ends within this record.
         _ if !line.ends_with(b"\n") => {
             head.len() as u64 == records::HEAD_BYTES
-                && line.iter().zip(b"{\"key").all(|(a, b)| a == b)
+                && FIRST_FIELDS.iter().any(|it| line.iter().zip(it.bytes()).all(|(a, b)| *a == b))
         }
-        Some(Ok((_, record))) => jsonl::encode(&[record]) == line,
+        Some(Ok((_, record))) => {
+            std::mem::replace(&mut last_key, record.key.clone()) <= record.key
+                && jsonl::encode(&[record]) == line
+        }
         _ => false,
     };
     head.starts_with(csv::HEADER) || head.split_inclusive(|it| *it == b'\n').all(is_ours)

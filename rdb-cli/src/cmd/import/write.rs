@@ -50,7 +50,7 @@ pub(crate) async fn write(
     Ok(true)
 }
 
-/// Puts a string, or deletes a key. Checks and updates the `version`, unless the namespace has no conditions.
+/// Puts a string, or deletes a key. Checks and updates the `version`, which fails in an eventual namespace.
 pub(crate) async fn replace(
     client: &Client,
     namespace: &str,
@@ -66,12 +66,10 @@ pub(crate) async fn replace(
         let change = || string.map_or(Change::Delete, |it| Change::Put(it.value.clone()));
         let swap =
             || client.compare_and_swap(namespace, key.clone(), expected, change(), options());
-        match within_rate(false, swap).await {
-            Err(error) if error.reason == Some(Reason::WrongMode) => {}
-            swapped => {
-                return swapped.inspect(|it| *version = Some(it.new_version)).map(|it| it.success);
-            }
-        }
+        return match within_rate(false, swap).await {
+            Err(error) if error.reason == Some(Reason::WrongMode) => Ok(false),
+            swapped => swapped.inspect(|it| *version = Some(it.new_version)).map(|it| it.success),
+        };
     }
     match string {
         Some(it) => {

@@ -87,7 +87,6 @@ impl Node {
             keys: info.databases().find(|it| it.0 == database).map_or(0, |it| it.1),
             flushes: info.flushes(),
             swaps: info.calls("swapdb"),
-            evicted: info.number("evicted_keys").unwrap_or(0),
         })
     }
 
@@ -189,7 +188,6 @@ pub(super) struct Census {
     keys: u64,
     flushes: u64,
     swaps: u64,
-    pub(super) evicted: u64,
 }
 
 impl Census {

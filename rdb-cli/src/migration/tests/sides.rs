@@ -20,6 +20,10 @@ pub(super) struct Memory {
 }
 
 impl Memory {
+    fn is_cluster(&self, world: &World) -> bool {
+        world.options.as_ref().unwrap().is_import == (self.at == TARGET)
+    }
+
     fn call(&self) -> Result<RefMut<'_, World>, Error> {
         let mut world = self.world.borrow_mut();
         world.call(self.at).map(|()| world)
@@ -70,7 +74,7 @@ impl Side for Memory {
     }
 
     fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes, u64)) -> Result<(), Error> {
-        let has_times = self.call()?.options.as_ref().unwrap().is_import;
+        let has_times = self.is_cluster(&*self.call()?);
         self.scan(pair, |_, key, at_ms| {
             visit(key, if has_times { at_ms } else { 0 });
             Ok(())
@@ -113,6 +117,17 @@ impl Side for Memory {
             .watched
             .extend(keys.iter().map(|it| (pair.database, it.clone())));
         self.read(pair, keys, emit)
+    }
+
+    fn watch_missing(&mut self, pair: &Pair, keys: &[Bytes]) -> bool {
+        let mut world = self.world.borrow_mut();
+        let is_cluster = self.is_cluster(&world);
+        for key in keys.iter().filter(|_| is_cluster).map(|it| (pair.database, it.clone())) {
+            let exists = world.get(self.at, &key).is_some();
+            world.servers[self.at].is_touched |= exists;
+            world.servers[self.at].watched.insert(key);
+        }
+        is_cluster
     }
 
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {

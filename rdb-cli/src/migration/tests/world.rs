@@ -154,11 +154,17 @@ impl World {
         if let Some(options) =
             self.options.take().filter(|it| it.mode.follow && state != State::Discarded)
         {
+            let checkpoint_ms = if options.is_import {
+                self.status.lock().written_ms
+            } else {
+                self.status.lock().synced_ms
+            };
             self.records.retain(|_| state == State::Running);
             self.records.push(Migration {
                 is_export: !options.is_import,
                 state: state.into(),
                 renewed_at_ms: self.now_ms,
+                checkpoint_age_ms: checkpoint_ms.map(|it| self.now_ms.saturating_sub(it)),
                 ..Default::default()
             });
         }
@@ -367,7 +373,7 @@ impl World {
         source.reports.push(None);
         source.flushes += 1;
         if self.rng.random() {
-            self.disconnect(SOURCE, Continuity::Replaced);
+            self.disconnect(SOURCE, Continuity::Restarted);
         }
     }
 }

@@ -97,11 +97,11 @@ async fn keys_that_the_target_evicts_are_named() {
     let Some(mut valkey) = Valkey::start(&[]).await else { return };
     let (cluster, _ports, _) = start(&[]).await;
     let (at, url, text) = (endpoints(&cluster), valkey.url(), valkey.file("all.jsonl"));
-    run_all(&mut valkey.redis, &["DEBUG POPULATE 500 key 20000", "SAVE"]).await;
+    run_all(&mut valkey.redis, &["DEBUG POPULATE 100 key 100000", "SAVE"]).await;
     json(&at, &["import", &url]);
     expect(&at, &["export", &text], 0, "");
     for (name, limit, code, part) in
-        [("small", "400", 1, "has evicted it"), ("large", "1000", 0, "")]
+        [("small", "90", 1, "has evicted it"), ("large", "1000", 0, "")]
     {
         json(&at, &["ns", "create", name, "--max-keys", limit, "--evict", "allkeys-lru"]);
         for source in [&url, &valkey.file("dump.rdb"), &text] {
@@ -114,6 +114,7 @@ async fn keys_that_the_target_evicts_are_named() {
     )
     .await;
     expect(&at, &["export", &url], 1, "has evicted it");
+    expect(&at, &["export", &format!("{url}/3")], 1, "has begun to evict keys");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

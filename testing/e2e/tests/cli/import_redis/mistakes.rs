@@ -4,9 +4,11 @@ use super::following::Follower;
 use super::{Valkey, start, until};
 use crate::cli::collections::run_all;
 use crate::cli::consent::{expect, repeat};
-use crate::cli::real_stores::{endpoints, json};
+use crate::cli::real_stores::{TIMEOUT, endpoints, json};
 use rdb_e2e::resp::Resp;
+use rdb_testkit::wait::eventually;
 use rustix::process::Signal;
+use tokio::net::TcpStream;
 
 struct Scene {
     at: String,
@@ -158,8 +160,9 @@ async fn the_copy_of_a_flushed_source_is_kept() {
         let follower = it.follow(&["--delete"]).await;
         run_all(&mut it.source, &["FLUSHALL", "SET new 1"]).await;
         assert!(follower.ends(1).await.contains("the source has lost most of database 0"));
-        it.expect(&["--follow", "--delete"], 2, "would remove 200 of");
-        repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i))").await;
+        run_all(&mut it.source, &["SET k1 restarted"]).await;
+        it.expect(&["--follow"], 2, "the only copy");
+        repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i) == 'old')").await;
 
         repeat(&mut it.source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
         let follower = it.follow(&["--delete", "--yes"]).await;
@@ -176,10 +179,16 @@ async fn the_copy_of_a_source_that_restarts_empty_is_kept() {
     let (cluster, _ports, mut store) = start(&[]).await;
     run_all(&mut valkey.redis, &["HSET everything a 1"]).await;
     let follower = Follower::start(&endpoints(&cluster), &["import", &valkey.url()]).await;
+    follower.signal(Signal::STOP);
     valkey.node.kill();
     valkey.node.launch().unwrap();
+    let listens =
+        async || TcpStream::connect(valkey.node.addr()).await.map_err(|it| it.to_string());
+    eventually(TIMEOUT, "Valkey has restarted", listens).await.unwrap();
+    until(&mut Resp::connect(valkey.node.addr()).await, "HSET everything b 1", ":1").await;
+    follower.signal(Signal::CONT);
     assert!(follower.ends(1).await.contains("--delete --yes"));
-    store.expect(&[("HLEN everything", ":1")]).await;
+    store.expect(&[("HKEYS everything", r#"["a"]"#)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,7 +197,7 @@ async fn export_typed_for_import_keeps_the_server_and_its_files() {
     let (cluster, _ports, mut store) = start(&[]).await;
     let (at, url) = (endpoints(&cluster), valkey.url());
     run_all(&mut valkey.redis, &["DEBUG POPULATE 50", "SAVE", "ACL SETUSER default -dbsize"]).await;
-    run_all(&mut store, &["SET sample 1"]).await;
+    run_all(&mut store, &["SETRANGE sample 20000 x", "EXPIRE sample 9000"]).await;
     expect(&at, &["export", &url, "--delete"], 2, "would remove 50 of the target's 50 keys");
     valkey.redis.expect(&[("EXISTS sample key:0 key:49", ":2")]).await;
 
@@ -245,4 +254,38 @@ async fn a_suspended_follower_costs_the_source_no_key() {
     run_all(&mut valkey.redis, &["SET last 1"]).await;
     follower.resume().await;
     follower.finish(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_to_either_side_after_a_follower_has_ended_are_kept() {
+    in_both_directions(async |it| {
+        let follower = it.follow(&[]).await;
+        run_all(&mut it.source, &["PFADD visitors a"]).await;
+        until(&mut it.target, "PFCOUNT visitors", ":1").await;
+        follower.signal(Signal::HUP);
+        follower.ends(129).await;
+        run_all(&mut it.source, &["SET k1 stayed"]).await;
+        run_all(&mut it.target, &["SET k2 moved"]).await;
+        it.expect(&["--follow"], 2, "such as that of k2.");
+        run_all(&mut it.target, &["SET k2 old"]).await;
+        it.follow(&[]).await.finish(0).await;
+
+        // The application has not moved after all.
+        run_all(&mut it.source, &["SET k3 stayed"]).await;
+        it.command = if it.command == "import" { "export" } else { "import" };
+        it.expect(&[], 2, "such as that of k3.");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_notices_the_application_while_its_source_is_down() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    run_all(&mut valkey.redis, &["SET k old"]).await;
+    let follower = Follower::start(&endpoints(&cluster), &["import", &valkey.url()]).await;
+    valkey.node.kill();
+    follower.wait_for("retrying").await;
+    run_all(&mut store, &["SET k new"]).await;
+    assert!(follower.ends(1).await.contains("another client has changed k"));
 }
