@@ -11,7 +11,7 @@
 //! | [`consent`], [`losses`] | rule 2: before a copy of everything; while following |
 //! | [`compare`], [`digest`], [`evicted`], [`numbering`], [`settings`] | rule 4: what the application will not find |
 //! | [`limits`], [`writer`] | what a namespace accepts, and batches of writes to it |
-//! | [`spool`], [`table`], [`progress`] | large collections and many keys; counts and the status line |
+//! | [`update`], [`spool`], [`table`], [`progress`] | large collections and many keys; counts and the status line |
 //!
 //! The work blocks, on a thread of its own.
 //!
@@ -47,6 +47,7 @@ pub(crate) mod table;
 mod target;
 #[cfg(test)]
 mod tests;
+mod update;
 mod writer;
 
 use crate::args::Shared;

@@ -173,10 +173,14 @@ impl Cluster {
         key: Bytes,
     ) -> Result<(Option<Event>, Seen), ClientError> {
         let at = Instant::now();
-        let seen = |version, receipt: &Option<Receipt>| Seen {
-            version,
-            at,
-            is_eventual: receipt.as_ref().is_some_and(|it| it.mode() == Mode::Eventual),
+        let seen = |version, receipt: &Option<Receipt>| {
+            let is_eventual = receipt.as_ref().is_some_and(|it| it.mode() == Mode::Eventual);
+            Seen {
+                version,
+                at,
+                is_eventual,
+                needs_load: is_eventual && version > 0 && self.numbering.is_known(),
+            }
         };
         let event = |expires_at_ms: i64, value, part| {
             let record = Record {
@@ -282,12 +286,19 @@ impl Side for Cluster {
         self.read_keys(pair, keys, true, emit)
     }
 
+    fn check(&self, record: &Record) -> Result<(), &'static str> {
+        match record.part.is_none() && is_loaded(record) && !self.numbering.is_known() {
+            true => Err("an expiry in more than 100 years needs a newer release on every store"),
+            false => Ok(()),
+        }
+    }
+
     fn is_eventual(&self, pair: &Pair) -> bool {
         self.eventual.get(&pair.database) == Some(&true)
     }
 
     fn watch_missing(&mut self, pair: &Pair, keys: &[Bytes]) -> bool {
-        let seen = Seen { version: 0, is_eventual: false, at: Instant::now() };
+        let seen = Seen { version: 0, is_eventual: false, needs_load: false, at: Instant::now() };
         let can_check =
             self.eventual.get(&pair.database) == Some(&false) && self.numbering.is_known();
         self.writer.watched.extend(keys.iter().filter(|_| can_check).map(|it| (it.clone(), seen)));
@@ -295,7 +306,9 @@ impl Side for Cluster {
     }
 
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
-        let offset_ms = if is_loaded(&record) { self.numbering.clock_offset_ms } else { 0 };
+        let needs_load = self.writer.watched.get(&record.key).is_some_and(|it| it.needs_load);
+        let offset_ms =
+            if needs_load || is_loaded(&record) { self.numbering.clock_offset_ms } else { 0 };
         self.writer.add(pair, Write::Record(shift(record, offset_ms)))
     }
 
@@ -317,6 +330,9 @@ impl Side for Cluster {
             };
             let [keys, bytes] =
                 quota.size_limits().map(|it| it.saturating_mul(CACHE_PERCENT).div_ceil(100));
+            if found.keys < keys / 2 && found.bytes < bytes / 2 {
+                return Ok(Eviction::Unlikely);
+            }
             if (found.keys <= keys && found.bytes <= bytes) || began.elapsed() > EVICTION_WAIT {
                 return Ok(Eviction::Possible);
             }

@@ -11,11 +11,15 @@ use super::spool::KeyList;
 use super::table::Id;
 use crate::exit::Error;
 use crate::text;
+use bytes::Bytes;
 use rdb_proto::migrations::Migration;
 use rdb_proto::migrations::migration::State;
 use rdb_status::text::utc;
+use std::collections::HashSet;
+use std::ops::Range;
 
 const NAMED_KEYS: usize = 10;
+const MAX_SUSPECTS: usize = 1_000_000;
 
 fn refusal(why: &str) -> Error {
     Error::Usage(format!("{why}. If you intend that, add --yes. Nothing was changed"))
@@ -58,6 +62,50 @@ impl Copier {
             Err(refusal(&format!("{what} {event} at {time}. This command would replace {data}")))
         };
         let mut at_risk = KeyList::default();
+        self.list_suspects(pair, &times, &mut |key| at_risk.push(&key, &[]))?;
+        if is_repeat && matches!(state, State::CutOver | State::TakenOver) && at_risk.count > 0 {
+            return refuse(&format!(
+                "the target's data ({}), which the application may be using",
+                keys(at_risk.count)
+            ));
+        }
+        let mut differing = HashSet::new();
+        for page in at_risk.pages() {
+            let differences = self.compare_keys(&pair.for_reading(), &page?.0)?.into_iter();
+            let is_replaced = |why: &str| {
+                why != MISSING_IN_TARGET && (self.options.mode.delete || why != ONLY_IN_TARGET)
+            };
+            differing.extend(
+                differences.filter(|(_, why)| is_replaced(why)).map(|(key, _)| Id::of(&key)),
+            );
+            if differing.len() >= MAX_SUSPECTS {
+                break;
+            }
+        }
+        // The source may have changed them since they were listed.
+        let mut confirmed = None;
+        if !differing.is_empty() {
+            self.list_suspects(pair, &times, &mut |key| {
+                if differing.contains(&Id::of(&key)) {
+                    confirmed.get_or_insert(key);
+                }
+            })?;
+        }
+        confirmed.map_or(Ok(()), |key| {
+            refuse(&format!(
+                "values that only the target has, such as that of {:.200}",
+                text::cell(&key)
+            ))
+        })
+    }
+
+    /// Visits the cluster's keys that were last written at these Unix times, or else all keys of the target.
+    fn list_suspects(
+        &mut self,
+        pair: &Pair,
+        times: &Option<Range<u64>>,
+        visit: &mut dyn FnMut(Bytes),
+    ) -> Result<(), Error> {
         let side = if times.is_some() && !self.options.is_import {
             &mut self.source
         } else {
@@ -65,28 +113,9 @@ impl Copier {
         };
         side.list(pair, &mut |key, written_ms| {
             if times.as_ref().is_none_or(|it| it.contains(&written_ms)) {
-                at_risk.push(&key, &[])
+                visit(key);
             }
-        })?;
-        if is_repeat && matches!(state, State::CutOver | State::TakenOver) && at_risk.count > 0 {
-            return refuse(&format!(
-                "the target's data ({}), which the application may be using",
-                keys(at_risk.count)
-            ));
-        }
-        for page in at_risk.pages() {
-            let mut differences = self.compare_keys(&pair.for_reading(), &page?.0)?;
-            differences.retain(|(_, why)| {
-                why != MISSING_IN_TARGET && (self.options.mode.delete || why != ONLY_IN_TARGET)
-            });
-            if let Some((key, _)) = differences.iter().min() {
-                return refuse(&format!(
-                    "values that only the target has, such as that of {:.200}",
-                    text::cell(key)
-                ));
-            }
-        }
-        Ok(())
+        })
     }
 
     /// Goes through the source's keys, and after a possible loss through their values too.

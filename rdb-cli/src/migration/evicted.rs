@@ -50,7 +50,7 @@ impl Written {
         status: &Status,
     ) -> Result<(), Error> {
         let Some(mut keys) = self.keys else { return Ok(()) };
-        if target.eviction(pair)? != Eviction::Possible {
+        if target.eviction(pair)? == Eviction::Never {
             return Ok(());
         }
         for page in keys.pages() {

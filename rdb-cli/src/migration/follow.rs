@@ -230,9 +230,8 @@ impl Follower {
         if self.copier.status.lock().following.is_some() {
             self.note("copying everything again, because changes may have been missed");
         }
-        // This checks every key of the target, and reports of its own writes would only take memory.
-        self.target_changes.lose();
         self.copier.copy_all()?;
+        // Its own writes may have overrun the target's feed.
         self.target_changes.take_wiped();
         self.follow_target()?;
         self.copier.status.lock().follow(&self.copier.changes);

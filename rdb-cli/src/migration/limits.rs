@@ -61,8 +61,11 @@ impl Limits {
             ));
         }
         let quota = found.quota.unwrap_or_default();
-        let effect =
-            if quota.evicts() { "evicts keys beyond that" } else { "the import fails there" };
+        let effect = if quota.evicts() {
+            "evicts keys beyond that, also those that it has now"
+        } else {
+            "the import fails there"
+        };
         let quota_note = |limit: String| {
             format!(
                 "namespace {namespace} may hold only {limit}, and {effect}: see `flaredb ns update --help`"

@@ -5,6 +5,7 @@ use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
 use rdb_client::{Client, ClientError};
 use rdb_types::NamespaceName;
+use rdb_types::grant::{Grant, Keys, Level};
 use std::collections::BTreeMap;
 
 /// A smaller difference between the clocks is ignored.
@@ -109,9 +110,18 @@ impl Numbering {
             notes.extend(self.numbers_of(&name).skip(1).map(|it| format!("database {it} is a second number of namespace {name}, and needs an export of its own")));
             unnumbered.extend(self.database_of(&name).is_none().then_some(name));
         }
-        notes.extend(self.numbers_of("").map(|it| {
-            format!("database {it} is left out, because the token has no grant for its namespace")
-        }));
+        let token = client.auth_status().await.ok().and_then(|it| it.caller);
+        let grants = token
+            .map(|it| Vec::from_iter(it.grants.iter().filter_map(|it| it.parse::<Grant>().ok())));
+        let is_hidden = |name: &str| {
+            grants.as_ref().is_some_and(|all| {
+                !all.iter().any(|it| it.allows(Level::Read, name, Keys::Prefix(&[])))
+            })
+        };
+        let hidden = Vec::from_iter(
+            self.selectable.iter().filter(|(_, it)| is_hidden(it)).map(|(number, _)| number),
+        );
+        notes.extend((!hidden.is_empty()).then(|| format!("warning: the token may not read the databases {hidden:?}, so any keys there are left out")));
         notes.extend((!unnumbered.is_empty()).then(|| format!("these namespaces have no database number, and need an export of their own with -n: {}", unnumbered.join(", "))));
         Ok(notes)
     }

@@ -50,6 +50,8 @@ pub(crate) struct Progress {
     pub(super) is_cut_over: bool,
     /// The connections on which a server sends without being asked.
     pub(super) feeds: Vec<Weak<TcpStream>>,
+    /// The number of its part that was sent last.
+    pub(super) part: u64,
     /// The elements of `incomplete` so far.
     elements: u64,
     phase: Option<Phase>,
@@ -103,6 +105,7 @@ impl Progress {
     pub(super) fn begin_part(&mut self, record: &Record) {
         self.elements = record.elements().len() as u64
             + if record.is_continuation() { self.elements } else { 0 };
+        self.part = record.part.as_ref().map_or(0, |it| it.number);
         self.incomplete = self.is_writing.then(|| record.key.clone());
     }
 

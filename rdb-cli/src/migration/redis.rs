@@ -428,7 +428,7 @@ impl Side for Redis {
         let has_evicted = self.has_evicted()?;
         Ok(match self.topology.nodes.iter().any(|it| it.info.eviction().is_some()) {
             _ if has_evicted => Eviction::Possible,
-            true => Eviction::NotYet,
+            true => Eviction::Unlikely,
             false => Eviction::Never,
         })
     }

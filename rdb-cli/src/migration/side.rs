@@ -40,7 +40,7 @@ pub(crate) enum Continuity {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Eviction {
     Never,
-    NotYet,
+    Unlikely,
     Possible,
 }
 

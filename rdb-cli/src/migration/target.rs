@@ -8,10 +8,9 @@ use super::digest::{Digest, Digests, Fingerprint};
 use super::ledger::{Doubt, Ledger, Origin};
 use super::progress::Status;
 use super::side::{Eviction, Host, Pair, Side};
-use super::spool::Spool;
 use super::table::Id;
+use super::update::Update;
 use crate::exit::Error;
-use crate::records::Record;
 use crate::text;
 use bytes::Bytes;
 use std::time::Duration;
@@ -22,46 +21,6 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(300);
 /// A key whose condition fails this often with its value as expected is written without one. Its fields keep expiring.
 const MAX_RACES: u32 = 8;
 const SLOW_WRITE_MS: u64 = 1500;
-
-/// The new value of a key. Without a record, it deletes the key.
-#[derive(Default)]
-pub(super) struct Update {
-    pub(super) key: Bytes,
-    /// Without its elements, if there are `parts`.
-    record: Option<Record>,
-    parts: Option<Box<Spool>>,
-    digest: Digest,
-    prefixes: Vec<u32>,
-    /// Why the target cannot take it.
-    pub(super) rejection: Option<&'static str>,
-}
-
-impl Update {
-    pub(super) fn of(key: Bytes) -> Update {
-        Update { key, ..Update::default() }
-    }
-
-    pub(super) fn add(&mut self, mut record: Record) {
-        self.digest.add(&record);
-        if let Some(part) = record.part.as_mut().filter(|it| it.more || it.number > 1) {
-            self.prefixes.extend(part.more.then(|| self.digest.short_hash()));
-            self.parts
-                .get_or_insert_with(|| Box::new(Spool::new()))
-                .push_part(std::mem::take(&mut part.elements));
-        }
-        self.record = Some(record);
-    }
-
-    pub(super) fn write(&mut self, side: &mut dyn Side, pair: &Pair) -> Result<(), Error> {
-        match (&self.record, &mut self.parts) {
-            (None, _) => side.delete(pair, self.key.clone()),
-            (Some(record), None) => side.write(pair, record.clone()),
-            (Some(last), Some(parts)) => parts
-                .records(self.key.clone(), last.kind(), last.expires_at_ms)
-                .try_for_each(|it| side.write(pair, it?)),
-        }
-    }
-}
 
 #[derive(Clone, Copy, PartialEq)]
 enum Action {
@@ -124,7 +83,18 @@ impl Target {
         let copied = self.status.lock().copied
             + updates.iter().filter(|it| it.record.is_some()).count() as u64;
         let mut races = 0;
-        while !updates.is_empty() && !self.attempt(pair, ledger, updates, races < MAX_RACES)? {
+        while !updates.is_empty() {
+            match self.attempt(pair, ledger, updates, races < MAX_RACES) {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(error) => {
+                    if races > 0 {
+                        self.complete(pair, &mut updates[0]);
+                    }
+                    return Err(error);
+                }
+            }
+
             if updates.len() > 1 {
                 let half = updates.len().div_ceil(2);
                 updates.chunks_mut(half).try_for_each(|it| self.apply(pair, ledger, it))?;
@@ -134,6 +104,19 @@ impl Target {
         }
         self.status.lock().copied = copied;
         Ok(())
+    }
+
+    /// Finishes the collection in which another client has interrupted it. If that fails, the collection is named as incomplete.
+    fn complete(&mut self, pair: &Pair, update: &mut Update) {
+        let progress = self.status.lock();
+        let (part, is_cut_short) = (
+            progress.part,
+            progress.has_foreign_write && progress.incomplete.as_ref() == Some(&update.key),
+        );
+        drop(progress);
+        if is_cut_short && part > 1 {
+            let _ = update.add_missing(&mut *self.side, pair, part);
+        }
     }
 
     fn attempt(

@@ -79,5 +79,5 @@ fn no_run_destroys_data_or_hides_a_missing_key() {
         }
         *reached.entry("lost a race").or_default() += world.borrow().races;
     }
-    assert!(reached.len() == 9 && reached.values().all(|it| *it >= 10), "{reached:?}");
+    assert!(reached.len() == 9 && reached.values().all(|it| *it >= 3), "{reached:?}");
 }

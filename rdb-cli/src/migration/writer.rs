@@ -8,12 +8,13 @@ use super::progress::Status;
 use super::side::Pair;
 use super::wait;
 use crate::cmd::import::collections::footprint;
-use crate::cmd::import::write::{is_loaded, now_ms, replace, write};
+use crate::cmd::import::write::{is_loaded, load, now_ms, replace, write};
 use crate::exit::Error;
-use crate::records::Record;
+use crate::records::{Part, Record};
 use bytes::Bytes;
 use futures::future::join_all;
 use rdb_client::{Client, ClientError};
+use rdb_types::collection::Kind;
 use rdb_types::deadlines::is_due;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ const COLLECTION_WEIGHT: usize = 8;
 /// Together they stay well below a store's default `max_inflight`.
 const BATCHES_IN_FLIGHT: usize = 6;
 
-/// An eventual namespace has no compare-and-swap, so a string is written only this soon after it was read.
+/// An eventual namespace has no compare-and-swap, and a load is slow, so a new string is written only this soon after it was read.
 const EVENTUAL_WINDOW: Duration = Duration::from_secs(2);
 
 /// The state in which a watched key was read.
@@ -35,6 +36,8 @@ const EVENTUAL_WINDOW: Duration = Duration::from_secs(2);
 pub(super) struct Seen {
     pub(super) version: u64,
     pub(super) is_eventual: bool,
+    /// Whether even a string or a deletion takes a load, for its condition.
+    pub(super) needs_load: bool,
     pub(super) at: Instant,
 }
 
@@ -51,6 +54,15 @@ impl Write {
         max_request_bytes: u64,
         seen: Option<Seen>,
     ) -> Result<bool, ClientError> {
+        if let Some(Seen { needs_load: true, version, .. }) = seen {
+            let nothing =
+                Some(Part { kind: Kind::Hash, number: 1, more: false, elements: Vec::new() });
+            let record = match self {
+                Write::Record(record) => record,
+                Write::Delete(key) => Record { key, part: nothing, ..Record::default() },
+            };
+            return load(client, namespace, record, max_request_bytes, Some(version), true).await;
+        }
         let is_loaded = matches!(&self, Write::Record(it) if is_loaded(it));
         let mut version = match seen {
             Some(Seen { is_eventual: true, at, .. }) if !is_loaded => {
@@ -134,7 +146,8 @@ impl Writer {
                 + record.elements().iter().map(footprint).sum::<usize>();
             self.batch.keys += u64::from(!has_more);
         }
-        self.batch.weight += weight;
+        self.batch.weight +=
+            if seen.is_some_and(|it| it.needs_load) { COLLECTION_WEIGHT } else { weight };
         self.batch.writes.push((write, seen));
         if is_part {
             self.drain(pair)?;

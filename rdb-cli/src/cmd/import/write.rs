@@ -2,6 +2,7 @@
 
 use super::collections;
 use crate::records::Record;
+use crate::{exit, text};
 use bytes::Bytes;
 use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
 use rdb_types::Reason;
@@ -38,10 +39,41 @@ pub(crate) async fn write(
         }
         return Ok(true);
     }
+    let string = record.part.is_none().then(|| record.clone());
+    match (load(client, namespace, record, max_request_bytes, version, false).await, string) {
+        (Err(error), Some(mut record))
+            if error.metadata.get("field").is_some_and(|it| it == "type") =>
+        {
+            exit::note(&format!(
+                "flaredb: {:.200} expires in 100 years, the most that a store of release 0.4.0 takes",
+                text::cell(&record.key)
+            ));
+            record.expires_at_ms = now_ms() + MAX_TTL_MS.unsigned_abs();
+            replace(client, namespace, &record.key, Some(&record), &mut version).await
+        }
+        (loaded, _) => loaded,
+    }
+}
+
+/// Like [`write()`], with `Load`. In an eventual namespace, only a request without an id checks its condition as it is applied.
+pub(crate) async fn load(
+    client: &Client,
+    namespace: &str,
+    record: Record,
+    max_request_bytes: u64,
+    version: Option<u64>,
+    no_request_id: bool,
+) -> Result<bool, ClientError> {
     for mut request in collections::requests(record, max_request_bytes) {
         request.expected_version = version.filter(|_| request.replace);
         request.only_extends = version.is_some() && !request.replace;
-        let load = || client.load_collection(namespace, request.clone(), WriteOptions::default());
+        let load = || {
+            client.load_collection(
+                namespace,
+                request.clone(),
+                WriteOptions { no_request_id, ..WriteOptions::default() },
+            )
+        };
         match within_rate(false, load).await {
             Err(error) if error.metadata.contains_key("condition") => return Ok(false),
             loaded => loaded?,

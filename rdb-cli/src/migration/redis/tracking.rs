@@ -16,6 +16,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 const CHANNEL: &str = "__redis__:invalidate";
+/// A server's default limit for a subscriber.
+const DEFAULT_BUFFER_BYTES: u64 = 32 << 20;
 /// The pause between two pings. They also keep the connection from being closed as idle.
 const INTERVAL: Duration = Duration::from_millis(10);
 
@@ -48,6 +50,12 @@ impl Tracker {
  Err(_) => status.lock().note(&format!("warning: the source's user may not subscribe, so the source buffers changes without a limit if this process or its network hangs. Add `+subscribe &{CHANNEL}` to its ACL")),
  Ok(()) => {}
 }
+        if let (Role::Source, Some(limit @ 1..), Some(used)) =
+            (of.access.role, of.info.number("maxmemory"), of.info.number("used_memory"))
+            && limit < used + DEFAULT_BUFFER_BYTES
+        {
+            status.lock().note("warning: the source is within 32 MiB of its maxmemory, and by default buffers that much if this process hangs. To lower that for all its subscribers, run there: CONFIG SET client-output-buffer-limit 'pubsub 4mb 0 0'");
+        }
         status.lock().feeds.retain(|it| it.strong_count() > 0);
         status.lock().feeds.push(Arc::downgrade(&connection.socket));
         let (counter, missed) = (Arc::downgrade(&pings), changes.clone());

@@ -2,7 +2,7 @@
 
 use super::{Valkey, start, timeless};
 use crate::cli::collections::run_all;
-use crate::cli::consent::expect;
+use crate::cli::consent::{expect, repeat};
 use crate::cli::real_stores::{TIMEOUT, endpoints};
 use crate::cli::{flaredb, run};
 use rdb_e2e::resp::Resp;
@@ -178,4 +178,16 @@ async fn a_write_just_after_the_check_of_its_key_is_kept() {
     let url = with_worker(&target, "MULTI", "redis.call('SETNX', 'b', 'theirs')").await;
     expect(&endpoints(&cluster), &["export", &url, "--delete"], 1, "another client has changed b");
     target.redis.expect(&[("GET b", "\"theirs\"")]).await;
+
+    // This client writes between two parts of a collection.
+    repeat(&mut store, 5000, "redis.call('HSET', 'h', i, 'ours')").await;
+    let script = "if redis.call('HLEN', 'h') == 1000 then for i = 1, 50 do redis.call('HSET', 'h', i, 'theirs') end end";
+    let url = with_worker(&target, "MULTI", script).await;
+    expect(&endpoints(&cluster), &["export", &url, "--delete"], 1, "another client has changed h");
+    repeat(
+        &mut target.redis,
+        5000,
+        "assert(redis.call('HGET', 'h', i) == (i <= 50 and 'theirs' or 'ours'))",
+    )
+    .await;
 }
