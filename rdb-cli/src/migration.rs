@@ -25,7 +25,7 @@
 mod changes;
 pub(crate) mod cluster;
 mod compare;
-mod consent;
+pub(crate) mod consent;
 mod copier;
 mod database;
 mod digest;

@@ -32,6 +32,9 @@ pub(crate) struct Import {
     /// Read and check everything, and count the records, without writing
     #[arg(long, conflicts_with_all = ["follow", "verify", "delete"])]
     dry_run: bool,
+    /// Let --delete remove most of a database, and copy again after a cutover
+    #[arg(long)]
+    yes: bool,
     /// Only this database of an RDB file
     #[arg(long, value_name = "N")]
     database: Option<u32>,
@@ -45,9 +48,6 @@ pub(crate) struct Import {
 struct Server {
     #[command(flatten)]
     mode: Mode,
-    /// Let --delete remove most of a database, and copy again after a cutover
-    #[arg(long)]
-    yes: bool,
     /// Copy each database to the namespace in which SELECT finds it; the default of --follow, --verify and --delete
     #[arg(long)]
     all_databases: bool,
@@ -82,7 +82,9 @@ impl Import {
             {
                 Err(usage("--format, --database and --identity apply only to a file"))
             }
-            Some(address) => self.server.migration(address, self.dry_run, shared)?.run().await,
+            Some(address) => {
+                self.server.migration(address, (self.dry_run, self.yes), shared)?.run().await
+            }
             None if self.server != Server::default() => Err(usage(
                 "--follow, --verify and the other flags for a server apply only to a Redis URL",
             )),
@@ -91,7 +93,7 @@ impl Import {
     }
 
     async fn import_file(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let Import { source, format, dry_run, database, identities, .. } = self;
+        let Import { source, format, dry_run, database, identities, yes, .. } = self;
         let file = location(&source).map_err(|why| usage(&why))?;
         if let Location::Path(path) = &file
             && let Some(advice) = foreign::advice_for_directory(path)
@@ -110,7 +112,7 @@ impl Import {
             format.or(FileFormat::of(&file).filter(|_| !is_text)) == Some(FileFormat::Rdb);
         match is_named || rdb_redis::dump::is_file(&head) {
             true => {
-                rdb::RdbImport { file, input, database, dry_run, shared: shared.clone() }
+                rdb::RdbImport { file, input, database, dry_run, yes, shared: shared.clone() }
                     .run()
                     .await
             }
@@ -124,7 +126,7 @@ impl Server {
     fn migration(
         self,
         address: Address,
-        dry_run: bool,
+        (dry_run, yes): (bool, bool),
         shared: &Shared,
     ) -> Result<Migration, Error> {
         let names_one = address.database.is_some() || shared.given_namespace().is_some();
@@ -142,14 +144,7 @@ impl Server {
             timeout: shared.timeout,
         };
         let takes_all = !names_one && (self.all_databases || self.mode.is_beyond_copy());
-        Ok(Migration {
-            access,
-            mode: self.mode,
-            takes_all,
-            dry_run,
-            yes: self.yes,
-            shared: shared.clone(),
-        })
+        Ok(Migration { access, mode: self.mode, takes_all, dry_run, yes, shared: shared.clone() })
     }
 }
 

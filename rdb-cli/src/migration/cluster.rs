@@ -18,6 +18,7 @@ use rdb_client::{Client, ClientError, PageOptions, ReadOptions, ScanOptions, Wat
 use rdb_proto::collections::element::Kind as Contents;
 use rdb_proto::kv::watch_response::event::Type;
 use rdb_proto::kv::{Mode, Receipt};
+use rdb_proto::migrations::{Migration, RecordMigrationRequest, migration::State};
 use rdb_redis::reply::Failure;
 use rdb_types::collection::Kind;
 use rdb_types::{Reason, Timestamp};
@@ -115,6 +116,23 @@ impl Cluster {
 
     pub(super) fn with(self, numbering: Numbering) -> Cluster {
         Cluster { numbering, ..self }
+    }
+
+    /// The follower after which the application may have moved to a namespace, if the cluster can tell.
+    pub(crate) fn cutover_to(&self, Pair { namespace, .. }: &Pair) -> Option<Migration> {
+        let migration = Some(Migration {
+            namespace: namespace.clone(),
+            state: State::Discarded.into(),
+            ..Migration::default()
+        });
+        let earlier =
+            wait(self.client.record_migration(RecordMigrationRequest { migration, is_new: false }))
+                .ok()?
+                .earlier;
+        earlier.into_iter().find(|it| match it.state() {
+            State::CutOver | State::TakenOver => !it.is_export,
+            _ => it.is_export,
+        })
     }
 
     /// Fails if the namespace is eventual, and a store that cannot be reached may have more writes.

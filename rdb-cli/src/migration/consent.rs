@@ -21,12 +21,12 @@ use std::ops::Range;
 const NAMED_KEYS: usize = 10;
 const MAX_SUSPECTS: usize = 1_000_000;
 
-fn refusal(why: &str) -> Error {
+pub(crate) fn needs_yes(why: &str) -> Error {
     Error::Usage(format!("{why}. If you intend that, add --yes. Nothing was changed"))
 }
 
 impl Copier {
-    /// Fails if the application may be using the target, judging by an earlier follower of the same database and namespace.
+    /// Fails if the application may be using the target, according to an earlier follower of the same database and namespace.
     pub(super) fn check_rerun(&mut self, pair: &Pair, earlier: &Migration) -> Result<(), Error> {
         let (what, time) = (earlier.describe(), utc(earlier.renewed_at_ms));
         let (is_repeat, state) = (earlier.is_export != self.options.is_import, earlier.state());
@@ -59,7 +59,7 @@ impl Copier {
             (true, _) => ("was last seen", suspect_ms(checkpoint_ms)),
         };
         let refuse = |data: &str| {
-            Err(refusal(&format!("{what} {event} at {time}. This command would replace {data}")))
+            Err(needs_yes(&format!("{what} {event} at {time}. This command would replace {data}")))
         };
         let mut at_risk = KeyList::default();
         self.list_suspects(pair, &times, &mut |key| at_risk.push(&key, &[]))?;
@@ -165,13 +165,13 @@ impl Copier {
                 database.losses.is_loss(unreported, total)
             }
             gap => {
-                tally.is_wiped(gap == Continuity::Restarted)
+                tally.without(database.losses.turnover()).is_wiped(gap == Continuity::Restarted)
                     || database.losses.is_loss(unreported, total)
             }
         };
         if is_loss && !self.options.accepts_loss() {
             return Err(match is_start {
-                true => refusal(&format!(
+                true => needs_yes(&format!(
                     "the source has {} in {place}, so --delete would remove {surplus} of the target's {}",
                     keys(total),
                     keys(surplus + shared)

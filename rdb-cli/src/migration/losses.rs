@@ -41,6 +41,17 @@ impl Tally {
         self.surplus > self.shared && (self.surplus > self.total || self.surplus >= SUDDEN_KEYS)
     }
 
+    /// Leaves out some surplus keys, of the average size.
+    pub(super) fn without(self, keys: u64) -> Tally {
+        let keys = keys.min(self.surplus);
+        let elements = self.target_elements / (self.shared + self.surplus).max(1) * keys;
+        Tally {
+            surplus: self.surplus - keys,
+            target_elements: self.target_elements - elements,
+            ..self
+        }
+    }
+
     /// Whether a flush, a failover or a restart has taken this database. The application may have begun to fill it again.
     pub(super) fn is_wiped(&self, has_restarted: bool) -> bool {
         let before = self.shared + self.surplus;
@@ -115,6 +126,13 @@ impl Losses {
             None => Some([Size { keys: self.left, at_ms: now_ms }, now()]),
         };
         self.left = left;
+    }
+
+    /// The number of held keys whose place new keys have taken.
+    pub(super) fn turnover(&self) -> u64 {
+        let fall =
+            self.hold.as_ref().map_or(0, |[before, _]| before.keys.saturating_sub(self.left));
+        (self.held.len() as u64).saturating_sub(fall)
     }
 
     /// Whether the held keys should be deleted.

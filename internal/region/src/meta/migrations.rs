@@ -59,8 +59,16 @@ impl MetaState {
         })
     }
 
-    /// The followers among those.
+    /// The followers among those. Without a server, all followers of the namespace.
     pub fn followers_before(&self, new: &Migration) -> Vec<Migration> {
+        if new.server.is_empty() {
+            return self
+                .migrations
+                .values()
+                .filter(|it| it.follows && it.namespace == new.namespace)
+                .cloned()
+                .collect();
+        }
         let mut all = Vec::from_iter(self.migrations_before(new).filter(|it| it.follows).cloned());
         for old in all.iter_mut().filter(|it| !it.is_export && !share_database(it, new)) {
             if matches!(old.state(), State::Running | State::Unfinished) {
@@ -132,6 +140,7 @@ mod tests {
             id,
             namespace: "a".into(),
             server_ids: vec![7],
+            server: "redis://cache:6379/0".into(),
             follows: true,
             ..Default::default()
         }

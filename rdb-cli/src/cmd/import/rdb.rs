@@ -8,14 +8,17 @@ use crate::args::Shared;
 use crate::exit::Error;
 use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
+use crate::migration::consent::needs_yes;
 use crate::migration::evicted::Written;
 use crate::migration::limits::Limits;
 use crate::migration::numbering::{Numbering, collision};
 use crate::migration::progress::Status;
 use crate::migration::side::{Pair, Side};
 use crate::migration::spool::Spool;
+use crate::migration::table::{Id, Table};
 use crate::migration::{keys, report, supervise, wait};
 use crate::records::{self, Record};
+use crate::text;
 use bytes::Bytes;
 use rdb_redis::dump::{Contents, FileReader, Item};
 use rdb_redis::elements::Element;
@@ -37,6 +40,7 @@ pub(super) struct RdbImport {
     pub(super) input: Input,
     pub(super) database: Option<u32>,
     pub(super) dry_run: bool,
+    pub(super) yes: bool,
     pub(super) shared: Shared,
 }
 
@@ -131,6 +135,9 @@ impl RdbImport {
             notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
             notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; those that the file has are overwritten, and the others stay")));
             notes.iter().for_each(|it| status.lock().note(it));
+            if !self.dry_run && !self.yes {
+                self.check_cutover(&mut cluster, &pair)?;
+            }
             pairs.insert(number, pair);
         }
         status.lock().begin("", Some(databases.values().sum()));
@@ -145,6 +152,26 @@ impl RdbImport {
             }
         }
         report(status, true, self.dry_run, &self.shared)
+    }
+
+    /// Fails if the application has moved to the namespace, and the file would replace one of its keys.
+    fn check_cutover(&self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
+        let Some(earlier) = cluster.cutover_to(pair) else { return Ok(()) };
+        let (mut existing, mut reader) = (Table::default(), self.open().map_err(Error::Io)?);
+        cluster.list(pair, &mut |key, _| _ = existing.set(Id::of(&key), Some(())))?;
+        let unreadable = |error| Error::io("cannot read the file again", &error);
+        while let Some(item) = reader.item().map_err(unreadable)? {
+            let Item::Key { database, name, .. } = item else { continue };
+            if database == pair.database && existing.get(Id::of(&name)).is_some() {
+                return Err(needs_yes(&format!(
+                    "since {}, the application may be using that namespace. The file would replace keys there, such as {:.200}",
+                    earlier.describe(),
+                    text::cell(&name)
+                )));
+            }
+            reader.value(&mut |_| Ok(())).map_err(unreadable)?;
+        }
+        Ok(())
     }
 
     /// The databases that the flags select. There is at least one, for the functions.

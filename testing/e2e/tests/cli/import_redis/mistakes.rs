@@ -117,6 +117,10 @@ async fn a_rerun_after_the_cutover_needs_consent() {
         for flags in [&[][..], &["--follow"], &["--delete"]] {
             it.expect(flags, 2, "completed its cutover");
         }
+        if it.command == "import" {
+            run_all(&mut it.source, &["SAVE"]).await;
+            expect(&it.at, &["import", &it.valkey.file("dump.rdb")], 2, "would replace keys");
+        }
         it.target.expect(&[("GET k1", "\"new\"")]).await;
         it.expect(&["--yes"], 0, r#""records":"200""#);
         // After a rehearsal, there is nothing to destroy.
