@@ -369,8 +369,15 @@ impl World {
         }
         self.unreplicated.clear();
         let source = &mut self.servers[SOURCE];
-        source.data.retain(|key, _| key.0 != database);
-        source.reports.push(None);
+        let gone = Vec::from_iter(
+            source.data.extract_if(.., |key, _| key.0 == database).map(|(key, _)| Some(key)),
+        );
+        // A cluster reports each key.
+        source.reports.extend(if self.options.as_ref().is_some_and(|it| it.is_import) {
+            vec![None]
+        } else {
+            gone
+        });
         source.flushes += 1;
         if self.rng.random() {
             self.disconnect(SOURCE, Continuity::Restarted);
