@@ -244,6 +244,21 @@ impl Namespaces {
             .map(drop)
     }
 
+    /// Reports a flush to the namespace's exports. The flush goes ahead even if this fails, as it must without a quorum.
+    pub(crate) async fn note_flush(&self, name: &str, deadline: Instant) {
+        const TIMEOUT: Duration = Duration::from_secs(1);
+        if self.tables().unaware_of_flush(name).next().is_some()
+            && let Ok(meta) = self.meta_region()
+        {
+            let _ = meta
+                .propose(
+                    command::Kind::NoteFlush(name.to_owned()),
+                    deadline.min(Instant::now() + TIMEOUT),
+                )
+                .await;
+        }
+    }
+
     fn parse(name: &str) -> Result<NamespaceName, Error> {
         NamespaceName::of_request(name).map_err(|error| {
             Error::invalid("namespace", error.to_string())

@@ -271,6 +271,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RecordMigration(request)) => {
                 self.meta(|meta| meta.record_migration(request).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::NoteFlush(name)) => {
+                self.meta(|meta| Ok((done(), meta.note_flush(name))))?
+            }
             Some(command::Kind::SetQuota(set)) => {
                 self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?
             }

@@ -120,15 +120,14 @@ impl Cluster {
 
     /// The follower after which the application may have moved to a namespace, if the cluster can tell.
     pub(crate) fn cutover_to(&self, Pair { namespace, .. }: &Pair) -> Option<Migration> {
-        let migration = Some(Migration {
-            namespace: namespace.clone(),
-            state: State::Discarded.into(),
-            ..Migration::default()
-        });
-        let earlier =
-            wait(self.client.record_migration(RecordMigrationRequest { migration, is_new: false }))
-                .ok()?
-                .earlier;
+        let migration = Some(Migration { namespace: namespace.clone(), ..Migration::default() });
+        let earlier = wait(self.client.record_migration(RecordMigrationRequest {
+            migration,
+            is_new: false,
+            is_query: true,
+        }))
+        .ok()?
+        .earlier;
         earlier.into_iter().find(|it| match it.state() {
             State::CutOver | State::TakenOver => !it.is_export,
             _ => it.is_export,

@@ -5,7 +5,7 @@ use super::database::Database;
 use super::digest::{Digests, Fingerprint, MISSING_IN_TARGET, ONLY_IN_TARGET};
 use super::keys;
 use super::lease::LAST_WRITE_MS;
-use super::losses::Tally;
+use super::losses::{SUDDEN_KEYS, Tally};
 use super::side::{Continuity, Event, Pair};
 use super::spool::KeyList;
 use super::table::Id;
@@ -48,6 +48,18 @@ impl Copier {
             None if self.options.is_import => earlier.started_at_ms,
             None => 0,
         };
+        let mut source_keys = 0;
+        let may_have_shrunk = is_repeat
+            && earlier.keys >= SUDDEN_KEYS
+            && matches!(state, State::Running | State::Unfinished);
+        if may_have_shrunk {
+            self.source.list(pair, &mut |_, _| source_keys += 1)?;
+        }
+        let state = if may_have_shrunk && 2 * source_keys < earlier.keys {
+            State::SourceLost
+        } else {
+            state
+        };
         let (event, times) = match (is_repeat, state) {
             (false, State::CutOver) => ("completed its cutover", suspect_ms(ended_ms)),
             (true, State::CutOver) => ("completed its cutover", None),
@@ -56,6 +68,9 @@ impl Copier {
                 ("may have made the only copy of its source, and ended", None)
             }
             (false, _) => ("ended without a cutover", None),
+            (true, _) if earlier.has_foreign_keys && self.options.mode.delete => {
+                ("has seen another client create keys, and ended", None)
+            }
             (true, _) => ("was last seen", suspect_ms(checkpoint_ms)),
         };
         let refuse = |data: &str| {
@@ -144,7 +159,11 @@ impl Copier {
                 Ok(())
             })?;
         }
-        ledger.tally(&mut tally, self.target.host.now_ms());
+        ledger.tally(
+            &mut tally,
+            self.target.host.now_ms(),
+            self.gap >= Continuity::Flushed || !self.status.lock().is_writing,
+        );
         Ok(tally)
     }
 
@@ -159,14 +178,21 @@ impl Copier {
             (&database.pair, !self.status.lock().is_writing);
         let place = format!("database {number} (namespace {namespace})");
         let unreported = surplus.saturating_sub(database.losses.held.len() as u64);
+        // A few busy keys all differ after any restart. The other databases show whether it has lost data.
+        let owned = database.ledger.owned();
+        let is_minor =
+            owned < SUDDEN_KEYS && self.databases.iter().any(|it| it.ledger.owned() > owned);
         let is_loss = match self.gap {
             _ if is_start => tally.deletes_most(),
             Continuity::Unbroken | Continuity::Reconnected => {
                 database.losses.is_loss(unreported, total)
             }
             gap => {
-                tally.without(database.losses.turnover()).is_wiped(gap == Continuity::Restarted)
-                    || database.losses.is_loss(unreported, total)
+                tally.without(database.losses.turnover()).is_wiped(if is_minor {
+                    gap.min(Continuity::Flushed)
+                } else {
+                    gap
+                }) || database.losses.is_loss(unreported, total)
             }
         };
         if is_loss && !self.options.accepts_loss() {
@@ -176,7 +202,7 @@ impl Copier {
                     keys(total),
                     keys(surplus + shared)
                 )),
-                false => database.loss(total, &self.status),
+                false => self.target.loss(&database.pair, &database.ledger),
             });
         }
         if surplus > 0 {

@@ -176,7 +176,11 @@ impl Copier {
     /// Copies everything, and deletes what it may of the keys that the source lacks.
     pub(super) fn copy_all(&mut self) -> Result<(), Error> {
         if self.changes.take_wiped() {
-            self.gap = self.gap.max(Continuity::Replaced);
+            self.gap = self.gap.max(if self.options.is_import {
+                Continuity::Flushed
+            } else {
+                Continuity::Replaced
+            });
         }
         let surplus: Vec<u64> =
             (0..self.databases.len()).map(|at| self.survey(at)).collect::<Result<_, _>>()?;

@@ -4,7 +4,6 @@ use super::copier::Options;
 use super::evicted::Written;
 use super::ledger::Ledger;
 use super::losses::Losses;
-use super::progress::Status;
 use super::side::{Event, Pair, Side};
 use super::spool::KeyList;
 use super::table::Id;
@@ -59,7 +58,7 @@ impl Database {
         Database {
             pair,
             ledger: Ledger::new(options.mode.delete),
-            losses: Losses::new(!options.is_import, options.yes),
+            losses: Losses::new(!options.is_import),
             unsure: BTreeSet::new(),
             libraries: Vec::new(),
         }
@@ -161,7 +160,7 @@ impl Database {
         let missing = (gone.len() + self.losses.held.len()) as u64;
         let left = (self.ledger.owned() + new as u64).saturating_sub(missing);
         if self.losses.is_loss(gone.len() as u64, left) {
-            return Err(self.loss(left, &target.status));
+            return Err(target.loss(&self.pair, &self.ledger));
         }
         self.losses.held.extend(gone);
         expired
@@ -170,15 +169,6 @@ impl Database {
         self.apply(&mut batch, target)?;
         self.losses.observe(self.ledger.owned(), expired.len() as u64, target.host.now_ms());
         Ok(())
-    }
-
-    pub(super) fn loss(&self, left: u64, status: &Status) -> Error {
-        let (Pair { database, namespace, .. }, [kept, left]) =
-            (&self.pair, [self.ledger.owned(), left].map(super::keys));
-        status.lock().has_lost_source = true;
-        Error::Stopped(format!(
-            "stopped: the source has lost most of database {database} (namespace {namespace}), and now has {left}. The target keeps its {kept}, which may be the only copy. To follow the source anyway, run the command again with --delete --yes"
-        ))
     }
 
     fn add(&mut self, batch: &mut Batch, target: &mut Target, event: Event) -> Result<(), Error> {

@@ -30,7 +30,7 @@ struct Follower {
     /// They include the follower's own writes.
     target_changes: Changes,
     refreshed_ms: u64,
-    /// Whether to warn of the next key that another client creates.
+    /// Whether to warn of the first key that another client creates.
     warns: bool,
 }
 
@@ -139,6 +139,10 @@ impl Follower {
 
     fn refresh_target(&mut self) -> Result<Continuity, Error> {
         let continuity = self.copier.target.side.refresh()?;
+        // Another client's writes may have gone unreported.
+        if continuity > Continuity::Unbroken && !self.copier.options.is_import {
+            self.copier.changes.lose();
+        }
         if continuity >= Continuity::Replaced {
             self.copier.changes.lose();
             for database in &mut self.copier.databases {
@@ -157,7 +161,7 @@ impl Follower {
             Continuity::Reconnected => self.copier.changes.lose(),
             gap => {
                 self.copier.gap = self.copier.gap.max(gap);
-                self.copier.changes.wipe();
+                self.copier.changes.lose();
             }
         }
         self.copier.add_new_databases()?;
@@ -190,11 +194,13 @@ impl Follower {
             let mut keys = keys_in(keys, pair);
             keys.retain(|it| {
                 ledger.is_copied(Id::of(it))
-                    || ((self.warns || ledger.may_be_reordered) && !ledger.knows(Id::of(it)))
+                    || ((!status.lock().has_foreign_keys || ledger.may_be_reordered)
+                        && !ledger.knows(Id::of(it)))
             });
             for keys in keys.chunks(BATCH_KEYS) {
                 if let Some(key) = target.audit(pair, ledger, keys)?
-                    && std::mem::take(&mut self.warns)
+                    && !std::mem::replace(&mut status.lock().has_foreign_keys, true)
+                    && self.warns
                 {
                     status.lock().predict_failure(&format!(
                         "another client has created {:.200} in database {} of the target. Its keys are kept, and --merge accepts them",
@@ -222,6 +228,8 @@ impl Follower {
         self.copier.changes.confirm();
         let mut progress = self.copier.status.lock();
         progress.synced_ms = progress.synced_ms.max(Some(synced_ms));
+        progress.sizes =
+            self.copier.databases.iter().map(|it| (it.pair.database, it.ledger.owned())).collect();
         progress.held = self.copier.databases.iter().map(|it| it.losses.held.len() as u64).sum();
         Ok(())
     }

@@ -37,6 +37,10 @@ struct Held {
     records: Vec<Migration>,
     renewed_ms: u64,
     is_lost: bool,
+    /// If so, the record has to be renewed before the next write, which would otherwise look like another client's after a kill.
+    has_reported_pause: bool,
+    /// Whether it goes on without the cluster's metadata.
+    is_unconfirmed: bool,
     status: Status,
 }
 
@@ -64,14 +68,29 @@ impl Lease {
         let checkpoint_ms =
             if migration.is_export { status.lock().synced_ms } else { status.lock().written_ms };
         let checkpoint_age_ms = checkpoint_ms.map(|it| now_ms().saturating_sub(it));
+        self.held.lock().has_reported_pause =
+            !migration.is_export && checkpoint_age_ms >= Some(LAST_WRITE_MS);
+        let (keys, has_foreign_keys) = {
+            let progress = status.lock();
+            (
+                progress.sizes.get(&migration.database).copied().unwrap_or(0),
+                progress.has_foreign_keys,
+            )
+        };
         let migration = Migration {
+            keys,
+            has_foreign_keys,
             checkpoint_age_ms,
             server_ids: self.server_ids.lock().clone(),
             state: state.into(),
             ..migration.clone()
         };
         self.client
-            .record_migration(RecordMigrationRequest { migration: Some(migration), is_new })
+            .record_migration(RecordMigrationRequest {
+                migration: Some(migration),
+                is_new,
+                is_query: false,
+            })
             .await
     }
 
@@ -113,16 +132,24 @@ impl Lease {
         let responses =
             try_join_all(records.iter().map(|it| self.record(it, state, false))).await?;
         let mut held = self.held.lock();
-        held.renewed_ms = asked_ms;
+        (held.renewed_ms, held.is_unconfirmed) = (asked_ms, false);
         held.is_lost |= responses.iter().any(|it| !it.is_recorded);
         Ok(())
     }
 
     /// After a failure that `is_harmless`, it does not ask again for one lease.
     pub(super) fn check(&self, is_harmless: impl Fn(&Error) -> bool) -> Result<(), Error> {
-        if self.held.lock().renewed_ms.abs_diff(now_ms()) > VALID_MS {
+        let is_due = {
+            let held = self.held.lock();
+            held.renewed_ms.abs_diff(now_ms()) > VALID_MS
+                || (held.has_reported_pause && held.status.lock().written_ms > Some(now_ms()))
+        };
+        if is_due {
             match wait(self.update(State::Running)).map_err(Error::from) {
-                Err(error) if is_harmless(&error) => self.held.lock().renewed_ms = now_ms(),
+                Err(error) if is_harmless(&error) => {
+                    let mut held = self.held.lock();
+                    (held.renewed_ms, held.is_unconfirmed) = (now_ms(), true);
+                }
                 renewed => renewed?,
             }
         }
@@ -133,6 +160,21 @@ impl Lease {
             )),
             false => Ok(()),
         }
+    }
+
+    /// Asks the cluster whether the namespace that an export follows has been flushed.
+    pub(super) fn is_flushed(&self, database: u32) -> Result<bool, Error> {
+        let held = self.held.lock();
+        let migration = held
+            .records
+            .iter()
+            .find(|it| {
+                it.database == database && it.is_export && it.follows && !held.is_unconfirmed
+            })
+            .cloned();
+        drop(held);
+        let request = RecordMigrationRequest { migration, is_new: false, is_query: true };
+        Ok(request.migration.is_some() && wait(self.client.record_migration(request))?.is_flushed)
     }
 
     /// A record that cannot be ended expires, and then counts as unfinished.

@@ -3,11 +3,11 @@
 //! Invariant: any other value there is another client's.
 
 use super::digest::Fingerprint;
-use super::losses::Tally;
+use super::losses::{SUDDEN_KEYS, Tally};
 use super::table::{Id, Recent, Table};
 use std::collections::HashMap;
 
-/// A key with less than this to live, such as a lock, is no loss.
+/// A key with less than this to live, such as a lock, is no loss unless many are flushed.
 const SHORT_LIFE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Default)]
@@ -215,14 +215,18 @@ impl Ledger {
     }
 
     /// Adds the target's keys to a survey of the source.
-    pub(super) fn tally(&mut self, tally: &mut Tally, now_ms: u64) {
+    pub(super) fn tally(&mut self, tally: &mut Tally, now_ms: u64, counts_short_lives: bool) {
+        let mut short_lived = 0;
         self.entries.retain(|id, it| {
             let is_fading =
                 it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms + SHORT_LIFE_MS)
                     && !self.doubts.contains_key(&id);
             match it.is_in_source {
                 true => tally.shared += 1,
-                _ if is_fading => {}
+                _ if is_fading => {
+                    let is_alive = !it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms);
+                    short_lived += u64::from(is_alive && (it.is_copied() || self.deletes_earlier));
+                }
                 _ if it.is_copied() || self.deletes_earlier => tally.surplus += 1,
                 _ => {
                     tally.protected += 1;
@@ -232,6 +236,9 @@ impl Ledger {
             tally.target_elements += u64::from(!is_fading) << it.magnitude;
             true
         });
+        if counts_short_lives && short_lived >= SUDDEN_KEYS {
+            tally.surplus += short_lived;
+        }
     }
 
     pub(super) fn magnitude(&self, id: Id) -> u8 {

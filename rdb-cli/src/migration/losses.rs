@@ -3,11 +3,12 @@
 //! A queue or a set of locks often becomes empty, so ordinary deletions count only against a size that has lasted. They are held
 //! back while the source shrinks, so that the target is still whole when a purge shows as one.
 
+use super::side::Continuity;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// The fewest keys that make a loss if they go at once, and if they go one by one.
-const SUDDEN_KEYS: u64 = 10;
+pub(super) const SUDDEN_KEYS: u64 = 10;
 const GRADUAL_KEYS: u64 = 500;
 /// The fewest recent keys, or elements, that make a loss if nearly all go at once.
 const MANY: u64 = 100;
@@ -53,14 +54,15 @@ impl Tally {
     }
 
     /// Whether a flush, a failover or a restart has taken this database. The application may have begun to fill it again.
-    pub(super) fn is_wiped(&self, has_restarted: bool) -> bool {
+    pub(super) fn is_wiped(&self, gap: Continuity) -> bool {
         let before = self.shared + self.surplus;
         2 * self.total < before
             || (self.deletes_most()
                 && (self.unchanged == 0
                     || (self.surplus >= GRADUAL_KEYS && self.surplus > 9 * self.shared)))
             || (self.target_elements >= MANY && 4 * self.source_elements < self.target_elements)
-            || (has_restarted && 2 * self.unchanged < before)
+            || (gap >= Continuity::Flushed && before >= SUDDEN_KEYS && 20 * self.unchanged < before)
+            || (gap == Continuity::Restarted && 2 * self.unchanged < before)
     }
 }
 
@@ -82,26 +84,21 @@ pub(super) struct Losses {
     usual_keys: u64,
     /// The lowest size of the current period, and its start.
     period: Option<Size>,
-    /// Whether the source reports a flush as the deletion of each key, as a cluster does.
+    /// Whether the source can report a flush only as deletions, as a cluster does with one in a script.
     hides_flushes: bool,
-    /// Whether the user has accepted that most keys go one by one.
-    may_drain: bool,
 }
 
 impl Losses {
-    pub(super) fn new(hides_flushes: bool, may_drain: bool) -> Losses {
-        Losses { hides_flushes, may_drain, ..Losses::default() }
+    pub(super) fn new(hides_flushes: bool) -> Losses {
+        Losses { hides_flushes, ..Losses::default() }
     }
 
     /// Whether the source has lost its data, now that `gone` more keys are missing and `left` remain.
     pub(super) fn is_loss(&self, gone: u64, left: u64) -> bool {
         let (usual, held) = (self.usual_keys, self.held.len() as u64);
         let is_sudden = gone.min(usual) >= SUDDEN_KEYS && gone > left + held && 2 * gone > usual;
-        let is_gradual = gone > 0 && usual >= left + GRADUAL_KEYS && !self.may_drain;
-        let looks_flushed = match left {
-            0 => gone >= SUDDEN_KEYS || gone.min(usual) > 1,
-            _ => gone >= MANY && gone > 9 * (left + held),
-        };
+        let is_gradual = gone > 0 && usual >= left + GRADUAL_KEYS;
+        let looks_flushed = gone >= MANY && gone > 9 * (left + held);
         (2 * left < usual && (is_sudden || is_gradual)) || (self.hides_flushes && looks_flushed)
     }
 
@@ -151,7 +148,7 @@ mod tests {
 
     /// Follows a source whose size changes once in each interval. Returns the size of the target if that stops.
     fn stops(interval_ms: u64, sizes: impl IntoIterator<Item = u64>) -> Option<u64> {
-        let (mut losses, mut before) = (Losses::new(true, false), 0);
+        let (mut losses, mut before) = (Losses::new(true), 0);
         for (size, now_ms) in sizes.into_iter().zip((0..).map(|it| it * interval_ms)) {
             if losses.is_due(now_ms) {
                 losses.held.clear();
@@ -170,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_purge_stops_before_the_first_deletion_and_a_slow_one_at_half() {
-        assert_eq!(stops(50, [3, 0]), Some(3));
+        assert_eq!(stops(50, [30, 0]), Some(30));
         assert_eq!(stops(50, [0, 400, 1]), Some(400));
         assert_eq!(stops(50, (0..=1000).rev()), Some(1000));
         assert_eq!(stops(5000, (0..=1000).rev()), Some(500));
@@ -203,7 +200,11 @@ mod tests {
                 source_elements,
                 target_elements,
             };
-            assert_eq!([false, true].map(|it| tally.is_wiped(it)), expected, "{what}");
+            assert_eq!(
+                [Continuity::Replaced, Continuity::Restarted].map(|it| tally.is_wiped(it)),
+                expected,
+                "{what}"
+            );
         }
     }
 

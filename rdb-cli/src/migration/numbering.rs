@@ -16,7 +16,7 @@ pub(crate) struct Numbering {
     /// Empty if no store has told, as none of release 0.4.0 does.
     selectable: BTreeMap<u32, String>,
     /// How far the store's clock is ahead of this machine's.
-    pub(super) clock_offset_ms: i64,
+    pub(crate) clock_offset_ms: i64,
 }
 
 fn usual_name(database: u32) -> String {

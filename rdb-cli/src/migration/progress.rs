@@ -10,6 +10,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use rdb_proto::migrations::migration::State;
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::net::TcpStream;
 use std::process::ExitCode;
@@ -41,6 +42,9 @@ pub(crate) struct Progress {
     /// The deletions that are held back.
     pub(super) held: u64,
     pub(super) has_foreign_write: bool,
+    pub(super) has_foreign_keys: bool,
+    /// The number of copied keys, by database.
+    pub(super) sizes: BTreeMap<u32, u64>,
     pub(super) has_lost_source: bool,
     /// The target has every write from before this Unix time.
     pub(super) synced_ms: Option<u64>,

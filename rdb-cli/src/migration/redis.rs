@@ -160,6 +160,17 @@ impl Redis {
         Ok(evicted > 0 && evicted != self.evicted_before)
     }
 
+    /// See [`Migration::address_id`].
+    pub(super) fn address_id(&self) -> u64 {
+        let peer = self.topology.nodes[0].connection.socket.peer_addr();
+        peer.map_or(0, |it| {
+            xxh3_64(
+                format!("{:?} {}", Some(it.ip()).filter(|it| !it.is_loopback()), it.port())
+                    .as_bytes(),
+            )
+        })
+    }
+
     fn access(&self) -> &Access {
         &self.topology.nodes[0].access
     }
@@ -311,15 +322,19 @@ impl Side for Redis {
         self.status.lock().note(&format!("connected again, to {}", addresses.join(", ")));
         let has_restarted = |new: &Node| {
             let is_same = |old: &Node| old.access.address == new.access.address;
-            new.info.get("aof_enabled") != Some("1")
-                && !new.is_replica
+            !new.is_replica
                 && old
                     .nodes
                     .iter()
                     .any(|it| is_same(it) && it.info.get("run_id") != new.info.get("run_id"))
         };
-        Ok(match (self.topology.nodes.iter().any(has_restarted), self.take_note()) {
-            (true, _) => Continuity::Restarted,
+        let restarted = self.topology.nodes.iter().find(|it| has_restarted(it));
+        let has_log = restarted.map(|it| it.info.get("aof_enabled") == Some("1"));
+        let (identity, flushes) = self.last_seen.clone();
+        Ok(match (has_log, self.take_note()) {
+            (Some(false), _) => Continuity::Restarted,
+            (Some(true), _) => Continuity::Flushed,
+            _ if self.last_seen.0 == identity && self.last_seen.1 > flushes => Continuity::Flushed,
             (_, true) => Continuity::Replaced,
             _ => Continuity::Reconnected,
         })

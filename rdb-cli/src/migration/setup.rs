@@ -22,6 +22,7 @@ struct Setup {
     lease: Lease,
     /// The id of database 0's record, so that a repeated claim is the same one.
     first_id: u64,
+    address_id: u64,
     is_recorded: bool,
     status: Status,
 }
@@ -71,6 +72,7 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
     notes.iter().for_each(|it| status.lock().note(it));
     // The source's user may lack CONFIG, and a denial can raise an alarm there.
     let settings = redis.settings(dry_run || !is_import)?;
+    let address_id = redis.address_id();
     let is_recorded = !dry_run && !mode.verify;
     let mut sides: [Box<dyn Side>; 2] = [Box::new(redis), Box::new(cluster)];
     sides.rotate_left(usize::from(!is_import));
@@ -88,6 +90,7 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
         settings,
         lease,
         first_id: rand::random(),
+        address_id,
         is_recorded,
         status: status.clone(),
     };
@@ -116,6 +119,7 @@ impl Setup {
             is_export: !self.is_import(),
             follows: mode.follow,
             deletes: mode.delete,
+            address_id: self.address_id,
             ..Default::default()
         };
         match self.lease.claim(record, &self.status) {
@@ -207,6 +211,12 @@ impl Host for Setup {
 
     fn check_lease(&self) -> Result<(), Error> {
         self.lease.check(|it| self.can_do_without_record(it))
+    }
+
+    fn is_flushed(&self, pair: &Pair) -> Result<bool, Error> {
+        self.lease
+            .is_flushed(pair.database)
+            .or_else(|it| if self.can_do_without_record(&it) { Ok(false) } else { Err(it) })
     }
 
     fn misplacement(&self, Pair { database, namespace, .. }: &Pair) -> Option<String> {

@@ -30,8 +30,10 @@ pub(crate) enum Continuity {
     Unbroken,
     /// Changes may have gone unreported.
     Reconnected,
-    /// Data may have been lost too, in a flush or a failover.
+    /// Data may have been lost too, in a failover.
     Replaced,
+    /// Each database is either whole, or has been emptied.
+    Flushed,
     /// It has started from a snapshot of any age, or from nothing.
     Restarted,
 }
@@ -122,6 +124,8 @@ pub(super) trait Host {
     ) -> Result<(Pair, Vec<Migration>), Error>;
     /// Fails unless the migration still holds its lease.
     fn check_lease(&self) -> Result<(), Error>;
+    /// Whether the source is a namespace that has been flushed. A server reports that with its changes instead.
+    fn is_flushed(&self, pair: &Pair) -> Result<bool, Error>;
     /// Says why the application will not find the copy with `SELECT`.
     fn misplacement(&self, pair: &Pair) -> Option<String>;
 }

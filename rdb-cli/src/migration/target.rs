@@ -116,6 +116,7 @@ impl Target {
         drop(progress);
         if is_cut_short && part > 1 {
             let _ = update.add_missing(&mut *self.side, pair, part);
+            self.status.lock().note(&format!("the other client has seen only a part of {:.200}. If it is a list, check its order", text::cell(&update.key)));
         }
     }
 
@@ -137,12 +138,13 @@ impl Target {
             true => vec![Action::Create; updates.len()],
             false => self.decide(pair, ledger, updates, watches)?,
         };
-        self.host.check_lease()?;
-        if actions.contains(&Action::Replace)
-            && !self.accepts_loss
-            && self.source_changes.is_wiped()
-        {
-            return Err(Error::Io("the source may have lost keys meanwhile".to_owned()));
+        if actions.contains(&Action::Replace) && !self.accepts_loss {
+            if self.host.is_flushed(pair)? {
+                return Err(self.loss(pair, ledger));
+            }
+            if self.source_changes.is_wiped() {
+                return Err(Error::Io("the source may have lost keys meanwhile".to_owned()));
+            }
         }
         let began_ms = self.host.now_ms();
         let writes = |action| matches!(action, Action::Create | Action::Replace);
@@ -152,6 +154,7 @@ impl Target {
             }
         };
         note_time(began_ms + SLOW_WRITE_MS);
+        self.host.check_lease()?;
         let mut changed = updates.iter_mut().zip(&actions).filter(|(_, it)| writes(**it));
         let written = changed
             .try_for_each(|(it, _)| it.write(&mut *self.side, pair))
@@ -172,6 +175,14 @@ impl Target {
             }
         }
         written
+    }
+
+    pub(super) fn loss(&self, Pair { database, namespace, .. }: &Pair, ledger: &Ledger) -> Error {
+        self.status.lock().has_lost_source = true;
+        Error::Stopped(format!(
+            "stopped: the source has lost most of database {database} (namespace {namespace}). The target keeps its {}, which may be the only copy. To follow the source anyway, run the command again with --delete --yes",
+            super::keys(ledger.owned())
+        ))
     }
 
     /// Fails instead of returning [`Action::Stop`].

@@ -30,7 +30,7 @@ pub(crate) struct MigrationService {
 
 /// Leaves out the ids, with which another caller could end or block the migration.
 pub(super) fn redacted(migration: &Migration) -> Migration {
-    Migration { id: 0, server_ids: Vec::new(), ..migration.clone() }
+    Migration { id: 0, address_id: 0, server_ids: Vec::new(), ..migration.clone() }
 }
 
 fn validate(Migration { namespace, server, server_ids, .. }: &Migration) -> Result<(), Error> {
@@ -80,7 +80,8 @@ impl MigrationService {
         let migration = request.migration.unwrap_or_default();
         let operation =
             if migration.is_export { Operation::RecordExport } else { Operation::RecordImport };
-        let work = |deadline| self.record(migration.clone(), request.is_new, deadline);
+        let work =
+            |deadline| self.record(migration.clone(), (request.is_new, request.is_query), deadline);
         let call = operation.on(&migration.namespace).prefix(&[]);
         let (caller, mut response) = self.gate.run_as(context, call, work).await?;
         if let Some(rival) = response.rival.as_mut().filter(|it| !caller.can_list(&it.namespace)) {
@@ -92,7 +93,7 @@ impl MigrationService {
     async fn record(
         &self,
         mut migration: Migration,
-        is_new: bool,
+        (is_new, is_query): (bool, bool),
         deadline: Instant,
     ) -> Result<RecordMigrationResponse, Error> {
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
@@ -100,16 +101,18 @@ impl MigrationService {
         let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
         tables.require_wire_minor(WIRE_MINOR_MIGRATIONS, "record a migration")?;
         migration.renewed_at_ms = self.regions.context().clock.unix_ms();
-        let request = RecordMigrationRequest { migration: Some(migration.clone()), is_new };
+        let request =
+            RecordMigrationRequest { migration: Some(migration.clone()), is_new, is_query };
         let meta = self.regions.require(RegionId::META)?;
-        let is_recorded =
-            match meta.propose(command::Kind::RecordMigration(request), deadline).await {
+        let is_recorded = !is_query
+            && match meta.propose(command::Kind::RecordMigration(request), deadline).await {
                 Err(error) if error.reason == Reason::Refused => false,
                 proposed => proposed.map(|_| true)?,
             };
         let tables = self.namespaces.refresh(deadline).await?;
         Ok(RecordMigrationResponse {
             is_recorded,
+            is_flushed: tables.migrations.get(&migration.id).is_some_and(|it| it.is_flushed),
             rival: tables.rival_of(&migration).map(redacted),
             earlier: tables.followers_before(&migration).iter().map(redacted).collect(),
         })

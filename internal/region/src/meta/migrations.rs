@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Two migrations that [interfere] never hold their leases at once.
-//! - The record of a follower stays until a later follower of the same database and namespace has ended, or the table is full.
+//! - The record of a follower stays until a later follower of the same database and namespace has a checkpoint or has ended, or the table is full.
 
 use super::{MetaState, Rows};
 use bytes::Bytes;
@@ -49,13 +49,16 @@ impl MetaState {
         others.find(|it| it.is_running(new.renewed_at_ms) && interfere(it, new))
     }
 
-    /// The migrations of the same database and namespace that no longer run. A server that has restarted keeps only its URL.
+    /// The migrations of the same database and namespace that no longer run. A server that has restarted keeps only its address.
     fn migrations_before<'a>(&'a self, new: &'a Migration) -> impl Iterator<Item = &'a Migration> {
         self.migrations.values().filter(|it| {
             it.id != new.id
                 && it.namespace == new.namespace
                 && !it.is_running(new.renewed_at_ms)
-                && (share_database(it, new) || it.server == new.server)
+                && (share_database(it, new)
+                    || it.server == new.server
+                    || (it.address_id != 0
+                        && (it.address_id, it.database) == (new.address_id, new.database)))
         })
     }
 
@@ -70,7 +73,10 @@ impl MetaState {
                 .collect();
         }
         let mut all = Vec::from_iter(self.migrations_before(new).filter(|it| it.follows).cloned());
-        for old in all.iter_mut().filter(|it| !it.is_export && !share_database(it, new)) {
+        for old in all
+            .iter_mut()
+            .filter(|it| if it.is_export { it.is_flushed } else { !share_database(it, new) })
+        {
             if matches!(old.state(), State::Running | State::Unfinished) {
                 old.set_state(State::SourceLost);
             }
@@ -84,25 +90,55 @@ impl MetaState {
     ) -> Result<Rows, Error> {
         let (mut new, mut rows) = (request.migration.clone().unwrap_or_default(), Rows::new());
         let refused = |why| Err(Error::new(Reason::Refused, why).outcome(Outcome::NotApplied));
-        new.started_at_ms = match self.migrations.get(&new.id) {
-            Some(old) if are_alike(old, &new) && old.state() == State::Running => old.started_at_ms,
-            None if request.is_new && new.state() == State::Running => new.renewed_at_ms,
+        (new.started_at_ms, new.is_flushed) = match self.migrations.get(&new.id) {
+            Some(old) if are_alike(old, &new) && old.state() == State::Running => {
+                (old.started_at_ms, old.is_flushed)
+            }
+            None if request.is_new && new.state() == State::Running => (new.renewed_at_ms, false),
             _ => return refused("the migration has ended, or was replaced"),
         };
         let obsolete = match new.state() {
             State::Running if self.rival_of(&new).is_some() => {
                 return refused("another migration is running");
             }
-            State::Running => Vec::from_iter(self.displaced_by(&new)?),
+            State::Running if request.is_new || !new.follows || new.checkpoint_age_ms.is_none() => {
+                Vec::from_iter(self.displaced_by(&new)?)
+            }
             State::Discarded => vec![new.id],
             _ => self.migrations_before(&new).map(|it| it.id).collect(),
         };
         self.remove_migrations(&mut rows, |it| obsolete.contains(&it.id));
         if new.state() != State::Discarded {
-            rows.push((row_key(new.id), new.encode_to_vec().into()));
-            Arc::make_mut(&mut self.migrations).insert(new.id, new);
+            self.put_migration(&mut rows, new);
         }
         Ok(rows)
+    }
+
+    /// The exports that have to learn of a flush of the namespace, which their watches show only as deletions.
+    pub fn unaware_of_flush<'a>(
+        &'a self,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = &'a Migration> {
+        self.migrations.values().filter(move |it| {
+            it.namespace == namespace
+                && it.is_export
+                && it.follows
+                && !it.is_flushed
+                && matches!(it.state(), State::Running | State::Unfinished)
+        })
+    }
+
+    pub(crate) fn note_flush(&mut self, namespace: &str) -> Rows {
+        let mut rows = Rows::new();
+        for old in Vec::from_iter(self.unaware_of_flush(namespace).cloned()) {
+            self.put_migration(&mut rows, Migration { is_flushed: true, ..old });
+        }
+        rows
+    }
+
+    fn put_migration(&mut self, rows: &mut Rows, row: Migration) {
+        rows.push((row_key(row.id), row.encode_to_vec().into()));
+        Arc::make_mut(&mut self.migrations).insert(row.id, row);
     }
 
     /// The oldest ended record of its kind, if the table has no space for a new one.
@@ -155,7 +191,9 @@ mod tests {
     ) -> bool {
         let migration =
             Some(Migration { renewed_at_ms: at_ms, state: state.into(), ..migration.clone() });
-        tables.record_migration(&RecordMigrationRequest { migration, is_new }).is_ok()
+        tables
+            .record_migration(&RecordMigrationRequest { migration, is_new, is_query: false })
+            .is_ok()
     }
 
     #[test]

@@ -116,6 +116,9 @@ impl RdbImport {
             (Cluster::new(&self.shared, status.clone(), self.dry_run, false)?, BTreeMap::new());
         let databases = self.select(survey.databases)?;
         let numbering = wait(Numbering::fetch(&self.shared, self.dry_run))?;
+        if numbering.clock_offset_ms != 0 {
+            status.lock().note(&format!("warning: this machine's clock differs from the cluster's by {} s, and decides which keys have expired", numbering.clock_offset_ms.abs() / 1000));
+        }
         for (&number, &count) in &databases {
             let given = self.shared.given_namespace().map(str::to_owned);
             let namespace = given.clone().map_or_else(|| numbering.namespace_of(number), Ok)?;

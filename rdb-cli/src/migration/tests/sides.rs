@@ -220,6 +220,10 @@ impl Host for Memory {
         self.call().map(drop)
     }
 
+    fn is_flushed(&self, pair: &Pair) -> Result<bool, Error> {
+        self.call().map(|it| !self.is_cluster(&it) && it.flushed.contains(&pair.database))
+    }
+
     fn misplacement(&self, _: &Pair) -> Option<String> {
         None
     }

@@ -76,6 +76,8 @@ pub(super) struct World {
     steps_left: u32,
     pub(super) is_killed: bool,
     pub(super) races: u64,
+    /// The databases that were flushed during this run.
+    pub(super) flushed: BTreeSet<u32>,
 }
 
 fn key(database: u32, number: u32) -> Key {
@@ -108,6 +110,7 @@ impl World {
             steps_left: 0,
             is_killed: false,
             races: 0,
+            flushed: BTreeSet::new(),
         };
         for (database, number) in
             (0..2).flat_map(|it| (0..ALL_KEYS).map(move |number| (it, number)))
@@ -140,7 +143,8 @@ impl World {
             !options.yes && (is_handed_over || (!it.is_copy && it.written_ms > ended_ms))
         });
         self.foreign = kept.into_keys().collect();
-        (self.status, self.offered, self.replica, self.is_killed) = Default::default();
+        (self.status, self.offered, self.replica, self.flushed, self.is_killed) =
+            Default::default();
         for server in &mut self.servers {
             *server = Server { data: std::mem::take(&mut server.data), ..Server::default() };
         }
@@ -367,6 +371,7 @@ impl World {
         if lasting.iter().all(is_copied) {
             self.orphans.extend(lasting);
         }
+        self.flushed.insert(database);
         self.unreplicated.clear();
         let source = &mut self.servers[SOURCE];
         let gone = Vec::from_iter(

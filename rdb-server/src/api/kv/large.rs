@@ -81,6 +81,9 @@ impl KeyService {
         let is_eager = self.is_eager();
         let most_keys = if is_eager { 4 } else { self.config.load().limits.watch_history };
         let shards = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
+        if shards.iter().any(|(replica, _)| replica.keys > 0) {
+            self.namespaces.note_flush(namespace, deadline).await;
+        }
         let large = shards
             .into_iter()
             .filter(|(replica, row)| replica.keys > most_keys && self.router.is_strong(row));

@@ -56,6 +56,7 @@ async fn the_new_keys_of_another_application_are_kept() {
         run_all(&mut it.source, &["SET k1 changed"]).await;
         it.disconnect().await;
         follower.finish(1).await;
+        it.expect(&["--delete"], 2, "has seen another client create keys");
         it.follow(&["--merge"]).await.finish(0).await;
         it.target.expect(&[("MGET k1 new", r#"["theirs", "theirs"]"#)]).await;
     })
@@ -292,4 +293,33 @@ async fn a_follower_notices_the_application_while_its_source_is_down() {
     follower.wait_for("retrying").await;
     run_all(&mut store, &["SET k new"]).await;
     assert!(follower.ends(1).await.contains("another client has changed k"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_runs() {
+    in_both_directions(async |it| {
+        let follower = it.follow(&[]).await;
+        run_all(&mut it.source, &["SELECT 1", "HSET h a 1"]).await;
+        run_all(&mut it.target, &["SELECT 1"]).await;
+        until(&mut it.target, "HLEN h", ":1").await;
+        run_all(&mut it.source, &["FLUSHDB", "SELECT 0"]).await;
+        assert!(follower.ends(1).await.contains("lost most of database 1"));
+        it.target.expect(&[("DEL h", ":1"), ("SELECT 0", "+OK")]).await;
+
+        let follower = it.follow(&[]).await;
+        follower.signal(Signal::HUP);
+        follower.ends(129).await;
+        run_all(&mut it.source, &["FLUSHDB", "SET k1 again"]).await;
+        it.expect(&["--follow", "--merge"], 2, "the only copy");
+
+        repeat(&mut it.source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
+        let follower = it.follow(&[]).await;
+        follower.signal(Signal::STOP);
+        run_all(&mut it.source, &["FLUSHDB"]).await;
+        repeat(&mut it.source, 150, "redis.call('SET', 'k' .. i, 'again')").await;
+        follower.signal(Signal::CONT);
+        assert!(follower.ends(1).await.contains("lost most of database 0"));
+        repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i) == 'old')").await;
+    })
+    .await;
 }
