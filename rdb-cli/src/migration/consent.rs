@@ -28,6 +28,13 @@ pub(crate) fn needs_yes(why: &str) -> Error {
 impl Copier {
     /// Fails if the application may be using the target, according to an earlier follower of the same database and namespace.
     pub(super) fn check_rerun(&mut self, pair: &Pair, earlier: &Migration) -> Result<(), Error> {
+        let mut is_empty = self.target.side.count(pair.database, &pair.namespace)? == Some(0);
+        if is_empty {
+            self.target.side.list(pair, &mut |_, _| is_empty = false)?;
+        }
+        if is_empty {
+            return Ok(());
+        }
         let (what, time) = (earlier.describe(), utc(earlier.renewed_at_ms));
         let (is_repeat, state) = (earlier.is_export != self.options.is_import, earlier.state());
         let ended_ms = earlier.renewed_at_ms;
