@@ -20,7 +20,9 @@ pub mod quorum;
 pub mod reads;
 mod records;
 pub mod report;
+mod requests;
 pub(crate) mod resync;
+mod retries;
 mod salvage;
 mod sleep;
 mod snapshot_server;
@@ -36,7 +38,6 @@ use consensus::{Consensus, Opening};
 use corruption::Corruption;
 use desired_state::DesiredState;
 use eventual::{Counters, Eventual, EventualCore, PolicyTable};
-use futures::future::BoxFuture;
 use monitor::{monitor_replica, propose_ticks};
 use parking_lot::Mutex;
 use prost::Message;
@@ -44,7 +45,7 @@ use quarantine::QuarantineReporter;
 use quorum::QuorumWatch;
 use rdb_diagnostics::events::EventLog;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::{self, WriteOp, WriteResult, command_outcome, peer_request, peer_response};
+use rdb_proto::raft::{self, WriteOp, WriteResult, command_outcome};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::{
@@ -53,20 +54,19 @@ use rdb_raft::{
 };
 use rdb_region::eventual::tail::TailBudget;
 use rdb_region::layout;
-use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
 use rdb_region::row_index::RowIndexes;
 use rdb_request::{admission, claims};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_health::DiskHealth;
 use rdb_runtime::disk_space::DiskLevels;
-use rdb_runtime::error::{Ending, Error, Outcome};
+use rdb_runtime::error::{Ending, Error};
 use rdb_runtime::tasks::{self, Tasks};
-use rdb_storage::{Committer, Engine, Family, IoWatch, Reserve, View};
-use rdb_types::{ClusterTag, Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
+use rdb_storage::{Committer, Engine, IoWatch, Reserve, View};
+use rdb_types::{ClusterTag, Mode, NamespaceId, Reason, RegionId, StoreId};
 use reads::{ReadCore, Reads};
 use snapshot_server::ServedSnapshot;
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -430,82 +430,6 @@ impl Peer {
         }
     }
 
-    /// Writes the operations that were not already answered during an eventual period of their namespace. If a follower
-    /// cannot check an operation, the leader does.
-    async fn write_deduplicated(
-        &self,
-        ops: Vec<WriteOp>,
-        forwarded: bool,
-        deadline: Instant,
-    ) -> Result<Vec<WriteResult>, Error> {
-        let proposer = match forwarded {
-            true => Proposer::Here,
-            false => Proposer::Any,
-        };
-        let mut past_responses = BTreeMap::new();
-        for op in &ops {
-            let namespace = NamespaceId(op.namespace_id);
-            if let Entry::Vacant(entry) = past_responses.entry(namespace) {
-                let past_response = self.eventual.past_responses(namespace);
-                entry.insert(past_response.map_err(|error| error.outcome(Outcome::Unknown))?);
-            }
-        }
-        if past_responses.values().all(Option::is_none) {
-            return self.queue.write(ops, proposer, deadline).await;
-        }
-        loop {
-            let mut proposer = proposer;
-            let mut results = Vec::with_capacity(ops.len());
-            let mut new_ops = Vec::with_capacity(ops.len());
-            for op in &ops {
-                let past_responses = past_responses.get(&NamespaceId(op.namespace_id));
-                let past_response =
-                    match past_responses.and_then(Option::as_ref).map(|it| it.response_to(op)) {
-                        None | Some(Ok(None)) => None,
-                        Some(Ok(Some(response))) => Some(response),
-                        Some(Err(error)) if error.reason == Reason::NotLeader => {
-                            if forwarded {
-                                return Err(error);
-                            }
-                            proposer = Proposer::Elsewhere;
-                            None
-                        }
-                        // The record of whether it was applied in that period is unreadable.
-                        Some(Err(error)) => Some(error.outcome(Outcome::Unknown).to_write_result()),
-                    };
-                if past_response.is_none() {
-                    new_ops.push(op.clone());
-                }
-                results.push(past_response);
-            }
-            let count = new_ops.len();
-            let mut written = match count {
-                0 => Vec::new(),
-                _ => match self.queue.write(new_ops, proposer, deadline).await {
-                    // This replica has become the leader, so it checks the operations itself.
-                    Err(error) if error.reason == Reason::NotLeader && !forwarded => {
-                        if !error.is_unknown() {
-                            continue;
-                        }
-                        let text = "this store became leader after the write was sent to another one, and does not know whether it was applied there; repeat it only with its request id, or read first";
-                        let error = Error::new(Reason::OutcomeUnknown, text);
-                        vec![error.outcome(Outcome::Unknown).to_write_result(); count]
-                    }
-                    // The other operations keep their earlier results.
-                    Err(error) if !forwarded && count < results.len() => {
-                        vec![error.to_write_result(); count]
-                    }
-                    written => written?,
-                },
-            }
-            .into_iter();
-            let results = results.into_iter();
-            return Ok(results
-                .map(|past_response| past_response.or_else(|| written.next()).unwrap_or_default())
-                .collect());
-        }
-    }
-
     /// Proposes a command to the region's log and returns the result of applying it.
     pub async fn command(
         &self,
@@ -540,128 +464,8 @@ impl Peer {
         self.reads.staleness()
     }
 
-    /// Handles a request from another store. The request is queued by the time this returns.
-    pub fn handle(
-        self: &Arc<Self>,
-        from: StoreId,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        self.wake_for(&request);
-        if let peer_request::Body::Append(append) = &request {
-            self.quorum.record_leader_contact(Duration::from_millis(append.quorum_age_ms));
-            if !self.log.agrees(append) {
-                // The process will exit; see [`monitor`].
-                let message = format!(
-                    "region {} has a divergent history on this store; stopping the store",
-                    self.id()
-                );
-                let rejection = Error::new(Reason::Refused, message).with("region", self.id());
-                return Box::pin(std::future::ready(Err(rejection)));
-            }
-        }
-        if let peer_request::Body::TransferLeader(transfer) = &request
-            && transfer.to == u64::from(self.me.get())
-            && self.abstains()
-        {
-            let declined = raft::TransferLeaderReply { accepted: false };
-            let declined = peer_response::Body::TransferLeader(declined);
-            return Box::pin(std::future::ready(Ok(declined)));
-        }
-        if let Some(rejection) = self.reject_if_no_space(&request) {
-            return Box::pin(std::future::ready(Err(rejection)));
-        }
-        let request = match self.inbound.handle(from, request) {
-            Ok(response) => return response,
-            Err(request) => request,
-        };
-        let deadline = Instant::now() + timeout;
-        let peer = Arc::clone(self);
-        let request = match self.eventual.handle(from, request) {
-            Ok(response) => return response,
-            Err(request) => request,
-        };
-        Box::pin(async move {
-            match request {
-                peer_request::Body::ReadRegion(read) => {
-                    let piece = peer.serve_snapshot(from, read).await?;
-                    Ok(peer_response::Body::RegionPiece(piece))
-                }
-                peer_request::Body::RemoveConflicts(remove) => {
-                    peer.remove_conflicts(remove, deadline).await?;
-                    let reply = raft::RemoveConflictsReply {};
-                    Ok(peer_response::Body::RemoveConflicts(reply))
-                }
-                peer_request::Body::MoveLeader(raft::MoveLeader { to_store }) => {
-                    let accepted = peer.transfer_leader(StoreId::new(to_store.into())).await?;
-                    Ok(peer_response::Body::TransferLeader(raft::TransferLeaderReply { accepted }))
-                }
-                peer_request::Body::Salvage(writes) => peer
-                    .receive_salvaged(from, writes, deadline)
-                    .await
-                    .map(peer_response::Body::Salvaged),
-                peer_request::Body::ReadIndex(request) => {
-                    let index = peer.reads.serve(&peer.raft, from, request, deadline).await?;
-                    Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
-                }
-                peer_request::Body::Write(write) => {
-                    let results = peer.write_strong(write.ops, true, deadline).await?;
-                    Ok(peer_response::Body::Write(raft::WriteForwardReply { results }))
-                }
-                peer_request::Body::Propose(propose) => {
-                    let outcome =
-                        peer.queue.command(propose.command, true, Proposer::Here, deadline).await?;
-                    let outcome = raft::CommandOutcome { outcome: Some(outcome) };
-                    Ok(peer_response::Body::Propose(raft::ProposeReply {
-                        outcome: outcome.encode_to_vec().into(),
-                    }))
-                }
-                _ => Err(Error::new(
-                    Reason::Unimplemented,
-                    "this store does not know that request; upgrade it",
-                )),
-            }
-        })
-    }
-
     fn is_strong(&self, namespace: NamespaceId) -> bool {
         self.namespace(namespace).is_some_and(|(mode, _)| mode == Mode::Strong)
-    }
-
-    /// Removes writes from the conflict log. Quarantined writes, and all entries of a strong namespace, are removed
-    /// through Raft. Conflicts that this replica detected in an eventual namespace are removed locally.
-    async fn remove_conflicts(
-        &self,
-        remove: raft::RemoveConflicts,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let (region, namespace) = (self.home(), NamespaceId(remove.namespace_id));
-        self.check_holds(namespace)?;
-        let is_strong = self.is_strong(namespace);
-        let mut rows = Vec::new();
-        for row in &remove.rows {
-            let lists = [eventual_layout::quarantined, eventual_layout::unreported];
-            let keys =
-                lists.map(|list| list(region, namespace, Timestamp(row.timestamp), &row.key));
-            let [listed, unreported] = keys.map(|key| self.engine.get(Family::Conflicts, &key));
-            if listed?.is_some() || unreported?.is_some() || is_strong {
-                rows.push(row.clone());
-            }
-        }
-        if !rows.is_empty() {
-            let remove = raft::RemoveQuarantined { namespace_id: namespace.0, rows };
-            let command =
-                raft::Command { kind: Some(raft::command::Kind::RemoveQuarantined(remove)) };
-            if let command_outcome::Outcome::Error(error) = self.command(command, deadline).await? {
-                return Err(Error::from_wire(error));
-            }
-        }
-        if is_strong {
-            return Ok(());
-        }
-        let rows = remove.rows.into_iter();
-        let rows = rows.map(|row| (row.key, Timestamp(row.timestamp))).collect();
-        self.eventual.remove_conflicts(namespace, rows).await
     }
 
     /// Returns the not-leader error, or `None` if this replica leads.

@@ -4,6 +4,7 @@
 //! - [`link`] sends to one other replica, and [`lag`] measures how far behind it is.
 //! - [`anti_entropy`] catches up or repairs a replica.
 //! - [`maintenance`] runs the periodic work.
+//! - [`requests`] serves the other stores, and [`reporting`] describes this replica to them.
 //!
 //! The decision logic is in [`rdb_region::eventual`].
 //!
@@ -23,6 +24,8 @@ mod link;
 mod maintenance;
 mod others;
 mod past_responses;
+mod reporting;
+mod requests;
 mod sealing;
 mod steps;
 mod writer;
@@ -31,15 +34,12 @@ use super::corruption::Corruption;
 use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
 use parking_lot::{Mutex, RwLock};
-use prost::Message;
 use rdb_diagnostics::timeline;
-use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
-use rdb_proto::raft::{self, WriteOp, WriteResult, peer_request, peer_response};
+use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::SharedTransport;
-use rdb_region::checkpoint::Checkpoint;
 use rdb_region::eventual::tail::{Tail, TailBudget};
-use rdb_region::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
+use rdb_region::eventual::{EventualState, Reports};
 use rdb_region::machine::SummaryCell;
 use rdb_region::state::NamespaceState;
 use rdb_request::admission::{AdmissionLimiter, QueueBudgets};
@@ -48,9 +48,8 @@ use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::{tasks, watch};
 use rdb_storage::{Committer, Engine};
-use rdb_types::element::user_key;
 use rdb_types::{
-    Digest, Epoch, Mode, NamespaceId, Policies, Reason, RegionId, StoreId, Timestamp, VersionVector,
+    Epoch, Mode, NamespaceId, Policies, Reason, RegionId, StoreId, Timestamp, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,10 +65,6 @@ const QUEUE_CAPACITY: usize = 4096;
 const ASLEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Sleeping replicas poll at multiples of this, so that a store sends many polls in one write.
 const POLL_SLOT_MS: u64 = 250;
-/// The size limit of a conflict log page. A page may exceed it by one row.
-const CONFLICT_PAGE_BYTES: usize = 256 << 10;
-/// The maximum number of rows scanned for one page.
-const CONFLICT_PAGE_ROWS: usize = 4096;
 
 /// The policies of namespaces, and their names for log messages. The store keeps it up to date.
 #[derive(Default)]
@@ -366,169 +361,6 @@ impl Eventual {
     pub fn held(&self) -> BTreeMap<(NamespaceId, StoreId), Hold> {
         self.0.held.lock().clone()
     }
-
-    /// This replica's status report for each eventual namespace.
-    pub fn reports(&self) -> Vec<raft::NamespaceReport> {
-        let now = Instant::now();
-        let now_ms = self.0.core.clock.corrected_ms();
-        let held = self.held();
-        self.0
-            .served()
-            .into_iter()
-            .filter_map(|(namespace, served)| {
-                let state = self.0.durable_in(served, namespace)?;
-                let lags = self.0.lags(namespace, &state, now, now_ms);
-                let written = self.0.state(namespace);
-                Some(raft::NamespaceReport {
-                    namespace_id: namespace.0,
-                    mode: rdb_proto::convert::mode_to_wire(Mode::Eventual),
-                    epoch: served.epoch.0,
-                    digest: state.digest.to_bytes().to_vec().into(),
-                    keys: state.keys,
-                    bytes: state.bytes,
-                    vector: vector_to_wire(&state.vector),
-                    written: vector_to_wire(&written.skipped.trimmed(&written.vector)),
-                    skipped: skipped_to_wire(&state.skipped),
-                    conflicts: state.conflicts,
-                    conflicts_dropped: state.conflicts_dropped,
-                    lags,
-                    expired_through_ms: state.expired_through_ms,
-                    // A released client knows only `partial`, and must not compare the digest either.
-                    partial: !state.partial.is_empty() || state.unswept_rows > 0,
-                    unswept_rows: state.unswept_rows,
-                    held: held_streams(&held, namespace, now),
-                    sealing: !served.open,
-                    checkpoint: state.checkpoint.as_ref().map(Checkpoint::to_wire),
-                    ..Default::default()
-                })
-            })
-            .collect()
-    }
-
-    /// Reads the next page of this replica's conflict log, oldest first, filtered by key prefix. A page is limited in
-    /// rows, bytes and rows scanned, so an empty page may not be the last.
-    ///
-    /// # Errors
-    /// Reading failed.
-    pub fn conflicts(&self, read: &raft::ReadConflicts) -> Result<raft::ReadConflictsReply, Error> {
-        let after = read.after.as_ref();
-        let after = after.map(|after| (Timestamp(after.timestamp), &after.key[..]));
-        let namespace = NamespaceId(read.namespace_id);
-        let already_checked = vector(&read.already_checked)
-            .ok_or_else(|| Error::invalid("judged", "it contains an invalid store id"))?;
-        // Reads from one snapshot, because rows move between the lists.
-        let view = self.0.core.engine.snapshot();
-        let mut page = raft::ReadConflictsReply::default();
-        let mut bytes = 0;
-        let found = listed(view.as_ref(), self.0.home, namespace, after);
-        for (scanned, row) in found.enumerate() {
-            let full = page.rows.len() >= read.limit as usize || bytes >= CONFLICT_PAGE_BYTES;
-            if (full || scanned >= CONFLICT_PAGE_ROWS) && page.last.is_some() {
-                page.more = true;
-                break;
-            }
-            let row = row?;
-            page.last =
-                Some(raft::ConflictPosition { timestamp: row.timestamp, key: row.key.clone() });
-            if user_key(&row.key).starts_with(&read.prefix)
-                && !conflicts::is_within(&row, &already_checked)
-            {
-                bytes += row.encoded_len();
-                page.rows.push(row);
-            }
-        }
-        Ok(page)
-    }
-
-    /// Removes conflicts that this replica detected.
-    ///
-    /// # Errors
-    /// The removal could not be made durable.
-    pub(crate) async fn remove_conflicts(
-        &self,
-        namespace: NamespaceId,
-        rows: Vec<(bytes::Bytes, Timestamp)>,
-    ) -> Result<(), Error> {
-        self.0.do_job(|reply| Job::RemoveConflicts { namespace, rows, reply }).await
-    }
-
-    /// Handles another store's request about eventual namespaces, and returns any other request as `Err`. The request
-    /// is queued by the time this returns.
-    #[allow(
-        clippy::result_large_err,
-        reason = "the request comes back for whoever knows it, and is not an error"
-    )]
-    pub fn handle(
-        &self,
-        from: StoreId,
-        request: peer_request::Body,
-    ) -> Result<
-        futures::future::BoxFuture<'static, Result<peer_response::Body, Error>>,
-        peer_request::Body,
-    > {
-        let shared = self.0.clone();
-        let is_removed = || {
-            let cell = &shared.core.cell;
-            cell.with(|it| it.retired.contains(&from) && !it.members().all.contains(&from))
-        };
-        match request {
-            // Garbage collection no longer waits for that store, so it could not catch up correctly.
-            peer_request::Body::Reports(_) | peer_request::Body::CompareRange(_)
-                if is_removed() =>
-            {
-                let error =
-                    Error::new(Reason::Refused, format!("store {from} is no longer a replica"));
-                Ok(Box::pin(async move { Err(error) }))
-            }
-            peer_request::Body::PushOrigins(push) => {
-                let (reply, answer) = oneshot::channel();
-                let permit = shared.push_limiter.take(1, push.encoded_len()).ok();
-                let namespaces = push.runs.iter().map(|run| run.namespace_id).collect();
-                let job = permit.map(|permit| Job::Push {
-                    from,
-                    runs: push.runs,
-                    reply,
-                    _permit: Some(permit),
-                });
-                let sent = job.map(|job| shared.queue_push(job, namespaces));
-                Ok(Box::pin(async move {
-                    sent.ok_or_else(overloaded)?;
-                    answer
-                        .await
-                        .unwrap_or_else(|_| Err(shutting_down()))
-                        .map(peer_response::Body::PushOrigins)
-                }))
-            }
-            peer_request::Body::AskSealing(ask) => Ok(Box::pin(async move {
-                let reply = sealing::handle(&shared, ask).await?;
-                Ok(peer_response::Body::Sealing(reply))
-            })),
-            peer_request::Body::FetchOrigins(fetch) => Ok(Box::pin(async move {
-                let reply = sealing::serve_fetch(&shared, &fetch)?;
-                Ok(peer_response::Body::FetchOrigins(reply))
-            })),
-            peer_request::Body::Reports(_) => {
-                shared.reports.lock().polled_by(from);
-                Ok(Box::pin(async move { Ok(peer_response::Body::Reports(shared.own_reports())) }))
-            }
-            peer_request::Body::CompareRange(compare) => Ok(Box::pin(async move {
-                let reply = anti_entropy::compare(shared, from, compare).await?;
-                Ok(peer_response::Body::CompareRange(reply))
-            })),
-            peer_request::Body::ReadRequestIds(read) => Ok(Box::pin(async move {
-                let page = anti_entropy::request_ids::serve(shared, from, read).await?;
-                Ok(peer_response::Body::RequestIds(page))
-            })),
-            peer_request::Body::ReadConflicts(read) => {
-                let eventual = self.clone();
-                Ok(Box::pin(async move {
-                    let page = eventual.conflicts(&read)?;
-                    Ok(peer_response::Body::ReadConflicts(page))
-                }))
-            }
-            other => Err(other),
-        }
-    }
 }
 
 impl Shared {
@@ -658,47 +490,6 @@ impl Shared {
         (index, is_member.then_some(replicas))
     }
 
-    /// Builds this replica's report of a namespace from its durable state.
-    fn own_report(&self, epoch: Epoch, state: &EventualState) -> Report {
-        Report {
-            epoch,
-            vector: state.vector.clone(),
-            digest: state.digest,
-            expired_through_ms: state.expired_through_ms,
-            partial: !state.partial.is_empty(),
-            is_sweeping: state.unswept_rows > 0,
-            truncated: state.truncated.clone(),
-            skipped: state.skipped.clone(),
-            checkpoint: state.checkpoint.clone(),
-        }
-    }
-
-    fn own_reports(&self) -> raft::ReportsReply {
-        let reports = self
-            .served()
-            .into_iter()
-            .filter_map(|(namespace, served)| {
-                let state = self.durable_in(served, namespace)?;
-                let report = self.own_report(served.epoch, &state);
-                Some(raft::EventualReport {
-                    namespace_id: namespace.0,
-                    epoch: report.epoch.0,
-                    vector: vector_to_wire(&report.vector),
-                    digest: report.digest.to_bytes().to_vec().into(),
-                    expired_through_ms: report.expired_through_ms,
-                    partial: report.partial,
-                    is_sweeping: report.is_sweeping,
-                    truncated: vector_to_wire(&report.truncated),
-                    skipped: skipped_to_wire(&report.skipped),
-                    checkpoint: report.checkpoint.as_ref().map(Checkpoint::to_wire),
-                })
-            })
-            .collect();
-        // Reads the index last. Everything reported then predates the entries beyond the index, so a store added by
-        // such an entry starts with all of it.
-        raft::ReportsReply { applied_index: self.core.cell.applied_index(), reports }
-    }
-
     /// Queues a job for the writer and waits for its result.
     async fn do_job<T>(
         &self,
@@ -710,21 +501,6 @@ impl Shared {
     }
 }
 
-fn held_streams(
-    held: &BTreeMap<(NamespaceId, StoreId), Hold>,
-    namespace: NamespaceId,
-    now: Instant,
-) -> Vec<raft::HeldStream> {
-    let namespace_holds = held.iter().filter(|((id, _), _)| *id == namespace);
-    namespace_holds
-        .map(|((_, origin), hold)| raft::HeldStream {
-            origin: u32::from(origin.get()),
-            held_ms: now.saturating_duration_since(hold.since).as_millis() as u64,
-            ahead_ms: hold.ahead_ms,
-        })
-        .collect()
-}
-
 fn shutting_down() -> Error {
     Error::new(Reason::NotReady, "this store is shutting down")
 }
@@ -733,20 +509,4 @@ fn overloaded() -> Error {
     Error::new(Reason::Overloaded, "too many requests are queued in this region; slow down")
         .with("limit", QUEUE_CAPACITY)
         .of_this_store()
-}
-
-/// Decodes another store's report. Returns `None` if it is malformed.
-fn report_from_wire(wire: &raft::EventualReport) -> Option<(NamespaceId, Report)> {
-    let report = Report {
-        epoch: Epoch(wire.epoch),
-        vector: vector(&wire.vector)?,
-        digest: Digest::from_bytes(&wire.digest)?,
-        expired_through_ms: wire.expired_through_ms,
-        partial: wire.partial,
-        is_sweeping: wire.is_sweeping,
-        truncated: vector(&wire.truncated)?,
-        skipped: skipped(&wire.skipped)?,
-        checkpoint: wire.checkpoint.as_ref().and_then(Checkpoint::from_wire),
-    };
-    Some((NamespaceId(wire.namespace_id), report))
 }

@@ -7,9 +7,10 @@
 //!
 //! Invariant: only synced entries are read.
 
+use super::reporting::report_from_wire;
 use super::sealing::fetch_from;
 use super::writer::Job;
-use super::{ASLEEP_INTERVAL, POLL_SLOT_MS, Shared, report_from_wire};
+use super::{ASLEEP_INTERVAL, POLL_SLOT_MS, Shared};
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
 use futures::StreamExt;
