@@ -4,6 +4,7 @@
 //! Invariant: a name is reported as unknown only after a linearizable read of the meta region.
 
 mod installing;
+mod settings;
 
 use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
@@ -179,71 +180,6 @@ impl Namespaces {
         }
     }
 
-    /// Changes the given limits of a namespace, and its eviction policy.
-    ///
-    /// # Errors
-    /// The policy is unknown, a store is too old, or the meta region rejects the change or lacks a quorum.
-    pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
-        let tables =
-            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
-        if let Some(number) = request.evict.filter(|it| *it != 0) {
-            let unknown = |_| {
-                Error::invalid("evict", format!("{number} is not an eviction policy"))
-                    .outcome(Outcome::NotApplied)
-            };
-            raft::Eviction::try_from(number).map_err(unknown)?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_EVICTION, "set an eviction policy")?;
-        }
-        self.regions
-            .require(RegionId::META)?
-            .propose(command::Kind::SetQuota(request), deadline)
-            .await
-            .map(drop)
-    }
-
-    /// Selects the keyspace notifications of a namespace.
-    ///
-    /// # Errors
-    /// The classes are invalid, a store is too old, or the meta region rejects the change or lacks a quorum.
-    pub async fn set_keyspace_events(
-        &self,
-        name: &str,
-        classes: &str,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
-        let rdb_types::keyspace::Classes(classes) = classes
-            .parse()
-            .map_err(|why: &str| not_applied(Error::invalid("keyspace_events", why)))?;
-        let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_NOTICES, "send keyspace notifications")?;
-        let command = command::Kind::SetKeyspaceEvents(raft::SetKeyspaceEvents {
-            namespace: name.to_owned(),
-            classes,
-        });
-        self.regions.require(RegionId::META)?.propose(command, deadline).await.map(drop)
-    }
-
-    /// Adds or removes libraries of Redis functions.
-    ///
-    /// # Errors
-    /// A store is too old, or the meta region rejects the change or lacks a quorum.
-    pub async fn change_libraries(
-        &self,
-        change: raft::ChangeLibraries,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let tables =
-            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_FUNCTIONS, "store functions")?;
-        self.regions
-            .require(RegionId::META)?
-            .propose(command::Kind::ChangeLibraries(change), deadline)
-            .await
-            .map(drop)
-    }
-
     /// Reports a flush to the namespace's exports. The flush goes ahead even if this fails, as it must without a quorum.
     pub(crate) async fn note_flush(&self, name: &str, deadline: Instant) {
         const TIMEOUT: Duration = Duration::from_secs(1);
@@ -380,60 +316,6 @@ impl Namespaces {
         }
         let kind = command::Kind::ChangePlacement(raft::ChangePlacement { change: Some(change) });
         self.meta_region()?.propose(kind, deadline).await
-    }
-
-    /// Changes the policies named in `only`, or all if it is empty. They are in effect on this
-    /// store when the call returns, and on the others once they apply the change.
-    ///
-    /// # Errors
-    /// There is no such namespace or policy, or the meta region has no quorum.
-    pub async fn update(
-        &self,
-        name: &str,
-        policies: raft::Policies,
-        only: &[String],
-        deadline: Instant,
-    ) -> Result<NamespaceRow, Error> {
-        let mut update = raft::UpdateNamespaceCommand {
-            name: Self::parse(name)?.as_str().to_owned(),
-            policies: Some(policies.clone()),
-            only: only.to_vec(),
-        };
-        let selects_atomics = only.is_empty() || only.iter().any(|name| name == "atomics");
-        if selects_atomics && convert::atomics(Some(&policies)) == Atomics::Local {
-            self.require_local_atomics(deadline).await?;
-        }
-        if !only.is_empty() {
-            let tables = self.refresh_versions(deadline).await;
-            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
-            let row = tables.namespace(&update.name);
-            let row = row.ok_or_else(|| meta::not_found(&update.name))?;
-            update.policies = Some(meta::updated_policies(row, &update)?);
-            if tables.require_local_atomics().is_err() && row.atomics() == Atomics::Reject {
-                // The policy stays `reject`, and an older replica would reject its name.
-                update.only.retain(|name| name != "atomics");
-                if update.only.is_empty() {
-                    return Ok(row.clone());
-                }
-            }
-            // An older replica would ignore `only` and diverge, so until all are upgraded the
-            // update replaces all policies.
-            let minor = rdb_proto::WIRE_MINOR_PARTIAL_UPDATES;
-            if tables.require_wire_minor(minor, "update single policies").is_err() {
-                update.only.clear();
-            }
-        }
-        let row = self.change(command::Kind::UpdateNamespace(update), deadline).await?;
-        tracing::info!(namespace = %row.name, id = row.id, ?policies, ?only, "namespace policies changed");
-        Ok(row)
-    }
-
-    async fn require_local_atomics(&self, deadline: Instant) -> Result<(), Error> {
-        if self.tables().require_local_atomics().is_ok() {
-            return Ok(());
-        }
-        let tables = self.refresh_versions(deadline).await;
-        tables.map_err(|error| error.outcome(Outcome::NotApplied))?.require_local_atomics()
     }
 
     /// Records a namespace's target mode. Its regions then switch on their own, even if the caller fails.
