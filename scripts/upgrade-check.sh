@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests this build against a release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
 # a rollback halfway, and leadership transfer and membership changes in a mixed cluster. The tests are in testing/embedded/tests/compat.
+# For a release before 0.3.0 it tests the old CLI, the rejection of its stores, and an upgrade of all stores together.
 #
 #   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD...]
 #
@@ -84,9 +85,9 @@ for old; do
   elif "$dir/flaredb" region --help >/dev/null 2>&1; then
     version=0_3_0 filters=(upgrade:: upgrade_0_3:: upgrade_0_2::{the_released_cli_works,each_build_joins})
   elif "$dir/flaredb" txn --help >/dev/null 2>&1; then
-    version=0_2_0 filters=(upgrade:: upgrade_0_2::)
+    version=0_2_0 filters=(upgrade::the_released_cli upgrade_0_2::{the_released_cli,the_release_is_refused})
   else
-    version=0_1_0 filters=(upgrade::)
+    version=0_1_0 filters=(upgrade::the_released_cli upgrade_0_2::the_release_is_refused)
   fi
   [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
   [[ $action != --scale ]] || filters=(growth:: --nocapture)

@@ -110,25 +110,21 @@ mod txn;
 /// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The wire version of messages between stores. A peer with a different major version is rejected. A different minor
-/// version is accepted.
+/// The wire version of messages between stores. A peer with a different major version is rejected, and so is
+/// one below [`OLDEST_WIRE_MINOR`].
 pub const WIRE_MAJOR: u32 = 1;
 /// See [`WIRE_MAJOR`]. A minor version's features are used only once every store has registered with it, because a
 /// store cannot skip a log entry.
 ///
 /// | Minor | Adds |
 /// |---|---|
-/// | 0 | the initial protocol |
-/// | 1 | namespace deletion |
-/// | 2 | updates of single policies |
-/// | 3 | restores, and the time of the last backup |
-/// | 4 | membership changes |
-/// | 5 | tokens and quotas |
-/// | 6 | transactions |
+/// | 0 to 6 | releases 0.1.0 and 0.2.0, whose log entries are still applied |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
 /// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, and the record of migrations |
 pub const WIRE_MINOR: u32 = 9;
+/// The oldest minor version that a peer may speak: that of release 0.3.0.
+pub const OLDEST_WIRE_MINOR: u32 = 7;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.

@@ -53,21 +53,21 @@ pub mod roster;
 mod state;
 mod wire;
 
+pub(crate) use handshake::check_release;
 pub use handshake::{End, HandshakeInfo, Verdict, keeps_promise, validate};
 pub use state::Step;
 
 use addresses::Addresses;
 use foreign::ForeignClusters;
 use parking_lot::Mutex;
-use rdb_proto::WIRE_MAJOR;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::StoreNode;
 use rdb_raft::transport::grpc::Prober;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use state::State;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -82,7 +82,6 @@ pub struct Cluster {
     /// Wakes the store's owner when the disk may have become outdated.
     ended: Notify,
     persist: Persist,
-    has_met_older_store: AtomicBool,
     /// Unset on a simulated network without addresses.
     prober: OnceLock<Prober>,
 }
@@ -156,6 +155,7 @@ impl Cluster {
         }
         let own_handshake = HandshakeInfo {
             wire_major: WIRE_MAJOR,
+            wire_minor: WIRE_MINOR,
             peers: peer_ids,
             promised: promised.or_else(|| is_coordinator.then(|| me.clone())),
             member: me,
@@ -192,7 +192,6 @@ impl Cluster {
             changed: Notify::new(),
             ended: Notify::new(),
             persist,
-            has_met_older_store: AtomicBool::new(false),
             prober: OnceLock::new(),
         }))
     }
@@ -200,11 +199,6 @@ impl Cluster {
     /// The bootstrap config, once this store belongs to a cluster.
     pub fn bootstrap_config(&self) -> Option<BootstrapConfig> {
         self.state.lock().own_handshake.bootstrap.clone()
-    }
-
-    /// Whether a store that this one has dialled is older than wire 1.7. It would drop the newer fields of a bootstrap config.
-    pub fn has_met_older_store(&self) -> bool {
-        self.has_met_older_store.load(Ordering::Relaxed)
     }
 
     /// The initial members, in the form of a region's first Raft membership.
@@ -375,7 +369,8 @@ impl Cluster {
     fn process_handshake(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.handshake_for(them.member.store_id);
-        let verdict = state.foreign.review(validate(&me, them, end), &me, them, end);
+        let verdict =
+            state.foreign.review(validate(&me, them, end), &me, them, end).unless_too_old(them);
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.incarnations))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {

@@ -288,22 +288,13 @@ impl PeerManager {
         }
     }
 
-    /// The namespaces declared in the current configuration. `atomics` is left out until every member can store it.
+    /// The namespaces declared in the current configuration.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
-        let has_atomics = self.tables().require_local_atomics().is_ok();
-        declared_namespaces(&self.context.config.load(), has_atomics)
-    }
-
-    /// The zone to record in the store table. It stays empty until every member can store it.
-    pub(crate) fn declared_zone(&self) -> String {
-        let tables = self.tables();
-        let is_supported = tables.cluster.is_some()
-            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "use zones").is_ok();
-        if is_supported { self.zone() } else { tables.zone(self.context.me).to_owned() }
+        declared_namespaces(&self.context.config.load())
     }
 
     /// The configured zone, or else the previous one: a forgotten flag must not move replicas.
-    fn zone(&self) -> String {
+    pub(crate) fn zone(&self) -> String {
         let configured = self.context.config.load().store.zone.clone();
         configured.unwrap_or_else(|| self.tables().zone(self.context.me).to_owned())
     }

@@ -4,33 +4,28 @@ use crate::config::Config;
 use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, BootstrapConfig, Member, RegionDescriptor};
-use rdb_types::{Atomics, GlobalKey, NamespaceId, Policies, RegionId};
+use rdb_types::{GlobalKey, NamespaceId, Policies, RegionId};
 use uuid::Uuid;
 
-/// Creates a bootstrap config. `all_upgraded` says whether every member supports wire version 1.7.
+/// Creates a bootstrap config.
 pub(crate) fn new_config(
     cluster_id: Uuid,
     members: Vec<Member>,
     config: &Config,
-    all_upgraded: bool,
 ) -> BootstrapConfig {
     BootstrapConfig {
         cluster_id: cluster_id.to_string(),
         members,
-        numbered_databases: all_upgraded,
+        numbered_databases: true,
         regions: first_regions(config),
-        namespaces: declared_namespaces(config, all_upgraded),
+        namespaces: declared_namespaces(config),
         default_mode: convert::mode_to_wire(config.consistency.default_mode),
         ..BootstrapConfig::default()
     }
 }
 
-/// The namespaces that a configuration declares. `atomics` is left out unless every member can store it.
-pub(crate) fn declared_namespaces(
-    config: &Config,
-    has_atomics: bool,
-) -> Vec<raft::DeclaredNamespace> {
-    let atomics = |declared| if has_atomics { declared } else { Atomics::Reject };
+/// The namespaces that a configuration declares.
+pub(crate) fn declared_namespaces(config: &Config) -> Vec<raft::DeclaredNamespace> {
     let with_mode = config
         .namespaces
         .iter()
@@ -40,7 +35,7 @@ pub(crate) fn declared_namespaces(
             name: name.clone(),
             mode: convert::mode_to_wire(mode),
             policies: Some(raft::Policies {
-                atomics: convert::atomics_to_row(atomics(namespace.atomics)),
+                atomics: convert::atomics_to_row(namespace.atomics),
                 ..convert::policies_to_wire(&Policies {
                     durability: namespace.durability,
                     max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),

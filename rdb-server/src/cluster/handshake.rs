@@ -7,6 +7,7 @@
 use super::incarnations::continues;
 use super::roster;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
+use rdb_proto::{OLDEST_WIRE_MINOR, WIRE_MAJOR};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
@@ -14,8 +15,10 @@ use std::collections::BTreeSet;
 /// The data that a store reports about itself in a handshake.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
-    /// Wire version.
+    /// Major wire version.
     pub wire_major: u32,
+    /// Minor wire version.
+    pub wire_minor: u32,
     /// The store's id, disk UUID and address.
     pub member: Member,
     /// The ids in the store's `--peer` list, including its own.
@@ -106,6 +109,28 @@ pub enum Verdict {
     Fatal(Error),
     /// This store must never run with this disk again: it was removed, or the disk is an older copy.
     Outdated(Error),
+}
+
+impl Verdict {
+    /// Refuses to work with a store of an unsupported release. What such a store proves about this one still counts,
+    /// for example that its disk was wiped.
+    pub(super) fn unless_too_old(self, them: &HandshakeInfo) -> Verdict {
+        use Verdict::{Adopt, Agree, Member, Promise, Refuse, Wait};
+        match (self, check_release(them.member.store_id, them.wire_minor)) {
+            (Member | Wait | Agree | Promise(_) | Adopt(..), Err(error)) => Refuse(error),
+            (verdict, _) => verdict,
+        }
+    }
+}
+
+/// Fails if a store is too old to run beside this one.
+pub(crate) fn check_release(store: u32, wire_minor: u32) -> Result<(), Error> {
+    if wire_minor >= OLDEST_WIRE_MINOR {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "store {store} runs a release before 0.3.0 (wire version {WIRE_MAJOR}.{wire_minor}), which cannot run beside one after 0.4.0: upgrade every store to 0.4.0 first, or stop all stores and upgrade them together"
+    )))
 }
 
 pub(super) fn refused(message: String) -> Error {

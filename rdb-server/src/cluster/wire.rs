@@ -3,12 +3,11 @@
 use super::{Cluster, End, HandshakeInfo, copies, foreign, roster};
 use futures::future::BoxFuture;
 use rdb_proto::raft::{Hello, HelloReply, Member, Start};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, WIRE_MINOR_COLLECTIONS};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::transport::{Greeting, Handshake};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 
 fn peers_to_wire(peers: &BTreeSet<u32>) -> Vec<Member> {
     peers.iter().map(|id| Member { store_id: *id, ..Member::default() }).collect()
@@ -22,6 +21,7 @@ impl From<&Hello> for HandshakeInfo {
     fn from(hello: &Hello) -> HandshakeInfo {
         HandshakeInfo {
             wire_major: hello.wire_major,
+            wire_minor: hello.wire_minor,
             member: hello.from.clone().unwrap_or_default(),
             peers: peers_of_wire(&hello.peers),
             promised: hello.promised.clone(),
@@ -38,6 +38,7 @@ impl From<&HelloReply> for HandshakeInfo {
     fn from(reply: &HelloReply) -> HandshakeInfo {
         HandshakeInfo {
             wire_major: reply.wire_major,
+            wire_minor: reply.wire_minor,
             member: reply.me.clone().unwrap_or_default(),
             peers: peers_of_wire(&reply.peers),
             promised: reply.promised.clone(),
@@ -176,8 +177,6 @@ impl Handshake for Cluster {
             let text = format!("store {id} answers at the address of store {to}: store {to} {why}");
             return Err(Error::new(Reason::Refused, text));
         }
-        self.has_met_older_store
-            .fetch_or(reply.wire_minor < WIRE_MINOR_COLLECTIONS, Ordering::Relaxed);
         if self.process_handshake(&them, End::Caller)? {
             return Ok(());
         }

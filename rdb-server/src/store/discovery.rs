@@ -149,7 +149,7 @@ impl Discovery<'_> {
     }
 
     fn bootstrap(&self, members: Vec<Member>) -> Admission {
-        let bootstrap = bootstrap::new_config((self.new_uuid)(), members, self.config, true);
+        let bootstrap = bootstrap::new_config((self.new_uuid)(), members, self.config);
         tracing::info!(cluster = %bootstrap.cluster_id, "bootstrapping a cluster");
         // A member that loses its directory before it registers must not block its successor.
         let bootstrap = BootstrapConfig { wire_minor: WIRE_MINOR_COLLECTIONS, ..bootstrap };
@@ -178,7 +178,7 @@ impl Discovery<'_> {
         let request = JoinRequest {
             store: Some(RegisterStore {
                 member: Some(member),
-                declared: bootstrap::declared_namespaces(self.config, true),
+                declared: bootstrap::declared_namespaces(self.config),
                 wire_minor: WIRE_MINOR,
                 version: crate::version::VERSION.to_owned(),
                 http_address: self.http_address.clone(),

@@ -219,8 +219,8 @@ impl StoreCore {
                     let _ = timeout_at(solo_bootstrap_at, self.cluster.changed()).await;
                 }
                 Step::Bootstrap(members) => {
-                    let (id, is_new) = (uuid::Uuid::new_v4(), !self.cluster.has_met_older_store());
-                    let bootstrap = bootstrap::new_config(id, members, &self.config.load(), is_new);
+                    let id = uuid::Uuid::new_v4();
+                    let bootstrap = bootstrap::new_config(id, members, &self.config.load());
                     tracing::info!(cluster = %bootstrap.cluster_id, "bootstrapping a cluster");
                     self.persist_bootstrap_config(bootstrap, None, true).await?;
                 }
@@ -380,7 +380,7 @@ impl StoreCore {
             wire_minor: WIRE_MINOR,
             version: crate::version::VERSION.to_owned(),
             http_address: facts.http_address,
-            zone: self.manager.declared_zone(),
+            zone: self.manager.zone(),
         }
     }
 

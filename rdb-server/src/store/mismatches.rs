@@ -47,9 +47,7 @@ impl StoreCore {
         loop {
             let tables = self.namespaces.tables();
             let known = tables.stores.get(&self.me).map(|row| (&row.declared, &row.zone));
-            if known
-                .is_some_and(|it| it != (&self.manager.declared(), &self.manager.declared_zone()))
-            {
+            if known.is_some_and(|it| it != (&self.manager.declared(), &self.manager.zone())) {
                 // A failure is retried in a second.
                 match self.register_store().await {
                     Ok(()) => {

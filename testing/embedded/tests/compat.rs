@@ -59,11 +59,6 @@ fn released(program: &str) -> PathBuf {
     PathBuf::from(dir).join(program)
 }
 
-/// Whether the released binaries are those of 0.1.0. `--version` cannot tell: 0.2.0 prints 0.1.0 too.
-fn is_first_release() -> bool {
-    !release_has("txn")
-}
-
 /// Whether the released CLI has a command. `debug` came with 0.4.0.
 fn release_has(command: &str) -> bool {
     let help = std::process::Command::new(released("flaredb")).args([command, "--help"]).output();

@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
-use rdb_region::meta::MetaState;
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
@@ -126,9 +125,9 @@ impl MemberService {
         } else if view.tables.has_joined(member)? {
             return Ok(());
         }
-        check_version(&view.tables, request.store.as_ref().map_or(0, |it| it.wire_minor))?;
-        let is_older =
-            request.store.as_ref().is_none_or(|it| it.wire_minor < rdb_proto::WIRE_MINOR_CANCELS);
+        let wire_minor = request.store.as_ref().map_or(0, |it| it.wire_minor);
+        crate::cluster::check_release(member.store_id, wire_minor)?;
+        let is_older = wire_minor < rdb_proto::WIRE_MINOR_CANCELS;
         if is_older
             && view.tables.stores.values().any(|row| row.is_draining || row.certificate_id != 0)
         {
@@ -167,21 +166,4 @@ fn lost_stores(view: &View, address: &str) -> Result<Vec<u32>, Error> {
         lost.extend((state != MemberState::Joining).then_some(u32::from(store.get())));
     }
     Ok(lost)
-}
-
-/// Refuses an older store once every member supports collections.
-///
-/// From then on the logs may hold collections, merged counters and the atomics policy. No store can tell whether they do:
-/// an eventual write may exist only on another store, and a deleted key is still in the logs.
-fn check_version(tables: &MetaState, wire_minor: u32) -> Result<(), Error> {
-    if wire_minor >= WIRE_MINOR_COLLECTIONS
-        || tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection").is_err()
-    {
-        return Ok(());
-    }
-    Err(refused(
-        "every member runs a release after 0.2.0, so the cluster may hold data that this store cannot read: \
-         upgrade this store, then join again"
-            .to_owned(),
-    ))
 }

@@ -90,13 +90,13 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
     let address = listener.local_addr().unwrap().to_string();
     let store = Some(raft::RegisterStore {
         member: Some(raft::Member { store_id: 2, store_uuid: "older".into(), address }),
-        wire_minor: rdb_proto::WIRE_MINOR_COLLECTIONS - 1,
+        wire_minor: rdb_proto::OLDEST_WIRE_MINOR - 1,
         ..Default::default()
     });
     let join = raft::JoinRequest { store, wire_major: rdb_proto::WIRE_MAJOR, ..Default::default() };
     let reply = JoinClient::new(channel(cluster.addr(0)).await).join(join).await.unwrap();
     let error = reply.into_inner().error.unwrap();
-    assert!(error.message.contains("upgrade this store"), "{error:?}");
+    assert!(error.message.contains("a release before 0.3.0"), "{error:?}");
 
     let first = swap(0).await.unwrap();
     let second = swap(0).await.unwrap();

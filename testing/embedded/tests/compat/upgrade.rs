@@ -1,6 +1,6 @@
 //! The released binaries together with this build: the old CLI, a rolling upgrade, and leadership transfer.
 
-use crate::compat::{TIMEOUT, client_of, is_first_release, mixed_cluster, released, switch};
+use crate::compat::{TIMEOUT, client_of, mixed_cluster, released, switch};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_client::proto::kv;
@@ -112,14 +112,8 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
             let error = upgraded.describe_namespace(&name).await.unwrap_err();
             assert_eq!(error.reason, Some(Reason::NamespaceNotFound));
 
-            // A transaction would stop a store of release 0.1.0, so it waits for the last one.
             let counted = upgraded.increment("default", "counter", 1, Default::default()).await;
-            let expected = match (is_first_release(), store) {
-                (false, _) => Ok(store as i64 + 1),
-                (true, 2) => Ok(1),
-                (true, _) => Err(Some(Reason::Unimplemented)),
-            };
-            assert_eq!(counted.map_err(|error| error.reason), expected);
+            assert_eq!(counted.unwrap(), store as i64 + 1);
         }
         done.set(true);
     };
