@@ -88,7 +88,7 @@ pub fn atomics_to_row(atomics: Atomics) -> String {
 }
 
 impl raft::NamespaceRow {
-    /// The atomics policy. `Local` implies that every member supports wire minor 7.
+    /// The atomics policy.
     pub fn atomics(&self) -> Atomics {
         atomics(self.policies.as_ref())
     }

@@ -373,11 +373,7 @@ impl Namespaces {
                 }
             }
         }
-        if convert::atomics(create.policies.as_ref()) == Atomics::Local {
-            self.require_local_atomics(deadline).await?;
-        }
         if create.sharded || create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
-            // An older replica would ignore the field, and create the namespace.
             let tables = self.refresh(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
             tables.placement().ok_or_else(meta::placement::not_enabled)?;
@@ -409,13 +405,11 @@ impl Namespaces {
     /// they can.
     ///
     /// # Errors
-    /// There is no such namespace, it cannot be deleted in its current state, a store is too old to support deletion,
-    /// or the meta region has no quorum.
+    /// There is no such namespace, it cannot be deleted in its current state, or the meta region has no quorum.
     pub async fn delete(&self, name: &str, deadline: Instant) -> Result<(), Error> {
         let name = Self::parse(name)?.as_str().to_owned();
         let tables = self.refresh(deadline).await;
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_DELETES, "delete a namespace")?;
         let target_id = tables.namespace(&name).map(|row| NamespaceId(row.id));
         let deletable = tables.namespace(&name).filter(|_| name != NamespaceName::DEFAULT);
         if let Some(row) = deletable.filter(|row| is_rolling_back(row)) {

@@ -258,12 +258,6 @@ impl MetaState {
         rows
     }
 
-    /// Checks that every store supports [`Atomics::Local`]. An older one would drop the field from its rows.
-    pub fn require_local_atomics(&self) -> Result<(), Error> {
-        self.cluster.as_ref().ok_or_else(not_initialised)?;
-        self.require_wire_minor(rdb_proto::WIRE_MINOR_COLLECTIONS, "use `--atomics local`")
-    }
-
     /// Checks that every store supports a command of this wire version. Call it before proposing, because a store
     /// cannot skip an entry that is already in the log.
     pub fn require_wire_minor(&self, wire_minor: u32, what: &str) -> Result<(), Error> {

@@ -4,7 +4,7 @@ use crate::operation::Operation;
 use bytes::Bytes;
 use rdb_diagnostics::usage::{self, Kind as UsageKind};
 use rdb_proto::kv::{self, Compare, TxnRequest};
-use rdb_proto::raft::{CollectionWrites, write_op::Kind};
+use rdb_proto::raft::CollectionWrites;
 use rdb_types::Expiry;
 
 /// A write to one namespace.
@@ -36,15 +36,6 @@ impl Write {
             Write::Put(..) | Write::Delete(_) => Some(UsageKind::Write),
             Write::Txn(request) | Write::Collections(request, _) => usage::of_txn(request),
         }
-    }
-
-    /// The newest kind of transaction among `writes`, which every store must support.
-    pub fn needed_support<'a>(writes: impl Iterator<Item = &'a Write>) -> Option<Kind> {
-        writes.fold(None, |needed, write| match write {
-            Write::Put(..) | Write::Delete(_) => needed,
-            Write::Txn(_) => needed.or(Some(Kind::Txn)),
-            Write::Collections(..) => Some(Kind::Collections),
-        })
     }
 }
 

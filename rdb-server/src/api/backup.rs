@@ -37,7 +37,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
-use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::shards;
@@ -201,8 +200,6 @@ impl BackupService {
         created_at_ms: u64,
     ) -> ApiResult<()> {
         let work = |deadline| async move {
-            let tables = self.namespaces.refresh_versions(deadline).await?;
-            tables.require_wire_minor(WIRE_MINOR_BACKUPS, "record a backup")?;
             // A time in the future would silence the alert.
             let created_at_ms = created_at_ms.min(self.router.unix_ms());
             let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });

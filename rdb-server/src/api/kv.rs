@@ -395,11 +395,10 @@ impl KeyService {
         group: Group,
         policy: Policy,
     ) -> Vec<OpResult> {
-        // Origin logs bypass Raft, so nothing later would keep such a write from an older store.
+        // A store whose peers are too old still accepts eventual writes, and may deliver them later with release 0.4.0.
         if let Group::Writes { ids, ops, .. } = &group
             && ops.iter().any(|(op, _)| op.kind() == write_op::Kind::Collections)
-            && let Err(error) =
-                Box::pin(self.await_support(write_op::Kind::Collections, policy.deadline)).await
+            && let Err(error) = Box::pin(self.require_collections(policy.deadline)).await
         {
             return ids.iter().map(|id| (*id, Err(ApiError::idempotent(error.clone())))).collect();
         }

@@ -17,15 +17,15 @@ use crate::router::Router;
 use crate::store::local::LocalStore;
 use crate::stores::{Query, Stores};
 use futures::future::BoxFuture;
+use rdb_proto::admin;
 use rdb_proto::raft::change_member::{Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
-use rdb_proto::{WIRE_MINOR_MEMBERSHIP, admin};
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::{self, MetaState};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Atomics, Reason, RegionId, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
 use tokio::time::Instant;
 use view::{View, recorded_info};
@@ -242,12 +242,6 @@ impl MemberService {
         let change = raft::ChangeMember { store_id, change: Some(change) };
         let mut after = tables.clone();
         after.change_member(&change)?;
-        after.require_wire_minor(WIRE_MINOR_MEMBERSHIP, "change the members")?;
-        let is_local = |row: &raft::NamespaceRow| !row.deleted && row.atomics() == Atomics::Local;
-        if matches!(change.change, Some(Change::Add(_))) && after.namespaces.values().any(is_local)
-        {
-            after.require_local_atomics()?;
-        }
         let Some(deadline) = commit_deadline else {
             return Ok(after);
         };

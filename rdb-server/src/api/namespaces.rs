@@ -66,7 +66,6 @@ impl NamespaceService {
                 sharded: request.sharded,
                 ..raft::CreateNamespaceCommand::default()
             };
-            // An older replica would ignore the number, and diverge.
             if request.replicas.is_some_and(|count| count != ALL) {
                 let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
                 placement::settings(&tables)?;

@@ -12,6 +12,7 @@ use super::handles::Handles;
 use super::namespaces::{NamespaceService, explicit_name, find_row};
 use crate::namespace::Namespaces;
 use crate::stores::{Query, Stores};
+use rdb_proto::convert;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
     MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
@@ -19,7 +20,6 @@ use rdb_proto::placement::{
 };
 use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
 use rdb_proto::raft::{ChangePlacement, MemberState, NamespaceRow, PlacementSettings};
-use rdb_proto::{WIRE_MINOR_PLACEMENT, convert};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::members::{is_abandoned, refused, store_id};
 use rdb_region::meta::{self, MetaState};
@@ -77,7 +77,6 @@ impl PlacementService {
     ) -> ApiResult<EnablePlacementResponse> {
         let work = |deadline| async move {
             let mut tables = self.confirmed_tables(deadline).await?;
-            tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "enable placement")?;
             let current = tables.placement().map(|settings| settings.default_replicas);
             if current.is_none() {
                 tables = self.poll_before_enabling(&tables, deadline).await?;

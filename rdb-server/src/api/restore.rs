@@ -20,9 +20,9 @@ use crate::router::Router;
 use crate::store::local::LocalStore;
 use crate::stores::Stores;
 use futures::{StreamExt, TryStreamExt, stream};
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{NamespaceRow, RestoreReply, RestoreStep, peer_request, peer_response};
-use rdb_proto::{WIRE_MINOR_BACKUPS, WIRE_MINOR_COLLECTIONS};
 use rdb_raft::transport::Lane;
 use rdb_region::meta::{self, MetaState};
 use rdb_request::context::RequestContext;
@@ -74,7 +74,6 @@ impl RestoreService {
             let (mut targets, mut lost) = (Vec::new(), std::collections::BTreeMap::new());
             if !names.is_empty() {
                 let tables = self.namespaces.refresh_versions(deadline).await?;
-                tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
                 let mut inspections = Vec::new();
                 for name in names {
                     let row = tables.namespace(explicit_name(name)?.as_str());
@@ -145,7 +144,6 @@ impl RestoreService {
                 return Err(invalid("restore_id", "restore_id must not be 0"));
             }
             let tables = self.namespaces.refresh_versions(deadline).await?;
-            tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
             if has_collections(step) {
                 require_collections(&tables)?;
             }

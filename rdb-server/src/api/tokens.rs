@@ -12,7 +12,6 @@ use crate::router::Router;
 use crate::security::{hash_chosen, read_root_token};
 use crate::stores::Stores;
 use bytes::Bytes;
-use rdb_proto::WIRE_MINOR_SECURITY;
 use rdb_proto::auth::{self, TokenChange};
 use rdb_proto::raft::change_auth::{Change, Rotate};
 use rdb_proto::raft::{ChangeAuth, SecurityStatus, TokenRow, command};
@@ -82,7 +81,7 @@ impl TokenService {
                 let text = "auth needs TLS, or anyone could pose as a store: restart all stores with --tls-ca, --tls-cert and --tls-key";
                 return Err(refused(text.to_owned()));
             }
-            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
+            let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
             let mut unsecured = self.security_statuses().await;
             unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
             if !tables.auth.row.enabled && !unsecured.is_empty() {
@@ -242,9 +241,8 @@ impl TokenService {
     }
 
     async fn commit_auth(&self, change: Change, deadline: Instant) -> Result<(), Error> {
-        let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.require_wire_minor(WIRE_MINOR_SECURITY, "use tokens")?;
-        // Checked here and not in apply, where stores of release 0.2.0 would decide differently.
+        let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+        // Checked here and not in apply, which must replay the entries of release 0.2.0 as that did.
         if let Change::Create(row) = &change
             && row.client_certificate
             && tables.auth.was_revoked(&row.name)

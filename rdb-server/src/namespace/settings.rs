@@ -1,11 +1,10 @@
 //! Changes the settings of a namespace: policies, quotas, notifications and functions.
 
 use super::Namespaces;
-use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow, command};
 use rdb_region::meta;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Atomics, RegionId};
+use rdb_types::RegionId;
 use tokio::time::Instant;
 
 impl Namespaces {
@@ -26,41 +25,16 @@ impl Namespaces {
             policies: Some(policies.clone()),
             only: only.to_vec(),
         };
-        let selects_atomics = only.is_empty() || only.iter().any(|name| name == "atomics");
-        if selects_atomics && convert::atomics(Some(&policies)) == Atomics::Local {
-            self.require_local_atomics(deadline).await?;
-        }
         if !only.is_empty() {
-            let tables = self.refresh_versions(deadline).await;
+            let tables = self.refresh(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
             let row = tables.namespace(&update.name);
             let row = row.ok_or_else(|| meta::not_found(&update.name))?;
             update.policies = Some(meta::updated_policies(row, &update)?);
-            if tables.require_local_atomics().is_err() && row.atomics() == Atomics::Reject {
-                // The policy stays `reject`, and an older replica would reject its name.
-                update.only.retain(|name| name != "atomics");
-                if update.only.is_empty() {
-                    return Ok(row.clone());
-                }
-            }
-            // An older replica would ignore `only` and diverge, so until all are upgraded the
-            // update replaces all policies.
-            let minor = rdb_proto::WIRE_MINOR_PARTIAL_UPDATES;
-            if tables.require_wire_minor(minor, "update single policies").is_err() {
-                update.only.clear();
-            }
         }
         let row = self.change(command::Kind::UpdateNamespace(update), deadline).await?;
         tracing::info!(namespace = %row.name, id = row.id, ?policies, ?only, "namespace policies changed");
         Ok(row)
-    }
-
-    pub(super) async fn require_local_atomics(&self, deadline: Instant) -> Result<(), Error> {
-        if self.tables().require_local_atomics().is_ok() {
-            return Ok(());
-        }
-        let tables = self.refresh_versions(deadline).await;
-        tables.map_err(|error| error.outcome(Outcome::NotApplied))?.require_local_atomics()
     }
 
     /// Changes the given limits of a namespace, and its eviction policy.
@@ -70,7 +44,6 @@ impl Namespaces {
     pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
         let tables =
             self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
         if let Some(number) = request.evict.filter(|it| *it != 0) {
             let unknown = |_| {
                 Error::invalid("evict", format!("{number} is not an eviction policy"))

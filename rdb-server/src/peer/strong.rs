@@ -114,8 +114,7 @@ impl Work {
         }
     }
 
-    /// A store of an older release forwards several namespaces in one message. The message has one outcome, so it stays
-    /// whole and is charged to the namespace of its middle operation, which is usually the busiest.
+    /// Writes have one outcome, so they stay together and are charged to one namespace.
     fn demand(&self) -> Demand {
         match self {
             Work::Writes { ops, .. } => Demand {

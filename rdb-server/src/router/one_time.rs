@@ -4,7 +4,6 @@
 
 use super::{Router, ScanSpec};
 use crate::region::{Cut, Part, Snapshot, Waits, WriteHold, is_stale};
-use rdb_proto::WIRE_MINOR_PLACEMENT;
 use rdb_proto::raft::NamespaceRow;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -34,12 +33,9 @@ impl Router {
         deadline: Instant,
         take_view: impl Fn(Vec<Part>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let can_hold =
-            self.namespaces.tables().require_wire_minor(WIRE_MINOR_PLACEMENT, "").is_ok();
         let mut hold: Option<WriteHold> = None;
         loop {
-            let cut = Cut::of_parts(&parts)
-                .filter(|_| parts.len() > 1 && can_hold && !is_stale(&spec.options));
+            let cut = Cut::of_parts(&parts).filter(|_| parts.len() > 1 && !is_stale(&spec.options));
             let view = take_view(parts)?;
             let Some(cut) = cut else { return Ok(view) };
             if cut.confirm(deadline).await? {

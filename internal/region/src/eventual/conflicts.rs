@@ -42,8 +42,8 @@ pub fn restore_id(row: &ConflictRow) -> String {
     format!("{}:{:016x}", legacy_restore_id(row), xxhash_rust::xxh3::xxh3_64(&row.key))
 }
 
-/// The [`restore_id`] while a store is older than wire version 1.7. Until then no two writes share a timestamp.
-pub fn legacy_restore_id(row: &ConflictRow) -> String {
+/// The [`restore_id`] of releases up to 0.2.0, which a data directory may still hold.
+pub(crate) fn legacy_restore_id(row: &ConflictRow) -> String {
     format!("{RESTORE}{:016x}", row.timestamp)
 }
 

@@ -128,15 +128,9 @@ fn a_repeated_creation_compares_atomics_only_if_it_names_them() {
 }
 
 #[test]
-fn local_atomics_need_every_member_upgraded() {
+fn a_new_namespace_gets_its_declared_atomics() {
     let mut state = MetaState::default();
-    assert_eq!(state.require_local_atomics().unwrap_err().reason, Reason::NotReady);
     state.init_cluster(&bootstrap_config());
-    register_with_version(&mut state, 6);
-    assert_eq!(state.require_local_atomics().unwrap_err().reason, Reason::Unimplemented);
-    register_with_version(&mut state, 7);
-    state.require_local_atomics().unwrap();
-
     assert_eq!(state.rules_of_new("new").atomics, Atomics::Reject);
     for row in state.stores.values_mut() {
         let policies = with_atomics("local");

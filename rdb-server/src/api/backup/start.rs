@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rdb_proto::raft::backup_reply::Pinned;
 use rdb_proto::raft::backup_step::{Open, Step};
 use rdb_proto::raft::{BackupReply, NamespaceRow};
-use rdb_proto::{WIRE_MINOR_PLACEMENT, backup, kv};
+use rdb_proto::{backup, kv};
 use rdb_region::meta::{MetaState, shards};
 use rdb_region::sharding::overlap;
 use rdb_runtime::error::{Error, Kind};
@@ -144,12 +144,9 @@ impl BackupService {
         }
         let missed = &plan.missed | &plan.unopened;
         let views = self.open(plan.sources, names, deadline).await?;
-        // Only a test cluster can have several regions and a store of an earlier release.
-        let can_hold =
-            !is_stale && tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "pause writes").is_ok();
         let has_several = plan.strong_regions.len() > 1;
         let pin = || views.step(|_| Step::Pin(true), deadline);
-        let pins = if has_several && can_hold {
+        let pins = if has_several && !is_stale {
             let hold = self.regions.hold_writes(plan.leaders).await;
             let pins = pin().await?;
             let confirmations = views.step(|_| Step::Confirm(true), deadline).await?;
@@ -173,7 +170,7 @@ impl BackupService {
             }
         }
         let started = Started::new(tables, views, rows, pins);
-        Ok(Started { missed, spans_times: has_several && !can_hold, ..started })
+        Ok(Started { missed, spans_times: has_several && is_stale, ..started })
     }
 
     async fn attempt_stale(

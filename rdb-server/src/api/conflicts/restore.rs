@@ -20,7 +20,6 @@ use crate::region::Receipts;
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_redis_server::Redis;
 use rdb_region::eventual::applier::is_lost_increment;
@@ -34,7 +33,6 @@ use rdb_types::sketch::is_sketch;
 use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum writes per restore batch.
@@ -43,8 +41,6 @@ const BATCH_WRITES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum warnings per restore. Further ones would be repetitive.
 const MAX_WARNINGS: usize = 20;
-/// A restore needs no quorum, so it waits only this long for the stores' versions.
-const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most attempts to write a key that others are changing.
 const ATTEMPTS: usize = 32;
 
@@ -72,7 +68,6 @@ impl ConflictLogs {
             redis,
             incomplete: BTreeSet::new(),
             if_untouched,
-            has_legacy_ids: has_older_store(router, deadline).await,
             deadline,
             response: RestoreConflictResponse::default(),
             own_writes: paused.take(self.id(), step),
@@ -130,18 +125,6 @@ impl ConflictLogs {
     }
 }
 
-/// Whether a store may be older than wire version 1.7.
-async fn has_older_store(router: &Router, deadline: Instant) -> bool {
-    let namespaces = router.namespaces();
-    let is_older = || namespaces.tables().require_wire_minor(WIRE_MINOR_COLLECTIONS, "").is_err();
-    if is_older() {
-        // An upgrade may have been recorded a moment ago. Without a quorum, the local copy decides.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let _ = namespaces.refresh(Instant::now() + VERSIONS_TIMEOUT.min(left / 4)).await;
-    }
-    is_older()
-}
-
 fn warn(warnings: &mut Vec<String>, text: String) {
     if warnings.len() < MAX_WARNINGS {
         warnings.push(text);
@@ -161,8 +144,6 @@ struct Restore<'r> {
     /// The lists and streams of which a part was skipped.
     incomplete: BTreeSet<Bytes>,
     if_untouched: bool,
-    /// Whether request ids must be those that an older store uses.
-    has_legacy_ids: bool,
     deadline: Instant,
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
@@ -302,10 +283,9 @@ impl Restore<'_> {
                 }
                 Ok(written) => self.finish(row, Some((before, written.applied.version))),
                 // An earlier restore already applied this write, with a longer remaining TTL. This does not hold for a
-                // compare-and-swap, which may have lost. Without a TTL, a legacy id can only be that of another key.
+                // compare-and-swap, which may have lost.
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
-                        && (op.ttl_ms != 0 || !self.has_legacy_ids)
                         && is_id_taken(&error) =>
                 {
                     self.finish(row, None);
@@ -406,10 +386,7 @@ impl Restore<'_> {
             _ => return Ok(Err("it has expired".to_owned())),
         };
         // The id identifies the write permanently, so two restores through one store apply it once.
-        let mut request_id = match self.has_legacy_ids {
-            true => conflicts::legacy_restore_id(row),
-            false => conflicts::restore_id(row),
-        };
+        let mut request_id = conflicts::restore_id(row);
         let mut expected_version = 0;
         let kind = match (row.deletion, uses_cas) {
             (true, true) => write_op::Kind::CasDelete,

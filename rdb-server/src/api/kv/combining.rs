@@ -173,8 +173,6 @@ impl KeyService {
     ) -> Vec<Result<TxnResult, Error>> {
         let (started, count) = (Instant::now(), writes.len());
         let labels: Vec<Labels> = writes.iter().map(|it| (it.operation(), it.usage())).collect();
-        let needed = Write::needed_support(writes.iter());
-        let support = self.support_of(context, needed).await;
         let (caller, deadline) = match self.admit_retrying(context, namespace).await {
             Ok(admitted) => admitted,
             Err(error) => {
@@ -183,7 +181,7 @@ impl KeyService {
                 return results;
             }
         };
-        let check = |write| self.identified_write(context, &caller, namespace, write, 0, &support);
+        let check = |write| self.identified_write(context, &caller, namespace, write, 0);
         let writes = writes.into_iter().map(check).collect();
         let request = Request { caller, started, deadline, labels, writes };
 

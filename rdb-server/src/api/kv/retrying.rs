@@ -82,10 +82,8 @@ impl KeyService {
         writes: Vec<(Write, u64)>,
     ) -> Vec<Result<kv::TxnResponse, Error>> {
         let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
-        let needed = Write::needed_support(writes.iter().map(|(write, _)| write));
-        let support = self.support_of(context, needed).await;
         let check = |caller: &Principal, (write, epoch)| {
-            self.identified_write(context, caller, shard.name(), write, epoch, &support)
+            self.identified_write(context, caller, shard.name(), write, epoch)
         };
         let results = self.execute_retrying(context, shard, operations, |caller| {
             writes.into_iter().map(|write| check(caller, write)).collect()
@@ -105,18 +103,7 @@ impl KeyService {
         results.await.into_iter().map(|result| result.and_then(response)).collect()
     }
 
-    /// Fails if a store of the cluster could not apply a transaction of the `needed` kind.
-    pub(super) async fn support_of(
-        &self,
-        context: &RequestContext,
-        needed: Option<Kind>,
-    ) -> Result<(), Error> {
-        let Some(kind) = needed else { return Ok(()) };
-        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
-        self.await_support(kind, deadline).await
-    }
-
-    /// Checks a write and gives it a request id. `support` is the result of [`KeyService::support_of`].
+    /// Checks a write and gives it a request id.
     pub(super) fn identified_write(
         &self,
         context: &RequestContext,
@@ -124,12 +111,8 @@ impl KeyService {
         namespace: &str,
         write: Write,
         epoch: u64,
-        support: &Result<(), Error>,
     ) -> Slot<Validated> {
         let is_txn = write.operation() == Operation::Txn;
-        if is_txn {
-            support.clone()?;
-        }
         let op = WriteOp {
             epoch,
             request_id: self.new_request_id(),

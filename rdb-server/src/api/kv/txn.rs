@@ -16,11 +16,11 @@ use prost::Message;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind as UsageKind;
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
-use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_TRANSACTIONS};
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_region::{rewrites, sharding};
 use rdb_request::access::{Authorize, Principal};
@@ -112,7 +112,6 @@ impl KeyService {
         if !request.ops().all(Op::writes) {
             admit(MAX_RESULT_BYTES)?;
         }
-        self.await_support(Kind::Txn, deadline).await?;
         if !context.session().is_empty() {
             let (namespace, key) = (&request.namespace, request.bounds().0);
             let ordered =
@@ -132,13 +131,10 @@ impl KeyService {
         }
     }
 
-    /// Fails if a store of the cluster could not apply a transaction of this kind.
-    pub(super) async fn await_support(&self, kind: Kind, deadline: Instant) -> Result<(), Error> {
-        let check = |tables: &rdb_region::meta::MetaState| match kind {
-            Kind::Collections => {
-                tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection")
-            }
-            _ => tables.require_wire_minor(WIRE_MINOR_TRANSACTIONS, "run a transaction"),
+    /// Fails while a member has not started since release 0.2.0.
+    pub(super) async fn require_collections(&self, deadline: Instant) -> Result<(), Error> {
+        let check = |tables: &rdb_region::meta::MetaState| {
+            tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection")
         };
         let tables = self.namespaces.tables();
         if tables.cluster.is_some() && check(&tables).is_ok() {

@@ -3,9 +3,9 @@
 use super::MemberService;
 use super::view::View;
 use futures::future::BoxFuture;
+use rdb_proto::WIRE_MAJOR;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
@@ -108,7 +108,6 @@ impl MemberService {
             if view.tables.id_of(&member.store_uuid).is_some() {
                 return Ok(());
             }
-            view.tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "assign a store id")?;
             let lost = lost_stores(&view, &member.address)?;
             if let (true, 0, [earlier @ .., last]) =
                 (request.replace_lost, request.replace, &lost[..])

@@ -6,6 +6,7 @@ use crate::compat::{TIMEOUT, client_of};
 use futures::future::join_all;
 use rdb_e2e::process::run_to_exit;
 use rdb_e2e::wait::eventually;
+use rdb_proto::raft::SetQuota;
 use rdb_runtime::store_keys;
 use rdb_server::server::Store;
 use rdb_server::server::offline::StoppedStore;
@@ -100,6 +101,10 @@ async fn no_store_migrates_while_a_member_has_not_been_upgraded() {
     for store in &stores {
         put(&client_of(store.addr()), "strong", "plain", "new").await;
     }
+    // The metadata still records release 0.1.0 for store 3, which has no quotas.
+    let quota = SetQuota { namespace: "strong".into(), max_keys: Some(99), ..Default::default() };
+    let limited = client_of(stores[0].addr()).set_quota(quota).await.unwrap();
+    assert_eq!(limited.quota.unwrap().max_keys, 99);
     // A store considers the migration four times in this period.
     tokio::time::sleep(Duration::from_secs(1)).await;
     join_all(stores.into_iter().map(Store::shutdown)).await;

@@ -97,12 +97,8 @@ impl SyncSession<'_> {
                 start,
                 through: vector_to_wire(through),
             });
-            let page = match self.send(request).await {
-                Ok(peer_response::Body::RequestIds(page)) => page,
-                Ok(_) => return Err(unexpected_response()),
-                // The source runs release 0.1.0.
-                Err(error) if error.reason == Reason::InvalidArgument => return Ok(()),
-                Err(error) => return Err(error),
+            let peer_response::Body::RequestIds(page) = self.send(request).await? else {
+                return Err(unexpected_response());
             };
             let is_last = page.next.is_empty();
             self.merge(SyncPiece::RequestIds {
