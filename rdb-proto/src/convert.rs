@@ -109,14 +109,7 @@ pub fn merge_policies<'n>(
         return Ok(raft::Policies { atomics: atomics_to_row(atomics(Some(named))), ..new.clone() });
     }
     for name in only {
-        match name.as_str() {
-            "durability" => old.durability.clone_from(&new.durability),
-            "max_lag_ms" => old.max_lag_ms = new.max_lag_ms,
-            "ttl_ms" => old.ttl_ms = new.ttl_ms,
-            "conflict_log_bytes" => old.conflict_log_bytes = new.conflict_log_bytes,
-            "atomics" => old.atomics = atomics_to_row(atomics(Some(new))),
-            unknown => return Err(unknown),
-        }
+        crate::policies::copy(name, &mut old, new).ok_or(name.as_str())?;
     }
     Ok(old)
 }

@@ -103,6 +103,8 @@ pub use flaredb::slowlog::v1 as slowlog;
 
 pub mod convert;
 mod migration;
+#[doc(hidden)]
+pub mod policies;
 mod quota;
 mod slow_request;
 mod txn;

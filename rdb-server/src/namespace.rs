@@ -373,6 +373,8 @@ impl Namespaces {
                 }
             }
         }
+        let wanted = NamespaceRow { policies: create.policies.clone(), ..Default::default() };
+        Box::pin(self.require_policies(wanted, &[], deadline)).await?;
         if create.sharded || create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
             let tables = self.refresh(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;

@@ -9,6 +9,7 @@ use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::{Query, Stores};
 use rdb_proto::convert;
+use rdb_proto::policies::audit_text;
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::modes::is_switching;
@@ -82,7 +83,7 @@ impl NamespaceService {
         let call = Operation::CreateNamespace.on(&request.name).detail(format!(
             "mode={} {}{replicas}",
             convert::mode(request.mode).map_or("default", Mode::as_str),
-            format_policies(request.policies.as_ref())
+            audit_text(request.policies.as_ref())
         ));
         self.gate.run(context, call, work).await
     }
@@ -115,7 +116,7 @@ impl NamespaceService {
         let call = Operation::UpdateNamespace.on(name).detail(format!(
             "only={} {}",
             only.join(","),
-            format_policies(policies.as_ref())
+            audit_text(policies.as_ref())
         ));
         self.gate.run(context, call, work).await
     }
@@ -400,16 +401,6 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
     })?;
     let atomics = wire.map(|wire| wire.atomics.clone()).unwrap_or_default();
     Ok(raft::Policies { atomics, ..convert::policies_to_wire(&policies) })
-}
-
-/// Formats policies for the audit log.
-fn format_policies(policies: Option<&raft::Policies>) -> String {
-    let raft::Policies { durability, max_lag_ms, ttl_ms, conflict_log_bytes, atomics } =
-        policies.cloned().unwrap_or_default();
-    let atomics = if atomics.is_empty() { atomics } else { format!(" atomics={atomics}") };
-    format!(
-        "durability={durability} max_lag_ms={max_lag_ms} ttl_ms={ttl_ms} conflict_log_bytes={conflict_log_bytes}{atomics}"
-    )
 }
 
 fn not_applied(error: Error) -> Error {

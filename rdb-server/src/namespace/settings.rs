@@ -1,6 +1,7 @@
 //! Changes the settings of a namespace: policies, quotas, notifications and functions.
 
 use super::Namespaces;
+use rdb_proto::policies::POLICIES;
 use rdb_proto::raft::{self, NamespaceRow, command};
 use rdb_region::meta;
 use rdb_runtime::error::{Error, Outcome};
@@ -8,6 +9,25 @@ use rdb_types::RegionId;
 use tokio::time::Instant;
 
 impl Namespaces {
+    /// Checks that every member knows the policies that are set in `wanted`, and those that are `named`.
+    pub(super) async fn require_policies(
+        &self,
+        wanted: NamespaceRow,
+        named: &[String],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        for policy in POLICIES {
+            if let Some(wire_minor) = policy.wire_minor
+                && (policy.is_set(&wanted) || named.iter().any(|name| name == policy.name))
+            {
+                let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
+                tables
+                    .require_wire_minor(wire_minor, &format!("set the policy {}", policy.name))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Changes the policies named in `only`, or all if it is empty. They are in effect on this
     /// store when the call returns, and on the others once they apply the change.
     ///
@@ -25,9 +45,10 @@ impl Namespaces {
             policies: Some(policies.clone()),
             only: only.to_vec(),
         };
+        let wanted = NamespaceRow { policies: Some(policies.clone()), ..Default::default() };
+        self.require_policies(wanted, only, deadline).await?;
         if !only.is_empty() {
-            let tables = self.refresh(deadline).await;
-            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+            let tables = self.refresh(deadline).await.map_err(not_applied)?;
             let row = tables.namespace(&update.name);
             let row = row.ok_or_else(|| meta::not_found(&update.name))?;
             update.policies = Some(meta::updated_policies(row, &update)?);
@@ -42,16 +63,12 @@ impl Namespaces {
     /// # Errors
     /// The policy is unknown, a store is too old, or the meta region rejects the change or lacks a quorum.
     pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
-        let tables =
-            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
-        if let Some(number) = request.evict.filter(|it| *it != 0) {
-            let unknown = |_| {
-                Error::invalid("evict", format!("{number} is not an eviction policy"))
-                    .outcome(Outcome::NotApplied)
-            };
-            raft::Eviction::try_from(number).map_err(unknown)?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_EVICTION, "set an eviction policy")?;
-        }
+        self.refresh(deadline).await.map_err(not_applied)?;
+        let evict = request.evict.unwrap_or_default();
+        let unknown = |_| Error::invalid("evict", format!("{evict} is not an eviction policy"));
+        raft::Eviction::try_from(evict).map_err(unknown).map_err(not_applied)?;
+        let quota = Some(raft::Quota { evict, ..Default::default() });
+        self.require_policies(NamespaceRow { quota, ..Default::default() }, &[], deadline).await?;
         self.regions
             .require(RegionId::META)?
             .propose(command::Kind::SetQuota(request), deadline)
@@ -69,12 +86,11 @@ impl Namespaces {
         classes: &str,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
         let rdb_types::keyspace::Classes(classes) = classes
             .parse()
             .map_err(|why: &str| not_applied(Error::invalid("keyspace_events", why)))?;
-        let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_NOTICES, "send keyspace notifications")?;
+        self.require_policies(NamespaceRow::default(), &["keyspace_events".into()], deadline)
+            .await?;
         let command = command::Kind::SetKeyspaceEvents(raft::SetKeyspaceEvents {
             namespace: name.to_owned(),
             classes,
@@ -91,8 +107,7 @@ impl Namespaces {
         change: raft::ChangeLibraries,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let tables =
-            self.refresh_versions(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
+        let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
         tables.require_wire_minor(rdb_proto::WIRE_MINOR_FUNCTIONS, "store functions")?;
         self.regions
             .require(RegionId::META)?
@@ -100,4 +115,8 @@ impl Namespaces {
             .await
             .map(drop)
     }
+}
+
+fn not_applied(error: Error) -> Error {
+    error.outcome(Outcome::NotApplied)
 }

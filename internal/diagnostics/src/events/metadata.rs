@@ -1,9 +1,10 @@
 //! Derives events from a change of the meta region's tables. Pure, so every replica derives the same ones.
 
 use super::kind::{self, Kind};
+use rdb_proto::WIRE_MAJOR;
 use rdb_proto::events::Event;
+use rdb_proto::policies::POLICIES;
 use rdb_proto::raft::{MemberState, NamespaceRow, StoreRow, TokenRow};
-use rdb_proto::{WIRE_MAJOR, convert};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::auth::AuthState;
 use rdb_region::meta::members::{is_abandoned, shown_state};
@@ -13,7 +14,6 @@ use rdb_runtime::units::show_duration;
 use rdb_status::text::{self, utc};
 use rdb_types::StoreId;
 use std::sync::Arc;
-use std::time::Duration;
 
 type Changes = Vec<(Kind, String)>;
 
@@ -139,22 +139,8 @@ fn namespace_changes(old: Option<&NamespaceRow>, row: &NamespaceRow) -> Changes 
 
 /// The policies and quotas of a namespace, by name.
 fn policies(row: &NamespaceRow) -> Vec<(&'static str, String)> {
-    let policies = convert::policies(row.policies.as_ref()).unwrap_or_default();
-    let quota = row.quota.unwrap_or_default();
-    let limit = |limit: u64| if limit == 0 { "none".to_owned() } else { limit.to_string() };
-    let time = |ms| if ms == 0 { limit(0) } else { show_duration(Duration::from_millis(ms)) };
-    vec![
-        ("durability", policies.durability.to_string()),
-        ("max_lag", time(policies.max_lag_ms)),
-        ("ttl", time(policies.ttl_ms)),
-        ("conflict_log_bytes", policies.conflict_log_bytes.to_string()),
-        ("atomics", row.atomics().to_string()),
-        ("replicas", text::replicas(row.replicas)),
-        ("max_keys", limit(quota.max_keys)),
-        ("max_bytes", limit(quota.max_bytes)),
-        ("max_rate", limit(quota.max_rate)),
-        ("evict", quota.evict().as_str().to_owned()),
-    ]
+    let policies = POLICIES.iter().map(|it| it.show(row, show_duration));
+    policies.chain([("replicas", text::replicas(row.replicas))]).collect()
 }
 
 fn auth_changes(before: &AuthState, after: &AuthState) -> Changes {

@@ -226,9 +226,8 @@ pub fn updated_policies(
     let old = row.policies.clone().unwrap_or_default();
     let new = update.policies.clone().unwrap_or_default();
     convert::merge_policies(old, &new, &update.only).map_err(|name| {
-        let text = format!(
-            "{name:?} is not a policy: use durability, max_lag_ms, ttl_ms, conflict_log_bytes or atomics"
-        );
+        let names = rdb_proto::policies::selectable().join(", ");
+        let text = format!("{name:?} is not a policy: use one of {names}");
         Error::invalid("only", text).outcome(Outcome::NotApplied)
     })
 }

@@ -1,0 +1,161 @@
+//! The policies of a namespace, one row each. This module is internal.
+//!
+//! Partial updates, the checks of wire versions, the audit log, the event log and `flaredb ns describe` read the table.
+//! A new policy also needs its field in the protos, and its typed form in the flags and the JSON.
+
+use crate::convert::{atomics, atomics_to_row};
+use crate::raft::{NamespaceRow, Policies, Quota};
+use crate::{WIRE_MINOR_EVICTION, WIRE_MINOR_NOTICES};
+use Field::{InPolicies, InQuota, Separate};
+use Value::{Count, Millis, Word};
+use rdb_types::Mode::{self, Eventual};
+use rdb_types::keyspace::Classes;
+use std::time::Duration;
+
+/// Every policy.
+#[rustfmt::skip]
+pub static POLICIES: &[Policy] = &[
+    //  name                  default   only in         wire minor                 type, field and grant
+    row("durability",         "sync",   Some(Eventual), None,                      InPolicies(|it| Word(it.durability.clone()), |to, it| to.durability.clone_from(&it.durability))),
+    row("max_lag_ms",         "none",   Some(Eventual), None,                      InPolicies(|it| Millis(it.max_lag_ms), |to, it| to.max_lag_ms = it.max_lag_ms)),
+    row("ttl_ms",             "none",   None,           None,                      InPolicies(|it| Millis(it.ttl_ms), |to, it| to.ttl_ms = it.ttl_ms)),
+    row("conflict_log_bytes", "64MiB",  None,           None,                      InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
+    row("atomics",            "reject", Some(Eventual), None,                      InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
+    row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
+    row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
+    row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
+    row("evict",              "none",   None,           Some(WIRE_MINOR_EVICTION), InQuota(|it| Word(it.evict().as_str().to_owned()))),
+    row("keyspace_events",    "none",   None,           Some(WIRE_MINOR_NOTICES),  Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
+];
+
+/// A setting of a namespace.
+pub struct Policy {
+    /// Its name in the protos, in JSON and in an update's `only`.
+    pub name: &'static str,
+    /// What zero or the empty word stands for.
+    pub default: &'static str,
+    /// The mode in which it has an effect, unless it has one in both. It can be set in either, ahead of a switch.
+    pub only_in: Option<Mode>,
+    /// The wire version that every member needs, unless all supported releases know the policy.
+    pub wire_minor: Option<u32>,
+    field: Field,
+}
+
+/// Where a policy is stored. That decides which operation changes it, and so the grant.
+enum Field {
+    /// Reads and copies a field that `UpdateNamespace` changes, with `admin` on the namespace.
+    InPolicies(fn(&Policies) -> Value, fn(&mut Policies, &Policies)),
+    /// Reads a field that `SetQuota` changes, with `admin` on all namespaces.
+    InQuota(fn(&Quota) -> Value),
+    /// Reads a field that has a log entry of its own, and the grant of `UpdateNamespace`.
+    Separate(fn(&NamespaceRow) -> Value),
+}
+
+enum Value {
+    Word(String),
+    Count(u64),
+    Millis(i64),
+}
+
+const fn row(
+    name: &'static str,
+    default: &'static str,
+    only_in: Option<Mode>,
+    wire_minor: Option<u32>,
+    field: Field,
+) -> Policy {
+    Policy { name, default, only_in, wire_minor, field }
+}
+
+impl Policy {
+    /// The value in a namespace, or `None` for the default.
+    fn value(&self, row: &NamespaceRow) -> Option<Value> {
+        let value = match self.field {
+            InPolicies(read, _) => read(row.policies.as_ref()?),
+            InQuota(read) => read(row.quota.as_ref()?),
+            Separate(read) => read(row),
+        };
+        match value {
+            Count(0) | Millis(0) => None,
+            Word(word) if word.is_empty() || word == self.default => None,
+            value => Some(value),
+        }
+    }
+
+    /// Whether a namespace departs from the default.
+    pub fn is_set(&self, row: &NamespaceRow) -> bool {
+        self.value(row).is_some()
+    }
+
+    /// The name and the value in a namespace, for people.
+    pub fn show(
+        &self,
+        row: &NamespaceRow,
+        duration: fn(Duration) -> String,
+    ) -> (&'static str, String) {
+        let text = match self.value(row) {
+            None => self.default.to_owned(),
+            Some(Word(word)) => word,
+            Some(Count(count)) => count.to_string(),
+            Some(Millis(ms)) => duration(Duration::from_millis(ms.unsigned_abs())),
+        };
+        (self.name.trim_end_matches("_ms"), text)
+    }
+}
+
+/// The names that an update of [`Policies`] can select.
+pub fn selectable() -> Vec<&'static str> {
+    POLICIES.iter().filter(|it| matches!(it.field, InPolicies(..))).map(|it| it.name).collect()
+}
+
+/// Copies one policy. Returns `None` if the name is not [`selectable`].
+pub(crate) fn copy(name: &str, to: &mut Policies, from: &Policies) -> Option<()> {
+    let InPolicies(_, copy) = POLICIES.iter().find(|it| it.name == name)?.field else {
+        return None;
+    };
+    copy(to, from);
+    Some(())
+}
+
+/// Formats a request's policies for the audit log, as in `durability=sync ttl_ms=0`.
+pub fn audit_text(policies: Option<&Policies>) -> String {
+    let pairs = POLICIES.iter().filter_map(|Policy { name, field, .. }| {
+        let InPolicies(read, _) = field else { return None };
+        match read(policies.unwrap_or(&Policies::default())) {
+            Word(word) => (!word.is_empty()).then(|| format!("{name}={word}")),
+            Count(count) => Some(format!("{name}={count}")),
+            Millis(ms) => Some(format!("{name}={ms}")),
+        }
+    });
+    Vec::from_iter(pairs).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_field_has_a_row_that_reads_and_copies_only_it() {
+        // A new field fails to compile here.
+        let all = Policies {
+            durability: "relaxed".into(),
+            max_lag_ms: 1,
+            ttl_ms: 2,
+            conflict_log_bytes: 3,
+            atomics: "local".into(),
+        };
+        let mut copied = Policies::default();
+        for name in selectable() {
+            let mut row = NamespaceRow::default();
+            copy(name, row.policies.get_or_insert_default(), &all).unwrap();
+            assert!(POLICIES.iter().all(|it| it.is_set(&row) == (it.name == name)), "{name}");
+            copy(name, &mut copied, &all).unwrap();
+        }
+        assert_eq!(copied, all);
+        assert_eq!(copy("max_keys", &mut copied, &all), None);
+        assert_eq!(
+            audit_text(Some(&all)),
+            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local"
+        );
+    }
+}
