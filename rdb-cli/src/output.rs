@@ -100,6 +100,11 @@ impl Output {
         done.map_err(write_failed)
     }
 
+    /// Separates this table from an earlier one.
+    pub(crate) fn blank_line(&mut self) -> Result<(), Error> {
+        writeln!(self.out).map_err(write_failed)
+    }
+
     /// Finishes the output. Without this call, the last lines are lost.
     pub(crate) fn end(mut self) -> Result<(), Error> {
         let done = match self.format {

@@ -13,10 +13,12 @@ use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use rdb_client::{Client, PolicyChange};
+use rdb_proto::policies::POLICIES;
 use rdb_proto::{convert, raft};
 use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
 use rdb_status::text::mode;
+use rdb_types::keyspace::Classes;
 use rdb_types::{Atomics, Durability, Mode, Policies};
 use serde_json::{Value, json};
 use set_mode::SetMode;
@@ -61,6 +63,10 @@ fn count_or_none(text: &str) -> Result<u64, String> {
             .parse()
             .map_err(|_| "expected a whole number, or none".to_owned())
     })
+}
+
+fn classes_or_none(text: &str) -> Result<Classes, &'static str> {
+    if text.eq_ignore_ascii_case("none") { Ok(Classes::default()) } else { text.parse() }
 }
 
 /// Parses a conflict log size. Zero is rejected because it means "not set" on the wire.
@@ -200,6 +206,9 @@ pub(crate) struct PolicyArgs {
     /// policies delete only keys that have an expiry
     #[arg(long, value_name = "POLICY", value_parser = eviction_parser())]
     evict: Option<raft::Eviction>,
+    /// Keyspace notifications for Redis clients: the letters of notify-keyspace-events, such as KEA, or none
+    #[arg(long, value_name = "CLASSES", value_parser = classes_or_none)]
+    keyspace_events: Option<Classes>,
 }
 
 impl PolicyArgs {
@@ -226,12 +235,15 @@ impl PolicyArgs {
         }
     }
 
-    /// Sets the given quotas, if any, and returns the namespace as it then is.
-    async fn set_quota(
+    /// Sets the given notifications and quotas, if any, and returns the namespace as it then is.
+    async fn set_others(
         &self,
         client: &Client,
-        namespace: raft::Namespace,
+        mut namespace: raft::Namespace,
     ) -> Result<raft::Namespace, Error> {
+        if let Some(classes) = self.keyspace_events {
+            namespace = client.set_keyspace_events(&namespace.name, &classes.to_string()).await?;
+        }
         let PolicyArgs { max_bytes, max_keys, max_rate, .. } = *self;
         let evict = self.evict.map(i32::from);
         if max_bytes.or(max_keys).or(max_rate).is_none() && evict.is_none() {
@@ -296,12 +308,13 @@ impl Ns {
                 let made = client.create_namespace_from(request).await?;
                 create.policies.check_eviction(&client, &made.name).await?;
                 replicas::warn_of_new(&made);
-                show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
+                show_namespace(shared, &create.policies.set_others(&client, made).await?)?;
             }
             Ns::Describe { name } => {
                 let namespace = client.describe_namespace(&name).await?;
                 warn_of_missing_regions(&namespace);
                 show_namespace(shared, &namespace)?;
+                show_policies(shared, namespace)?;
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
             Ns::Update { name, replicas, sharded, dry_run: true, .. } => {
@@ -330,7 +343,7 @@ impl Ns {
                     client.set_atomics(&name, atomics).await?;
                 }
                 let updated = client.change_policies(&name, policies.change()).await?;
-                show_namespace(shared, &policies.set_quota(&client, updated).await?)?;
+                show_namespace(shared, &policies.set_others(&client, updated).await?)?;
             }
             Ns::Delete { name, yes } => {
                 if !yes && !exit::confirmed(&format!("Delete {name} and all of its data?")) {
@@ -382,6 +395,25 @@ fn warn_of_missing_regions(namespace: &raft::Namespace) {
 fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Error> {
     let mut out = Output::one(shared.output, NAMESPACE);
     out.add(namespace_item(namespace))?;
+    out.end()
+}
+
+/// Prints a table of all policies. In JSON they are part of the namespace.
+fn show_policies(shared: &Shared, namespace: raft::Namespace) -> Result<(), Error> {
+    let mut out = Output::list(shared.output, &["POLICY", "VALUE", "DEFAULT", "APPLIES IN"]);
+    if !out.is_table() {
+        return Ok(());
+    }
+    let Classes(keyspace_events) = namespace.keyspace_events.parse().unwrap_or_default();
+    let raft::Namespace { policies, quota, .. } = namespace;
+    let stored = raft::NamespaceRow { policies, quota, keyspace_events, ..Default::default() };
+    out.blank_line()?;
+    for policy in POLICIES {
+        let (name, value) = policy.show(&stored, show_duration);
+        let modes = policy.only_in.map_or("both modes", Mode::as_str);
+        let row = [name, &value, policy.default, modes].map(str::to_owned).into();
+        out.add(Item { row, json: Value::Null, raw: Vec::new() })?;
+    }
     out.end()
 }
 

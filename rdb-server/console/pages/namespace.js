@@ -107,7 +107,7 @@ function modesView({ stores, mismatch, given_up }) {
 }
 
 /** @param {Namespace} namespace */
-const policiesView = ({ policies, replicas, sharded }) =>
+const policiesView = ({ policies, replicas, sharded, keyspace_events }) =>
   facts([
     ["Replicas", replicas === "all" ? "on all stores" : replicas],
     ["Sharded", sharded ? "yes" : "no"],
@@ -116,6 +116,7 @@ const policiesView = ({ policies, replicas, sharded }) =>
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],
     ["Default time to live", Number(policies.ttl_ms) ? duration(policies.ttl_ms) : "none"],
     ["Conflict log", Number(policies.conflict_log_bytes) ? size(policies.conflict_log_bytes) : "default size"],
+    ["Keyspace notifications", keyspace_events ?? "none"],
   ]);
 
 /** @param {Namespace} namespace */

@@ -41,4 +41,12 @@ async fn transactions_counters_and_prefix_deletes() {
     assert_eq!(atomics(&["ns", "update", "hits", "--atomics", "reject"]), "reject");
     assert!(run(at, &["-n", "hits", "incr", "n"]).err.contains("WRONG_MODE"));
     assert_eq!(run(at, &["ns", "update", "hits", "--atomics", "global"]).code, 2);
+
+    let notify = |classes| ["ns", "update", "hits", "--keyspace-events", classes];
+    assert_eq!(json(at, &notify("E"))["keyspace_events"], "E");
+    let table = run(at, &["ns", "describe", "hits", "-o", "table"]);
+    let words = Vec::from_iter(table.out().split_whitespace()).join(" ");
+    assert!(words.contains("ttl 1h none") && words.contains("keyspace_events E none"), "{words}");
+    assert!(json(at, &notify("none"))["keyspace_events"].is_null());
+    assert_eq!(run(at, &notify("m")).code, 2);
 }
