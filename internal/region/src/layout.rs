@@ -89,6 +89,9 @@ pub(crate) fn parse_request_id(key: &[u8]) -> Option<(RegionId, u64, &[u8])> {
     Some((RegionId(u64::from_be_bytes(*region)), u64::from_be_bytes(*generation), id))
 }
 
+/// The time in the expiry index of work that is due at once.
+pub(crate) const AT_ONCE_MS: u64 = 1;
+
 const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;

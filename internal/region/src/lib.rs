@@ -22,7 +22,7 @@
 //! | | [`deferred`] | the rows of large writes, until they are in place |
 //! | | [`rewrites`] | how many large values one batch stores again |
 //! | | [`eviction`] | which keys a cache removes |
-//! | | [`scrub`] | reading all rows to find corruption |
+//! | | [`scrub`], [`audit`] | reading all rows to find corruption, and rows that contradict each other |
 //! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
 //! | | [`state`], the rest of [`eventual`] | a region's replicated and local metadata |
 //! | cluster tables | [`meta`] | namespaces, stores, tokens and the map of regions |
@@ -38,6 +38,7 @@
 //! - Apply is deterministic. It uses no clock, RNG or hash-map order: the entry holds all of its inputs.
 
 pub mod apply;
+pub mod audit;
 mod cell;
 pub mod change;
 pub mod checkpoint;

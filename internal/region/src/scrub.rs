@@ -2,6 +2,7 @@
 //!
 //! The engine verifies block checksums as it reads. A scrub also decodes the records, recomputes each namespace's
 //! digest and key count, and compares them with the stored ones. The caller schedules the pieces.
+//! On request, a scrub also [audits](crate::audit) the records as it reads them.
 //!
 //! # Invariants
 //!
@@ -10,16 +11,15 @@
 //! - Nothing is compared in a snapshot that holds the marker of a Raft snapshot install.
 //! - A range ends at the last key that it had when it was started, so a scrub ends under any write load.
 
-use crate::eventual::EventualState;
+use crate::audit::{Audit, Report, stored_state};
 use crate::layout::{self, eventual as eventual_layout};
 use crate::state::NamespaceState;
 use bytes::Bytes;
-use prost::Message;
-use rdb_proto::raft::{RegionDescriptor, RegionNamespaceRow};
+use rdb_proto::raft::RegionDescriptor;
 use rdb_runtime::store_keys;
 use rdb_storage::{Engine, Family, KeyRange, StorageError, View};
 use rdb_types::key::PREFIX_BYTES;
-use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId};
+use rdb_types::{Digest, GlobalKey, NamespaceId, Record, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,6 +45,8 @@ pub struct Scrub {
     /// Ranges that were not started. Those of the data family name their namespace.
     pending: Vec<(Family, KeyRange, Option<NamespaceId>)>,
     current: Option<Cursor>,
+    is_audited: bool,
+    report: Option<Report>,
 }
 
 /// The unread rest of a range.
@@ -59,16 +61,10 @@ struct Recount {
     namespace: NamespaceId,
     snapshot: Arc<dyn View>,
     started: Instant,
-    stored: StoredState,
+    stored: NamespaceState,
     digest: Digest,
     keys: u64,
-}
-
-/// The state that holds a namespace's digest in its current mode.
-#[expect(clippy::large_enum_variant, reason = "a scrub has only one")]
-enum StoredState {
-    Strong(NamespaceState),
-    Eventual(EventualState),
+    audit: Option<Audit>,
 }
 
 impl Scrub {
@@ -110,7 +106,17 @@ impl Scrub {
             let range = layout::intersect(descriptor, &whole);
             pending.push((Family::Data, range, Some(*namespace)));
         }
-        Scrub { region, home, pending, current: None }
+        Scrub { region, home, pending, current: None, is_audited: false, report: None }
+    }
+
+    /// Like [`Scrub::new`], with an audit of the namespace.
+    pub fn with_audit(descriptor: &RegionDescriptor, namespace: NamespaceId) -> Scrub {
+        Scrub { is_audited: true, ..Scrub::new(descriptor, &[namespace]) }
+    }
+
+    /// The result of the audit, once it has ended. A corrupt namespace has none.
+    pub fn take_report(&mut self) -> Option<Report> {
+        self.report.take()
     }
 
     /// Reads the next piece. Blocks on the disk.
@@ -140,7 +146,7 @@ impl Scrub {
             }
             bytes += (key.len() + value.len()) as u64;
             if cursor.family == Family::Data {
-                let record = Record::decode(value).map_err(|error| {
+                let record = Record::decode(value.clone()).map_err(|error| {
                     let location = format!("record in region {}", self.region);
                     StorageError::corruption(location, error.to_string())
                 })?;
@@ -148,9 +154,19 @@ impl Scrub {
                     recount.add(&key, &record);
                 }
             }
+            if let Some(Recount { audit: Some(audit), .. }) = &mut cursor.recount {
+                audit.check(view.as_ref(), cursor.family, (key, value))?;
+            }
         }
         if let Some(recount) = cursor.recount {
             recount.compare(self.region)?;
+            match &recount.audit {
+                Some(audit) if cursor.family == Family::Data => {
+                    let (family, range) = (Family::Expiry, audit.expiry_index());
+                    self.current = Some(Cursor { family, range, recount: Some(recount) });
+                }
+                _ => self.report = recount.audit.map(Audit::finish),
+            }
         }
         Ok(Step::Read(bytes))
     }
@@ -178,53 +194,30 @@ impl Scrub {
             None => range.start.clone(),
         });
         let recount = match namespace {
-            Some(namespace) => Recount::start((self.region, self.home), namespace, snapshot)?,
+            Some(namespace) => self.start_recount(namespace, snapshot)?,
             None => None,
         };
         self.current = Some(Cursor { family, range, recount });
         Ok(Step::Read(0))
     }
-}
 
-impl Recount {
     /// Returns `None` if the replica does not hold the namespace.
-    fn start(
-        (region, home): (RegionId, RegionId),
+    fn start_recount(
+        &self,
         namespace: NamespaceId,
         snapshot: Arc<dyn View>,
     ) -> Result<Option<Recount>, StorageError> {
-        let key = layout::region_namespace(region, namespace);
-        let Some(row) = snapshot.get(Family::Region, &key)? else {
-            return Ok(None);
-        };
-        let unreadable = || corrupt(region, namespace, "its state cannot be decoded".to_owned());
-        let row = RegionNamespaceRow::decode(row).map_err(|_| unreadable())?;
-        if row.dropped || row.split.is_some() {
-            return Ok(None);
-        }
-        let state = NamespaceState::from_row(&row).ok_or_else(unreadable)?;
-        let stored = match state.mode {
-            Mode::Strong => StoredState::Strong(state),
-            Mode::Eventual => {
-                StoredState::Eventual(EventualState::load(home, namespace, snapshot.as_ref())?)
-            }
-        };
-        Ok(Some(Recount {
-            namespace,
-            snapshot,
-            started: Instant::now(),
-            stored,
-            digest: Digest::default(),
-            keys: 0,
-        }))
+        let (view, ids) = (snapshot.as_ref(), (self.region, self.home));
+        let Some((stored, _)) = stored_state(view, ids, namespace)? else { return Ok(None) };
+        let audit = if self.is_audited { Audit::start(view, ids, namespace)? } else { None };
+        let (started, digest) = (Instant::now(), Digest::default());
+        Ok(Some(Recount { namespace, snapshot, started, stored, digest, keys: 0, audit }))
     }
+}
 
+impl Recount {
     fn add(&mut self, global: &Bytes, record: &Record) {
-        let is_live = match &self.stored {
-            StoredState::Strong(state) => state.counts(record),
-            StoredState::Eventual(state) => state.is_live(record),
-        };
-        if is_live {
+        if self.stored.counts(record) {
             let key = global.get(PREFIX_BYTES..).unwrap_or_default();
             self.digest.add(key, record);
             self.keys += record.key_count();
@@ -232,10 +225,7 @@ impl Recount {
     }
 
     fn compare(&self, region: RegionId) -> Result<(), StorageError> {
-        let (keys, digest) = match &self.stored {
-            StoredState::Strong(state) => (state.keys, state.digest),
-            StoredState::Eventual(state) => (state.keys, state.digest),
-        };
+        let NamespaceState { keys, digest, .. } = self.stored;
         if (keys, digest) == (self.keys, self.digest) {
             return Ok(());
         }
@@ -243,12 +233,11 @@ impl Recount {
             "it holds {} keys with digest {}, but {keys} keys with digest {digest} were written",
             self.keys, self.digest
         );
-        Err(corrupt(region, self.namespace, why))
+        Err(StorageError::corruption(
+            format!("namespace {} in region {region}", self.namespace),
+            why,
+        ))
     }
-}
-
-fn corrupt(region: RegionId, namespace: NamespaceId, why: String) -> StorageError {
-    StorageError::corruption(format!("namespace {namespace} in region {region}"), why)
 }
 
 #[cfg(test)]

@@ -72,9 +72,7 @@ impl Sweep {
     /// Returns `None` unless the record is a marker.
     pub(crate) fn of_marker(key: &GlobalKey, marker: &Record) -> Option<Sweep> {
         let user_key = (marker.kind == Kind::Row).then(|| key.user_key())?;
-        let start =
-            user_key.strip_prefix(PREFIX)?.strip_prefix(&MARKER)?.get(size_of::<u64>()..)?;
-        let keys = user_key.slice_ref(start)..marker.value.clone();
+        let keys = next_row_of_marker(&user_key)?..marker.value.clone();
         Some(Sweep { namespace: key.namespace(), keys, cutoff: marker.timestamp })
     }
 
@@ -133,6 +131,11 @@ impl Sweep {
         }
         Ok(slice)
     }
+}
+
+/// The row key in the user key of a marker. `None` for any other key.
+pub(crate) fn next_row_of_marker(key: &Bytes) -> Option<Bytes> {
+    Some(key.slice_ref(key.strip_prefix(PREFIX)?.strip_prefix(&MARKER)?.get(size_of::<u64>()..)?))
 }
 
 /// The global keys of a namespace's markers.

@@ -1,5 +1,8 @@
 use super::*;
+use crate::eventual::EventualState;
+use prost::Message;
 use rdb_storage::{MemoryEngine, WriteBatch};
+use rdb_types::Mode;
 
 const REGION: RegionId = RegionId(2);
 const NAMESPACE: NamespaceId = NamespaceId(1);

@@ -8,10 +8,10 @@
 //! - An expired collection stays in the digest until a write [finalizes](super::sweeps) its expiry.
 //! - Collection raises the GC watermark, below which no anti-entropy sync is merged.
 
-use super::sweeps::AT_ONCE_MS;
 use super::{EventualApplier, corrupt};
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::eventual::{EventualState, conflicts};
+use crate::layout::AT_ONCE_MS;
 use crate::layout::eventual as layout;
 use crate::{layout as rows, removals};
 use bytes::Bytes;

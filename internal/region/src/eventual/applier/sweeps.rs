@@ -6,7 +6,7 @@
 //! that lives on.
 
 use super::{EventualApplier, corrupt};
-use crate::layout;
+use crate::layout::{self, AT_ONCE_MS};
 use crate::sweep::{self, Sweep};
 use bytes::Bytes;
 use rdb_proto::raft::OriginEntry;
@@ -14,8 +14,6 @@ use rdb_storage::{Family, StorageError, View};
 use rdb_types::merge::{MergeState, WriteId};
 use rdb_types::{Epoch, GlobalKey, NamespaceId, Record, RegionId, Timestamp};
 
-/// The time in the expiry index of work that is due at once.
-pub(super) const AT_ONCE_MS: u64 = 1;
 /// The estimate of work whose size is unknown. A switch waits for it.
 pub(crate) const MANY_ROWS: u64 = 1 << 32;
 /// The most collections that one batch finalizes.
