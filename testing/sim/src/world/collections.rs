@@ -8,7 +8,7 @@ use crate::workload::audit::failed_at;
 use crate::workload::collections::{self, WORK};
 use bytes::Bytes;
 use rdb_redis::reply::Reply;
-use rdb_types::{Mode, NamespaceId, StoreId};
+use rdb_types::{NamespaceId, StoreId};
 use tokio::time::Instant;
 
 impl World {
@@ -56,33 +56,16 @@ impl World {
             for (row, store, peer) in world.replicas_of(namespace) {
                 let (id, place) =
                     (NamespaceId(row.id), |why| format!("{namespace} at store {store}: {why}"));
-                let records = live_records(&peer, id, world.stores[&store].disk.engine.as_ref())
-                    .map_err(|it| place(it.to_string()))?;
+                let disk = world.stores[&store].disk.engine.as_ref();
+                let records = live_records(&peer, id, disk).map_err(|it| place(it.to_string()))?;
                 if let Some(key) = records.keys().find(must_expire) {
                     return Err(place(format!("{} never expires", key.escape_ascii())));
                 }
-                let (bounds, mut keys) =
-                    (peer.cell().bounds(id), records.iter().filter(|(_, it)| it.key_count() > 0));
-                if let Some((key, _)) = keys.find(|(key, _)| bounds.check_key(key).is_err()) {
-                    return Err(place(format!("{} is outside its shard", key.escape_ascii())));
+                match no_leaked_rows::check(&peer, id, disk) {
+                    Ok(true) => {}
+                    Ok(false) => return Err(place("a sweep never ends".to_owned())),
+                    Err(why) => world.findings.report(no_leaked_rows::NAME, place(why)),
                 }
-                let is_eventual = peer
-                    .cell()
-                    .with(|it| it.namespaces.get(&id).is_some_and(|it| it.mode == Mode::Eventual));
-                let is_placing = peer.cell().with(|it| {
-                    it.namespaces.get(&id).is_some_and(|it| {
-                        it.deferred.iter().any(rdb_region::deferred::is_committed)
-                    })
-                });
-                if is_placing
-                    || (is_eventual && peer.eventual().state(id).unswept_rows > 0)
-                    || records.iter().any(|(key, it)| no_leaked_rows::is_marker(key, it))
-                {
-                    return Err(place("a sweep never ends".to_owned()));
-                }
-                world
-                    .findings
-                    .check(no_leaked_rows::NAME, no_leaked_rows::check(&records).map_err(place));
             }
             Ok(())
         };

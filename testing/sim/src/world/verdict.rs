@@ -6,7 +6,7 @@ use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::features::Feature;
 use crate::invariants::kept::{self, Writes};
 use crate::invariants::liveness::{self, WITHIN};
-use crate::invariants::{leaks, linearizable, listed_by_all};
+use crate::invariants::{leaks, linearizable, listed_by_all, no_leaked_rows};
 use crate::operator::eventually;
 use crate::switch_observer::{held_range, live_records};
 use crate::workload::audit::{accepts_writes, call_with_retries, failed_at, read_all};
@@ -183,7 +183,18 @@ impl World {
         }
         let running = self.client_net.running();
         for (id, process) in &running {
-            self.observer.recount(*id, &process.core, self.stores[id].disk.engine.as_ref());
+            let disk = self.stores[id].disk.engine.as_ref();
+            self.observer.recount(*id, &process.core, disk);
+            for peer in process.core.manager().peers() {
+                for namespace in
+                    peer.cell().with(|it| Vec::from_iter(it.namespaces.keys().copied()))
+                {
+                    if let Err(why) = no_leaked_rows::check(&peer, namespace, disk) {
+                        let why = format!("namespace {namespace} at store {id}: {why}");
+                        self.findings.report(no_leaked_rows::NAME, why);
+                    }
+                }
+            }
             self.check_journal(*id);
         }
         if self.convergence.held == 0 {
