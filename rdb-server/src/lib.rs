@@ -67,6 +67,7 @@ pub mod json {
     pub use rdb_json::namespaces::Namespace;
     pub use rdb_json::regions::RegionPlacement;
     pub use rdb_json::slow_log::SlowRequest;
+    pub use rdb_json::text_or_base64;
     pub use rdb_json::txn::{parse as parse_txn, render as render_txn};
 }
 

@@ -1,6 +1,7 @@
 //! Schedules this store's scrubs: the rate-limited background scrub, and those of `flaredb verify --deep`.
 //!
-//! [`rdb_region::scrub`] reads and checks the rows. Findings go to the replica's corruption state.
+//! [`rdb_region::scrub`] reads and checks the rows. Corruption goes to the replica's corruption state. A requested scrub
+//! also runs an [audit](rdb_region::audit), whose findings go only to the caller.
 //!
 //! # Invariants
 //!
@@ -10,7 +11,8 @@
 use crate::peer::corruption::ReadKind;
 use crate::peer::{Peer, PeerContext};
 use parking_lot::Mutex;
-use rdb_proto::raft::{PollScrub, ScrubProgress, StrayKeys};
+use rdb_proto::raft::{AuditFinding, PollScrub, ScrubProgress, StrayKeys};
+use rdb_region::audit::{Finding, MAX_FINDINGS, Report};
 use rdb_region::scrub::{Scrub, Step};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -54,6 +56,16 @@ struct Request {
 }
 
 impl Request {
+    fn add_findings(&mut self, region_id: u64, report: Report) {
+        let findings = report.findings.into_iter().map(|Finding { rule, key, problem }| {
+            let (rule, remedy) = rule.name_and_remedy();
+            AuditFinding { region_id, rule: rule.into(), key, problem, remedy: remedy.into() }
+        });
+        self.progress.findings.extend(findings);
+        self.progress.findings.truncate(MAX_FINDINGS);
+        self.progress.finding_count += report.count;
+    }
+
     fn is_abandoned(&self) -> bool {
         self.polled.elapsed() >= ABANDONED_AFTER
     }
@@ -114,11 +126,14 @@ async fn run_request(
 ) -> Result<(), Error> {
     clear_cache(engine).await?;
     for (peer, namespace) in peers {
-        let mut scrub = Scrub::new(peer.descriptor(), &[namespace]);
+        let mut scrub = Scrub::with_audit(peer.descriptor(), namespace);
         while let Some((advanced, bytes)) = step(engine, &peer, scrub).await? {
             scrub = advanced;
             let mut request = request.lock();
             request.progress.read_bytes += bytes;
+            if let Some(report) = scrub.take_report() {
+                request.add_findings(peer.id().0, report);
+            }
             if request.is_abandoned() {
                 return Err(Error::new(Reason::DeadlineExceeded, "nobody polls the scrub"));
             }

@@ -93,6 +93,7 @@ impl Verify {
                     let scrub = scrubs.state(store, region.id);
                     item.row.push(scrub.to_owned());
                     item.json["scrub"] = scrub.into();
+                    item.json["findings"] = scrubs.findings(store, region.id);
                     item.json["scrubbed_bytes"] = scrubs.read_bytes(store).to_string().into();
                     item.raw.extend(format!("\t{scrub}").bytes());
                 }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests panic on unexpected results")]
 #![allow(clippy::print_stdout, reason = "tests report measurements and skipped checks")]
 
+mod audit;
 mod compat;
 mod config;
 mod corruption;

@@ -6,7 +6,9 @@ use super::POLL_INTERVAL;
 use crate::exit::{self, Error};
 use indicatif::{HumanBytes, ProgressBar};
 use rdb_client::Client;
+use rdb_proto::raft::AuditFinding;
 use rdb_proto::scrub::StoreScrub;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -69,6 +71,46 @@ impl Scrubs {
         }
     }
 
+    /// The audit's findings in one replica.
+    pub(super) fn findings(&self, store: u32, region: u64) -> Value {
+        let progress = self.0.get(&store).into_iter().flat_map(|it| &it.progress);
+        let findings = progress.flat_map(|it| &it.findings).filter(|it| it.region_id == region);
+        Value::from_iter(findings.map(|it| {
+            let mut finding =
+                json!({ "rule": it.rule, "problem": it.problem, "remedy": it.remedy });
+            match rdb_server::json::text_or_base64(&it.key) {
+                (Some(text), _) => finding["key"] = text.into(),
+                (None, base64) => finding["key_base64"] = base64.into(),
+            }
+            finding
+        }))
+    }
+
+    /// Prints the audit's findings, and returns whether there were any.
+    fn report_findings(&self) -> bool {
+        let mut has_findings = false;
+        for (id, store) in &self.0 {
+            let Some(progress) = &store.progress else { continue };
+            for AuditFinding { region_id, key, problem, remedy, .. } in &progress.findings {
+                has_findings = true;
+                let key = if key.is_empty() {
+                    String::new()
+                } else {
+                    format!(", key \"{}\"", key.escape_ascii())
+                };
+                exit::note(&format!(
+                    "flaredb: region {region_id} on store {id}{key}: {problem}. {remedy}"
+                ));
+            }
+            if let more @ 1.. =
+                progress.finding_count.saturating_sub(progress.findings.len() as u64)
+            {
+                exit::note(&format!("flaredb: store {id} has more findings ({more})"));
+            }
+        }
+        has_findings
+    }
+
     /// Prints the keys that were in the wrong shard, and returns whether there were any.
     fn report_strays(&self, namespace: &str) -> bool {
         let mut by_region = BTreeMap::<u64, (u64, u64)>::new();
@@ -107,12 +149,12 @@ impl Scrubs {
             incomplete = true;
             exit::note(&format!("flaredb: store {id} was not scrubbed: {why}"));
         }
-        let has_strays = self.report_strays(namespace);
+        let (has_findings, has_strays) = (self.report_findings(), self.report_strays(namespace));
         if corrupt {
             exit::note("flaredb: run `flaredb status` for the repair");
             return exit::ERROR;
         }
-        if has_strays {
+        if has_findings || has_strays {
             return exit::ERROR;
         }
         if incomplete {

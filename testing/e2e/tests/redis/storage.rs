@@ -48,6 +48,7 @@ impl Redis {
         });
         for store in stores.await {
             assert!(store.corruption.is_empty() && store.error.is_empty(), "{store:?}");
+            assert_eq!(store.findings, []);
         }
     }
 }
