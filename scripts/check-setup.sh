@@ -103,6 +103,7 @@ run scripts/test-setup.sh || fail "the second run failed"
 reject '^CALL (micromamba|python|npm|rocksdb)'
 
 # Packages that run a server are only unpacked.
+rm "$work/home/.cache/flaredb/tools/bin/promtool"
 for pair in chaos-setup:etcd-server verify-setup:prometheus; do
   run "scripts/${pair%:*}.sh" || fail "${pair%:*} failed"
   expect_announced

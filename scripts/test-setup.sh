@@ -58,6 +58,8 @@ want_unpacked age age-keygen
 have openssl || want_apt openssl
 want_conda grpcurl=1.9.3 grpcurl
 want_conda grpcio=1.83.1 python=python-grpcio
+# The dashboard's queries.
+want_unpacked prometheus promtool
 # The Redis protocol.
 want_valkey_and_redis_py
 have haproxy || want_haproxy

@@ -37,10 +37,24 @@ if $quick; then
 fi
 if $only_build; then exec cargo test --timings --no-run "${targets[@]}"; fi
 
+# Tests append to the list of skips (testing/skip). A caller that has its own list prints it.
+own_list='' own_cluster_dir=''
+[[ -n ${FLAREDB_SKIPPED:-} ]] || own_list=$(mktemp)
+export FLAREDB_SKIPPED=${FLAREDB_SKIPPED:-$own_list}
+finish() {
+  if [[ -s $own_list ]]; then
+    printf '\n%s: SKIPPED, wholly or in part:\n' "$me"
+    sort -u "$own_list" | sed "s/^/$me:   /"
+  fi
+  rm -rf "$own_list" "$own_cluster_dir"
+}
+trap finish EXIT
+
 if ! cargo nextest --version >/dev/null 2>&1; then
   # Plain cargo cannot apply the quick profile's filter.
   if $quick; then targets=(--workspace --lib); else targets=("${optimized[@]}"); fi
-  exec cargo test "${targets[@]}" -- "${arguments[@]}"
+  cargo test "${targets[@]}" -- "${arguments[@]}"
+  exit
 fi
 
 # Cluster tests mostly wait, so each core has four slots. A slot needs about 1 GiB of memory.
@@ -53,9 +67,8 @@ slots=${NEXTEST_TEST_THREADS:-$slots}
 # Stores use tmpfs if it is large enough. The storage crate's tests and `make chaos` use the disk.
 free_kib=$(df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 { print $4 }') || true
 if [[ -z ${TEST_CLUSTER_DIR:-} && -w /dev/shm ]] && ((${free_kib:-0} >= slots * gib_in_kib)); then
-  TEST_CLUSTER_DIR=$(mktemp -d /dev/shm/flaredb.XXXXXX)
-  export TEST_CLUSTER_DIR
-  trap 'rm -rf "$TEST_CLUSTER_DIR"' EXIT
+  own_cluster_dir=$(mktemp -d /dev/shm/flaredb.XXXXXX)
+  export TEST_CLUSTER_DIR=$own_cluster_dir
 fi
 
 NEXTEST_TEST_THREADS=$slots cargo nextest run "${targets[@]}" "${arguments[@]}"

@@ -177,7 +177,7 @@ mod tests {
     fn option_numbers_match_the_linked_mimalloc() {
         assert_eq!(mi_version() / 10_000, 2);
         if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with("MIMALLOC_")) {
-            return;
+            return rdb_skip::skip(rdb_skip::Missing::Optional("mimalloc's default options"));
         }
         assert_eq!([mi_option_get(PURGE_DELAY), mi_option_get(PURGE_DELAY + 1)], [10, 0]);
         // Between `arena_reserve`, in KiB, and `purge_extend_delay`.

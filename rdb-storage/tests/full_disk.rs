@@ -2,7 +2,7 @@
 //! space is freed, and the database always reopens.
 //!
 //! Each test re-executes itself in a private mount namespace with a small file system. This
-//! requires root or unprivileged user namespaces. Without them, the test prints why it was skipped.
+//! requires root or unprivileged user namespaces. Without them, the test is listed as skipped.
 
 use std::{
     fs::{self, File},
@@ -52,7 +52,8 @@ fn on_a_small_disk(size_mib: u32, test: fn(&Path)) {
         false
     });
     let Some(how) = possible else {
-        println!("SKIPPED {name}: no small disk: {}", reasons.join("; "));
+        let what = format!("a small disk ({})", reasons.join("; "));
+        rdb_skip::skip(rdb_skip::Missing::Optional(&what));
         return;
     };
     let inner = enter(how, &format!("{mount} && exec \"$@\""))

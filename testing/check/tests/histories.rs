@@ -13,7 +13,7 @@ use rdb_check::{Verdict, check_linearizable, jepsen};
 fn recorded_histories_get_their_known_verdicts() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/histories");
     if !dir.exists() {
-        eprintln!("SKIPPED: {} does not exist", dir.display());
+        rdb_skip::skip(rdb_skip::Missing::Optional("../shared/histories"));
         return;
     }
     let verdicts = fs::read_to_string(dir.join("verdicts.txt")).expect("verdicts.txt");

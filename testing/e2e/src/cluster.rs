@@ -158,6 +158,7 @@ impl Cluster {
     /// and does nothing.
     pub async fn restart_with_clock(&mut self, store: usize, offset: &str) -> bool {
         let Some(env) = faketime_env(&[("FAKETIME", offset)]) else {
+            rdb_skip::skip(rdb_skip::Missing::Tool("libfaketime"));
             return false;
         };
         self.kill(store);

@@ -46,7 +46,8 @@ pub fn on_a_small_disk<F: Future<Output = ()>>(size_mib: u32, test: impl FnOnce(
         false
     });
     let Some(how) = possible else {
-        println!("SKIPPED {name}: no small disk: {}", reasons.join("; "));
+        let what = format!("a small disk ({})", reasons.join("; "));
+        rdb_skip::skip(rdb_skip::Missing::Optional(&what));
         return;
     };
     let inner = enter(how, &format!("{mount} && exec \"$@\""))

@@ -10,17 +10,22 @@ use tokio::process::Command;
 /// Only catches a program that hangs.
 pub const TIMEOUT: Duration = Duration::from_secs(100);
 
+/// Searches `PATH` for a program. Without it, the test fails in CI, and is listed as skipped elsewhere.
+pub fn find_tool(name: &str) -> Option<PathBuf> {
+    let found = find_on_path(name);
+    if found.is_none() {
+        rdb_skip::skip(rdb_skip::Missing::Tool(name));
+    }
+    found
+}
+
 /// An installed client program.
 pub struct Tool(PathBuf);
 
 impl Tool {
-    /// Reports the test as skipped if the program is missing.
+    /// Like [`find_tool`].
     pub fn find(name: &str) -> Option<Tool> {
-        let found = find_on_path(name);
-        if found.is_none() {
-            println!("\nSKIPPED: {name} is not installed (scripts/test-setup.sh)\n");
-        }
-        found.map(Tool)
+        find_tool(name).map(Tool)
     }
 
     /// A command that runs in the repository root, with pipes for stdin and stdout.

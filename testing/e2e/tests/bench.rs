@@ -1,6 +1,7 @@
 //! Tests a short run of `rdb-bench` and its error handling. No test asserts on speed.
 
 use rdb_e2e::process::{program, server};
+use rdb_e2e::tool::find_tool;
 use rdb_testkit::process::find_on_path;
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -94,7 +95,7 @@ fn missing_peers_are_named_and_the_other_sections_run() {
 fn every_installed_peer_gets_a_ratio() {
     let flags = "--sections=strong,eventual --callers=4 --ops=e";
     let (_, json, _) = short_run(flags, &std::env::var_os("PATH").unwrap());
-    let (rows, has) = (rows(&json), |program| find_on_path(program).is_some());
+    let (rows, has) = (rows(&json), |program: &str| find_on_path(program).is_some());
     for (row, programs) in [
         ("YCSB E, 4 callers: etcd*", &["etcd"][..]),
         ("relaxed SET, 4 connections: FlareDB", &["valkey-benchmark"]),
@@ -103,6 +104,9 @@ fn every_installed_peer_gets_a_ratio() {
     ] {
         let is_installed = programs.iter().copied().all(has);
         assert_eq!(rows.contains(&row.to_owned()), is_installed, "{row} in {rows:?}");
+        for program in programs.iter().filter(|it| !has(it)) {
+            rdb_skip::skip(rdb_skip::Missing::Optional(program));
+        }
     }
 }
 
@@ -122,7 +126,7 @@ fn the_large_and_fairness_sections_run_without_other_programs() {
 
 #[test]
 fn the_types_section_reports_its_floors() {
-    if find_on_path("valkey-benchmark").is_none() {
+    if find_tool("valkey-benchmark").is_none() {
         return;
     }
     let flags = "--sections=types --parts=queue,delete,memory --elements=1000 --waiters=20";
@@ -136,7 +140,7 @@ fn the_types_section_reports_its_floors() {
 
 #[test]
 fn pipelines_and_large_commands_are_compared_with_their_floors() {
-    if find_on_path("valkey-benchmark").is_none() {
+    if find_tool("valkey-benchmark").is_none() {
         return;
     }
     let flags = "--sections=types --parts=pipelines,bulk,cold --elements=1000 --target=flaredb";
@@ -146,7 +150,7 @@ fn pipelines_and_large_commands_are_compared_with_their_floors() {
 
 #[test]
 fn the_merging_part_compares_each_write_with_set() {
-    if find_on_path("valkey-benchmark").is_none() {
+    if find_tool("valkey-benchmark").is_none() {
         return;
     }
     let flags = "--sections=types --parts=merging --target=flaredb --callers=3";
@@ -204,7 +208,7 @@ fn the_memory_run_restarts_its_store_and_passes_on_the_budget() {
 
 #[test]
 fn the_import_run_reports_its_floor() {
-    if find_on_path("valkey-server").is_none() {
+    if find_tool("valkey-server").is_none() {
         return;
     }
     let server = format!("--rdb-server={}", server().display());

@@ -81,7 +81,7 @@ impl Valkey {
                 .spawn();
             let mut valkey = match child {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                    println!("SKIPPED: valkey-server is not installed");
+                    rdb_skip::skip(rdb_skip::Missing::Tool("valkey-server"));
                     return None;
                 }
                 child => Valkey(child.unwrap()),

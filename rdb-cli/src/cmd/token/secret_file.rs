@@ -84,7 +84,7 @@ mod tests {
         let acl = [vec![2, 0, 0, 0], entries.concat()].concat();
         let (old, name) = (NamedTempFile::new().unwrap(), "system.posix_acl_access");
         if let Err(error) = setxattr(old.path(), name, &acl, XattrFlags::empty()) {
-            return println!("\nSKIPPED: this file system has no ACLs: {error}\n");
+            return rdb_skip::skip(rdb_skip::Missing::Optional(&format!("ACLs ({error})")));
         }
         let (new, _) = prepare(old.path(), "secret", 0o600).unwrap();
         let mut copied = vec![0; acl.len()];

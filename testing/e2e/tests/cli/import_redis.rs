@@ -12,10 +12,11 @@ use super::collections::{fill, run_all};
 use super::real_stores::{TIMEOUT, endpoints, json, prepare};
 use super::{flaredb, nowhere, run};
 use rdb_e2e::resp::{self, Resp};
+use rdb_e2e::tool::find_tool;
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::node::Node;
 use rdb_testkit::ports::Port;
-use rdb_testkit::process::{find_on_path, resident_bytes};
+use rdb_testkit::process::resident_bytes;
 use rdb_testkit::wait::{ensure, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::Stdio;
@@ -33,12 +34,8 @@ impl Valkey {
     }
 
     /// `first` precedes the flags. Reports the test as skipped if Valkey is missing.
-    #[allow(clippy::print_stdout, reason = "the test runner shows this line")]
     async fn start_as(first: &[String], flags: &[(&str, &str)]) -> Option<Valkey> {
-        let Some(program) = find_on_path("valkey-server") else {
-            println!("\nSKIPPED: valkey-server is not installed (scripts/test-setup.sh)\n");
-            return None;
-        };
+        let program = find_tool("valkey-server")?;
         let dir = tempfile::tempdir().unwrap();
         let mut node = Node::new(&program, dir.path(), 0, &[]).unwrap();
         let (port, bus) = (node.addr().port().to_string(), node.http_addr().port().to_string());

@@ -7,9 +7,9 @@ mod faults;
 use super::real_stores::{client, endpoints, put_all, records, start};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rdb_e2e::tool::find_tool;
 use rdb_testkit::http;
 use rdb_testkit::ports::Port;
-use rdb_testkit::process::find_on_path;
 use rdb_testkit::wait::{ensure, eventually};
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -89,11 +89,7 @@ impl Seaweed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_goes_to_s3_and_back() {
-    let Some(weed) = find_on_path("weed") else {
-        return println!(
-            "\nSKIPPED: S3 was not tested, because SeaweedFS is not installed (scripts/test-setup.sh)\n"
-        );
-    };
+    let Some(weed) = find_tool("weed") else { return };
     let dir = tempfile::tempdir().unwrap();
     let (s3, cluster) = tokio::join!(Seaweed::start(&weed, dir.path()), start(1, &[]));
     let (client, at) = (client(&cluster), endpoints(&cluster));

@@ -69,9 +69,6 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     create_cart(&cluster).await;
     let before = wait_for_timestamps_from(&cluster, 0, 1).await;
     if !cluster.restart_with_clock(2, "+3600s").await {
-        println!(
-            "\nSKIPPED: no store had a wrong clock, because libfaketime is not installed (scripts/test-setup.sh)\n"
-        );
         return;
     }
     let wrong = Plain::on(&cluster, 2).await.namespace("cart");

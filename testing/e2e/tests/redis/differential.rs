@@ -9,9 +9,9 @@ use harness::{Connection, Plan, Target};
 use rdb_e2e::cluster::START;
 use rdb_e2e::process::server;
 use rdb_e2e::resp::Resp;
+use rdb_e2e::tool::find_tool;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::node::Node;
-use rdb_testkit::process::find_on_path;
 use std::net::SocketAddr;
 
 /// Writes of every kind, with some that change nothing.
@@ -90,9 +90,7 @@ async fn function_replies(addr: SocketAddr) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replies_and_keyspace_events_match_those_of_valkey() {
-    let Some(program) = find_on_path("valkey-server") else {
-        return println!("SKIPPED: valkey-server is not installed");
-    };
+    let Some(program) = find_tool("valkey-server") else { return };
     let flaredb = Redis::start(1, &[]).await;
     let mut valkey = Node::new(server(), flaredb.cluster.dir(), 1, &[]).unwrap();
     valkey.set_program(&program);

@@ -19,7 +19,7 @@ async fn start_in_1_gib(timeouts: [&str; 4]) -> Option<Redis> {
     let Some(wrapper) = wrappers.into_iter().find(|it| {
         Command::new(it[0]).args(&it[1..]).arg("true").output().is_ok_and(|it| it.status.success())
     }) else {
-        println!("SKIPPED a store with 1 GiB: no mount namespace");
+        rdb_skip::skip(rdb_skip::Missing::Optional("a mount namespace"));
         return None;
     };
     cluster.node_mut(0).set_wrapper(wrapper.map(str::to_owned).into());

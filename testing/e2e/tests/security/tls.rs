@@ -3,8 +3,8 @@
 use super::*;
 use crate::security::matrix::call;
 use prost::Message;
+use rdb_e2e::tool::find_tool;
 use rdb_proto::raft;
-use rdb_testkit::process::find_on_path;
 use std::fs;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
@@ -254,16 +254,13 @@ async fn grpcurl_and_grpcio_work_over_tls() {
     put(&secure.root(), "default", "k").await.unwrap();
     let (ca, addr) = (secure.ca.path("ca.crt"), secure.cluster.addr(0).to_string());
     let header = format!("authorization: Bearer {ROOT_TOKEN}");
-    match find_on_path("grpcurl") {
-        None => println!("\nSKIPPED: grpcurl is not installed (scripts/test-setup.sh)\n"),
-        Some(program) => {
-            let args = ["-H", &header, "-d", r#"{"key":"aw=="}"#, &addr, "flaredb.kv.v1.Kv/Get"];
-            assert!(
-                run(Command::new(program).env_clear().arg("-cacert").arg(&ca).args(args))
-                    .await
-                    .contains("dmFsdWU=")
-            );
-        }
+    if let Some(program) = find_tool("grpcurl") {
+        let args = ["-H", &header, "-d", r#"{"key":"aw=="}"#, &addr, "flaredb.kv.v1.Kv/Get"];
+        assert!(
+            run(Command::new(program).env_clear().arg("-cacert").arg(&ca).args(args))
+                .await
+                .contains("dmFsdWU=")
+        );
     }
     let script = r#"
 import grpc, sys
@@ -277,14 +274,10 @@ try:
 except grpc.RpcError as error:
     print(error.code())
 "#;
-    match find_on_path("python-grpcio") {
-        None => println!("\nSKIPPED: grpcio is not installed (scripts/test-setup.sh)\n"),
-        Some(program) => {
-            let mut python = Command::new(program.canonicalize().unwrap());
-            let output =
-                run(python.env_clear().args(["-c", script]).arg(&ca).args([&addr, ROOT_TOKEN]))
-                    .await;
-            assert!(output.contains("value") && output.contains("UNAUTHENTICATED"), "{output}");
-        }
+    if let Some(program) = find_tool("python-grpcio") {
+        let mut python = Command::new(program.canonicalize().unwrap());
+        let output =
+            run(python.env_clear().args(["-c", script]).arg(&ca).args([&addr, ROOT_TOKEN])).await;
+        assert!(output.contains("value") && output.contains("UNAUTHENTICATED"), "{output}");
     }
 }

@@ -104,15 +104,9 @@ fn every_query_of_the_dashboard_is_promql() {
     }
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, rules).unwrap();
-    let checked = Command::new("promtool").args(["check", "rules"]).arg(file.path()).output();
-    match checked {
-        Err(error) => println!(
-            "\nSKIPPED: the dashboard's queries were not parsed, because there is no promtool ({error})\n"
-        ),
-        Ok(output) => {
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr))
-        }
-    }
+    let Some(promtool) = rdb_e2e::tool::find_tool("promtool") else { return };
+    let output = Command::new(promtool).args(["check", "rules"]).arg(file.path()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
