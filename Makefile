@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down cluster demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-bugs sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
+.PHONY: sim sim-build sim-bugs sim-coverage sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test bench-failover
 
 PREFIX ?= $(HOME)/.local
@@ -31,7 +31,7 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, sim-bugs, chaos, fuzz-parsers and image'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, sim-bugs, sim-coverage, chaos, fuzz-parsers and image'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
@@ -120,6 +120,9 @@ sim-build:
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
 	"$(bin)/rdb-sim" bugs --known testing/sim/caught-by $(ARGS)
+
+sim-coverage: setup ## measure which lines of the product the simulator runs (SEEDS=100)
+	SEEDS=$(SEEDS) scripts/sim-coverage.sh $(ARGS)
 
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
 	"$(bin)/rdb-sim" search --state target/sim-next-seed --seeds 1000000 --coverage 0 --minutes $(or $(MINUTES),10)
