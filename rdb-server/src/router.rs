@@ -92,9 +92,9 @@ impl Router {
         &self.namespaces
     }
 
-    /// The current time by this store's clock.
+    /// The current time. If this store's clock is skewed, it is that of the other stores.
     pub fn unix_ms(&self) -> u64 {
-        self.regions.context().clock.unix_ms()
+        self.regions.context().clock.corrected_ms()
     }
 
     /// The time for the request ids that this store makes. A region rejects those that are too old by its own time, so this

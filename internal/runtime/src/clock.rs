@@ -392,7 +392,7 @@ impl StoreClock {
     }
 
     /// Physical time in milliseconds since the Unix epoch, corrected to the other stores' time if this one is skewed.
-    /// Used to compute ages.
+    /// Ages and deadlines use it.
     pub fn corrected_ms(&self) -> u64 {
         let compared = self.compared.lock();
         let wrong_by_ms = match compared.skew_state {
@@ -455,6 +455,11 @@ impl StoreClock {
             }
             SkewState::Skewed(_) => None,
         }
+    }
+
+    /// Waits briefly for the first comparison with the other stores, which [`StoreClock::corrected_ms`] needs.
+    pub async fn compared(&self) {
+        self.wait_confirmed(CONFIRM).await
     }
 
     /// Reserves `count` consecutive timestamps for a strong region's log entries and returns the first.

@@ -11,6 +11,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
+use rdb_runtime::clock::SkewState;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
@@ -37,7 +38,13 @@ impl Router {
     ) -> Result<Snapshot, Error> {
         let mut spec = ScanSpec::default();
         spec.options.set_consistency(consistency);
-        self.take_snapshot(shard, (&spec, true), deadline).await
+        let snapshot = self.take_snapshot(shard, (&spec, true), deadline).await?;
+        // Redis commands compute deadlines. An eventual namespace must not wait for other stores.
+        let clock = &self.regions.context().clock;
+        if matches!(clock.skew_state(), SkewState::Unconfirmed(_)) && snapshot.is_strong() {
+            let _ = Box::pin(tokio::time::timeout_at(deadline, clock.compared())).await;
+        }
+        Ok(snapshot)
     }
 
     /// Takes a snapshot of the range of a scan, with its read options.
