@@ -8,6 +8,7 @@
 //!
 //! - A victim has the version in which it was chosen, so apply spares a key that has been written since.
 //! - Under a volatile policy, that version has an expiry.
+//! - Expired collections go first. An eventual replica counts them until all replicas have been in contact.
 
 mod read_times;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::{Kind, row_key};
 use rdb_types::{GlobalKey, Mode, Record, Timestamp};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// A number of keys, and of bytes.
 pub type Size = [u64; 2];
@@ -118,6 +120,11 @@ impl Selector {
         wanted: Size,
         rng: &mut impl Rng,
     ) -> Result<Vec<Victim>, StorageError> {
+        if self.mode == Mode::Eventual
+            && let expired @ [_, ..] = &expired(replica)?[..]
+        {
+            return Ok(expired.to_vec());
+        }
         let (mut victims, mut bytes, mut pages) = (Vec::new(), 0, 0);
         let now_ms = replica.scope.now_ms;
         if self.policy == Eviction::VolatileTtl
@@ -190,8 +197,7 @@ impl Selector {
             };
             let Some((key, stored)) = found else { continue };
             bytes += stored.len() as u64;
-            let record = Record::decode(stored)
-                .map_err(|it| StorageError::corruption("a record", it.to_string()))?;
+            let record = decode(stored)?;
             self.examine(&key.user_key(), &record, replica, rng)?;
         }
         self.pool.sort_by_key(|it| Reverse(it.rank));
@@ -240,6 +246,38 @@ impl Selector {
         }
         Ok(())
     }
+}
+
+/// Some of the collections that have expired, and still count.
+fn expired(replica: &Replica) -> Result<Vec<Victim>, StorageError> {
+    let (Replica { view, scope, keys, .. }, mut victims, mut read_bytes) =
+        (replica, BTreeMap::new(), 0);
+    let past = layout::expiring_through(scope.home, scope.namespace, scope.now_ms);
+    // Hashes that have lost only some fields gather at the start.
+    for row in view.scan(Family::Expiry, &past, true).take(SLICE[0] as usize) {
+        let Some((_, key)) = layout::parse_expiring(&row?.0).filter(|_| read_bytes < SLICE[1])
+        else {
+            break;
+        };
+        let key = layout::parse_expiring_fields(&key).map_or(key, |(_, hash)| hash);
+        let Some(stored) =
+            view.get(Family::Data, key.as_bytes())?.filter(|_| keys.contains(key.as_bytes()))
+        else {
+            continue;
+        };
+        read_bytes += stored.len() as u64;
+        let (key, record) = (key.user_key(), decode(stored)?);
+        if record.kind.is_collection() && !record.tombstone && record.is_expired_at(scope.now_ms) {
+            let bytes = record.size_bytes(&key) + row_bytes(&key, &record, replica)?;
+            victims
+                .insert(key.clone(), Victim { key, version: record.change_tag(), bytes, rank: 0 });
+        }
+    }
+    Ok(victims.into_values().collect())
+}
+
+fn decode(stored: Bytes) -> Result<Record, StorageError> {
+    Record::decode(stored).map_err(|it| StorageError::corruption("a record", it.to_string()))
 }
 
 /// Estimates the size of a collection's rows.

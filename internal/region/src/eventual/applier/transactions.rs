@@ -243,7 +243,7 @@ impl EventualApplier<'_> {
             (self.record(&global)?, Applied { epoch: moment.epoch.0, ..Applied::default() });
         if !current
             .as_ref()
-            .is_some_and(|it| moment.sees(it) && it.change_tag() == op.expected_version)
+            .is_some_and(|it| !it.tombstone && it.change_tag() == op.expected_version)
         {
             return Ok((applied, Vec::new()));
         }
