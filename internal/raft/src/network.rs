@@ -351,8 +351,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let checksum = log.take().and_then(|log| log.checksum(request.prev_log_id?));
                 outbound.append(to, Lane::Append, &request, checksum, window_timeout)
             };
-            AppendStream::new(Piggyback::new(input), window, Some(Timeouts::new(to, timeout)), send)
-                .boxed()
+            let timeouts = Timeouts::new(to, self.outbound.clone());
+            AppendStream::new(Piggyback::new(input), window, Some(timeouts), send).boxed()
         });
         futures::future::ready(opened).boxed()
     }

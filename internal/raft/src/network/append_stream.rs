@@ -7,7 +7,7 @@
 //! - An error, a conflict or a higher vote ends the stream, since later requests depend on the
 //!   failed one. openraft then opens a new stream at the follower's actual position.
 
-use super::{RpcError, rpc_error};
+use super::{Outbound, RpcError, rpc_error};
 use crate::TypeConfig;
 use crate::transport::TransportError;
 use futures::future::BoxFuture;
@@ -15,33 +15,42 @@ use futures::stream::{FuturesOrdered, Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use rdb_types::StoreId;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
 type Response = Result<AppendResult<TypeConfig>, RpcError>;
 
-/// The timeout of the oldest request in flight.
+/// The timeout of the oldest request in flight. It follows the disk's speed, because a stream may last a whole term.
 pub(crate) struct Timeouts {
     to: StoreId,
-    per_request: Duration,
+    outbound: Arc<Outbound>,
+    started: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Timeouts {
     /// Starts the timer for requests to store `to`.
-    pub(crate) fn new(to: StoreId, per_request: Duration) -> Timeouts {
-        let timer = Box::pin(sleep(per_request));
-        Timeouts { to, per_request, timer }
+    pub(crate) fn new(to: StoreId, outbound: Arc<Outbound>) -> Timeouts {
+        let timer = Box::pin(sleep(outbound.settings.append_timeout));
+        Timeouts { to, outbound, started: Instant::now(), timer }
     }
 
     fn restart(&mut self) {
-        self.timer.as_mut().reset(Instant::now() + self.per_request);
+        self.started = Instant::now();
+        self.timer.as_mut().reset(self.started + self.outbound.settings.append_timeout);
     }
 
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<RpcError> {
-        ready!(self.timer.as_mut().poll(context));
-        let (to, ms) = (self.to, self.per_request.as_millis());
+        loop {
+            ready!(self.timer.as_mut().poll(context));
+            let (now, deadline) = (Instant::now(), self.started + self.outbound.append_timeout());
+            if now >= deadline {
+                break;
+            }
+            self.timer.as_mut().reset(deadline.min(now + self.outbound.settings.append_timeout));
+        }
+        let (to, ms) = (self.to, self.outbound.append_timeout().as_millis());
         let why = format!("timed out after {ms} ms");
         Poll::Ready(rpc_error(TransportError::NoAnswer { to, why }))
     }
