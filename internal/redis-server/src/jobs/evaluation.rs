@@ -67,6 +67,10 @@ impl Evaluation {
                 }
                 true => Verdict::Failed(error),
                 false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
+                // A disk error does not entitle a job to the longer timeout of a large one.
+                false if matches!(error.reason, Reason::NotReady | Reason::Corruption) => {
+                    Verdict::Final(moved(Placement::Alone, 0))
+                }
                 false => Verdict::Final(outgrown(Placement::Alone, 0)),
             });
             if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
