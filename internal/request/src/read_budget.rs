@@ -16,8 +16,8 @@ const INLINE_ROWS: i64 = 400;
 /// This many bytes count as another row.
 const BYTES_PER_ROW: usize = 512;
 
-/// The memory that allows one more evaluation than there are cores.
-const BYTES_PER_SLOT: u64 = 256 << 20;
+/// The memory that allows one more evaluation than there are cores. One that sorts long members holds four copies of the largest.
+const BYTES_PER_SLOT: u64 = 512 << 20;
 
 /// The evaluations that may run outside the pool. One that reads a file gives up its worker, so that the next can start, and
 /// nothing limits the size of the row that it is reading.
