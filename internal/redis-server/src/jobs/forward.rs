@@ -1,4 +1,4 @@
-//! Sends a job to the leader, and again until its outcome is known. In an eventual namespace, the replica that serves
+//! Sends a job to the leader, and again as [`next_step`] decides. In an eventual namespace, the replica that serves
 //! this store's clients stands in for the leader.
 //!
 //! Admission, the rate quota, metrics and the audit log stay on this store. The leader sends back a job that it would
@@ -20,9 +20,9 @@ use rdb_request::access::Principal;
 use rdb_request::context::Caller;
 use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
-use rdb_request::retry::Backoff;
+use rdb_request::retry::{Attempt, Backoff, Earlier, Effect, Policy, Source, Step, next_step};
 use rdb_request::shard::ShardRef;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_types::{Atomics, Reason};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +68,20 @@ fn is_blind(command: &Command) -> bool {
         )
 }
 
+/// Attributes the wait for a failed attempt to its cause, and returns the phase of the pause that follows.
+fn attribute_wait(error: &Error, is_eventual: bool) -> Phase {
+    match error.reason {
+        Reason::NotLeader | Reason::NotReady | Reason::NoQuorum | Reason::OutcomeUnknown
+            if !is_eventual =>
+        {
+            timeline::reassign(Phase::Unanswered, Phase::Leader);
+            Phase::Leader
+        }
+        Reason::ModeChanged | Reason::ModeSwitching => Phase::Switch,
+        _ => Phase::Retry,
+    }
+}
+
 /// Makes a command name its script by digest, or by source.
 fn set_script(job: &mut Arc<Job>, at: usize, (from, to): (&str, &str), script: Bytes) {
     let (command, args) = &mut Arc::make_mut(job).commands[at];
@@ -103,6 +117,22 @@ impl LeaderForm {
             is_bound_to_shard: job.is_optional && !client.shard.is_whole(),
             extra_time: Duration::ZERO,
         })
+    }
+
+    fn earlier(&self) -> Earlier {
+        if self.job.is_resent { Earlier::Unanswered } else { Earlier::NotApplied }
+    }
+
+    fn attempt(&self, is_eventual: bool) -> Attempt {
+        Attempt {
+            // Only a strong commit records the job's id.
+            effect: Effect { writes: true, is_single_use: is_eventual, is_for_one_epoch: false },
+            source: if self.job.waiter == 0 { Source::Batch } else { Source::Turn },
+            earlier: self.earlier(),
+            // After a split, the keys of a merged pipeline may be in several shards.
+            follows_key: !self.is_bound_to_shard,
+            is_superseded: false,
+        }
     }
 
     fn attach_sources(&mut self) {
@@ -175,7 +205,8 @@ impl Redis {
     ) -> Result<Done, Error> {
         form.job.id = self.store.new_request_id();
         let started = Instant::now();
-        let result = match self.ask_until_known(client, &mut form).await.transpose() {
+        let (asked, earlier) = (self.ask_until_known(client, &mut form).await, form.earlier());
+        let result = match asked.transpose() {
             Some(Err(error)) if is_out_of_range(&error) => Err(error),
             Some(result) => {
                 self.count_job(client.shard.name(), started, &result);
@@ -189,11 +220,7 @@ impl Redis {
                 Box::pin(self.run_alone(&client, job, sent_as)).await
             }
         };
-        result.map_err(|error| match form.job.is_resent {
-            // `WRONG_MODE` comes only after a search for the earlier attempt.
-            true if error.reason != Reason::WrongMode => error.outcome(Outcome::Unknown),
-            _ => error,
-        })
+        result.map_err(|error| earlier.conclude(error))
     }
 
     /// Returns `None` if the job must run on this store.
@@ -243,6 +270,7 @@ impl Redis {
                         form.extra_time =
                             (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
                         deadline += form.extra_time;
+                        backoff = Backoff::until(deadline);
                     }
                     if let Err(error) = reservation.cover(moved.result_bytes as usize) {
                         Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
@@ -257,54 +285,35 @@ impl Redis {
             if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
                 return Ok(None);
             }
-            // The child knows the job's id, if an earlier attempt was applied.
-            if is_out_of_range(&error) {
-                // The keys of a merged pipeline may now be in several shards.
-                if form.is_bound_to_shard {
-                    return Err(error);
-                }
-                self.store.map().follow_split(shard, error.clone(), deadline).await?;
-                // A blocked client first takes its place in the child's queue.
-                if form.job.waiter != 0 && !form.job.is_resent {
-                    return Err(error);
-                }
-                continue;
-            }
-            if is_eventual && error.is_unknown() {
-                return Err(error);
-            }
+            let pause = attribute_wait(&error, is_eventual);
+            let policy = Policy::persistent(self.last_start(deadline));
+            let step =
+                next_step(policy, form.attempt(is_eventual), &error, &backoff, Instant::now());
             form.job.is_resent |= error.is_unknown();
-            let pause = match error.reason {
-                Reason::NotLeader
-                | Reason::NotReady
-                | Reason::NoQuorum
-                | Reason::OutcomeUnknown
-                    if !is_eventual =>
-                {
-                    timeline::reassign(Phase::Unanswered, Phase::Leader);
-                    Phase::Leader
+            match step {
+                Step::Return => return Err(error),
+                Step::FollowSplit => {
+                    self.store.map().follow_split(shard, error.clone(), deadline).await?;
+                    // A blocked client first takes its place in the child's queue.
+                    if form.job.waiter != 0 && !form.job.is_resent {
+                        return Err(error);
+                    }
                 }
-                Reason::ModeChanged | Reason::ModeSwitching => Phase::Switch,
-                _ => Phase::Retry,
-            };
-            if error.reason == Reason::ModeChanged && Instant::now() < self.last_start(deadline) {
-                // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
-                drop(self.store.leader_snapshot(shard, true, deadline).await);
-                if self.store.is_eventual(shard) == is_eventual {
+                Step::Hold => {
+                    // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
+                    drop(self.store.leader_snapshot(shard, true, deadline).await);
+                    if self.store.is_eventual(shard) == is_eventual {
+                        backoff.wait_as(Phase::Switch).await;
+                    }
+                }
+                Step::Repeat | Step::Wait | Step::ChangeReplica => {
+                    if form.job.waiter != 0 && form.job.is_resent {
+                        self.access.recheck(context, Operation::UseNamespace, &caller)?;
+                        deadline = self.default_deadline();
+                    }
                     backoff.wait_as(pause).await;
                 }
-                continue;
             }
-            let error = if form.job.is_resent { error.outcome(Outcome::Unknown) } else { error };
-            let may_pass = error.is_transient() || error.reason == Reason::DeadlineExceeded;
-            if form.job.waiter != 0 && form.job.is_resent && may_pass {
-                // It may have popped an element, so a blocked client asks for as long as it takes.
-                self.access.recheck(context, Operation::UseNamespace, &caller)?;
-                deadline = self.default_deadline();
-            } else if !backoff.may_retry(&error) {
-                return Err(error);
-            }
-            backoff.wait_as(pause).await;
         }
     }
 

@@ -70,6 +70,10 @@ pub enum Source {
     Replica,
     /// A rejection by the replica that this store keeps to in an eventual namespace.
     KeptReplica,
+    /// The store that runs a Redis job in its batches. The next attempt finds that store anew.
+    Batch,
+    /// The same for a blocked client's turn.
+    Turn,
 }
 
 /// The circumstances of an error.
@@ -121,6 +125,18 @@ pub fn next_step(
         // A lagging replica is no reason for all of this store's clients to change theirs.
         Source::KeptReplica if error.reason == Reason::NotReady || is_corrupt => {
             Step::ChangeReplica
+        }
+        Source::Batch | Source::Turn
+            if error.reason == Reason::ModeChanged && now < policy.deadline =>
+        {
+            Step::Hold
+        }
+        // It may have popped an element, so it asks for as long as it takes.
+        Source::Turn
+            if concluded.is_unknown()
+                && (concluded.is_transient() || error.reason == Reason::DeadlineExceeded) =>
+        {
+            Step::Wait
         }
         _ if policy.is_persistent && backoff.may_retry_at(&concluded, now) => Step::Wait,
         _ => Step::Return,

@@ -129,3 +129,20 @@ fn errors_after_an_unanswered_attempt_stay_unknown() {
     }
     assert!(!is_moved(&NotApplied.conclude(Error::moved(RegionId(2)))), "clients see no redirect");
 }
+
+#[test]
+fn a_job_follows_a_switch_and_only_a_turn_in_doubt_outlasts_its_deadline() {
+    assert_eq!(steps(write(Source::Batch), &rejected(ModeChanged)), [Hold; 2]);
+    let now = Instant::now();
+    for (source, earlier, expected) in [
+        (Source::Batch, Earlier::Unanswered, Return),
+        (Source::Turn, Earlier::NotApplied, Return),
+        (Source::Turn, Earlier::Unanswered, Wait),
+    ] {
+        let (attempt, policy) = (Attempt { earlier, ..write(source) }, Policy::persistent(now));
+        assert_eq!(
+            next_step(policy, attempt, &rejected(NoQuorum), &Backoff::until(now), now),
+            expected
+        );
+    }
+}
