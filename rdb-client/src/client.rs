@@ -71,6 +71,15 @@ impl Client {
         Client::build(options, dial, &Credentials::default())
     }
 
+    /// Like [`Client::with_dial`], with a token. `dial` must encrypt its connections.
+    pub fn with_dial_and_token(
+        options: ClientOptions,
+        dial: Arc<dyn Dial>,
+        secret: &str,
+    ) -> Result<Client, ClientError> {
+        Client::build(options, dial, &Credentials::default().with_token(secret))
+    }
+
     /// Like [`Client::new`], with TLS and a token. It reads the TLS files now.
     pub fn with_credentials(
         options: ClientOptions,
