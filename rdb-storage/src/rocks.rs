@@ -59,6 +59,7 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, WriteOptions,
 pub(crate) use self::base::read_position;
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
+pub use self::record_cache::RecordCache;
 pub use self::rereads::REREAD_TIMEOUT;
 pub use self::scaling::Scaling;
 pub use self::view::skipped_on_thread;
@@ -67,7 +68,6 @@ use self::{
     id_filter::IdFilters,
     maintenance::Maintenance,
     process_exit::{DropBeforeExit, before_exit},
-    record_cache::RecordCache,
     scaling::Scaler,
     shared_snapshot::SharedSnapshot,
     view::{PointReads, RocksSnapshot},

@@ -24,7 +24,9 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Semaphore, watch};
@@ -56,6 +58,10 @@ struct Shared {
     random: Mutex<Random>,
     running: Mutex<Running>,
     fatal: Mutex<Option<watch::Sender<Option<Ending>>>>,
+    /// While the store is frozen, the tasks that have been woken.
+    frozen: Mutex<Option<Vec<Waker>>>,
+    /// See [`threshold`].
+    threshold_shift: AtomicU32,
 }
 
 #[derive(Default)]
@@ -86,6 +92,8 @@ impl Tasks {
             random: Mutex::new(Random::seed_from_u64(seed)),
             running: Mutex::default(),
             fatal: Mutex::default(),
+            frozen: Mutex::default(),
+            threshold_shift: AtomicU32::new(0),
         }))
     }
 
@@ -123,6 +131,7 @@ impl Tasks {
             running.handles.insert(id, None);
             id
         };
+        let future = self.freezable(future);
         let listed = Listed { shared: self.0.clone(), id };
         // The lock must not be held: a runtime that is shutting down drops the task here, which unregisters it.
         let handle = tokio::spawn(STORE.scope(self.clone(), async move {
@@ -140,6 +149,31 @@ impl Tasks {
             handle.abort();
         }
         handle
+    }
+
+    /// Divides each [`threshold`] of this store by two to this power. For the simulator, whose data is small.
+    pub fn shrink_thresholds(&self, shift: u32) {
+        self.0.threshold_shift.store(shift, Relaxed);
+    }
+
+    /// Stops or resumes all tasks of a store with [`Blocking::Inline`], as SIGSTOP and SIGCONT do.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        let woken = std::mem::replace(&mut *self.0.frozen.lock(), is_frozen.then(Vec::new));
+        woken.into_iter().flatten().for_each(Waker::wake);
+    }
+
+    fn freezable<T: 'static>(&self, mut future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        if self.0.blocking == Blocking::Threads {
+            return future;
+        }
+        let shared = self.0.clone();
+        Box::pin(std::future::poll_fn(move |context| {
+            if let Some(woken) = &mut *shared.frozen.lock() {
+                woken.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            future.poll_unpin(context)
+        }))
     }
 
     /// Runs `future` as a part of this store, inside the task that awaits it.
@@ -162,6 +196,7 @@ impl Tasks {
         for handle in handles {
             handle.abort();
         }
+        self.set_frozen(false);
     }
 
     /// The number of running tasks.
@@ -214,9 +249,17 @@ where
 {
     let future: BoxFuture<'static, F::Output> = Box::pin(future);
     match current() {
-        Some(store) => Box::pin(STORE.scope(store, future)),
+        Some(store) => {
+            let future = store.freezable(future);
+            Box::pin(STORE.scope(store, future))
+        }
         None => future,
     }
+}
+
+/// A size above which the caller's store takes another path. It must not affect the result of apply.
+pub fn threshold(size: usize) -> usize {
+    STORE.try_with(|it| (size >> it.0.threshold_shift.load(Relaxed)).max(1)).unwrap_or(size)
 }
 
 /// Returns an RNG seeded by the caller's store.
@@ -298,6 +341,16 @@ mod tests {
     use super::*;
     use rand::Rng;
     use std::future::pending;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frozen_task_continues_only_after_the_thaw() {
+        let (tasks, second) = (Tasks::new(1, Blocking::Inline), Duration::from_secs(1));
+        let mut task = tasks.spawn(tokio::time::sleep(second));
+        tasks.set_frozen(true);
+        assert!(tokio::time::timeout(9 * second, &mut task).await.is_err());
+        tasks.set_frozen(false);
+        task.await.unwrap();
+    }
 
     #[tokio::test]
     async fn child_tasks_end_with_their_store() {

@@ -61,9 +61,10 @@ impl ServedSnapshot {
 
     async fn read(&self, offset: u64) -> Result<Option<raft::SnapshotPiece>, Error> {
         let (reader, meta) = (self.reader.clone(), self.meta.clone());
-        let piece = tasks::blocking(move || reader.lock().read(offset, CHUNK_BYTES))
-            .await
-            .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+        let piece =
+            tasks::blocking(move || reader.lock().read(offset, tasks::threshold(CHUNK_BYTES)))
+                .await
+                .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
         Ok(piece.map(|piece| raft::SnapshotPiece {
             meta: Some(meta),
             offset: piece.offset,

@@ -21,6 +21,7 @@ use rdb_region::sharding::{Bounds, check_range_end};
 use rdb_region::state::{namespace_row, region_row};
 use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::collection::Kind;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
@@ -320,7 +321,10 @@ impl ScanCursor {
             let is_live = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > PAGE_BYTES {
+            if is_live
+                && !page.entries.is_empty()
+                && page.bytes + entry_bytes > threshold(PAGE_BYTES)
+            {
                 return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
             let is_in_order = part.is_in_order(&record);

@@ -174,6 +174,7 @@ impl StoreCore {
         // A replica must apply every split that makes it a member of a child, and its health is relative to `index`.
         let has_split = peer.cell().with(|it| it.splits.values().any(|split| split.index > index));
         if has_split && matches!(step, Step::RemoveLearner(_)) {
+            tracing::trace!(region = id.0, "keeping a learner until it has applied a split");
             return Ok(());
         }
         tracing::info!(region = id.0, ?step, "changing the members");

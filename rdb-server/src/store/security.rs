@@ -20,7 +20,8 @@ impl StoreCore {
     /// There are none, but the cluster has auth: anyone could pose as a store.
     pub(crate) fn secure_with(&self, tls: Option<Arc<Tls>>) -> Result<(), StartError> {
         let Some(tls) = tls else {
-            if MetaState::load(self.engine.as_ref())?.auth.row.enabled {
+            // Only a simulated store has stored metadata and no data directory.
+            if self.has_data_dir() && MetaState::load(self.engine.as_ref())?.auth.row.enabled {
                 let text = "this cluster has auth enabled, which needs TLS: start the store with --tls-ca, --tls-cert and --tls-key";
                 return Err(StartError::Disk(text.to_owned()));
             }

@@ -128,6 +128,17 @@ impl Disk {
         JournalEngine::over(Arc::new(self.clone()), Arc::new(self.clone()), options)
     }
 
+    /// Begins a replay, and loses power within a few operations. Returns whether that has interrupted it.
+    pub fn interrupt_replay(&self, options: JournalOptions, rng: &mut Rng) -> bool {
+        let most = 1 << rng.below(9);
+        self.state().steps_left = Some(rng.below(most));
+        self.state().flushes_eagerly = rng.below(2) == 0;
+        let is_interrupted = self.open_engine(options).is_err();
+        self.state().flushes_eagerly = false;
+        self.lose_power(rng);
+        is_interrupted
+    }
+
     /// Flushes the base, as RocksDB may at any time.
     ///
     /// # Errors
@@ -187,7 +198,6 @@ impl Disk {
     }
 
     /// Keeps a random subset of the unsynced sectors, and a prefix of the unsynced changes of names.
-    #[cfg(test)]
     pub(super) fn lose_power(&self, rng: &mut Rng) {
         self.kill();
         let mut state = self.state();

@@ -61,7 +61,8 @@ impl Weighter<u64, Row> for RowWeight {
     }
 }
 
-pub(super) struct RecordCache {
+/// The cache. The simulator puts it over the memory engine.
+pub struct RecordCache {
     shards: [Mutex<Shard>; SHARDS],
     version: AtomicU64,
     valid_from: AtomicU64,
@@ -70,7 +71,8 @@ pub(super) struct RecordCache {
 }
 
 impl RecordCache {
-    pub(super) fn new(capacity_bytes: usize) -> RecordCache {
+    /// An empty cache.
+    pub fn new(capacity_bytes: usize) -> RecordCache {
         let bytes = capacity_bytes / SHARDS;
         let shard = |_| {
             let (rows, hasher) = (bytes / TYPICAL_ROW_BYTES, FixedState::default());
@@ -100,7 +102,7 @@ impl RecordCache {
     }
 
     /// The version of the last write that has ended.
-    pub(super) fn last_written(&self) -> u64 {
+    pub fn last_written(&self) -> u64 {
         self.version.load(SeqCst) & !1
     }
 
@@ -119,7 +121,7 @@ impl RecordCache {
     }
 
     /// Calls `read` on a miss, and caches its result unless a write of the key may have overlapped it.
-    pub(super) fn get_or_read<E>(
+    pub fn get_or_read<E>(
         &self,
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
@@ -128,7 +130,7 @@ impl RecordCache {
     }
 
     /// Like [`RecordCache::get_or_read`], if `read` sees at least the writes up to `version`.
-    pub(super) fn get_or_read_as_of<E>(
+    pub fn get_or_read_as_of<E>(
         &self,
         version: u64,
         key: &[u8],
@@ -147,11 +149,7 @@ impl RecordCache {
     }
 
     /// Caches `ops` around `write`, which applies them to the database. Calls must not overlap.
-    pub(super) fn write<E>(
-        &self,
-        ops: &[Op<'_>],
-        write: impl FnOnce() -> Result<(), E>,
-    ) -> Result<(), E> {
+    pub fn write<E>(&self, ops: &[Op<'_>], write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         if ops.is_empty() {
             return write();
         }

@@ -3,6 +3,7 @@
 use rdb_proto::raft::job::Placement;
 use rdb_redis::changes::Changes;
 use rdb_redis::storage::MAX_COMMIT_BYTES;
+use rdb_runtime::tasks::threshold;
 use std::time::Duration;
 
 /// The most jobs in a message. Their results, of [`SHARED_BYTES`] each, must fit in the reply.
@@ -85,9 +86,9 @@ pub(super) fn placement_for(result_bytes: usize, written_bytes: usize) -> Placem
         || (result_bytes > SMALL_RESULT_BYTES && bytes > MAX_COMMIT_BYTES - BATCH_BYTES)
     {
         Placement::Local
-    } else if bytes > BATCH_BYTES {
+    } else if bytes > threshold(BATCH_BYTES) {
         Placement::Alone
-    } else if result_bytes > SHARED_BYTES {
+    } else if result_bytes > threshold(SHARED_BYTES) {
         Placement::Separate
     } else {
         Placement::Shared

@@ -14,6 +14,7 @@ use crate::sweep::Sweep;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{PendingSplit, RegionDescriptor, RequestIdRow};
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::collection::{Kind, PREFIX, row_key};
 use rdb_types::{Digest, GlobalKey, NamespaceId, Record, RegionId};
@@ -105,7 +106,7 @@ impl Stage {
         let mut bytes = 0;
         for (count, row) in view.scan(family, &range, false).enumerate() {
             let (key, value) = row?;
-            if count >= SLICE_ROWS || bytes >= SLICE_BYTES {
+            if count >= SLICE_ROWS || bytes >= threshold(SLICE_BYTES) {
                 self.remaining
                     .push_front((family, KeyRange { start: key, end: range.end.clone() }));
                 break;

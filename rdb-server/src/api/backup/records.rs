@@ -11,6 +11,7 @@ use rdb_proto::backup;
 use rdb_proto::raft::BackupReply;
 use rdb_region::sweep::PendingSweeps;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::KeyRange;
 use rdb_types::Record;
 use rdb_types::deadlines::{BACKUP_KIND, BY_DEADLINE, parse_subkey};
@@ -79,7 +80,7 @@ impl Block {
 
 impl Page for Block {
     fn is_full(&self) -> bool {
-        self.bytes >= PAGE_BYTES
+        self.bytes >= threshold(PAGE_BYTES)
     }
 
     fn add(

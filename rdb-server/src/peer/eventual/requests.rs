@@ -8,6 +8,7 @@ use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_region::eventual::conflicts;
 use rdb_region::eventual::listing::listed;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::threshold;
 use rdb_types::element::user_key;
 use rdb_types::{NamespaceId, Reason, StoreId, Timestamp};
 use tokio::sync::oneshot;
@@ -113,7 +114,8 @@ impl Eventual {
         let mut bytes = 0;
         let found = listed(view.as_ref(), self.0.home, namespace, after);
         for (scanned, row) in found.enumerate() {
-            let full = page.rows.len() >= read.limit as usize || bytes >= CONFLICT_PAGE_BYTES;
+            let full =
+                page.rows.len() >= read.limit as usize || bytes >= threshold(CONFLICT_PAGE_BYTES);
             if (full || scanned >= CONFLICT_PAGE_ROWS) && page.last.is_some() {
                 page.more = true;
                 break;
