@@ -57,9 +57,8 @@ use crate::store::Pending;
 use bytes::Bytes;
 use futures::FutureExt;
 use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
-use rdb_redis::reply::Reply;
 use rdb_redis::script_cache::Scripts;
-use rdb_redis::storage::Server;
+use rdb_redis::storage::{Clock, Server};
 use rdb_redis::{script, table};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::{is_cross_group, is_moved};
@@ -70,7 +69,7 @@ use rdb_types::{Mode, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
 const THREADS: usize = 8;
@@ -160,35 +159,16 @@ impl Server for Host {
         self.redis.store.settings().script_timeout.min(self.script_timeout)
     }
 
+    fn script_clock(&self) -> Clock {
+        || Instant::now().into_std()
+    }
+
     fn info(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
 }
 
 impl Redis {
-    /// Runs Redis commands atomically, as `MULTI` and `EXEC` do, and returns a reply for each. A command's own error,
-    /// such as `WRONGTYPE`, is a reply. A blocking command waits if it is the only one, regardless of the deadline.
-    pub fn run_commands<'a>(
-        self: &'a Arc<Self>,
-        context: &RequestContext,
-        namespace: &str,
-        commands: Vec<Vec<Bytes>>,
-    ) -> Pending<'a, Vec<Reply>> {
-        let client = self.client_without_connection(context, ShardRef::whole(namespace));
-        Box::pin(async move {
-            let job = Job::parse(commands)?;
-            let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
-            let is_transaction = job.commands.len() > 1;
-            let done = self.run_job(&client, Job { may_block, is_transaction, ..job }).await?;
-            if done.blocked.is_none() {
-                return Ok(done.replies.unwrap_or_default());
-            }
-            let reply =
-                self.clone().wait_and_repeat(client.clone(), done, CancellationToken::new());
-            reply.await.into_iter().collect()
-        })
-    }
-
     fn client_without_connection(
         self: &Arc<Self>,
         context: &RequestContext,

@@ -1,6 +1,5 @@
 //! Lists and empties a namespace of any size, outside a transaction. Each page has a timeout of its own.
 
-use crate::store::Pending;
 use crate::{Redis, Reservation};
 use bytes::Bytes;
 use rdb_proto::kv::ScanRequest;
@@ -22,16 +21,6 @@ pub(crate) struct Keyspace<'a> {
     pub(crate) context: RequestContext,
     pub(crate) namespace: &'a str,
     pub(crate) reservation: &'a Reservation,
-}
-
-impl Redis {
-    /// Deletes all keys, as `FLUSHDB` does on a connection.
-    pub fn flush<'a>(&'a self, context: RequestContext, namespace: &'a str) -> Pending<'a, ()> {
-        Box::pin(async move {
-            let reservation = &Reservation::open(&self.buffers);
-            Keyspace { redis: self, context, namespace, reservation }.flush().await
-        })
-    }
 }
 
 impl Keyspace<'_> {

@@ -50,7 +50,7 @@ pub use functions::library_of;
 use crate::Redis;
 use futures::future::BoxFuture;
 use rdb_redis::script_cache::Scripts;
-use rdb_redis::storage::Server;
+use rdb_redis::storage::{Clock, Server};
 use rdb_runtime::permits::Permits;
 use rdb_runtime::tasks;
 use rdb_tls::{Protocol, Stream, Tls};
@@ -121,6 +121,10 @@ impl Server for Shared {
 
     fn script_timeout(&self) -> Duration {
         self.redis.store.settings().script_timeout
+    }
+
+    fn script_clock(&self) -> Clock {
+        || Instant::now().into_std()
     }
 
     fn info(&self) -> Vec<(&'static str, String)> {

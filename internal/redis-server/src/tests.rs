@@ -4,7 +4,6 @@ mod map;
 mod store;
 
 use super::*;
-use rdb_request::context::{Caller, RequestContext};
 use rdb_request::write::Write;
 use rdb_runtime::permits::Permits;
 use rdb_runtime::tasks::Blocking;
@@ -91,8 +90,11 @@ async fn a_pipeline_of_mixed_commands_is_one_commit() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_jobs_share_a_commit() {
     let Server { store, redis, .. } = Server::start().await;
-    let context = RequestContext::new(Caller::Local, None);
-    let increment = |_| redis.run_commands(&context, "", vec![vec!["INCR".into(), "n".into()]]);
+    let increment = async |_| {
+        let mut stream = redis.connect(Permits::new(1));
+        stream.write_all(b"INCRBYFLOAT n 1\r\n").await?;
+        BufReader::new(stream).lines().next_line().await
+    };
     futures::future::try_join_all((0..20).map(increment)).await.unwrap();
     let map = store.map.borrow();
     assert_eq!((map.commits, &map.keys[&b"n"[..]].value[..]), (1, &b"20"[..]));

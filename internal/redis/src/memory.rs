@@ -12,18 +12,21 @@ use rdb_types::collection::{Header, Kind, row_key};
 use rdb_types::{Expiry, Record, Timestamp};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The records, and a clock that only its owner moves.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Memory {
     /// The time in Unix milliseconds.
     pub now_ms: i64,
+    /// The time to live of a key that is written without one.
+    pub default_ttl_ms: Option<i64>,
     is_eventual: bool,
     records: BTreeMap<Bytes, Record>,
     rows: BTreeMap<Bytes, Record>,
     version: u64,
-    scripts: Scripts,
+    scripts: Arc<Scripts>,
 }
 
 impl Memory {
@@ -74,7 +77,10 @@ impl Memory {
                 };
             }
             let expires_at_ms = match expiry {
-                Expiry::Default | Expiry::Never => 0,
+                Expiry::Default => {
+                    self.default_ttl_ms.map_or(0, |it| (self.now_ms + it).unsigned_abs())
+                }
+                Expiry::Never => 0,
                 Expiry::After(ttl_ms) => (self.now_ms + ttl_ms).unsigned_abs(),
                 Expiry::At(at_ms) => at_ms.unsigned_abs(),
             };
@@ -104,7 +110,7 @@ impl Storage for Memory {
     }
 
     fn default_ttl_ms(&self) -> Option<i64> {
-        None
+        self.default_ttl_ms
     }
 
     fn check_read(&self, _: &[u8]) -> Result<(), Abort> {

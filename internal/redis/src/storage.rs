@@ -8,7 +8,10 @@ use rdb_types::collection::Kind;
 use rdb_types::key_set::KeySet;
 use rdb_types::{Expiry, Record};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// Reads a monotonic clock.
+pub type Clock = fn() -> Instant;
 
 /// The most bytes that a command or transaction holds in writes and replies.
 pub const MAX_BYTES: usize = 64 << 20;
@@ -124,6 +127,11 @@ pub trait Server {
     fn scripts(&self) -> &Scripts;
     /// The time limit for one run of a script.
     fn script_timeout(&self) -> Duration;
+
+    /// The clock that measures that time.
+    fn script_clock(&self) -> Clock {
+        Instant::now
+    }
     /// The sections of `INFO`: a title, and lines of `name:value`.
     fn info(&self) -> Vec<(&'static str, String)>;
 }

@@ -48,17 +48,20 @@ pub enum Episode {
     Restart,
     /// A fault that matters with placement.
     Outage,
+    /// A store that neither works nor stops.
+    Grey,
 }
 
 impl Episode {
     /// The groups that repeat, each with the relative length of its pauses.
-    pub(crate) const SCHEDULE: [(Episode, u64); 6] = [
+    pub(crate) const SCHEDULE: [(Episode, u64); 7] = [
         (Episode::Move, 3),
         (Episode::Split, 2),
         (Episode::Switch, 8),
         (Episode::Deletion, 8),
         (Episode::Restart, 8),
         (Episode::Outage, 8),
+        (Episode::Grey, 8),
     ];
 
     pub(crate) fn needs(self) -> &'static [Feature] {
@@ -70,6 +73,7 @@ impl Episode {
             Episode::Deletion => &[Feature::Deletions],
             Episode::Restart => &[Feature::Restarts],
             Episode::Outage => &[Feature::Placement],
+            Episode::Grey => &[Feature::Grey],
         }
     }
 }
@@ -106,6 +110,7 @@ impl Episodes {
             (Episode::Outage, 32..52) => self.dead_store().await,
             (Episode::Outage, 52..80) => self.mute_eventual_replica().await,
             (Episode::Outage, _) => self.random_fault().await,
+            (Episode::Grey, roll) => self.grey_failure(if roll < 30 { 2 } else { 1 }).await,
         }
     }
 
@@ -151,8 +156,14 @@ impl Episodes {
                 return self.operator.transfer_leader(region).await.ok();
             }
             let victim = self.pick([sender, sender, receiver].iter().chain(others).copied())?;
-            let kinds =
-                [Outage::Crash, Outage::Crash, Outage::Isolate, Outage::Mute, Outage::Deafen];
+            let kinds = [
+                Outage::Crash,
+                Outage::Crash,
+                Outage::Isolate,
+                Outage::Mute,
+                Outage::Deafen,
+                Outage::Freeze,
+            ];
             self.inject(&kinds, &[victim], 100..2_000).await
         };
         join(fault, command).await.0
@@ -342,6 +353,17 @@ impl Episodes {
         let holders = self.operator.tables().holders(self.operator.region_of(FEED)?);
         let store = self.pick(holders)?;
         self.inject(&[Outage::Mute], &[store], 4_000..6_000).await
+    }
+
+    async fn grey_failure(&mut self, count: usize) -> Option<()> {
+        let stores =
+            Vec::from_iter(self.operator.net.stores().sample(&mut self.rng, count).copied());
+        self.inject(
+            &[Outage::Freeze, Outage::Freeze, Outage::HangDisk, Outage::ReadErrors],
+            &stores,
+            200..6_000,
+        )
+        .await
     }
 
     async fn random_fault(&mut self) -> Option<()> {

@@ -29,6 +29,10 @@ pub enum Feature {
     Grpc,
     /// The cluster forms with `--store-id auto`, under crashes and lost volumes.
     AutoIds,
+    /// Pages, snapshot chunks, the slices of a split and the tiers of jobs are 512 times smaller.
+    Thresholds,
+    /// Clients need tokens.
+    Tokens,
 
     /// Reads, writes, swaps and scans in strong namespaces.
     Registers,
@@ -40,8 +44,8 @@ pub enum Feature {
     Switched,
     /// Keys that are written once, expire, and are scanned and watched, in namespaces of every kind.
     Keys,
-    /// Redis commands on collections.
-    Collections,
+    /// Every Redis command, under random policies.
+    Commands,
     /// Redis commands that merge in eventual namespaces.
     Merging,
     /// Blocked Redis clients.
@@ -86,6 +90,8 @@ pub enum Feature {
     Crashes,
     /// Disks are slow or full, or fail to sync.
     DiskFaults,
+    /// Stores freeze, syncs hang and reads fail for a while, also on two stores at once.
+    Grey,
     /// Bits flip, and the end of a journal is damaged.
     Corruption,
     /// Clocks drift and jump.
@@ -98,7 +104,7 @@ pub enum Feature {
 pub type Features = BTreeSet<Feature>;
 
 const WORKLOADS: [Feature; 8] =
-    [Registers, Bank, Sessions, Switched, Keys, Collections, Merging, Waiters];
+    [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
 const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields];
@@ -124,10 +130,11 @@ impl Feature {
             AcceptMissing => (40, 3, &[Switches]),
             Members | Restarts => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
-            Clocks => (30, 3, &[]),
+            Clocks | Grey => (30, 3, &[]),
             Caches | Sketches | Feeds | Fields => (30, 1, &[]),
-            Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
-            Journal | Bank | Keys | Collections | Merging | Waiters | Backups | Restores
+            Commands | Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
+            Journal => (75, 1, &[]),
+            Thresholds | Tokens | Bank | Keys | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),
         }
     }

@@ -8,11 +8,13 @@
 
 use crate::bugs::Bugs;
 use crate::read_errors::Unreadable;
+use crate::record_cache::{CAPACITY_BYTES, CachedSnapshot};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_storage::journal::simulated::{CrashPoint, Disk, Image, Rng, copy_of};
+use rdb_storage::rocks::RecordCache;
 use rdb_storage::{
     Engine, EngineStats, Family, JournalEngine, JournalOptions, KeyRange, MemoryEngine, Scan,
     StorageError, View, WriteBatch,
@@ -31,6 +33,8 @@ const SEGMENTS: usize = 16;
 pub struct JournalCoverage {
     /// Journals that were replayed.
     pub recoveries: u64,
+    /// Replays that a power loss interrupted.
+    pub interrupted_replays: u64,
     /// Crashes that left a part of a record.
     pub torn_records: u64,
     /// Segments that were released and then overwritten.
@@ -43,6 +47,7 @@ impl std::iter::Sum for JournalCoverage {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         all.fold(Self::default(), |sum, one| JournalCoverage {
             recoveries: sum.recoveries + one.recoveries,
+            interrupted_replays: sum.interrupted_replays + one.interrupted_replays,
             torn_records: sum.torn_records + one.torn_records,
             reused_segments: sum.reused_segments + one.reused_segments,
             spilled_rows: sum.spilled_rows + one.spilled_rows,
@@ -125,10 +130,20 @@ impl Journal {
     /// Returns the engine of a new process, after replaying the journal if there is one.
     pub(crate) fn open(self: &Arc<Self>, bugs: &Bugs) -> Result<Arc<dyn Engine>, StorageError> {
         let mut state = self.state.lock();
-        let engine = ProcessEngine { journal: self.clone(), open: OnceLock::new() };
+        let engine = ProcessEngine {
+            journal: self.clone(),
+            open: OnceLock::new(),
+            cache: RecordCache::new(CAPACITY_BYTES).into(),
+        };
         if let Some(mut image) = state.image.clone() {
             bugs.alter_journal(&mut image);
-            let open = Open::new(Disk::from_image(image)?, self.options)?;
+            let disk = Disk::from_image(image)?;
+            while state.rng.random_ratio(1, 3) {
+                let rng = &mut Rng::new(state.rng.random());
+                state.coverage.interrupted_replays +=
+                    u64::from(disk.interrupt_replay(self.options, rng));
+            }
+            let open = Open::new(disk, self.options)?;
             state.open = Some(engine.open.get_or_init(|| open).clone());
             state.image = None;
             state.coverage.recoveries += 1;
@@ -206,11 +221,16 @@ impl Journal {
 struct ProcessEngine {
     journal: Arc<Journal>,
     open: OnceLock<Arc<Open>>,
+    cache: Arc<RecordCache>,
 }
 
 impl ProcessEngine {
-    fn with_errors(&self, view: Arc<dyn View>) -> Arc<dyn View> {
-        if self.journal.fails_reads.load(Relaxed) { Arc::new(Unreadable(view)) } else { view }
+    fn wrap(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        if self.journal.fails_reads.load(Relaxed) {
+            Arc::new(Unreadable(view))
+        } else {
+            CachedSnapshot::of(view, &self.cache)
+        }
     }
 
     /// The engine that serves reads.
@@ -227,7 +247,8 @@ impl View for ProcessEngine {
         if self.journal.fails_reads.load(Relaxed) {
             return self.snapshot().get(family, key);
         }
-        self.source().get(family, key)
+        let read = || self.source().get(family, key);
+        if family == Family::Data { self.cache.get_or_read(key, read) } else { read() }
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
@@ -238,7 +259,8 @@ impl View for ProcessEngine {
 impl Engine for ProcessEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         let journal = &self.journal;
-        journal.model.write(batch)?;
+        let records = Vec::from_iter(batch.ops().filter(|it| it.family() == Family::Data));
+        self.cache.write(&records, || journal.model.write(batch))?;
         let mut state = journal.state.lock();
         let Some(open) = self.open.get() else {
             state.writes_before_switch = state.writes_before_switch.saturating_sub(1);
@@ -268,11 +290,11 @@ impl Engine for ProcessEngine {
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        self.with_errors(self.source().snapshot())
+        self.wrap(self.source().snapshot())
     }
 
     fn snapshot_without_logs(&self) -> Arc<dyn View> {
-        self.with_errors(self.source().snapshot_without_logs())
+        self.wrap(self.source().snapshot_without_logs())
     }
 
     fn stats(&self) -> EngineStats {

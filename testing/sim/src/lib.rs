@@ -8,7 +8,7 @@
 //! | [`plan`], [`episodes`], [`operator`] | the schedule of faults and of an operator's commands |
 //! | [`outages`], [`crash_trigger`], [`steps`] | faults that overlap, or are aimed at a step |
 //! | [`store`], [`process`], [`disk`], [`journal`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
-//! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
+//! | [`client`], [`resp`], [`workload`] | the client loop, Redis connections, and the workloads |
 //! | [`invariants`], [`observer`] and the other observers | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
 //! | [`search`] | seed search and failure minimization |
@@ -33,7 +33,9 @@ mod outages;
 pub mod plan;
 pub mod process;
 mod read_errors;
+mod record_cache;
 mod replica_observer;
+pub mod resp;
 pub mod search;
 mod steps;
 pub mod store;

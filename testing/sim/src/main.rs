@@ -202,12 +202,6 @@ fn print(report: &Report, took: Duration) {
         "journals: {} recoveries, {} torn records, {} reused segments, {} spilled rows",
         journal.recoveries, journal.torn_records, journal.reused_segments, journal.spilled_rows
     );
-    for (namespace, counts) in &report.collections {
-        println!(
-            "collections in {namespace}: {} pushes, {} moves, {} increments, {} large sets, {} audits",
-            counts.pushes, counts.moves, counts.increments, counts.large_sets, counts.audits
-        );
-    }
     for (namespace, counts) in &report.merging {
         println!(
             "merging in {namespace}: {} increments, {} elements added, {} removed; {} final reads checked",

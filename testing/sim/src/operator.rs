@@ -3,6 +3,7 @@
 use crate::client::CALL_TIMEOUT;
 use crate::client_network::ClientNetwork;
 use crate::process::Process;
+use crate::resp::{Connection, ROOT_SECRET, words};
 use crate::trace::Trace;
 use crate::workload::library;
 use crate::workload::requests::context;
@@ -12,6 +13,7 @@ use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;
 use rdb_proto::raft::change_placement::{Change, MergeShards};
+use rdb_proto::raft::{ChangeAuth, TokenRow, change_auth};
 use rdb_proto::raft::{Command, CreateNamespaceCommand, NamespaceRow, SetTarget, command};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::allocator::{Observed, manual_move};
@@ -226,6 +228,53 @@ impl Operator {
             it.core.namespaces().set_keyspace_events(name, classes, deadline()).await
         })
         .await
+    }
+
+    pub(crate) async fn load_library(&self, name: &'static str, code: &'static str) -> Done {
+        self.send(self.newest(), ("load a library", name), |it| async move {
+            let mut connection = Connection::open(&it.api, &format!("SELECT {name}")).await?;
+            let replies = connection
+                .exchange(&[[words("FUNCTION LOAD REPLACE"), vec![code.into()]].concat()])
+                .await?;
+            replies[0].error().map_or(Ok(()), |text| Err(Error::invalid("library", text)))
+        })
+        .await
+    }
+
+    /// Creates the root token and one more, and fails until every store has them. The command for it would need TLS.
+    pub(crate) async fn enable_auth(&self, secret: &str, grants: &[String]) -> Done {
+        let hash =
+            |secret: &str| Bytes::copy_from_slice(&rdb_request::context::hash(secret.as_bytes()));
+        if self
+            .net
+            .running()
+            .iter()
+            .all(|(_, it)| it.core.namespaces().tables().auth.named("app").is_some())
+        {
+            return Ok(());
+        }
+        let token = TokenRow {
+            name: "app".to_owned(),
+            grants: grants.to_vec(),
+            hash: hash(secret),
+            ..TokenRow::default()
+        };
+        let change = Some(match self.tables().auth.row.enabled {
+            true => change_auth::Change::Create(token),
+            false => change_auth::Change::Enable(hash(ROOT_SECRET)),
+        });
+        let command = Command {
+            kind: Some(command::Kind::ChangeAuth(ChangeAuth {
+                now_ms: crate::clock::EPOCH_MS,
+                change,
+            })),
+        };
+        let (store, peer) = self.leader(RegionId::META).ok_or("no leader")?;
+        self.send(self.process(store), "enable auth", |_| async move {
+            peer.command(command, deadline()).await.map(drop)
+        })
+        .await?;
+        Err("a store lacks a token".to_owned())
     }
 
     async fn set_target(&self, set: SetTarget) -> Done {

@@ -3,6 +3,7 @@
 use crate::client_network::ClientNetwork;
 use crate::disk::{Disk, DiskSettings};
 use crate::features::Feature;
+use crate::invariants::{Findings, accepted, in_time, stays_up};
 use crate::network::{Network, Weather};
 use crate::process::Ended;
 use crate::trace::Trace;
@@ -27,6 +28,12 @@ pub(crate) enum Outage {
     FullDisk,
     /// Their syncs take seconds.
     StallDisk,
+    /// Their syncs do not return.
+    HangDisk,
+    /// Their reads of records fail, if they run on the journal.
+    ReadErrors,
+    /// Their processes are suspended.
+    Freeze,
     /// Their eventual writes replicate late.
     Clog,
     /// All links delay, lose, repeat and reorder messages.
@@ -40,6 +47,7 @@ impl Outage {
             Outage::Isolate | Outage::Mute | Outage::Deafen => Feature::Partitions,
             Outage::FullDisk | Outage::StallDisk => Feature::DiskFaults,
             Outage::Clog | Outage::Storm => Feature::Weather,
+            Outage::HangDisk | Outage::ReadErrors | Outage::Freeze => Feature::Grey,
         }
     }
 }
@@ -59,6 +67,7 @@ pub(crate) struct Outages {
     net: ClientNetwork,
     disks: BTreeMap<StoreId, Arc<Disk>>,
     trace: Trace,
+    findings: Findings,
     /// The links that each current partition cuts. The first partition is that of the plan.
     cuts: Mutex<Vec<Links>>,
     /// The start time of each store that is down.
@@ -71,12 +80,14 @@ impl Outages {
         net: ClientNetwork,
         disks: BTreeMap<StoreId, Arc<Disk>>,
         trace: Trace,
+        findings: Findings,
     ) -> Outages {
         Outages {
             network,
             net,
             disks,
             trace,
+            findings,
             cuts: Mutex::new(vec![Links::new()]),
             due: Mutex::default(),
         }
@@ -93,6 +104,15 @@ impl Outages {
     pub(crate) fn begin(&self, fault: Outage, stores: &[StoreId], for_ms: u64) {
         self.trace.record(format_args!("fault: {fault:?} of {stores:?} for {for_ms} ms"));
         let time = Duration::from_millis(for_ms);
+        let excused: &[&str] = match fault {
+            Outage::Freeze => &[in_time::NAME, accepted::NAME],
+            Outage::HangDisk => &[accepted::NAME],
+            Outage::ReadErrors => &[stays_up::NAME],
+            _ => &[],
+        };
+        excused
+            .iter()
+            .for_each(|it| self.findings.suspend(it, time + crate::client::CALL_TIMEOUT * 4 / 3));
         if fault == Outage::Crash {
             for (id, process) in self.net.running().iter().filter(|(id, _)| stores.contains(id)) {
                 self.due.lock().insert(*id, Instant::now() + time);
@@ -130,6 +150,18 @@ impl Outages {
                 let sync_us = if is_on { 3_000_000 } else { DiskSettings::HEALTHY.sync_us };
                 disks.for_each(|disk| disk.configure(|settings| settings.sync_us = sync_us));
             }
+            Outage::HangDisk => disks.for_each(|it| {
+                it.configure(|it| {
+                    it.sync_stall = if is_on { Duration::MAX } else { Duration::ZERO }
+                })
+            }),
+            Outage::ReadErrors => disks.for_each(|it| it.fail_reads(is_on)),
+            Outage::Freeze => self
+                .net
+                .running()
+                .iter()
+                .filter(|(id, _)| stores.contains(id))
+                .for_each(|(_, it)| it.tasks.set_frozen(is_on)),
             Outage::Clog => {
                 let by = Duration::from_millis(if is_on { 1_500 } else { 0 });
                 stores.iter().for_each(|store| self.network.clog(*store, Lane::Origins, by));
@@ -163,7 +195,14 @@ impl Outages {
     pub(crate) fn heal(&self) {
         self.trace.record(format_args!("healing"));
         let all = Vec::from_iter(self.disks.keys().copied());
-        for fault in [Outage::FullDisk, Outage::StallDisk, Outage::Storm] {
+        for fault in [
+            Outage::FullDisk,
+            Outage::StallDisk,
+            Outage::HangDisk,
+            Outage::ReadErrors,
+            Outage::Freeze,
+            Outage::Storm,
+        ] {
             self.set(fault, &all, false);
         }
         *self.cuts.lock() = vec![Links::new()];

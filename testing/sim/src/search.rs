@@ -40,6 +40,7 @@ impl Totals {
             ("aborted seals", switches.aborted),
             ("seals that reopened", switches.fenced),
             ("snapshots", report.coverage.snapshots as u64),
+            ("interrupted replays", report.journal.interrupted_replays),
             ("torn journal records", report.journal.torn_records),
         ];
         for (event, count) in

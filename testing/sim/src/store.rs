@@ -47,6 +47,8 @@ pub struct SimStore {
     pub(crate) uses_journal: bool,
     /// Whether it treats some small Redis writes like large ones.
     pub defers_rows: bool,
+    /// Whether its pages, chunks and tiers of jobs are small.
+    pub(crate) has_small_thresholds: bool,
     /// Whether it notices a slow disk.
     pub watches_disk: bool,
     /// Whether it calls other stores over gRPC. It always serves gRPC.
@@ -88,6 +90,7 @@ impl SimStore {
             uses_journal: true,
             defers_rows: !seed.is_multiple_of(3),
             watches_disk: false,
+            has_small_thresholds: false,
             uses_grpc: false,
             node: id,
             address: sockets::address(id.get()),
@@ -163,6 +166,7 @@ impl SimStore {
             self.seed.wrapping_add(self.incarnation.wrapping_mul(0x9e37)),
             Blocking::Inline,
         );
+        tasks.shrink_thresholds(if self.has_small_thresholds { 9 } else { 0 });
         let is_stopped = Arc::new(Mutex::new(false));
         let id = self.id;
         let engine = match self.uses_journal && bugs.allow_journal() {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`strong`] | registers and write-once keys in strong namespaces |
 //! | [`bank`] | transfers in transactions |
-//! | [`collections`] | Redis commands on lists, hashes and sets |
+//! | [`commands`] | every Redis command, on shared keys and under any policies |
 //! | [`listings`] | Redis jobs that list keys, and `FLUSHDB` |
 //! | [`merging`] | Redis commands that merge in eventual namespaces |
 //! | [`eventual`] | sessions in eventual namespaces |
@@ -18,7 +18,7 @@
 //! | [`sketches`] | HyperLogLog in both modes |
 //! | [`chain`], [`restores`] | backups, restores and exports |
 //! | [`ledger`], [`registers`] | the history of strong clients |
-//! | [`requests`] | calls, keys and values |
+//! | [`requests`], [`jobs`] | calls, keys and values |
 //! | [`audit`] | the calls of the final checks |
 //!
 //! To add a workload, add a file with a [`Profile`](crate::client::Profile) and an implementation of
@@ -29,10 +29,11 @@ pub(crate) mod audit;
 pub(crate) mod bank;
 pub(crate) mod caches;
 pub(crate) mod chain;
-pub mod collections;
+pub(crate) mod commands;
 pub mod eventual;
 pub(crate) mod feeds;
 pub(crate) mod fields;
+pub(crate) mod jobs;
 pub(crate) mod keys;
 pub mod ledger;
 pub(crate) mod library;

@@ -5,7 +5,7 @@
 //! | start the stores, and create the namespaces | `forming`, `setup` |
 //! | run the clients, and follow the plan | `clients`, `faults`, `members` |
 //! | heal, and wait until everything has finished | `settling` |
-//! | compare the data with the histories | `verdict`, `collections`, `merging` |
+//! | compare the data with the histories | `verdict`, `commands`, `merging` |
 //! | inject single faults whose effects are known exactly | `drills` |
 //!
 //! Throughout, `supervisor` restarts stores and runs the observers. A run ends at its first violation.
@@ -13,6 +13,7 @@
 mod caches;
 mod clients;
 mod collections;
+mod commands;
 mod drills;
 mod faults;
 mod feeds;
@@ -50,8 +51,9 @@ use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
 use crate::traffic::{Meter, Traffic};
 use crate::vote_observer::VoteObserver;
-use crate::workload::collections::{History, LostResults};
+use crate::workload::commands::namespace::{Namespace, WORK};
 use crate::workload::eventual::EventualLedger;
+use crate::workload::jobs::LostResults;
 use crate::workload::keys::KeyLedger;
 use crate::workload::ledger::Ledger;
 use crate::workload::switched::SwitchedLedger;
@@ -155,8 +157,7 @@ struct World {
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
     keys: KeyLedger,
-    /// One for each namespace that has collections.
-    histories: Vec<History>,
+    commands: Vec<std::rc::Rc<Namespace>>,
     /// One for each namespace that gets merging commands.
     merging: Vec<crate::workload::merging::History>,
 
@@ -187,7 +188,8 @@ impl World {
         for store in stores.values_mut().chain(&mut fleet.spares) {
             store.uses_journal = options.has(Feature::Journal);
             // The first seeds, among them those of `caught-by`, leave a stalled store its work, as a single slow sync does.
-            store.watches_disk = options.seed > 50;
+            store.watches_disk = options.seed > 50 || options.has(Feature::Grey);
+            store.has_small_thresholds = options.has(Feature::Thresholds);
             store.uses_grpc = options.has(Feature::Grpc);
             disks.insert(store.id, store.disk.clone());
         }
@@ -212,11 +214,14 @@ impl World {
         ];
         taps.extend(bugs.taps());
         taps.push(crash_trigger.clone());
-        if options.has(Feature::Collections) {
+        if options.has(Feature::Commands) {
             taps.push(Arc::new(LostResults::default()));
         }
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
-        let (histories, merging) = clients::redis_histories(options, &findings);
+        let merging = clients::merging_histories(options, &findings);
+        let names = WORK.into_iter().filter(|_| options.has(Feature::Commands));
+        let commands =
+            names.map(|it| Namespace::new(it, options, operator.clone(), counts.clone())).collect();
         World {
             options: options.clone(),
             episodes: JoinSet::new(),
@@ -226,6 +231,7 @@ impl World {
                 client_net.clone(),
                 disks,
                 trace.clone(),
+                findings.clone(),
             )),
             skewed: BTreeSet::new(),
             far_ahead: BTreeSet::new(),
@@ -256,7 +262,7 @@ impl World {
             eventual,
             replicas,
             meter,
-            histories,
+            commands,
             merging,
             findings,
             counts,

@@ -119,8 +119,8 @@ impl Written {
         durable: bool,
     ) {
         // Redis commands and restores do write a value again.
-        let is_unique =
-            keys::is_own(&write.1) || matches!(write.1[..], [b'b' | b'y', b'0'..=b'9', ..]);
+        let is_unique = keys::is_own(&write.1)
+            || (matches!(write.1[..], [b'b' | b'y', b'0'..=b'9', ..]) && !write.1.contains(&b'{'));
         if !is_unique || write.2.is_empty() || self.accepts_missing {
             return;
         }

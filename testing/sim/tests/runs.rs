@@ -75,12 +75,42 @@ fn invariants_hold_with_three_stores_and_with_five() {
 
 #[test]
 fn transactions_and_redis_commands_survive_switches_and_membership_changes() {
-    check(1, 3, &[Bank, Collections, Merging, Switches, Members]);
+    check(1, 3, &[Bank, Commands, Merging, Switches, Members]);
 }
 
 #[test]
 fn caches_sketches_feeds_and_fields_survive_switches_and_splits() {
     check(1, 4, &[Caches, Sketches, Feeds, Fields, Switches, Shards]);
+}
+
+#[test]
+fn every_command_is_checked_with_tokens_in_both_modes() {
+    let counts = check(1, 4, &[Commands, Tokens, Journal, Grey, Placement]).counts;
+    assert!(
+        ["strong rounds", "eventual rounds"].iter().all(|it| counts.contains_key(it)),
+        "{counts:?}"
+    );
+}
+
+#[test]
+fn expiry_withstands_an_outage_slow_links_and_a_wrong_clock() {
+    let drills: [(&[Feature], _); 3] = [
+        (&[Caches, Crashes], "caches in outages"),
+        (&[Fields, Weather], "writes among expiring fields"),
+        (&[Clocks], "starts with a wrong clock"),
+    ];
+    for (features, event) in drills {
+        let reports = (1..=20).map(|seed| {
+            run(&RunOptions { fault_s: 1, ..RunOptions::only(seed, 3, features) }).unwrap()
+        });
+        let reports =
+            reports.inspect(|it| assert!(it.violations.is_empty(), "{:#?}", it.violations));
+        assert_eq!(
+            reports.filter(|it| it.counts.contains_key(event)).take(3).count(),
+            3,
+            "{event}"
+        );
+    }
 }
 
 #[test]
@@ -195,40 +225,4 @@ fn a_search_resumes_from_its_state_file() {
     std::fs::write(&file, "no number").unwrap();
     assert!(resume_from(&file).is_err());
     std::fs::remove_file(&file).unwrap();
-}
-
-/// A pop from before a store's restart finished late, and removed the new waiter that had the same id.
-#[test]
-fn a_waiter_wakes_after_its_store_has_restarted() {
-    let (is_ok, text) = simulator(
-        "run --seed 2271 --stores 3 --only --with registers,bank,sessions,switched,keys,merging,waiters,partitions,weather,crashes",
-    );
-    assert!(is_ok, "{text}");
-}
-
-/// A shard split just before it removed a leaving store, which never applied the split. The child waited for that store.
-#[test]
-fn a_store_leaves_while_a_shard_splits() {
-    let (is_ok, text) = simulator(
-        "run --seed 2090 --stores 9 --only --with placement,shards,journal,registers,collections,restores,switches,members,moves,deletions,partitions,disk-faults,corruption",
-    );
-    assert!(is_ok, "{text}");
-}
-
-/// A client retried a write with an id of its own making, and the store sent that to another replica as a new write.
-#[test]
-fn a_forwarded_retry_is_applied_once_whatever_its_id() {
-    let (is_ok, text) = simulator(
-        "run --seed 2043 --stores 5 --only --with placement,zones,shards,journal,grpc,registers,sessions,switched,backups,switches,moves,deletions,partitions,weather,crashes",
-    );
-    assert!(is_ok, "{text}");
-}
-
-/// A store forwarded a job to itself, and answered it only at the deadline of a later job in its batch.
-#[test]
-fn a_batched_job_keeps_its_own_deadline() {
-    let (is_ok, text) = simulator(
-        "run --seed 4171 --stores 6 --only --with placement,shards,journal,collections,switches,members,deletions,partitions,crashes,disk-faults,lost-region",
-    );
-    assert!(is_ok, "{text}");
 }

@@ -5,6 +5,7 @@ mod large;
 mod left_out;
 mod machines;
 mod partial;
+mod races;
 mod sleeping;
 
 use bytes::Bytes;
@@ -219,10 +220,8 @@ async fn a_redis_write_does_not_wait_for_the_commits_of_other_keys() {
         let mut waited = Duration::ZERO;
         for write in 1..=20 {
             sleep(Duration::from_millis((number * 7 + write * 11) % 30)).await;
-            let (began, context) = (Instant::now(), RequestContext::new(Caller::Local, None));
-            let command =
-                vec!["HINCRBY".into(), number.to_string().into(), "count".into(), "1".into()];
-            let replies = process.api.redis.run_commands(&context, "default", vec![command]);
+            let (began, command) = (Instant::now(), format!("HINCRBY {number} count 1"));
+            let replies = rdb_sim::resp::run_job(&process.api, "default", &command);
             assert_eq!(process.tasks.enter(replies).await.unwrap(), [write.into()]);
             waited += began.elapsed();
         }

@@ -1,6 +1,7 @@
 //! The limits of the running script, and the failure that stopped it.
 
 use crate::reply::Abort;
+use crate::storage::Clock;
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ pub(super) const MAX_RESULTS: usize = 7500;
 /// Shared by the functions of one Lua state, and reset for each run.
 #[derive(Default)]
 pub(super) struct Limits {
-    /// The start of the run, and its time limit.
-    clock: Cell<Option<(Instant, Duration)>>,
+    /// The clock, the start of the run, and its time limit.
+    clock: Cell<Option<(Clock, Instant, Duration)>>,
     memory_bytes: Cell<usize>,
     failure: RefCell<Option<Abort>>,
     is_out_of_memory: Cell<bool>,
@@ -28,8 +29,8 @@ impl Limits {
         self.is_out_of_memory.set(false);
     }
 
-    pub(super) fn start_clock(&self, timeout: Duration) {
-        self.clock.set(Some((Instant::now(), timeout)));
+    pub(super) fn start_clock(&self, now: Clock, timeout: Duration) {
+        self.clock.set(Some((now, now(), timeout)));
     }
 
     pub(super) fn failure(&self) -> Option<Abort> {
@@ -49,7 +50,7 @@ impl Limits {
     pub(super) fn check(&self) -> mlua::Result<()> {
         match (self.failure(), self.clock.get()) {
             (Some(error), _) => self.fail(error),
-            (None, Some((started, timeout))) if started.elapsed() > timeout => {
+            (None, Some((now, started, timeout))) if now() - started > timeout => {
                 self.fail(Abort::TimeLimit(timeout))
             }
             _ => Ok(()),

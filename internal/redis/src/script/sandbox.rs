@@ -89,7 +89,7 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
     let State { lua, limits, .. } = state;
     let script = state.function(call.digest, call.body)?;
     // Compiling does not count, or a short limit would never let a large script into the cache.
-    limits.start_clock(db.server.script_timeout());
+    limits.start_clock(db.server.script_clock(), db.server.script_timeout());
     let list = |values: &[Bytes]| lua.create_sequence_from(values.iter().map(LuaString::wrap));
     let (keys, arguments) = (list(call.keys)?, list(call.arguments)?);
     let seed = db.rng.random::<u64>() >> 16;

@@ -1,6 +1,4 @@
-//! Compares the data commands, on a map, with Valkey. [`harness`] describes the cases.
-
-mod harness;
+//! Compares the data commands, on a map, with Valkey. `rdb-cases` describes the cases.
 
 use crate::command::Handler;
 use crate::memory::Memory;
@@ -8,9 +6,9 @@ use crate::output::Output;
 use crate::reply::Reply;
 use crate::{float, table};
 use bytes::{Buf, Bytes};
-use harness::{Args, Connection, Frame, Target};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rdb_cases::{Args, Connection, Frame, Target};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -59,7 +57,7 @@ impl Target for Session {
             let mut output = Output::default();
             let reply = self.run(args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect());
             reply.encode(self.is_resp3, &mut output);
-            Frame::read(&mut output.reader())
+            Frame::read(&mut output.reader()).unwrap()
         });
         replies.collect()
     }
@@ -108,16 +106,16 @@ fn replies_match_those_of_valkey() {
     let time = valkey.send(&[&vec!["TIME".into()]]).remove(0);
     let mut ours = Session::default();
     ours.memory.now_ms = time.items()[0].number().unwrap() * 1000;
-    harness::compare(
+    rdb_cases::compare(
         &mut ours,
         &mut valkey,
-        harness::Plan { sequences: 400, has_session: false, is_eventual: false },
+        rdb_cases::Plan { sequences: 400, has_session: false, is_eventual: false },
     );
 }
 
 #[test]
 fn every_data_command_has_a_template() {
-    let covered = harness::command_names();
+    let covered = rdb_cases::command_names();
     let data = table::all().filter(|it| matches!(it.handler, Handler::Data(_) | Handler::Whole(_)));
     // Functions need a store, whose tests compare them.
     let data = data.filter(|it| !it.is_fcall());

@@ -1,11 +1,8 @@
-//! Compares a store with Valkey, with the cases of `rdb-redis`. This adds `WATCH`, `DISCARD` and pipelines, and an
+//! Compares a store with Valkey, with the cases of `rdb-cases`. This adds `WATCH`, `DISCARD` and pipelines, and an
 //! eventual namespace.
 
-#[path = "../../../../internal/redis/src/tests/differential/harness/mod.rs"]
-mod harness;
-
 use super::Redis;
-use harness::{Connection, Plan, Target};
+use rdb_cases::{Connection, Plan, Target};
 use rdb_e2e::cluster::START;
 use rdb_e2e::process::server;
 use rdb_e2e::resp::Resp;
@@ -118,12 +115,12 @@ async fn replies_and_keyspace_events_match_those_of_valkey() {
 
     let [mut ours, mut theirs] = [flaredb.addr(0), valkey.addr()].map(Connection::open);
     let plan = Plan { sequences: 64, has_session: true, is_eventual: false };
-    tokio::task::block_in_place(|| harness::compare(&mut ours, &mut theirs, plan));
+    tokio::task::block_in_place(|| rdb_cases::compare(&mut ours, &mut theirs, plan));
 
     flaredb.allow_atomics().await;
     let plan = Plan { sequences: 64, has_session: true, is_eventual: true };
     tokio::task::block_in_place(|| {
         ours.send(&[&vec![b"SELECT".to_vec(), b"1".to_vec()]]);
-        harness::compare(&mut ours, &mut theirs, plan);
+        rdb_cases::compare(&mut ours, &mut theirs, plan);
     });
 }

@@ -1,13 +1,15 @@
 //! Storage engine wrapper that violates the engine's guarantees.
 
 use super::Bug;
+use crate::record_cache::{CAPACITY_BYTES, CachedSnapshot};
 use crate::workload::listings::KEY_PREFIX;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_storage::rocks::RecordCache;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, MemoryEngine, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::collection::{PREFIX, parse_row_key};
+use rdb_types::collection::parse_row_key;
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::{GlobalKey, StoreId};
 use std::collections::BTreeMap;
@@ -17,7 +19,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// `RecordNotWritten` drops one in this many record writes.
 const DROP_ONE_IN: u64 = 300;
 
-type RowCache = Arc<Mutex<BTreeMap<Vec<u8>, Bytes>>>;
 /// The last snapshot in which a job has listed keys.
 type LastListed = Arc<Mutex<Option<Arc<dyn View>>>>;
 
@@ -35,7 +36,7 @@ pub(super) struct FaultyEngine {
     /// Votes that are kept in memory instead of being persisted.
     votes: Mutex<BTreeMap<Bytes, Bytes>>,
     records: AtomicU64,
-    cache: RowCache,
+    cache: Arc<RecordCache>,
     last_listed: LastListed,
 }
 
@@ -53,7 +54,7 @@ impl FaultyEngine {
             unsynced,
             votes: Mutex::default(),
             records: AtomicU64::new(0),
-            cache: RowCache::default(),
+            cache: RecordCache::new(CAPACITY_BYTES).into(),
             last_listed: LastListed::default(),
         }
     }
@@ -135,7 +136,11 @@ impl Engine for FaultyEngine {
         if self.bug.is_about_merging() {
             passed = super::merging::rewrite(self.bug, self.real.as_ref(), &passed);
         }
-        self.real.write(&passed)?;
+        let is_cached = |op: &Op| {
+            self.bug == Bug::StaleCachedRow && matches!(op, Op::Put { family: Family::Data, .. })
+        };
+        self.cache
+            .write(&Vec::from_iter(passed.ops().filter(is_cached)), || self.real.write(&passed))?;
         let mut unsynced = self.unsynced.lock();
         unsynced.entry(self.store).or_default().push(passed);
         Ok(())
@@ -169,11 +174,12 @@ impl Engine for FaultyEngine {
             | Bug::SnapshotIncomplete
             | Bug::IndexMissesRow
             | Bug::DeferredRowsUnread
-            | Bug::OverlapUnchecked
-            | Bug::StaleCachedRow => {
-                let (cache, last_listed) = (self.cache.clone(), self.last_listed.clone());
-                Arc::new(IncompleteSnapshot { bug: self.bug, complete, cache, last_listed })
-            }
+            | Bug::OverlapUnchecked => Arc::new(IncompleteSnapshot {
+                bug: self.bug,
+                complete,
+                last_listed: self.last_listed.clone(),
+            }),
+            Bug::StaleCachedRow => CachedSnapshot::of(complete, &self.cache),
             _ => complete,
         }
     }
@@ -187,22 +193,12 @@ impl Engine for FaultyEngine {
 struct IncompleteSnapshot {
     bug: Bug,
     complete: Arc<dyn View>,
-    cache: RowCache,
     last_listed: LastListed,
 }
 
 impl View for IncompleteSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let stored = self.complete.get(family, key)?;
-        let is_cached = self.bug == Bug::StaleCachedRow
-            && key.get(PREFIX_BYTES..).is_some_and(|it| it.starts_with(PREFIX));
-        Ok(stored.map(|row| {
-            if is_cached {
-                self.cache.lock().entry(key.to_vec()).or_insert(row).clone()
-            } else {
-                row
-            }
-        }))
+        self.complete.get(family, key)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {

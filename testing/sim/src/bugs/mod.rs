@@ -131,7 +131,7 @@ pub enum Bug {
     IndexMissesRow,
     /// A reader overlooks the committed rows that are not in place yet.
     DeferredRowsUnread,
-    /// A snapshot takes a row from a cache that has missed later writes.
+    /// The record cache misses deletes.
     StaleCachedRow,
     /// A commit checks its listing against a batch's snapshot, and so overlooks the batches that overlap with it.
     OverlapUnchecked,

@@ -51,14 +51,14 @@
 //! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
 //!
 //! [`members`] covers membership changes. The bank's audits (`workload/bank.rs`) cover transactions.
-//! [`collections`] and [`no_leaked_rows`] cover Redis jobs, and [`merging`] the counters and collections of eventual
+//! [`outcomes`] and [`no_leaked_rows`] cover Redis jobs, and [`merging`] the counters and collections of eventual
 //! namespaces.
 
 pub mod accepted;
 pub mod answered_once;
 pub mod applied;
 pub mod clocks_bounded;
-pub mod collections;
+
 pub mod committed;
 pub mod convergence;
 pub mod digests;
@@ -81,6 +81,7 @@ pub mod nothing_to_repair;
 pub mod old_times;
 pub mod one_leader;
 pub mod one_mode;
+pub mod outcomes;
 pub mod promises_bind;
 pub mod sane_time;
 pub mod sealed_alike;
@@ -95,6 +96,7 @@ pub mod voted_by_all;
 use parking_lot::Mutex;
 use std::fmt;
 use std::sync::Arc;
+use tokio::time::{Duration, Instant};
 
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +115,10 @@ impl fmt::Display for Violation {
 
 /// The violations found in a run. Clones share state.
 #[derive(Clone, Default)]
-pub struct Findings(Arc<Mutex<Vec<Violation>>>);
+pub struct Findings {
+    found: Arc<Mutex<Vec<Violation>>>,
+    suspended: Arc<Mutex<Vec<(&'static str, Instant)>>>,
+}
 
 impl Findings {
     /// Maximum number of violations to keep. The first ones show the cause.
@@ -121,10 +126,20 @@ impl Findings {
 
     /// Reports a violation.
     pub fn report(&self, invariant: &'static str, what: String) {
-        let mut found = self.0.lock();
-        if found.len() < Self::MAX_VIOLATIONS {
+        let mut found = self.found.lock();
+        let is_suspended = self
+            .suspended
+            .lock()
+            .iter()
+            .any(|(name, until)| *name == invariant && Instant::now() < *until);
+        if !is_suspended && found.len() < Self::MAX_VIOLATIONS {
             found.push(Violation { invariant, what });
         }
+    }
+
+    /// Ignores an invariant that no store can keep under the current fault.
+    pub(crate) fn suspend(&self, invariant: &'static str, time: Duration) {
+        self.suspended.lock().push((invariant, Instant::now() + time));
     }
 
     /// Reports a violation if the check failed.
@@ -136,11 +151,11 @@ impl Findings {
 
     /// Whether any violation was reported.
     pub fn any(&self) -> bool {
-        !self.0.lock().is_empty()
+        !self.found.lock().is_empty()
     }
 
     /// Returns the reported violations.
     pub fn all(&self) -> Vec<Violation> {
-        self.0.lock().clone()
+        self.found.lock().clone()
     }
 }

@@ -1,7 +1,7 @@
 //! Combines the faults, membership changes and episodes of a seed's features into one plan.
 
 use super::members::{Change, plan_with_changes};
-use super::{Fault, Planned, SwitchRequest};
+use super::{Fault, Keep, Planned, SwitchRequest};
 use crate::episodes::Episode;
 use crate::features::{Feature, Features};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -20,6 +20,17 @@ pub(crate) fn plan(seed: u64, features: &Features, stores: u64, ms: Range<u64>) 
     if features.contains(&Feature::Placement) && rng.random_bool(0.6) {
         // Moves and splits wait for a healthy cluster, so most runs have only the faults that episodes aim at them.
         planned.retain(|it| !matches!(it.fault.needs(), [Feature::Crashes | Feature::Partitions]));
+    }
+    if features.contains(&Feature::Clocks) && rng.random_bool(0.5) {
+        // A store starts with a wrong clock.
+        let (store, at_ms) =
+            (positions[rng.random_range(0..positions.len())], rng.random_range(ms.clone()));
+        let by_ms = [-86_400_000, 3_600_000, 365 * 86_400_000][rng.random_range(0..3)];
+        let faults = [
+            Fault::ClockJump(store, by_ms),
+            Fault::Crash { stores: vec![store], down_ms: 50, keep: Keep::Some },
+        ];
+        planned.extend(faults.map(|fault| Planned { at_ms, fault }));
     }
     if features.contains(&Feature::Placement) || features.contains(&Feature::Members) {
         // Moves and removals need seals, which wait for as long as a clock is skewed. These faults stay within the limit.

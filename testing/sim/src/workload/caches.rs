@@ -1,6 +1,6 @@
 //! Overfills a cache with volatile keys, and overwrites some without an expiry just as their eviction is due.
 
-use super::collections::send;
+use super::jobs::send;
 use crate::client::{Client, Workload};
 use crate::features::Feature;
 use crate::operator::Operator;

@@ -1,9 +1,10 @@
 //! Keeps a connection to each store that caches the keys of one namespace, and subscribes to the events of another.
 
-use super::collections::send;
+use super::jobs::send;
 use crate::client::{CALL_TIMEOUT, Client, Workload};
 use crate::client_network::Operation;
 use crate::operator::Operator;
+use crate::resp::ROOT_SECRET;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -201,7 +202,7 @@ impl Feeds {
             heard,
             cache,
         };
-        ["HELLO 3", &format!("SELECT {namespace}")]
+        [&*format!("HELLO 3 AUTH root {ROOT_SECRET}"), &format!("SELECT {namespace}")]
             .iter()
             .chain(commands)
             .for_each(|it| connection.send(it));

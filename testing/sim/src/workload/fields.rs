@@ -1,6 +1,6 @@
 //! Gives the fields of a few hashes deadlines through all stores, in both modes, and renews some just as they expire.
 
-use super::collections::send;
+use super::jobs::send;
 use crate::client::{Client, Workload};
 use crate::operator::Operator;
 use parking_lot::Mutex;

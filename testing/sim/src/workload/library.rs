@@ -47,7 +47,7 @@ pub(crate) fn connect(addresses: Vec<String>, batch: bool, sockets: Sockets) -> 
         batch,
         ..ClientOptions::new(addresses)
     };
-    Client::with_dial(options, Arc::new(sockets))
+    Client::with_dial_and_token(options, Arc::new(sockets), crate::resp::ROOT_SECRET)
         .unwrap_or_else(|error| unreachable!("simulated addresses are valid: {error}"))
 }
 

@@ -2,19 +2,16 @@
 //!
 //! The jobs of a burst name different keys, so their batches overlap. Only the commit's check of the listing orders them.
 
-use super::collections::send;
+use super::jobs::{run, send};
 use crate::client::{CALL_TIMEOUT, Client, Workload};
-use crate::client_network::Operation;
 use crate::features::Counts;
-use crate::invariants::collections::Outcomes;
-use futures::FutureExt;
+use crate::invariants::outcomes::Outcomes;
 use futures::future::join_all;
 use rand::RngExt;
 use rdb_redis::reply::Reply;
-use rdb_server::api::{ApiError, Caller, RequestContext};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 pub(crate) const LISTED: &str = "listed";
 /// Every key starts with this.
@@ -55,13 +52,8 @@ impl Listings {
     }
 
     async fn flush(&mut self, client: &mut Client) {
-        let flush: Operation<()> = Box::new(|api| {
-            let context = RequestContext::new(Caller::Local, Some(Instant::now() + CALL_TIMEOUT));
-            let failed = |error| ApiError { error, idempotent: false };
-            async move { api.redis.flush(context, LISTED).await.map_err(failed) }.boxed()
-        });
         let store = client.pick_store();
-        let result = client.env.net.call(store, CALL_TIMEOUT * 5, flush).await;
+        let result = client.env.net.call(store, CALL_TIMEOUT * 5, run(LISTED, "FLUSHDB")).await;
         let error = result.as_ref().err();
         client.trace_call(format_args!("flush at store {store}"), error.map(|it| &*it.reason));
         self.is_flush_in_flight |= error.is_some_and(|it| it.maybe_applied);
@@ -71,7 +63,7 @@ impl Listings {
                 group.flushed.append(&mut group.additions.acknowledged);
             }
         }
-        result.iter().for_each(|()| self.counts.add("flushes"));
+        result.iter().for_each(|_| self.counts.add("flushes"));
     }
 
     async fn burst(&mut self, client: &mut Client) {

@@ -12,9 +12,8 @@ mod history;
 pub use history::Counts;
 pub(crate) use history::History;
 
-use super::collections::send;
+use super::jobs::send;
 use crate::client::{Client, Profile, Workload};
-use crate::invariants::collections::IDS_PER_CLIENT;
 use crate::invariants::merging::{Call, Removal};
 use rand::RngExt;
 use rdb_types::{Durability, StoreId};
@@ -29,6 +28,7 @@ pub(crate) const LEASE_PREFIX: &str = "merge:lease:";
 
 /// More elements than a delete removes without a sweep.
 const LARGE: u64 = 300;
+const IDS_PER_CLIENT: u64 = 1_000_000_000;
 
 pub(crate) const PROFILE: Profile = Profile {
     name: "merging client",

@@ -1,6 +1,6 @@
 //! Adds elements to a few HyperLogLog sketches through all stores, in both modes.
 
-use super::collections::send;
+use super::jobs::send;
 use crate::client::{Client, Workload};
 use crate::operator::Operator;
 use parking_lot::Mutex;

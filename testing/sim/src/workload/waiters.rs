@@ -1,6 +1,6 @@
 //! Redis clients that block on a new key at random stores, until one push gives each of them an element.
 
-use super::collections::{numbers_of, run};
+use super::jobs::{numbers_of, run};
 use crate::client::{CALL_TIMEOUT, Client, Workload};
 use crate::features::{Counts, Feature};
 use crate::invariants::liveness;
@@ -25,7 +25,16 @@ pub(crate) struct Waiters {
 impl Waiters {
     pub(crate) fn new(options: &RunOptions, counts: Counts) -> Waiters {
         use Feature::{Corruption, Crashes, DiskFaults, Members, Partitions, Restarts, Weather};
-        let delays = [Partitions, Weather, Crashes, DiskFaults, Corruption, Members, Restarts];
+        let delays = [
+            Partitions,
+            Weather,
+            Crashes,
+            DiskFaults,
+            Corruption,
+            Members,
+            Restarts,
+            Feature::Grey,
+        ];
         Waiters { counts, is_ordered: !delays.into_iter().any(|it| options.has(it)) }
     }
 }

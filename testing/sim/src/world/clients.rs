@@ -6,7 +6,8 @@ use crate::features::Feature;
 use crate::invariants::Findings;
 use crate::workload::bank::Bank;
 use crate::workload::caches::Caches;
-use crate::workload::collections::{self, Collections, WORK};
+use crate::workload::commands::namespace::Switcher;
+use crate::workload::commands::round::Rounds;
 use crate::workload::eventual::{self, Eventual};
 use crate::workload::feeds::Feeds;
 use crate::workload::fields::Fields;
@@ -24,24 +25,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Creates a history for each namespace that gets Redis commands.
-pub(super) fn redis_histories(
+/// Creates a history for each namespace that gets merging commands.
+pub(super) fn merging_histories(
     options: &RunOptions,
     findings: &Findings,
-) -> (Vec<collections::History>, Vec<merging::History>) {
-    let (jobs, merges) = (options.has(Feature::Collections), options.has(Feature::Merging));
+) -> Vec<merging::History> {
     // A collection and its rows must be in one region.
     let switches = options.has(Feature::Switches) && !options.bootstrap_split;
-    let used = |names: [(&'static str, bool); 2]| {
-        names.into_iter().filter_map(|(name, is_used)| is_used.then_some(name))
-    };
-    // The history of jobs assumes that an eventual namespace rejects increments.
-    let jobs = used([(WORK, jobs), (SWITCHED, jobs && switches && !merges)]);
-    let merges = used([(MERGED, merges), (SWITCHED, merges && switches)]);
-    (
-        jobs.map(|name| collections::History::new(name, findings.clone())).collect(),
-        merges.map(|name| merging::History::new(name, findings.clone())).collect(),
-    )
+    let names = [MERGED].into_iter().chain(switches.then_some(SWITCHED));
+    names
+        .filter(|_| options.has(Feature::Merging))
+        .map(|name| merging::History::new(name, findings.clone()))
+        .collect()
 }
 
 impl World {
@@ -71,14 +66,18 @@ impl World {
             let workload = Bank::new(&mut client, self.ledger.clone());
             tasks.spawn(client.run(workload));
         }
-        let count = self.histories.len() as u64;
-        for (client, history) in
-            clients(Feature::Collections, &collections::PROFILE, 5 * count, 80 * count)
-                .zip(self.histories.iter().cycle())
-        {
-            tasks.spawn(client.run(Collections::new(history.clone())));
+        for (number, namespace) in (40..44).zip(self.commands.iter().cycle()) {
+            let client =
+                env.client(&chain::PROFILE, number, Duration::from_secs(30) / options.load as u32);
+            tasks.spawn_local(client.run(Rounds(namespace.clone())));
         }
-        for client in clients(Feature::Collections, &chain::PROFILE, 1, 6) {
+        for (number, namespace) in
+            (50..).zip(&self.commands).filter(|_| options.has(Feature::Switches))
+        {
+            let client = env.client(&chain::PROFILE, number, Duration::from_secs(2));
+            tasks.spawn_local(client.run(Switcher(namespace.clone())));
+        }
+        for client in clients(Feature::Commands, &chain::PROFILE, 1, 6) {
             tasks.spawn_local(client.run(Listings::new(self.counts.clone())));
         }
         let count = self.merging.len() as u64;

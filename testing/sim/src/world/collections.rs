@@ -1,34 +1,18 @@
-//! Final checks of a run with collections: an audit at every store, then a comparison of each disk's rows and headers.
+//! What the final checks of the Redis workloads share.
 
 use super::World;
 use crate::invariants::{liveness, no_leaked_rows};
 use crate::switch_observer::live_records;
 use crate::workload::audit::call_with_retries;
 use crate::workload::audit::failed_at;
-use crate::workload::collections::{self, WORK};
+use crate::workload::jobs;
 use bytes::Bytes;
 use rdb_redis::reply::Reply;
 use rdb_types::{NamespaceId, StoreId};
 use tokio::time::Instant;
 
 impl World {
-    /// The clients must have stopped.
-    pub(super) async fn check_collections(&mut self) -> Option<()> {
-        for history in self.histories.clone() {
-            // After clock skew, a switch may stay unfinished.
-            if history.namespace == WORK || self.skewed.is_empty() {
-                for id in self.ids() {
-                    let audit = history.audit_all(true);
-                    let replies = self.run_job(history.namespace, id, audit.job()).await?;
-                    history.check(&audit, &history.numbers(&replies));
-                }
-                self.check_rows(history.namespace, None).await?;
-            }
-        }
-        Some(())
-    }
-
-    /// Repeats a job that only reads until it succeeds.
+    /// Repeats an idempotent job until it succeeds.
     pub(super) async fn run_job(
         &mut self,
         namespace: &'static str,
@@ -36,9 +20,8 @@ impl World {
         job: &str,
     ) -> Option<Vec<Reply>> {
         let (net, give_up) = (self.client_net.clone(), Instant::now() + liveness::WITHIN);
-        let replies = self
-            .during(call_with_retries(&net, id, give_up, || collections::run(namespace, job)))
-            .await?;
+        let replies =
+            self.during(call_with_retries(&net, id, give_up, || jobs::run(namespace, job))).await?;
         replies
             .map_err(failed_at(id, job))
             .map_err(|why| self.findings.report(liveness::NAME, why))

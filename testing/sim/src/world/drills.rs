@@ -5,6 +5,7 @@
 
 mod availability;
 mod copies;
+mod expiry;
 mod left_out;
 mod lost_region;
 mod merge;
@@ -82,6 +83,13 @@ impl World {
         if can_forward && self.has(AcceptMissing) {
             self.leave_replica_out().await?;
         }
+        let is_timely = is_redundant && self.eventual_ledger.with_writes(Writes::clocks_are_right);
+        if is_timely && self.has(Caches) && self.has(Crashes) {
+            self.expire_in_cache_during_outage().await?;
+        }
+        if is_timely && self.has(Fields) && self.has(Weather) {
+            self.write_among_expiring_fields().await?;
+        }
         if is_redundant && self.has(Copies) {
             self.start_copies().await?;
         }
@@ -102,6 +110,8 @@ impl World {
             self.rebuild().await?;
         } else if self.has(Journal) && self.has(Corruption) {
             self.damage_journal().await;
+        } else if is_redundant && self.has(Clocks) && self.skewed.is_empty() {
+            self.start_with_wrong_clock().await?;
         } else if is_redundant {
             self.fail_announced_primary().await?;
         }

@@ -80,6 +80,11 @@ impl RunOptions {
         self.features.contains(&feature)
     }
 
+    /// Whether the run has no faults, and no operator's actions.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.features.iter().all(|it| *it < Feature::Switches)
+    }
+
     /// The command that repeats a run with a generated plan.
     pub fn replay_command(&self) -> String {
         let flag = |name: &str, values: Vec<String>| match values.is_empty() {

@@ -12,7 +12,7 @@ use crate::switch_observer::Switches;
 use crate::trace::Trace;
 use crate::traffic::Traffic;
 use crate::workload::ledger::Tally;
-use crate::workload::{collections, keys, merging, watches};
+use crate::workload::{keys, merging, watches};
 use crate::write_observer::MISSED_SPLITS;
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,8 +54,6 @@ pub struct Report {
     pub traffic: Option<Traffic>,
     /// Counts of client outcomes.
     pub tally: Tally,
-    /// Counts of Redis jobs, by namespace.
-    pub collections: BTreeMap<&'static str, collections::Counts>,
     /// Counts of merging commands, by namespace.
     pub merging: BTreeMap<&'static str, merging::Counts>,
     /// Counts of the Raft state that was checked.
@@ -97,7 +95,6 @@ impl World {
             restarts: self.restarts,
             traffic: self.traffic.clone(),
             tally: self.ledger.tally(),
-            collections: self.histories.iter().map(|it| (it.namespace, it.counts())).collect(),
             merging: self.merging.iter().map(|it| (it.namespace, it.counts())).collect(),
             coverage: self.observer.coverage(),
             journal: self.stores.values().map(|store| store.disk.journal.coverage()).sum(),
@@ -129,12 +126,11 @@ impl World {
             }
             Feature::Shards => happened(KEY_SPLITS),
             Feature::Moves => happened(MOVES) || happened(SPLITS),
-            Feature::Grpc => report.coverage.entries > 0,
+            Feature::Grpc | Feature::Thresholds | Feature::Tokens => report.coverage.entries > 0,
             Feature::Registers => report.tally.acknowledged > 0,
             Feature::Bank => report.tally.transfers > 0,
             Feature::Sessions => report.eventual.acknowledged > 0,
             Feature::Switched => report.switched_regions > 0,
-            Feature::Collections => report.collections.values().any(|it| it.moves > 0),
             Feature::Merging => report.merging.values().any(|it| it.checked > 0),
             Feature::Switches => report.switches.sealed > 0,
             Feature::Votes => report.voted > 0,

@@ -12,10 +12,11 @@ use crate::store::SimStore;
 use crate::workload::bank::BANK;
 use crate::workload::caches::CACHE;
 use crate::workload::chain::CHAIN;
-use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
+use crate::workload::commands::namespace::{self as commands, NARROW_SECRET, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
 use crate::workload::feeds::{NOTIFYING, TRACKED};
 use crate::workload::fields::FIELDS;
+use crate::workload::jobs::SCRIPT_TIMEOUT;
 use crate::workload::keys::{CART, FEED, FLAGS, LEASES, MIXED, QUIET};
 use crate::workload::listings::LISTED;
 use crate::workload::merging::{self, MERGED};
@@ -41,7 +42,7 @@ pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Each namespace with its first mode, and the features that use it.
-const NAMESPACES: [(&str, Mode, &[Feature]); 24] = [
+const NAMESPACES: [(&str, Mode, &[Feature]); 25] = [
     (REGISTER_NAMESPACE, Strong, &[Feature::Registers]),
     (PUTS_NAMESPACE, Strong, &[Feature::Registers]),
     (BANK, Strong, &[Feature::Bank]),
@@ -54,8 +55,9 @@ const NAMESPACES: [(&str, Mode, &[Feature]); 24] = [
     (FLAGS, Strong, &[Feature::Keys]),
     (LEASES, Strong, &[Feature::Keys]),
     (QUIET, Strong, &[Feature::Keys]),
-    (WORK, Strong, &[Feature::Collections]),
-    (LISTED, Strong, &[Feature::Collections]),
+    (WORK[0], Strong, &[Feature::Commands]),
+    (WORK[1], Eventual, &[Feature::Commands]),
+    (LISTED, Strong, &[Feature::Commands]),
     (MERGED, Eventual, &[Feature::Merging]),
     (QUEUES, Strong, &[Feature::Waiters]),
     (CHAIN[0], Strong, &[Feature::Backups]),
@@ -91,6 +93,11 @@ pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
             NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
         if name == FIELDS || (options.has(Feature::Merging) && [MERGED, SWITCHED].contains(&name)) {
             config.atomics = Atomics::Local;
+        }
+        if WORK.contains(&name) {
+            let drawn = commands::Policies::draw(options.seed, name);
+            (config.atomics, config.durability, config.ttl) =
+                (drawn.atomics, drawn.durability, drawn.ttl);
         }
         Namespace {
             name,
@@ -163,7 +170,19 @@ pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
     if options.has(Feature::AutoIds) {
         eventually(Duration::from_secs(60), remove_lost).await?;
     }
-    if is_placed_at_first(options) { enable_placement(operator, options).await } else { Ok(()) }
+    if is_placed_at_first(options) {
+        enable_placement(operator, options).await?;
+    }
+    let limit = Duration::from_secs(30);
+    for name in WORK.into_iter().filter(|_| options.has(Feature::Commands)) {
+        eventually(limit, || commands::Policies::draw(options.seed, name).set(operator, name))
+            .await?;
+    }
+    if options.has(Feature::Tokens) {
+        let grants = WORK.map(|it| [format!("write:{it}/b"), format!("read:{it}")]).concat();
+        eventually(limit, || operator.enable_auth(NARROW_SECRET, &grants)).await?;
+    }
+    Ok(())
 }
 
 /// Enables placement, and gives each namespace its replicas.
@@ -180,6 +199,7 @@ pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) 
             let policies = Policies {
                 durability,
                 atomics,
+                ttl_ms: config.ttl.map_or(0, |it| it.as_millis() as i64),
                 ..rdb_proto::convert::policies_to_wire(&Default::default())
             };
             let mode = config.mode.unwrap_or_default();

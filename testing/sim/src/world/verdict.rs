@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 impl World {
     pub(super) async fn check(&mut self, env: &Environment) -> Option<()> {
         self.account_for_left_out_writes();
-        self.check_collections().await?;
+        self.check_commands(env).await?;
         if self.has(Feature::Registers) {
             let (ledger, give_up) = (self.ledger.clone(), Instant::now() + WITHIN);
             let reads = self.ids().into_iter().map(|id| {

@@ -23,9 +23,7 @@ impl Cluster {
     /// Returns the reply, or the reason of the error.
     async fn redis(&self, store: usize, command: &str) -> Result<Reply, rdb_types::Reason> {
         let process = self.stores[store].process().unwrap();
-        let command = Vec::from_iter(command.split(' ').map(|it| Bytes::from(it.to_owned())));
-        let context = RequestContext::new(Caller::Resp, None);
-        let replies = process.api.redis.run_commands(&context, CART.0, vec![command]);
+        let replies = rdb_sim::resp::run_job(&process.api, CART.0, command);
         process.tasks.enter(replies).await.map(|mut it| it.remove(0)).map_err(|it| it.reason)
     }
 
@@ -68,7 +66,7 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
 #[tokio::test(start_paused = true)]
 async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
     let cluster = Cluster::with_large_hash().await;
-    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 90_000));
+    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 110_000));
     for (mode, key) in [(Mode::Eventual, "a"), (Mode::Strong, "b")] {
         let process = cluster.stores[0].process().unwrap();
         let target =

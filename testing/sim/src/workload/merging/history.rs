@@ -4,7 +4,7 @@ use crate::invariants::Findings;
 use crate::invariants::merging::{
     COUNTERS, Call, ELEMENTS, Elements, Faults, Removal, check_counter,
 };
-use crate::workload::collections::numbers_of;
+use crate::workload::jobs::numbers_of;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;

@@ -5,7 +5,7 @@ use crate::client::CALL_TIMEOUT;
 use crate::outages::Outage;
 use crate::steps::Step;
 use crate::workload::audit::failed_at;
-use crate::workload::collections::run;
+use crate::workload::jobs::run;
 use crate::workload::keys::QUIET;
 use futures::future::try_join_all;
 use rdb_storage::{Family, KeyRange, View};

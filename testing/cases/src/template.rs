@@ -1,13 +1,13 @@
 //! Turns a template into random commands.
 
 use super::Args;
-use super::cases::{WORDS, Words};
+use super::cases::WORDS;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use std::str::Chars;
 
-pub(super) fn expand(rng: &mut StdRng, template: &str, words: Words) -> Vec<Args> {
+pub(super) fn expand(rng: &mut StdRng, template: &str, words: &[(&str, &[&str])]) -> Vec<Args> {
     let mut commands = vec![Args::new()];
     for word in choose(rng, &mut template.chars()).split_whitespace() {
         let arg = match word.split_at_checked(1) {

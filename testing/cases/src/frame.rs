@@ -8,40 +8,44 @@ use std::time::Duration;
 
 /// A reply. The first field is the byte that gives its type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Frame {
+pub enum Frame {
     /// A status, an error, a number or a null.
     Line(u8, String),
+    /// A string.
     Blob(u8, Vec<u8>),
     /// A map holds its keys and values in turn.
     List(u8, Vec<Frame>),
 }
 
 impl Frame {
-    pub(crate) fn read(input: &mut impl BufRead) -> Frame {
+    /// Returns `None` if the input ends or fails first.
+    pub fn read(input: &mut impl BufRead) -> Option<Frame> {
         let mut line = Vec::new();
-        input.read_until(b'\n', &mut line).expect("a reply in time");
-        let line = line.strip_suffix(b"\r\n").expect("an open connection");
+        input.read_until(b'\n', &mut line).ok()?;
+        let line = line.strip_suffix(b"\r\n")?;
         let (kind, text) = (line[0], String::from_utf8_lossy(&line[1..]).into_owned());
-        match (kind, text.parse::<usize>()) {
+        Some(match (kind, text.parse::<usize>()) {
             (b'$' | b'=', Ok(length)) => {
                 let mut bytes = vec![0; length + 2];
-                input.read_exact(&mut bytes).unwrap();
+                input.read_exact(&mut bytes).ok()?;
                 bytes.truncate(length);
                 Frame::Blob(kind, bytes)
             }
             (b'*' | b'~' | b'>' | b'%', Ok(count)) => {
                 let count = if kind == b'%' { 2 * count } else { count };
-                Frame::List(kind, (0..count).map(|_| Frame::read(input)).collect())
+                Frame::List(kind, (0..count).map(|_| Frame::read(input)).collect::<Option<_>>()?)
             }
             _ => Frame::Line(kind, text),
-        }
+        })
     }
 
-    pub(crate) fn text(text: impl ToString) -> Frame {
+    /// A status.
+    pub fn text(text: impl ToString) -> Frame {
         Frame::Line(b'+', text.to_string())
     }
 
-    pub(crate) fn bytes(&self) -> &[u8] {
+    /// The contents, unless it is a list.
+    pub fn bytes(&self) -> &[u8] {
         match self {
             Frame::Line(_, text) => text.as_bytes(),
             Frame::Blob(_, bytes) => bytes,
@@ -49,20 +53,23 @@ impl Frame {
         }
     }
 
-    pub(crate) fn items(&self) -> &[Frame] {
+    /// The elements, if it is a list.
+    pub fn items(&self) -> &[Frame] {
         if let Frame::List(_, items) = self { items } else { &[] }
     }
 
-    pub(crate) fn number(&self) -> Option<i64> {
+    /// The contents as an integer.
+    pub fn number(&self) -> Option<i64> {
         std::str::from_utf8(self.bytes()).ok()?.parse().ok()
     }
 
-    pub(crate) fn error(&self) -> Option<&str> {
+    /// The text, if it is an error.
+    pub fn error(&self) -> Option<&str> {
         if let Frame::Line(b'-', text) = self { Some(text) } else { None }
     }
 
     /// Changes each element of a list.
-    pub(crate) fn map(self, change: impl FnMut(Frame) -> Frame) -> Frame {
+    pub fn map(self, change: impl FnMut(Frame) -> Frame) -> Frame {
         match self {
             Frame::List(kind, items) => Frame::List(kind, items.into_iter().map(change).collect()),
             other => other,
@@ -84,9 +91,10 @@ impl Display for Frame {
 }
 
 /// Removes what may differ from a reply. It also gets errors.
-pub(crate) type Normalize = fn(Frame) -> Frame;
+pub type Normalize = fn(Frame) -> Frame;
 
-pub(crate) fn exact(reply: Frame) -> Frame {
+/// Changes nothing.
+pub fn exact(reply: Frame) -> Frame {
     reply
 }
 
@@ -135,16 +143,29 @@ pub(crate) fn unordered_page(reply: Frame) -> Frame {
 }
 
 /// Keeps only the code of an error.
-pub(crate) fn error_code(reply: Frame) -> Frame {
+pub fn error_code(reply: Frame) -> Frame {
     let code = reply.error().and_then(|text| text.split(' ').next());
     code.map(|code| Frame::Line(b'-', code.to_owned())).unwrap_or(reply)
 }
 
+/// The bytes of a pipeline.
+pub fn encode<'a>(commands: impl IntoIterator<Item = &'a Args>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for args in commands {
+        bytes.extend(format!("*{}\r\n", args.len()).bytes());
+        for arg in args {
+            bytes.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
+        }
+    }
+    bytes
+}
+
 /// A blocking client.
-pub(crate) struct Connection(BufReader<TcpStream>);
+pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    pub(crate) fn open(addr: SocketAddr) -> Connection {
+    /// Connects.
+    pub fn open(addr: SocketAddr) -> Connection {
         let stream = TcpStream::connect(addr).unwrap();
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -154,14 +175,7 @@ impl Connection {
 
 impl Target for Connection {
     fn send(&mut self, commands: &[&Args]) -> Vec<Frame> {
-        let mut bytes = Vec::new();
-        for args in commands {
-            bytes.extend(format!("*{}\r\n", args.len()).bytes());
-            for arg in *args {
-                bytes.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
-            }
-        }
-        self.0.get_mut().write_all(&bytes).unwrap();
-        commands.iter().map(|_| Frame::read(&mut self.0)).collect()
+        self.0.get_mut().write_all(&encode(commands.iter().copied())).unwrap();
+        commands.iter().map(|_| Frame::read(&mut self.0).expect("a reply in time")).collect()
     }
 }

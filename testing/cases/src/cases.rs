@@ -18,7 +18,8 @@ mod strings;
 
 use super::frame::*;
 
-pub(super) const FILES: &[Cases] = &[
+/// Every file.
+pub const FILES: &[Cases] = &[
     strings::CASES,
     bits::CASES,
     keys::CASES,
@@ -37,17 +38,20 @@ pub(super) const FILES: &[Cases] = &[
 ];
 
 /// Classes of words, by name.
-pub(super) type Words = &'static [(&'static str, &'static [&'static str])];
+pub type Words = &'static [(&'static str, &'static [&'static str])];
 
-pub(super) struct Cases {
+/// The templates for one group of commands.
+pub struct Cases {
     /// The name in `CASES=`.
-    pub(super) name: &'static str,
+    pub name: &'static str,
     /// The reply of `TYPE` for the keys that `contents` reads.
-    pub(super) kind: &'static str,
+    pub kind: &'static str,
     /// Commands that read all of `$key`. They have no other classes and no groups.
-    pub(super) contents: &'static [(Normalize, &'static str)],
-    pub(super) words: Words,
-    pub(super) templates: &'static [(Normalize, &'static [&'static str])],
+    pub contents: &'static [(Normalize, &'static str)],
+    /// Its own classes.
+    pub words: Words,
+    /// Grouped by what may differ in their replies.
+    pub templates: &'static [(Normalize, &'static [&'static str])],
 }
 
 const MAX: &str = "9223372036854775807";

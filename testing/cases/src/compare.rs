@@ -1,70 +1,37 @@
 //! Sends the same random commands to FlareDB and to Valkey, and compares the replies and the keys' contents.
 //!
-//! `rdb-server`'s tests include this directory too, so it uses only `std` and `rand`.
-//!
-//! # Cases
-//!
-//! Each file in `cases/` has templates, in groups with a function that removes whatever may differ from a reply:
-//! `exact`, `unordered`, `unordered_pairs`, `shape` (random), `any_number` (time), or the file's own.
-//!
-//! | In a template | Meaning |
-//! |---|---|
-//! | `$name` | a word of that class, from the file's `words` or else from `cases::WORDS`; `\u{ff}` is the byte ff |
-//! | `{A\|B C}` | one of the alternatives; groups nest |
-//! | `[A\|B C]` | the same, or nothing half of the time |
-//! | `A ; B` | two commands in a row, as when the second removes the effect of a random first |
-//! | `@1` | argument 1 of the template's first command |
-//! | `!` at the start | only in `MULTI` and scripts, as for a command that would block |
-//!
-//! A template that appears twice is drawn twice as often.
-//!
-//! # Sequences
-//!
 //! A sequence starts on an empty database, in RESP2 or RESP3. Most of its commands come from one file. The others put
 //! other types under the same keys. Each is sent alone, in `MULTI`, or through `redis.pcall`. At the end, every key is
 //! read with its file's `contents`. A sequence that fails is shortened before it is shown.
 //!
 //! `SEEDS=N` runs N sequences. `CASES=lists,keys` uses only those files.
 
-mod cases;
-mod frame;
-mod template;
-
-pub(crate) use frame::{Connection, Frame};
-
-use cases::{Cases, FILES};
-use frame::{Normalize, exact};
+use crate::cases::{Cases, FILES};
+use crate::frame::{self, Frame, Normalize, exact};
+use crate::{Args, Command, draw, template};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A command's name and arguments.
-pub(crate) type Args = Vec<Vec<u8>>;
 
 const STEPS: usize = 40;
 const MAX_FAILURES: usize = 12;
 const PCALL: &str = "return redis.pcall(unpack(ARGV))";
 
 /// A server under comparison.
-pub(crate) trait Target {
+pub trait Target {
     /// Sends a pipeline, and returns one reply for each command.
     fn send(&mut self, commands: &[&Args]) -> Vec<Frame>;
 }
 
 /// The size and scope of a run.
-pub(crate) struct Plan {
-    pub(crate) sequences: u64,
+pub struct Plan {
+    /// The number of sequences.
+    pub sequences: u64,
     /// Whether the target has `WATCH` and `DISCARD`.
-    pub(crate) has_session: bool,
+    pub has_session: bool,
     /// Whether the target is an eventual namespace, which has no writes of lists and streams, and no pops.
-    pub(crate) is_eventual: bool,
-}
-
-#[derive(Clone)]
-struct Command {
-    args: Args,
-    normalize: Normalize,
+    pub is_eventual: bool,
 }
 
 /// One pipeline.
@@ -83,15 +50,6 @@ fn show(args: &Args) -> String {
         false => arg.escape_ascii().to_string(),
     });
     Vec::from_iter(words).join(" ").replace(&format!("EVAL \"{PCALL}\" 0"), "pcall")
-}
-
-/// The commands of one template, and whether they may be sent alone.
-fn draw(rng: &mut StdRng, file: &Cases) -> (Step, bool) {
-    let groups = file.templates.iter();
-    let all = groups.flat_map(|(normalize, group)| group.iter().map(move |it| (*normalize, *it)));
-    let (normalize, text) = *Vec::from_iter(all).choose(rng).unwrap();
-    let commands = template::expand(rng, text.trim_start_matches('!'), file.words);
-    (commands.into_iter().map(|args| Command { args, normalize }).collect(), !text.starts_with('!'))
 }
 
 /// Covers the files other than those of lists and streams.
@@ -116,7 +74,7 @@ fn step(rng: &mut StdRng, focus: &Cases, files: &[&Cases], plan: &Plan) -> Step 
     let next = |rng: &mut StdRng| {
         let file = if rng.random_ratio(5, 6) { focus } else { files.choose(rng).unwrap() };
         loop {
-            let drawn = draw(rng, file);
+            let drawn = draw(rng, file, &[]);
             if !plan.is_eventual || !drawn.0.iter().any(needs_strong) {
                 break drawn;
             }
@@ -261,7 +219,7 @@ impl Pair<'_> {
 }
 
 /// Panics with the sequences in which the two differ.
-pub(crate) fn compare(ours: &mut dyn Target, valkey: &mut dyn Target, plan: Plan) {
+pub fn compare(ours: &mut dyn Target, valkey: &mut dyn Target, plan: Plan) {
     let chosen = std::env::var("CASES").ok();
     let is_chosen = |name| chosen.as_ref().is_none_or(|it| it.split(',').any(|it| it == name));
     let files = FILES.iter().filter(|file| !file.templates.is_empty() && is_chosen(file.name));
@@ -289,8 +247,7 @@ pub(crate) fn compare(ours: &mut dyn Target, valkey: &mut dyn Target, plan: Plan
 }
 
 /// The commands that the templates produce, in lower case.
-#[allow(dead_code, reason = "the server's tests do not check coverage")]
-pub(crate) fn command_names() -> BTreeSet<String> {
+pub fn command_names() -> BTreeSet<String> {
     let (rng, mut names) = (&mut StdRng::seed_from_u64(0), BTreeSet::new());
     for file in FILES {
         for text in file.templates.iter().flat_map(|(_, group)| group.repeat(64)) {

@@ -1,0 +1,105 @@
+//! Expiry while a replica is down, on slow links, and through a store with a wrong clock.
+
+use super::{FOR_GOOD_MS, World};
+use crate::clock::EPOCH_MS;
+use crate::network::Weather;
+use crate::outages::Outage;
+use crate::plan::{Fault, Keep};
+use crate::workload::jobs::run;
+use rdb_proto::raft::{Eviction, SetQuota};
+use rdb_redis::reply::Reply;
+use rdb_types::Mode;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const EVICTS: &str = "a cache evicts no more than it must";
+const STARVED: &str = "a lone client is not starved";
+const DEADLINES: &str = "one wrong clock moves no deadline";
+
+impl World {
+    /// An expired key counts until all replicas are in contact. It must not displace those that are live.
+    pub(super) async fn expire_in_cache_during_outage(&mut self) -> Option<()> {
+        let (name, operator) = ("expiring-cache", self.operator.clone());
+        self.create(name, Mode::Eventual).await?;
+        let policy = [Eviction::AllkeysLru, Eviction::VolatileLru, Eviction::VolatileTtl]
+            [self.options.seed as usize % 3];
+        let quota = SetQuota {
+            namespace: name.to_owned(),
+            max_keys: Some(20),
+            evict: Some(policy.into()),
+            ..SetQuota::default()
+        };
+        self.command(|| operator.set_quota(quota.clone())).await?;
+        let holders = self.holders(name)?.0;
+        self.run_job(name, holders[0], "SET live 1 EX 99999").await?;
+        self.outages.begin(Outage::Crash, &holders[1..2], FOR_GOOD_MS);
+        for job in ["SADD K m; PEXPIRE K 20", "SET K v PX 20", "HSETEX K PX 20 FIELDS 1 f v"] {
+            for _ in 0..25 {
+                self.run_job(name, holders[0], &job.replace('K', &self.trace.now_ms().to_string()))
+                    .await?;
+                self.during(sleep(Duration::from_millis(30))).await?;
+            }
+            let found = self.run_job(name, holders[0], "EXISTS live").await?;
+            self.expect(
+                EVICTS,
+                found == [true.into()],
+                format!("{policy:?} took a live key, after {job}"),
+            )?;
+        }
+        self.counts.add("caches in outages");
+        self.heal().await;
+        self.settle_map().await
+    }
+
+    /// Each removal of a field changes the version of its hash, more often than a job can commit.
+    pub(super) async fn write_among_expiring_fields(&mut self) -> Option<()> {
+        let (name, store) = ("expiring-fields", self.pick(&self.ids()));
+        self.create(name, Mode::Strong).await?;
+        let fields =
+            Vec::from_iter((1..120).map(|at| format!("HSETEX h PX {} FIELDS 1 {at} v", 50 * at)));
+        self.run_job(name, store, &fields.join(";")).await?;
+        self.network.set_weather(Weather {
+            fastest_us: 60_000,
+            slowest_us: 70_000,
+            ..Weather::HEALTHY
+        });
+        for _ in 0..4 {
+            let result = self.call(store, || run(name, "HINCRBY h count 1")).await?;
+            self.expect(
+                STARVED,
+                result.is_ok(),
+                format!("a write among expiring fields got {result:?}"),
+            )?;
+        }
+        self.counts.add("writes among expiring fields");
+        self.network.set_weather(Weather::HEALTHY);
+        Some(())
+    }
+
+    pub(super) async fn start_with_wrong_clock(&mut self) -> Option<()> {
+        let name = "wrong-clock";
+        self.create(name, Mode::Strong).await?;
+        let store = self.pick(&self.holders(name)?.0);
+        let by_ms = if self.options.seed.is_multiple_of(2) { 3_600_000 } else { -3_600_000 };
+        self.inject(&Fault::ClockJump(store, by_ms)).await;
+        self.crash(store, Keep::Some, Duration::ZERO).await;
+        let deadline_ms = EPOCH_MS + self.trace.now_ms() + 600_000;
+        // READONLY keeps a transaction on its own store.
+        let write =
+            format!("READONLY; HSETEX {{k}}h EX 600 FIELDS 1 f v; SET {{k}}s v PXAT {deadline_ms}");
+        for reader in self.ids() {
+            self.run_job(name, store, &write).await?;
+            let found = self.run_job(name, reader, "TTL {k}s; HTTL {k}h FIELDS 1 f").await?;
+            let is_right = matches!(&found[..], [Reply::Integer(550..650), Reply::Array(it)] if matches!(it[..], [Reply::Integer(550..650)]));
+            self.expect(
+                DEADLINES,
+                is_right,
+                format!(
+                    "store {store} is off by {by_ms} ms, and store {reader} has the TTLs {found:?}"
+                ),
+            )?;
+        }
+        self.counts.add("starts with a wrong clock");
+        Some(())
+    }
+}

@@ -1,0 +1,175 @@
+//! Races that the search has found. Each test arranges its race, and checks that it has happened.
+
+use super::left_out::deadline;
+use super::*;
+use rdb_proto::admin::RemoveMemberRequest;
+use rdb_proto::raft::CreateNamespaceCommand;
+use rdb_proto::raft::change_placement::{Change, Enable, SplitShard};
+use rdb_redis::reply::Reply;
+use rdb_types::Reason;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::task::JoinHandle;
+use tracing_subscriber::filter::{LevelFilter, filter_fn};
+use tracing_subscriber::prelude::*;
+
+const PLACED: &str = "placed";
+
+impl Cluster {
+    fn begin(&self, store: usize, job: &'static str) -> JoinHandle<Result<Vec<Reply>, Reason>> {
+        let api = self.stores[store].process().unwrap().api.clone();
+        tokio::spawn(async move {
+            rdb_sim::resp::run_job(&api, "default", job).await.map_err(|it| it.reason)
+        })
+    }
+
+    fn stall_syncs(&self, stores: &[usize], time: Duration) {
+        stores.iter().for_each(|it| self.stores[*it].disk.configure(|disk| disk.sync_stall = time));
+    }
+
+    /// Four stores, the three that hold [`PLACED`], and the other one.
+    async fn with_placed(mode: Mode) -> (Cluster, Vec<usize>, usize) {
+        let cluster = Cluster::start(1, 4, 2).await;
+        sleep(Duration::from_secs(1)).await;
+        let core = cluster.core(0);
+        core.namespaces()
+            .change_placement(Change::Enable(Enable::default()), deadline())
+            .await
+            .unwrap();
+        let create = CreateNamespaceCommand {
+            name: PLACED.to_owned(),
+            mode: mode_to_wire(mode),
+            replicas: Some(3),
+            ..Default::default()
+        };
+        core.namespaces().create(create, deadline()).await.unwrap();
+        core.namespaces()
+            .change_placement(Change::MakeSharded(PLACED.to_owned()), deadline())
+            .await
+            .unwrap();
+        sleep(Duration::from_secs(3)).await;
+        let tables = core.namespaces().tables();
+        let holders = tables.holders(tables.regions_of(tables.namespace(PLACED).unwrap())[0]);
+        let (holders, others): (_, Vec<usize>) =
+            (0..4).partition(|it| holders.contains(&cluster.stores[*it].id));
+        (cluster, holders, others[0])
+    }
+}
+
+/// A pop from before a store's restart finished late, and removed the new waiter that had the same id.
+#[tokio::test(start_paused = true)]
+async fn a_waiter_wakes_after_its_store_has_restarted() {
+    let mut cluster = Cluster::start(1, 3, 40).await;
+    cluster.move_leader(DATA, 0).await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.begin(2, "BLPOP old 0");
+    sleep(Duration::from_secs(1)).await;
+    cluster.begin(0, "RPUSH old 1").await.unwrap().unwrap();
+    cluster.stall_syncs(&[0, 1], Duration::MAX);
+    sleep(Duration::from_millis(100)).await;
+    cluster.stores[2].crash(&cluster.network, &Trace::new(false), None).await;
+    cluster.launch(2);
+    sleep(Duration::from_secs(3)).await;
+    let waiter = cluster.begin(2, "BLPOP new 0");
+    for length in [1, 0] {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(
+            cluster.begin(0, "LLEN old").await.unwrap(),
+            Ok(vec![Reply::Integer(length)]),
+            "the old pop ends after the new one has blocked"
+        );
+        cluster.stall_syncs(&[0, 1], Duration::ZERO);
+    }
+    cluster.begin(0, "RPUSH new 2").await.unwrap().unwrap();
+    let reply = tokio::time::timeout(Duration::from_secs(1), waiter).await.unwrap().unwrap();
+    assert_eq!(reply, Ok(vec![Reply::bulks(["new".into(), "2".into()])]));
+}
+
+/// A shard split just before it removed a leaving store, which never applied the split. The child waited for that store.
+#[tokio::test(start_paused = true)]
+async fn a_store_leaves_while_a_shard_splits() {
+    static HAS_RACED: AtomicBool = AtomicBool::new(false);
+    let mark = tracing_subscriber::fmt::layer().with_writer(|| {
+        HAS_RACED.store(true, Relaxed);
+        std::io::sink()
+    });
+    let is_mark = filter_fn(|it| {
+        *it.level() == LevelFilter::TRACE && it.target() == "rdb_server::store::membership"
+    });
+    let _subscriber = tracing_subscriber::registry().with(mark.with_filter(is_mark)).set_default();
+    for delay_ms in (0..3_000).step_by(100).take_while(|_| !HAS_RACED.load(Relaxed)) {
+        let (mut cluster, holders, other) = Cluster::with_placed(Mode::Strong).await;
+        let (process, leaving) =
+            (cluster.stores[other].process().unwrap().clone(), cluster.stores[holders[2]].id);
+        let removal = RemoveMemberRequest { store_id: leaving.get().into(), ..Default::default() };
+        process
+            .api
+            .members
+            .remove_member(&RequestContext::new(Caller::Local, None), removal)
+            .await
+            .unwrap();
+        sleep(Duration::from_millis(delay_ms)).await;
+        let catalog = process.core.namespaces();
+        let split = SplitShard {
+            namespace_id: catalog.tables().namespace(PLACED).unwrap().id,
+            key: "m".into(),
+            is_automatic: false,
+        };
+        if catalog.change_placement(Change::SplitShard(split), deadline()).await.is_ok() {
+            until("the store has left", || !catalog.tables().stores.contains_key(&leaving)).await;
+            cluster.put(other, PLACED, "z").await.unwrap();
+        }
+        for store in &mut cluster.stores {
+            store.crash(&cluster.network, &Trace::new(false), None).await;
+        }
+    }
+    assert!(
+        HAS_RACED.load(Relaxed),
+        "no split came between the check of the learner and its removal"
+    );
+}
+
+/// A client retried a write with an id of its own making, and the store sent that to another replica as a new write.
+#[tokio::test(start_paused = true)]
+async fn a_forwarded_retry_is_applied_once_whatever_its_id() {
+    let (mut cluster, holders, other) = Cluster::with_placed(Mode::Eventual).await;
+    let process = cluster.stores[other].process().unwrap().clone();
+    let put = async |id: &'static str| {
+        let put = PutRequest {
+            namespace: PLACED.to_owned(),
+            key: "k".into(),
+            request_id: id.into(),
+            ..Default::default()
+        };
+        let context = RequestContext::new(Caller::Local, None);
+        process.tasks.enter(process.api.keys.put(&context, put)).await.map_err(|it| it.error.reason)
+    };
+    holders.iter().for_each(|it| {
+        cluster.network.clog(cluster.stores[*it].id, Lane::Origins, Duration::from_secs(60))
+    });
+    let first = put("old").await.unwrap().receipt.unwrap().store_id;
+    cluster.stores[first as usize - 1].crash(&cluster.network, &Trace::new(false), None).await;
+    sleep(Duration::from_secs(3)).await;
+    assert_ne!(put("new").await.unwrap().receipt.unwrap().store_id, first);
+    assert_eq!(put("old").await.map(drop), Err(Reason::RequestIdExpired));
+}
+
+/// The leader answered its own job only at the deadline of a later job in its batch.
+#[tokio::test(start_paused = true)]
+async fn a_batched_job_keeps_its_own_deadline() {
+    let cluster = Cluster::start(1, 1, 2).await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.stall_syncs(&[0], Duration::MAX);
+    // The others wait for the first to time out, and then share a batch.
+    let mut jobs = Vec::new();
+    for _ in 0..3 {
+        jobs.push(cluster.begin(0, "HINCRBY h f 1"));
+        sleep(Duration::from_secs(3)).await;
+    }
+    sleep(Duration::from_secs(5)).await;
+    assert!(jobs.iter().map(JoinHandle::is_finished).eq([true, true, false]));
+    assert_eq!(
+        jobs.remove(1).await.unwrap(),
+        Err(Reason::OutcomeUnknown),
+        "its commit was in flight"
+    );
+}
