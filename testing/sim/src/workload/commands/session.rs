@@ -175,7 +175,7 @@ impl<'a> Session<'a> {
             }
             25..45 if self.generator.is_contended => self.generator.parse(INCREMENT),
             0 => return self.replace_large_set().await,
-            0..45 => self.some_ops(1),
+            1..45 => self.some_ops(1),
             45..65 => self.some_ops(4),
             65..76 => vec![transaction(self.some_ops(3))],
             76..80 => vec![local_transaction(self.some_ops(2))],
