@@ -42,7 +42,7 @@ pub use crate::store::discovery::Progress;
 use crate::store::{StoreCore, StoreSetup};
 use crate::telemetry::logging::LogLevel;
 pub use disk::memory_budget_bytes;
-use disk::open_disk;
+use disk::{open_disk, start_journal};
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -180,6 +180,7 @@ impl Store {
         // Before the data directory is created.
         crate::security::load(&config).map_err(StartError::Disk)?;
         let mut disk = open_disk(&config, on_fatal)?;
+        start_journal(&disk, &config)?;
         if let Some(candidacy) = &candidacy {
             auto_id::finish(&mut disk, candidacy)?;
         }

@@ -49,7 +49,7 @@ use self::error::io_error;
 pub use self::read_only::ReadOnlyDatabase;
 pub use self::side_file::SideFile;
 pub use self::store_file::StoreIdentity;
-use self::store_file::{COLLECTIONS_VERSION, JOURNAL_VERSION, LONG_KEYS_VERSION, ParseError};
+use self::store_file::{JOURNAL_VERSION, LONG_KEYS_VERSION, ParseError};
 
 const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
@@ -235,14 +235,6 @@ impl DataDir {
             identity.initialised = true;
             Ok(())
         })
-    }
-
-    /// Durably records that the database holds collections, so that releases which cannot read them reject the directory.
-    ///
-    /// # Errors
-    /// The write failed, and nothing was recorded.
-    pub fn mark_collections(&self) -> Result<(), DataDirError> {
-        self.raise_format(COLLECTIONS_VERSION)
     }
 
     /// Durably records that the database may have a journal, so that releases which would ignore it reject the directory.

@@ -131,7 +131,7 @@ fn the_switch_keeps_old_rows_and_offline_reads_see_the_journal() {
     };
     put("old");
     data_dir.mark_journal().unwrap();
-    data_dir.mark_collections().unwrap();
+
     assert_eq!(data_dir.identity().format_version, 4);
     engine.start_journal().unwrap();
     put("spilled");

@@ -101,12 +101,6 @@ impl Peer {
         })
     }
 
-    /// Whether [`Peer::has_rows`] holds for any namespace.
-    pub(crate) fn has_any_rows(&self) -> bool {
-        let all: Vec<_> = self.cell.with(|summary| summary.namespaces.keys().copied().collect());
-        all.into_iter().any(|namespace| self.has_rows(namespace))
-    }
-
     /// The state on disk. Unlike the one in memory, it covers every write that an earlier read has seen, and every
     /// tombstone that it has missed.
     pub(crate) fn stored_eventual_state(

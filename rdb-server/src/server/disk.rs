@@ -9,7 +9,7 @@ use rdb_runtime::disk_space::kept_bytes;
 use rdb_runtime::host;
 use rdb_storage::{
     Committer, DataDir, DataDirError, Engine, JournalEngine, JournalOptions, MemoryEngine, OnFatal,
-    Reserve, ReserveFile, Scaling, Unlimited,
+    Reserve, ReserveFile, Scaling, StorageError, Unlimited,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -70,6 +70,30 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             })
         }
     }
+}
+
+/// Moves a new or old directory to the journal. Both steps are idempotent, and the format is raised first.
+pub(super) fn start_journal(disk: &Disk, config: &Config) -> Result<(), StartError> {
+    let Some(data_dir) = disk.data_dir.as_ref().filter(|_| disk.engine.journal_mark().is_none())
+    else {
+        return Ok(());
+    };
+    // On a full disk, deletes need the space that the first segment would take.
+    let has_space = disk.reserve.space().is_none_or(|it| {
+        it.free_bytes >= kept_bytes(config.storage.reserve.as_bytes(), it.total_bytes)
+    });
+    let why = match data_dir.mark_journal().map(|()| has_space.then(|| disk.engine.start_journal()))
+    {
+        Ok(Some(started)) if !started.as_ref().is_err_and(StorageError::is_no_space) => {
+            return Ok(started?);
+        }
+        Ok(_) => "the disk is short of space".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(
+        "writes are slower until the next restart, because the journal cannot start: {why}"
+    );
+    Ok(())
 }
 
 /// While disk space is short, the write buffers total at most the reserve divided by this.

@@ -31,9 +31,6 @@ pub(super) const LONG_KEYS_VERSION: u64 = 5;
 /// The first format that may have a journal.
 pub(super) const JOURNAL_VERSION: u64 = 4;
 
-/// The first format that may hold collections.
-pub(super) const COLLECTIONS_VERSION: u64 = 3;
-
 /// The oldest format that this release reads, and that of a new directory. Version 1 ordered the expiry index differently.
 const OLDEST_VERSION: u64 = 2;
 

@@ -139,6 +139,32 @@ impl Disk {
         is_interrupted
     }
 
+    /// Writes a batch while the segments or the base find no space, or the base stalls. Returns whether it was written.
+    ///
+    /// # Errors
+    /// The engine failed in another way.
+    pub fn write_under_fault(
+        &self,
+        engine: &JournalEngine,
+        batch: &WriteBatch,
+        rng: &mut Rng,
+    ) -> Result<bool, StorageError> {
+        let set = |fault: Option<usize>| {
+            let state = &mut *self.state();
+            [state.stalls, state.files_are_full, state.base_is_full] =
+                [0, 1, 2].map(|it| fault == Some(it));
+        };
+        let fault = rng.below(3);
+        set(Some(fault));
+        let result = if fault == 0 {
+            engine.write_without_waiting(batch)
+        } else {
+            engine.write(batch).map(|()| true)
+        };
+        set(None);
+        result.or_else(|error| if error.is_no_space() { Ok(false) } else { Err(error) })
+    }
+
     /// Flushes the base, as RocksDB may at any time.
     ///
     /// # Errors
@@ -185,7 +211,6 @@ impl Disk {
     }
 
     /// Ends the process with a failed sync. The unsynced bytes stay in the page cache, marked clean.
-    #[cfg(test)]
     pub(super) fn fail_sync(&self) {
         self.kill();
         let state = &mut *self.state();

@@ -3,6 +3,7 @@
 //! Every batch also goes to the disk's [`MemoryEngine`], the *model*. The model decides which writes and syncs fail and which
 //! batches a crash loses, and the observers read it. The store reads the journal's engine, and restarts from what that recovers.
 //! A crash that loses batches leaves the files as they were during the append of the first lost one.
+//! Some writes first meet a full or stalled disk beneath the journal, which must take them back.
 //!
 //! Invariant: a correct journal changes no event of a run. It has its own RNG, and takes no simulated time.
 
@@ -20,11 +21,9 @@ use rdb_storage::{
     StorageError, View, WriteBatch,
 };
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
 
-/// A store that switches late does so within this many writes.
-const MAX_WRITES_BEFORE_SWITCH: u32 = 4_000;
 /// The journal's limit, in segments.
 const SEGMENTS: usize = 16;
 
@@ -35,6 +34,8 @@ pub struct JournalCoverage {
     pub recoveries: u64,
     /// Replays that a power loss interrupted.
     pub interrupted_replays: u64,
+    /// Writes that a full or stalled disk rejected.
+    pub failed_writes: u64,
     /// Crashes that left a part of a record.
     pub torn_records: u64,
     /// Segments that were released and then overwritten.
@@ -48,6 +49,7 @@ impl std::iter::Sum for JournalCoverage {
         all.fold(Self::default(), |sum, one| JournalCoverage {
             recoveries: sum.recoveries + one.recoveries,
             interrupted_replays: sum.interrupted_replays + one.interrupted_replays,
+            failed_writes: sum.failed_writes + one.failed_writes,
             torn_records: sum.torn_records + one.torn_records,
             reused_segments: sum.reused_segments + one.reused_segments,
             spilled_rows: sum.spilled_rows + one.spilled_rows,
@@ -67,12 +69,12 @@ pub struct Journal {
 
 struct State {
     rng: Xoshiro256PlusPlus,
-    writes_before_switch: u32,
-    /// The journal of the running process, once it has switched.
+
+    /// The journal of the running process.
     open: Option<Arc<Open>>,
-    /// The files of a stopped process that had switched.
+    /// The files of a stopped process.
     image: Option<Image>,
-    /// One for each of the latest batches, oldest first. They include all unsynced ones since the switch.
+    /// One for each of the latest batches, oldest first. They include all unsynced ones since the journal started.
     crash_points: VecDeque<CrashPoint>,
     coverage: JournalCoverage,
 }
@@ -96,22 +98,20 @@ impl Drop for Open {
     }
 }
 
-/// The files beneath a journal never fail, so an error is a bug. The store would treat it as a disk fault, and hide it.
+/// An error without an injected fault is a bug. The store would treat it as a disk fault, and hide it.
 fn must<T>(result: Result<T, StorageError>) -> T {
     result.unwrap_or_else(|error| panic!("the journal failed on a healthy disk: {error}"))
 }
 
 impl Journal {
-    /// Creates the journal of a disk that has not switched yet. The limits are small enough to be reached every few seconds.
+    /// Creates the journal of a new disk. The limits are small enough to be reached every few seconds.
     pub(crate) fn new(model: Arc<MemoryEngine>, seed: u64) -> Journal {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let segment_bytes: usize = if rng.random_bool(0.5) { 8 << 10 } else { 16 << 10 };
         let memory_bytes = if rng.random_bool(0.5) { 8 << 10 } else { 64 << 10 };
         let options =
             JournalOptions::exact(memory_bytes, SEGMENTS * segment_bytes, segment_bytes, seed);
-        let latest = if rng.random_bool(0.5) { 0 } else { MAX_WRITES_BEFORE_SWITCH };
         let state = State {
-            writes_before_switch: rng.random_range(0..=latest),
             rng,
             open: None,
             image: None,
@@ -130,29 +130,28 @@ impl Journal {
     /// Returns the engine of a new process, after replaying the journal if there is one.
     pub(crate) fn open(self: &Arc<Self>, bugs: &Bugs) -> Result<Arc<dyn Engine>, StorageError> {
         let mut state = self.state.lock();
-        let engine = ProcessEngine {
-            journal: self.clone(),
-            open: OnceLock::new(),
-            cache: RecordCache::new(CAPACITY_BYTES).into(),
-        };
         if let Some(mut image) = state.image.clone() {
             bugs.alter_journal(&mut image);
-            let disk = Disk::from_image(image)?;
-            while state.rng.random_ratio(1, 3) {
+            let (is_durable, disk) = (image.is_durable(), Disk::from_image(image)?);
+            while is_durable && state.rng.random_ratio(1, 3) {
                 let rng = &mut Rng::new(state.rng.random());
                 state.coverage.interrupted_replays +=
                     u64::from(disk.interrupt_replay(self.options, rng));
             }
-            let open = Open::new(disk, self.options)?;
-            state.open = Some(engine.open.get_or_init(|| open).clone());
-            state.image = None;
+            (state.open, state.image) = (Some(Open::new(disk, self.options)?), None);
             state.coverage.recoveries += 1;
+        } else {
+            state.open = (!self.is_corrupted.load(Relaxed)).then(|| must(self.start()));
         }
-        Ok(Arc::new(engine))
+        Ok(Arc::new(ProcessEngine {
+            journal: self.clone(),
+            open: state.open.clone(),
+            cache: RecordCache::new(CAPACITY_BYTES).into(),
+        }))
     }
 
     /// Copies the model into a new base, and starts the journal.
-    fn switch(&self) -> Result<Arc<Open>, StorageError> {
+    fn start(&self) -> Result<Arc<Open>, StorageError> {
         let open = Open::new(Disk::default(), self.options)?;
         open.engine.write(&copy_of(self.model.as_ref())?)?;
         open.engine.start_journal()?;
@@ -174,12 +173,15 @@ impl Journal {
         state.coverage.reused_segments += open.disk.reused_segments();
         state.coverage.spilled_rows += open.disk.spilled_rows();
         let now = open.disk.crash_point();
-        // If a batch from before the switch is lost, so is the switch.
+        // If a batch from before the journal is lost, so is the journal.
         let Some(first_lost) = points.len().checked_sub(lost) else { return };
         let point = points.get(first_lost).unwrap_or(&now);
         let mut image = point.image(kept > 0);
         let is_torn = point.tear(&mut image, &mut Rng::new(state.rng.random()));
         state.coverage.torn_records += u64::from(is_torn);
+        if self.model.is_failing() {
+            point.fail_sync(&mut image);
+        }
         state.image = Some(image);
     }
 
@@ -220,7 +222,7 @@ impl Journal {
 /// The engine of one process.
 struct ProcessEngine {
     journal: Arc<Journal>,
-    open: OnceLock<Arc<Open>>,
+    open: Option<Arc<Open>>,
     cache: Arc<RecordCache>,
 }
 
@@ -235,7 +237,7 @@ impl ProcessEngine {
 
     /// The engine that serves reads.
     fn source(&self) -> &dyn Engine {
-        match self.open.get() {
+        match &self.open {
             Some(open) if !self.journal.is_corrupted.load(Relaxed) => &open.engine,
             _ => self.journal.model.as_ref(),
         }
@@ -262,14 +264,14 @@ impl Engine for ProcessEngine {
         let records = Vec::from_iter(batch.ops().filter(|it| it.family() == Family::Data));
         self.cache.write(&records, || journal.model.write(batch))?;
         let mut state = journal.state.lock();
-        let Some(open) = self.open.get() else {
-            state.writes_before_switch = state.writes_before_switch.saturating_sub(1);
-            if state.writes_before_switch == 0 && !journal.is_corrupted.load(Relaxed) {
-                state.open = Some(self.open.get_or_init(|| must(journal.switch())).clone());
-            }
-            return Ok(());
-        };
-        must(open.engine.write(batch));
+        let Some(open) = &self.open else { return Ok(()) };
+        let fault = state.rng.random_ratio(1, 16).then(|| Rng::new(state.rng.random()));
+        let is_written =
+            fault.map(|mut rng| must(open.disk.write_under_fault(&open.engine, batch, &mut rng)));
+        state.coverage.failed_writes += u64::from(is_written == Some(false));
+        if is_written != Some(true) {
+            must(open.engine.write(batch));
+        }
         state.crash_points.push_back(open.disk.take_append());
         let synced = state.crash_points.len().saturating_sub(journal.model.unsynced_batches());
         state.crash_points.drain(..synced);

@@ -41,6 +41,7 @@ impl Totals {
             ("seals that reopened", switches.fenced),
             ("snapshots", report.coverage.snapshots as u64),
             ("interrupted replays", report.journal.interrupted_replays),
+            ("failed journal writes", report.journal.failed_writes),
             ("torn journal records", report.journal.torn_records),
         ];
         for (event, count) in

@@ -189,7 +189,10 @@ fn the_journal_survives_crashes_and_changes_no_event() {
     let report =
         reports.find(|it| it.journal.recoveries > 3 && it.journal.torn_records > 0).unwrap();
     let journal = report.journal;
-    assert!(journal.reused_segments > 0 && journal.spilled_rows > 0, "{journal:?}");
+    assert!(
+        journal.reused_segments > 0 && journal.failed_writes > 0 && journal.spilled_rows > 0,
+        "{journal:?}"
+    );
     let mut without = RunOptions { seed: report.seed, ..crashing() };
     without.features.remove(&Journal);
     let without = run(&without).unwrap();

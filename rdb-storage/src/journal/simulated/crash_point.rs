@@ -21,8 +21,17 @@ pub struct Image {
     pub segments: BTreeMap<u64, Vec<u8>>,
     /// The last record that the base claims to hold.
     pub applied: u64,
+    /// What the device holds of the last segment, if a failed sync has left the rest only in the page cache.
+    on_device: Option<Arc<Vec<u8>>>,
     flushed: Option<Position>,
     rows: Arc<dyn View>,
+}
+
+impl Image {
+    /// Whether a power loss would keep all of it.
+    pub fn is_durable(&self) -> bool {
+        self.on_device.is_none()
+    }
 }
 
 impl CrashPoint {
@@ -39,10 +48,16 @@ impl CrashPoint {
         });
         Image {
             segments: segments.collect(),
+            on_device: None,
             applied: self.flushed.map_or(0, |position| position.applied),
             flushed: self.flushed,
             rows: Arc::clone(&self.rows),
         }
+    }
+
+    /// Leaves the unsynced bytes of this point's `image` only in the page cache.
+    pub fn fail_sync(&self, image: &mut Image) {
+        image.on_device = self.segments.last().map(|(_, it)| Arc::clone(&it.durable));
     }
 
     /// Adds a random subset of the record's sectors to this point's `image`, but never the whole record. Returns whether it
@@ -97,7 +112,11 @@ impl Disk {
             state.names.insert(name, inode);
             state.inodes.push(Inode::synced(bytes));
         }
+        if let Some((last, durable)) = state.inodes.last_mut().zip(image.on_device) {
+            last.durable = durable;
+        }
         drop(state);
+        disk.fail_sync();
         Ok(disk)
     }
 }

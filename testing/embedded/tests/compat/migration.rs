@@ -89,7 +89,7 @@ async fn a_migration_that_was_killed_after_any_step_finishes_and_loses_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_store_migrates_while_a_member_has_not_been_upgraded() {
+async fn a_directory_stays_readable_by_0_4_0_while_a_member_has_not_been_upgraded() {
     let fixture = Fixture::unpack("stopped", SHORT_DOWNTIME);
     let absent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = absent.local_addr().unwrap().to_string();
@@ -105,10 +105,12 @@ async fn no_store_migrates_while_a_member_has_not_been_upgraded() {
     let quota = SetQuota { namespace: "strong".into(), max_keys: Some(99), ..Default::default() };
     let limited = client_of(stores[0].addr()).set_quota(quota).await.unwrap();
     assert_eq!(limited.quota.unwrap().max_keys, 99);
-    // A store considers the migration four times in this period.
+    // A store considers format 5 four times in this period.
     tokio::time::sleep(Duration::from_secs(1)).await;
     join_all(stores.into_iter().map(Store::shutdown)).await;
-    (1..=2).for_each(|id| assert_unmigrated(&data_dir(&fixture, id)));
+    for path in [1, 2].map(|id| data_dir(&fixture, id)) {
+        assert!(has_format(&path, 4) && !journal_segments(&path).is_empty());
+    }
 }
 
 /// The tests of these commands in other modules use the newest format.
