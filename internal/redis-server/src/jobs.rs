@@ -320,3 +320,7 @@ fn unexpected() -> Error {
     Error::new(Reason::OutcomeUnknown, "unexpected message from another store")
         .outcome(Outcome::Unknown)
 }
+
+fn decode<T: prost::Message + Default>(reply: Bytes) -> Result<T, Error> {
+    T::decode(reply).map_err(|_| unexpected())
+}

@@ -18,11 +18,10 @@ use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
 use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult, WatchResponse};
-use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{
-    self, CacheEntries, ClientFilter, JobRecord, JobResult, RunJobsReply, ShareCaches,
-    peer_request, peer_response,
+    self, CacheEntries, ClientFilter, JobRecord, ShareCaches, peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
@@ -36,7 +35,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
+
 use rdb_types::Record;
 use rdb_types::StoreId;
 use rdb_types::collection::Kind;
@@ -281,36 +280,17 @@ pub trait Routing {
     /// Whether the namespace exists and is eventual, as far as this store knows.
     fn is_eventual(&self, shard: &ShardRef) -> bool;
 
-    /// The shards of a namespace.
-    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<ShardRef>>;
-
     /// The features that the whole cluster has.
     fn support(&self) -> Support;
 
-    /// Whether every store delivers a pub/sub message with an id only once.
-    fn has_message_ids(&self) -> bool;
-
-    /// The other stores that have been heard from lately, by id.
-    fn other_stores(&self) -> Vec<StoreId>;
-
-    /// Calls [`crate::Redis::serve_caches`] on another store. Returns `None` if it fails or is too old.
-    fn share_caches(
+    /// Returns `None` unless this store leads the namespace's region with a quorum. The future yields the error for a job in flight,
+    /// once that has ended or at the deadline.
+    fn leadership(
         &self,
-        store: StoreId,
-        request: ShareCaches,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Option<CacheEntries>>;
-
-    /// Returns the error for a job in flight, once this store has lost its leadership or quorum, or at the deadline.
-    fn until_deposed<'a>(
-        &'a self,
-        shard: &'a ShardRef,
+        shard: &ShardRef,
         deadline: Instant,
         interval: Duration,
-    ) -> BoxFuture<'a, Error>;
-
-    /// Whether this store leads the namespace's region, and has a quorum.
-    fn is_leader(&self, shard: &ShardRef) -> bool;
+    ) -> Option<BoxFuture<'_, Error>>;
 
     /// Fails, with a hint for the sender, unless this store leads the namespace's region.
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error>;
@@ -325,24 +305,16 @@ pub trait Routing {
         here: &'a Handler<'a>,
     ) -> Pending<'a, peer_response::Body>;
 
-    /// Sends a job to the replica that serves an eventual namespace. Returns `None` if that is this store's.
-    fn forward_eventual(
-        &self,
-        shard: &ShardRef,
-        job: &(dyn Fn() -> raft::Job + Sync),
-        timeout: Duration,
-    ) -> Option<Pending<'_, RunJobsReply>>;
-
-    /// Runs a job by itself on another store's replica. The inner future fetches the result of a job that has run.
-    fn forward_job<'a>(
+    /// Sends a request to another store's replica. The inner future fetches the encoded reply to one that has run.
+    fn forward<'a>(
         &'a self,
         shard: &'a ShardRef,
-        job: LocalJob,
+        request: Request,
         deadline: Instant,
-    ) -> Pending<'a, Pending<'a, JobResult>>;
+    ) -> Pending<'a, Pending<'a, Bytes>>;
 }
 
-/// The operations behind `CLIENT`, `CONFIG`, `FUNCTION`, `SENTINEL`, `SLOWLOG` and `WAIT`, which the store admits.
+/// The operations behind `CLIENT`, `CONFIG`, `FUNCTION`, `SCRIPT`, `SENTINEL`, `SLOWLOG` and `WAIT`. The store admits those with a context.
 pub trait Operations {
     /// Changes the limits of a namespace, which a write could create.
     fn set_quota<'a>(
@@ -360,6 +332,17 @@ pub trait Operations {
         context: &'a RequestContext,
         change: raft::ChangeLibraries,
     ) -> Pending<'a, ()>;
+
+    /// The other stores that have been heard from lately, by id.
+    fn other_stores(&self) -> Vec<StoreId>;
+
+    /// Calls [`crate::Redis::serve_caches`] on another store. Returns `None` if it fails or is too old.
+    fn share_caches(
+        &self,
+        store: StoreId,
+        request: ShareCaches,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<CacheEntries>>;
 
     /// Announces another primary. Returns false if no other store can be it.
     fn move_primary<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, bool>;
@@ -384,9 +367,6 @@ pub trait Operations {
         context: &'a RequestContext,
         reset: bool,
     ) -> Pending<'a, Vec<SlowRequest>>;
-
-    /// The range of the shard that holds a key, by the local metadata. Without shards, it is all keys.
-    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange;
 
     /// Polls the stores for the writes acknowledged so far. Each item has the number of stores that have yet to respond.
     fn count_copies<'a>(

@@ -4,12 +4,19 @@ use crate::shard::ShardRef;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rdb_runtime::error::{Error, Kind};
+use rdb_storage::KeyRange;
 use tokio::time::Instant;
 
 /// A store's view of where keys are.
 pub trait Locate: Send + Sync {
     /// The shard that holds a key, or `target` itself unless that is the whole of a sharded namespace.
     fn shard_for(&self, target: &ShardRef, key: &Bytes) -> ShardRef;
+
+    /// The shards of a namespace.
+    fn shards(&self, namespace: &str) -> Vec<ShardRef>;
+
+    /// The range of the shard that holds a key. Without shards, it is all keys.
+    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange;
 
     /// Learns of a split from the error of a shard. Unless this fails, route the request again.
     fn follow_split<'a>(

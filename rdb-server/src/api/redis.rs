@@ -47,7 +47,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::KeyRange;
+
 use rdb_types::collection::Kind;
 use rdb_types::{Record, StoreId};
 use std::collections::BTreeSet;
@@ -434,8 +434,28 @@ impl Operations for RedisStore {
         })
     }
 
-    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
-        self.range_of(namespace, key)
+    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
+        let mut others = self.store.context().cluster.others();
+        others.retain(|store| !self.regions.is_silent(*store));
+        others
+    }
+
+    fn share_caches(
+        &self,
+        store: rdb_types::StoreId,
+        request: raft::ShareCaches,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<raft::CacheEntries>> {
+        let reply = self.stores.send(
+            store,
+            rdb_raft::transport::Lane::Forward,
+            raft::peer_request::Body::ShareCaches(request),
+            timeout,
+        );
+        Box::pin(reply.map(|reply| match reply {
+            Ok(raft::peer_response::Body::CacheEntries(entries)) => Some(entries),
+            _ => None,
+        }))
     }
 
     fn count_copies<'a>(

@@ -38,6 +38,24 @@ pub(crate) fn give_up(error: Error) -> Error {
 }
 
 impl Locate for Router {
+    fn shards(&self, namespace: &str) -> Vec<ShardRef> {
+        let rows = self
+            .namespaces
+            .tables()
+            .namespace(namespace)
+            .map(|root| self.shards_in(root, &KeyRange::all()));
+        rows.map_or_else(
+            || vec![ShardRef::whole(namespace)],
+            |it| it.iter().map(ShardRef::of).collect(),
+        )
+    }
+
+    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
+        let shard =
+            self.namespaces.tables().namespace(namespace).map(|root| self.shard_of(root, key));
+        shard.as_ref().map_or_else(KeyRange::all, shards::range)
+    }
+
     fn shard_for(&self, target: &ShardRef, key: &Bytes) -> ShardRef {
         let tables = self.namespaces.tables();
         let root = target.row(&tables).filter(|row| target.is_whole() && row.shard.is_some());

@@ -5,7 +5,7 @@ use super::job::{self, Setting, too_late};
 use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
-use crate::store::Snapshot;
+use crate::store::{Snapshot, Support};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::JobResult;
@@ -105,7 +105,7 @@ impl Evaluation {
         self.host.redis.set_arrival(&mut done);
         if !done.published.is_empty()
             && self.snapshot.is_strong()
-            && self.host.redis.store.has_message_ids()
+            && self.host.redis.store.support() >= Support::MessageIds
         {
             done.first_message_id = super::messages::first_id(&work.id);
         }

@@ -193,7 +193,7 @@ impl Redis {
         let is_batched = !commands().all(is_blind)
             || row.atomics == Atomics::Local
             || !self.store.is_eventual(&client.shard);
-        (is_batched && self.store.support() == Support::Batches)
+        (is_batched && self.store.support() >= Support::Batches)
             .then(|| LeaderForm::of(client, job))?
     }
 

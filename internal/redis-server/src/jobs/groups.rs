@@ -154,7 +154,7 @@ impl Redis {
 
     /// Takes a key of the first shard that has one, in a random order.
     async fn random_key(self: &Arc<Self>, client: &Client, job: &Job) -> Result<Done, Error> {
-        let mut shards = self.store.shards(client.shard.name(), self.deadline_of(client)).await?;
+        let mut shards = self.store.map().shards(client.shard.name());
         shards.shuffle(&mut tasks::random());
         let mut done = Done::default();
         for shard in shards {

@@ -200,7 +200,7 @@ impl Redis {
             }
             let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
             let form =
-                Form::of(job, &changes, &*snapshot, self.store.support() == Support::Batches);
+                Form::of(job, &changes, &*snapshot, self.store.support() >= Support::Batches);
             let mut writes = writes_of(changes, form);
             let has_id = sent_as.is_some() && (is_strong || request_id.is_some());
             let results = match (&sent_as, writes.pop_if(|_| has_id)) {

@@ -8,6 +8,7 @@ use crate::Redis;
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
+use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
@@ -67,13 +68,9 @@ impl Redis {
         form: &LeaderForm,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if self.store.is_leader(shard) {
-            let (in_flight, deadline) = (self.jobs.requests.clone(), Instant::now() + timeout);
-            let interval = recheck_interval(Arc::strong_count(&in_flight));
-            let deposed = async {
-                tokio::time::sleep(interval.min(timeout)).await;
-                self.store.until_deposed(shard, deadline, interval).await
-            };
+        let interval = recheck_interval(Arc::strong_count(&self.jobs.requests));
+        if let Some(deposed) = self.store.leadership(shard, Instant::now() + timeout, interval) {
+            let _in_flight = self.jobs.requests.clone();
             return tokio::select! {
                 biased;
                 outcome = self.run_own_job(shard, Mode::Strong, form).during(Phase::Unanswered) => {
@@ -112,8 +109,16 @@ impl Redis {
         form: &LeaderForm,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if let Some(reply) = self.store.forward_eventual(shard, &|| form.to_wire(), timeout) {
-            return answer_of(reply.await?.outcomes.pop(), Phase::Disk);
+        if self.store.map().is_remote(shard) {
+            let jobs = RunJobs { namespace: shard.to_wire(), jobs: vec![form.to_wire()] };
+            let reply = self
+                .store
+                .forward(shard, Request::EventualJobs(jobs), Instant::now() + timeout)
+                .await?;
+            return answer_of(
+                super::decode::<raft::RunJobsReply>(reply.await?)?.outcomes.pop(),
+                Phase::Disk,
+            );
         }
         // A batch runs until the latest deadline of its jobs.
         let running = self.run_own_job(shard, Mode::Eventual, form).during(Phase::Unanswered);

@@ -11,7 +11,7 @@ use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::forward::{LocalJob, Request};
 use rdb_proto::raft::job::Watched;
 use rdb_proto::raft::{self, Arguments, JobResult};
 use rdb_redis::command::Command;
@@ -138,10 +138,12 @@ impl Redis {
         let has_script = job.commands.iter().any(|(command, _)| command.is_script());
         let grace = if has_script { self.store.settings().script_timeout } else { Duration::ZERO };
         let until = deadline + ANSWER_GRACE + grace.min(MAX_TIMEOUT);
-        let answer = self.store.forward_job(shard, request, until).await.map_err(|error| {
-            self.access.deny(context, caller.token(), &Operation::Txn.on(shard.name()), error)
-        })?;
-        let result = answer.during(Phase::Forward).await;
+        let answer = self.store.forward(shard, Request::LocalJob(request), until).await.map_err(
+            |error| {
+                self.access.deny(context, caller.token(), &Operation::Txn.on(shard.name()), error)
+            },
+        )?;
+        let result = answer.during(Phase::Forward).await.and_then(super::decode);
         let done = Done::from_wire(
             context,
             result.map_err(|it| if may_write { it } else { it.without_outcome() })?,

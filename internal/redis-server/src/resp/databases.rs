@@ -99,7 +99,8 @@ impl Session {
         let client = Client { shard: ShardRef::whole(&namespace), ..atomic::client(self) };
         let done =
             self.shared.redis.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
-        self.written.add(&namespace, &to, || self.shared.redis.store.range_of(&namespace, &to));
+        self.written
+            .add(&namespace, &to, || self.shared.redis.store.map().range_of(&namespace, &to));
         Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 

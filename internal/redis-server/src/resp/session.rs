@@ -190,7 +190,7 @@ impl Session {
     }
 
     pub(super) fn record_write(&mut self, key: &Bytes) {
-        let shard = || self.shared.redis.store.range_of(&self.namespace, key);
+        let shard = || self.shared.redis.store.map().range_of(&self.namespace, key);
         self.written.add(&self.namespace, key, shard);
     }
 

@@ -62,6 +62,8 @@ pub enum Support {
     Waiters,
     /// Jobs commit in batches, in both modes.
     Batches,
+    /// Every store delivers a pub/sub message with an id only once.
+    MessageIds,
 }
 
 /// The stores that have synced a client's writes.

@@ -11,11 +11,9 @@ use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::Timeline;
 use rdb_diagnostics::usage;
 use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult, WatchResponse};
-use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobsReply, peer_request, peer_response,
-};
+use rdb_proto::raft::{ClientFilter, JobRecord, peer_request, peer_response};
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_region::meta::auth::Token;
@@ -275,28 +273,11 @@ impl Routing for MapStore {
     fn is_eventual(&self, _: &ShardRef) -> bool {
         false
     }
-    fn shards<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, Vec<ShardRef>> {
-        unreachable!()
-    }
-    fn has_message_ids(&self) -> bool {
-        true
-    }
-    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
-        Vec::new()
-    }
-    fn share_caches(
-        &self,
-        _: rdb_types::StoreId,
-        _: rdb_proto::raft::ShareCaches,
-        _: Duration,
-    ) -> BoxFuture<'static, Option<rdb_proto::raft::CacheEntries>> {
-        unreachable!("there is no other store")
-    }
     fn support(&self) -> Support {
-        Support::Batches
+        Support::MessageIds
     }
-    fn is_leader(&self, _: &ShardRef) -> bool {
-        !self.loses_reply.load(Relaxed)
+    fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
+        if self.loses_reply.load(Relaxed) { None } else { Some(Box::pin(std::future::pending())) }
     }
     fn check_leader(&self, _: &ShardRef) -> Result<(), Error> {
         Ok(())
@@ -314,30 +295,12 @@ impl Routing for MapStore {
             if self.loses_reply.swap(false, Relaxed) { Err(no_answer()) } else { reply }
         })
     }
-    fn forward_eventual(
-        &self,
-        _: &ShardRef,
-        _: &(dyn Fn() -> rdb_proto::raft::Job + Sync),
-        _: Duration,
-    ) -> Option<Pending<'_, RunJobsReply>> {
-        None
-    }
-
-    fn until_deposed<'a>(
+    fn forward<'a>(
         &'a self,
         _: &'a ShardRef,
+        _: Request,
         _: Instant,
-        _: Duration,
-    ) -> BoxFuture<'a, Error> {
-        Box::pin(std::future::pending())
-    }
-
-    fn forward_job<'a>(
-        &'a self,
-        _: &'a ShardRef,
-        _: LocalJob,
-        _: Instant,
-    ) -> Pending<'a, Pending<'a, JobResult>> {
+    ) -> Pending<'a, Pending<'a, Bytes>> {
         unreachable!()
     }
 }
@@ -376,8 +339,16 @@ impl Operations for MapStore {
     fn slow_log<'a>(&'a self, _: &'a RequestContext, _: bool) -> Pending<'a, Vec<SlowRequest>> {
         unreachable!()
     }
-    fn range_of(&self, _: &str, _: &Bytes) -> rdb_storage::KeyRange {
-        rdb_storage::KeyRange::all()
+    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
+        Vec::new()
+    }
+    fn share_caches(
+        &self,
+        _: rdb_types::StoreId,
+        _: rdb_proto::raft::ShareCaches,
+        _: Duration,
+    ) -> BoxFuture<'static, Option<rdb_proto::raft::CacheEntries>> {
+        unreachable!("there is no other store")
     }
     fn count_copies<'a>(
         &'a self,
@@ -389,6 +360,12 @@ impl Operations for MapStore {
 }
 
 impl Locate for MapStore {
+    fn shards(&self, _: &str) -> Vec<ShardRef> {
+        unreachable!()
+    }
+    fn range_of(&self, _: &str, _: &Bytes) -> rdb_storage::KeyRange {
+        rdb_storage::KeyRange::all()
+    }
     fn shard_for(&self, target: &ShardRef, _: &Bytes) -> ShardRef {
         target.clone()
     }

@@ -6,7 +6,7 @@
 //! - After a seal, only its fence shows whether an eventual write was kept. A later epoch or vector does not.
 
 use super::RedisStore;
-use bytes::Bytes;
+
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
@@ -17,7 +17,7 @@ use rdb_region::state::FENCES_KEPT;
 use rdb_request::context::RequestContext;
 use rdb_request::positions::Positions;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
+
 use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -183,15 +183,6 @@ impl Written {
 }
 
 impl RedisStore {
-    pub(super) fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
-        let shard = self
-            .namespaces
-            .tables()
-            .namespace(namespace)
-            .map(|root| self.router.shard_of(root, key));
-        shard.as_ref().map_or_else(KeyRange::all, shards::range)
-    }
-
     /// Polls the stores for the writes that this store has acknowledged in these ranges. The stream yields after each
     /// response or failure, with the number of stores that have yet to give their first. It never ends.
     pub(crate) async fn count_copies(

@@ -1,18 +1,17 @@
 //! Routes Redis jobs to leaders and replicas.
 
 use super::RedisStore;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
-use rdb_proto::raft::forward::{LocalJob, Request};
-use rdb_proto::raft::{
-    self, CacheEntries, JobResult, RunJobs, RunJobsReply, ShareCaches, peer_request, peer_response,
-};
+use rdb_proto::raft::forward::Request;
+use rdb_proto::raft::{peer_request, peer_response};
+use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY};
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
+
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -37,13 +36,6 @@ impl Routing for RedisStore {
         shard.row(&self.namespaces.tables()).is_some_and(|row| !self.router.is_strong(row))
     }
 
-    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<ShardRef>> {
-        Box::pin(async move {
-            let root = self.namespaces.find(namespace, deadline).await?;
-            Ok(self.router.shards_in(&root, &KeyRange::all()).iter().map(ShardRef::of).collect())
-        })
-    }
-
     fn support(&self) -> Support {
         let tables = self.namespaces.tables();
         match &tables.cluster {
@@ -52,43 +44,23 @@ impl Routing for RedisStore {
                 Support::LocalJobs
             }
             Some(cluster) if cluster.regions.len() > 2 => Support::Waiters,
-            Some(_) => Support::Batches,
+            Some(_) if tables.require_wire_minor(WIRE_MINOR_DISCOVERY, "").is_err() => {
+                Support::Batches
+            }
+            Some(_) => Support::MessageIds,
         }
     }
 
-    fn has_message_ids(&self) -> bool {
-        self.namespaces
-            .tables()
-            .require_wire_minor(rdb_proto::WIRE_MINOR_DISCOVERY, "order messages")
-            .is_ok()
-    }
-
-    fn other_stores(&self) -> Vec<rdb_types::StoreId> {
-        let mut others = self.store.context().cluster.others();
-        others.retain(|store| !self.regions.is_silent(*store));
-        others
-    }
-
-    fn share_caches(
+    fn leadership(
         &self,
-        store: rdb_types::StoreId,
-        request: ShareCaches,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Option<CacheEntries>> {
-        let reply = self.stores.send(
-            store,
-            rdb_raft::transport::Lane::Forward,
-            peer_request::Body::ShareCaches(request),
-            timeout,
-        );
-        Box::pin(reply.map(|reply| match reply {
-            Ok(peer_response::Body::CacheEntries(entries)) => Some(entries),
-            _ => None,
-        }))
-    }
-
-    fn is_leader(&self, shard: &ShardRef) -> bool {
-        self.job_region(shard).is_ok_and(|it| it.leads_quorum())
+        shard: &ShardRef,
+        deadline: Instant,
+        interval: Duration,
+    ) -> Option<BoxFuture<'_, Error>> {
+        let region = self.job_region(shard).ok().filter(|it| it.leads_quorum())?;
+        Some(Box::pin(
+            async move { region.until_replaced(self.store_id, deadline, interval).await },
+        ))
     }
 
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error> {
@@ -112,43 +84,17 @@ impl Routing for RedisStore {
         }
     }
 
-    fn forward_eventual(
-        &self,
-        shard: &ShardRef,
-        job: &(dyn Fn() -> raft::Job + Sync),
-        timeout: Duration,
-    ) -> Option<Pending<'_, RunJobsReply>> {
-        let row =
-            shard.row(&self.namespaces.tables()).filter(|row| !self.router.is_local(row))?.clone();
-        let jobs = RunJobs { namespace: shard.to_wire(), jobs: vec![job()] };
-        let (request, deadline) = (Request::EventualJobs(jobs), Instant::now() + timeout);
-        Some(Box::pin(
-            async move { self.router.forward(&row, request, deadline).await?.only().await },
-        ))
-    }
-
-    fn until_deposed<'a>(
+    fn forward<'a>(
         &'a self,
         shard: &'a ShardRef,
+        request: Request,
         deadline: Instant,
-        interval: Duration,
-    ) -> BoxFuture<'a, Error> {
-        Box::pin(async move {
-            match self.job_region(shard) {
-                Ok(region) => region.until_replaced(self.store_id, deadline, interval).await,
-                Err(_) => rdb_request::retry::no_answer(),
-            }
-        })
-    }
-
-    fn forward_job<'a>(
-        &'a self,
-        shard: &'a ShardRef,
-        job: LocalJob,
-        deadline: Instant,
-    ) -> Pending<'a, Pending<'a, JobResult>> {
-        let answer = self.router.find_and_forward(shard, Request::LocalJob(job), deadline);
-        Box::pin(answer.map_ok(|answer| answer.only().boxed()))
+    ) -> Pending<'a, Pending<'a, Bytes>> {
+        Box::pin(
+            self.router
+                .find_and_forward(shard, request, deadline)
+                .map_ok(|it| it.only_encoded().boxed()),
+        )
     }
 }
 

@@ -53,14 +53,26 @@ impl Answer {
     }
 
     /// The only message. After an error, the request may have been applied.
-    pub(crate) async fn only<T: Message + Default>(mut self) -> Result<T, Error> {
-        let message = self.next().await.transpose();
+    pub(crate) async fn only<T: Message + Default>(self) -> Result<T, Error> {
+        T::decode(self.only_encoded().await?)
+            .map_err(|it| interrupted(it).outcome(Outcome::Unknown))
+    }
+
+    pub(crate) async fn only_encoded(mut self) -> Result<Bytes, Error> {
+        let message = self.next_encoded().await.transpose();
         let message = message.unwrap_or_else(|| Err(interrupted("it was empty")));
         message.map_err(|error| error.outcome(Outcome::Unknown))
     }
 
     /// The next message, or `None` after the last.
     pub(crate) async fn next<T: Message + Default>(&mut self) -> Result<Option<T>, Error> {
+        self.next_encoded()
+            .await?
+            .map(|message| T::decode(message).map_err(interrupted))
+            .transpose()
+    }
+
+    async fn next_encoded(&mut self) -> Result<Option<Bytes>, Error> {
         if std::mem::replace(&mut self.is_broken, true) {
             return Err(interrupted("a piece was lost"));
         }
@@ -83,7 +95,7 @@ impl Answer {
             }
         };
         self.is_broken = false;
-        message.map(|message| T::decode(message).map_err(interrupted)).transpose()
+        Ok(message)
     }
 
     async fn next_reply(&mut self) -> Result<ForwardReply, Error> {

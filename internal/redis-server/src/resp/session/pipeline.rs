@@ -78,7 +78,7 @@ impl Session {
         }
         // A rate quota counts each plain command, but a job only once.
         let merges_direct = namespace.is_some_and(|it| it.quota.max_rate == 0)
-            && store.support() == Support::Batches;
+            && store.support() >= Support::Batches;
         let mut bytes = 0;
         let found = commands.iter().take(MAX_COMMANDS).map_while(|args| {
             let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;
