@@ -104,6 +104,15 @@ pub struct NamespaceChange {
     pub policies: Object<PoliciesChange>,
 }
 
+/// The keyspace notifications that Redis clients can subscribe to.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Notifications {
+    /// The letters of `notify-keyspace-events`; empty for none.
+    #[schema(pattern = "^[Ag$lshzxeKEtdn]*$", example = "KEA")]
+    pub keyspace_events: String,
+}
+
 /// Limits to set. 0 removes a limit.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

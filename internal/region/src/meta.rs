@@ -217,6 +217,11 @@ impl MetaState {
                     target: mode,
                     policies,
                     from_default,
+                    keyspace_events: bootstrap
+                        .namespaces
+                        .iter()
+                        .find(|it| it.name == name)
+                        .map_or(0, |it| it.keyspace_events),
                     ..raft::NamespaceRow::default()
                 };
                 next += 1;

@@ -18,14 +18,17 @@ pub(crate) fn new_config(
         members,
         numbered_databases: true,
         regions: first_regions(config),
-        namespaces: declared_namespaces(config),
+        namespaces: declared_namespaces(config, true),
         default_mode: convert::mode_to_wire(config.consistency.default_mode),
         ..BootstrapConfig::default()
     }
 }
 
-/// The namespaces that a configuration declares.
-pub(crate) fn declared_namespaces(config: &Config) -> Vec<raft::DeclaredNamespace> {
+/// The namespaces that a configuration declares. A store of 0.4.0 would drop their notifications from its rows.
+pub(crate) fn declared_namespaces(
+    config: &Config,
+    with_events: bool,
+) -> Vec<raft::DeclaredNamespace> {
     let with_mode = config
         .namespaces
         .iter()
@@ -33,6 +36,7 @@ pub(crate) fn declared_namespaces(config: &Config) -> Vec<raft::DeclaredNamespac
     with_mode
         .map(|(name, namespace, mode)| raft::DeclaredNamespace {
             name: name.clone(),
+            keyspace_events: if with_events { namespace.keyspace_events.0 } else { 0 },
             mode: convert::mode_to_wire(mode),
             policies: Some(raft::Policies {
                 atomics: convert::atomics_to_row(namespace.atomics),

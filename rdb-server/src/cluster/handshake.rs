@@ -146,6 +146,13 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             them.wire_major, me.wire_major
         )));
     }
+    if them.wire_minor < rdb_proto::WIRE_MINOR_DECLARED_EVENTS
+        && me.bootstrap.iter().flat_map(|it| &it.namespaces).any(|it| it.keyspace_events != 0)
+    {
+        return Verdict::Refuse(refused(format!(
+            "store {theirs} is too old for a cluster that was created with declared keyspace_events: upgrade it"
+        )));
+    }
     if mine == theirs {
         return Verdict::Refuse(refused(format!(
             "both ends say they are store {mine}: give every store an id of its own, and check the addresses of --peer"

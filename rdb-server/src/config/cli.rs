@@ -292,6 +292,7 @@ File:
     namespaces.NAME.max_lag       replica lag above this is logged and counted
     namespaces.NAME.conflict_log  size limit of the conflict log
     namespaces.NAME.atomics       reject conditions and increments, or run them locally (local)
+    namespaces.NAME.keyspace_events  notifications for Redis clients, such as KEA
   These apply when the namespace is created. Use `flaredb ns update` to change them later.
 
 Environment:

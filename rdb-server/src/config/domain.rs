@@ -4,6 +4,7 @@
 
 use std::ops::RangeInclusive;
 
+pub use rdb_types::keyspace::Classes;
 pub use rdb_types::{Atomics, Durability, Mode};
 use rdb_types::{NamespaceName, StoreId};
 

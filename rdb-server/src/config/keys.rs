@@ -278,6 +278,7 @@ pub(crate) static NAMESPACE_KEYS: &[Key<NamespaceConfig>] = &[
         |v: &Value| v.word(parse_atomics, "an atomics policy (reject or local)"),
         text
     ),
+    namespace_key!(keyspace_events, Value::classes, text),
 ];
 
 /// The key `name` of `section`.

@@ -38,7 +38,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use cli::Cli;
-pub use domain::{Atomics, Durability, Mode};
+pub use domain::{Atomics, Classes, Durability, Mode};
 pub use env::process_env;
 pub use error::{ConfigError, ConfigErrors, Origin, Problem};
 pub use host::{Host, ThisHost, expand_home};

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::domain::{Atomics, Durability, Mode};
+use super::domain::{Atomics, Classes, Durability, Mode};
 use rdb_runtime::units::ByteSize;
 
 /// Everything that can be configured about one store.
@@ -169,6 +169,8 @@ pub struct NamespaceConfig {
     pub conflict_log: ByteSize,
     /// Whether an eventual namespace runs conditions, increments and transactions on the receiving store.
     pub atomics: Atomics,
+    /// The keyspace notifications for Redis clients.
+    pub keyspace_events: Classes,
 }
 
 /// The smallest `storage.memory`.
@@ -470,6 +472,7 @@ impl Default for NamespaceConfig {
             ttl: None,
             conflict_log: ByteSize::from_mib(64),
             atomics: Atomics::Reject,
+            keyspace_events: Classes::default(),
         }
     }
 }

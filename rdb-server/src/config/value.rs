@@ -94,6 +94,13 @@ impl Value {
         parse(&text.trim().to_ascii_lowercase()).ok_or_else(|| bad(text, words))
     }
 
+    /// The letters of `notify-keyspace-events`, whose case matters.
+    pub(crate) fn classes(&self) -> ParseResult<super::Classes> {
+        let what = "a set of event classes (letters of Ag$lshzxeKEtdn)";
+        let text = self.as_text(what)?;
+        text.trim().replace("none", "").parse().map_err(|_| bad(text, what))
+    }
+
     /// A path that is not empty.
     pub(crate) fn path(&self) -> ParseResult<PathBuf> {
         let text = self.as_text("a path in quotes")?;

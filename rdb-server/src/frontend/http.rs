@@ -85,6 +85,10 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/namespaces/{ns}/conflicts/restore", axum::routing::post(conflicts::restore))
         .route("/v1/namespaces/{ns}/conflicts/dismiss", axum::routing::post(conflicts::dismiss))
         .route("/v1/namespaces/{ns}/quota", axum::routing::patch(namespaces::set_quota))
+        .route(
+            "/v1/namespaces/{ns}/notifications",
+            axum::routing::put(namespaces::set_notifications),
+        )
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/status", get(cluster::diagnose))
         .route("/v1/regions", get(cluster::regions))

@@ -178,7 +178,7 @@ impl Discovery<'_> {
         let request = JoinRequest {
             store: Some(RegisterStore {
                 member: Some(member),
-                declared: bootstrap::declared_namespaces(self.config),
+                declared: bootstrap::declared_namespaces(self.config, false),
                 wire_minor: WIRE_MINOR,
                 version: crate::version::VERSION.to_owned(),
                 http_address: self.http_address.clone(),

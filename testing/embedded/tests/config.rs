@@ -88,6 +88,7 @@ const ALL_KEYS: &[&str] = &[
     "namespaces.logs.ttl",
     "namespaces.logs.conflict_log",
     "namespaces.logs.atomics",
+    "namespaces.logs.keyspace_events",
     "storage.memory",
     "storage.reserve",
     "storage.scrub_interval",
@@ -215,6 +216,7 @@ max_lag = "5s"
 ttl = "7d"
 conflict_log = "1MiB"
 atomics = "local"
+keyspace_events = "Ee"
 
 [namespaces."bank.eu-1"]
 mode = "strong"
@@ -315,6 +317,7 @@ fn every_key_can_be_set_in_a_file() {
             ttl: Some(Duration::from_secs(7 * 86_400)),
             conflict_log: ByteSize::from_mib(1),
             atomics: Atomics::Local,
+            keyspace_events: "Ee".parse().unwrap(),
         }
     );
     assert_eq!(config.namespaces["plain"], NamespaceConfig::default());

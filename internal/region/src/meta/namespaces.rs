@@ -74,6 +74,7 @@ impl MetaState {
             from_default: convert::mode(command.mode).is_none(),
             first_epoch,
             quota,
+            keyspace_events: self.declared_events(name.as_str()),
             ..raft::NamespaceRow::default()
         };
         self.put_namespace(&mut rows, row.clone());
@@ -98,6 +99,18 @@ impl MetaState {
         let policies = policies.filter(|_| all.iter().all(|it| it.policies == first.policies));
         let agree = all.iter().all(|it| it.mode == first.mode);
         agree.then_some((first.mode, policies))
+    }
+
+    /// The keyspace notifications of a new namespace: none, unless every member declares the same.
+    fn declared_events(&self, name: &str) -> u32 {
+        let events_in = |row: &raft::StoreRow| {
+            row.declared.iter().find(|it| it.name == name).map_or(0, |it| it.keyspace_events)
+        };
+        self.stores
+            .values()
+            .map(events_in)
+            .reduce(|one, other| if one == other { one } else { 0 })
+            .unwrap_or(0)
     }
 
     /// Changes the selected policies of a namespace.

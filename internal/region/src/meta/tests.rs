@@ -7,7 +7,12 @@ fn bootstrap_config() -> raft::BootstrapConfig {
         cluster_id: "c".into(),
         members: vec![raft::Member { store_id: 1, store_uuid: "u1".into(), address: "a:1".into() }],
         regions: vec![],
-        namespaces: vec![raft::DeclaredNamespace { name: "logs".into(), mode: 2, policies: None }],
+        namespaces: vec![raft::DeclaredNamespace {
+            name: "logs".into(),
+            keyspace_events: 0,
+            mode: 2,
+            policies: None,
+        }],
         default_mode: 1,
         ..Default::default()
     }
@@ -134,7 +139,12 @@ fn a_new_namespace_gets_its_declared_atomics() {
     assert_eq!(state.rules_of_new("new").atomics, Atomics::Reject);
     for row in state.stores.values_mut() {
         let policies = with_atomics("local");
-        row.declared = vec![raft::DeclaredNamespace { name: "new".into(), mode: 2, policies }];
+        row.declared = vec![raft::DeclaredNamespace {
+            name: "new".into(),
+            keyspace_events: 0,
+            mode: 2,
+            policies,
+        }];
     }
     let declared = WriteRules { mode: Mode::Eventual, atomics: Atomics::Local };
     assert_eq!(state.rules_of_new("new"), declared);
@@ -173,6 +183,7 @@ fn a_declaration_applies_only_if_all_members_agree() {
     let declares = |mode, ttl_ms| raft::StoreRow {
         declared: vec![raft::DeclaredNamespace {
             name: "pay".into(),
+            keyspace_events: 0,
             mode,
             policies: Some(ttl(ttl_ms)),
         }],

@@ -178,8 +178,12 @@ fn a_store_that_is_behind_its_leader_is_named() {
 fn store_that_declares_another_mode_is_reported() {
     let mut odd = store(2, &[(1, 7, 40, true)]);
     if let Some(status) = &mut odd.status {
-        status.declared =
-            vec![DeclaredNamespace { name: "default".into(), mode: 2, policies: None }];
+        status.declared = vec![DeclaredNamespace {
+            name: "default".into(),
+            keyspace_events: 0,
+            mode: 2,
+            policies: None,
+        }];
     }
     let verdict = Verdict::of(&cluster(vec![store(1, &[(1, 7, 40, true)]), odd]));
     assert!(

@@ -342,7 +342,12 @@ mod tests {
         tables.init_cluster(&BootstrapConfig {
             members: (1..=3).map(|store_id| Member { store_id, ..Default::default() }).collect(),
             regions: vec![region(RegionId::META.0), region(2)],
-            namespaces: vec![DeclaredNamespace { name: "logs".into(), mode, policies: None }],
+            namespaces: vec![DeclaredNamespace {
+                name: "logs".into(),
+                keyspace_events: 0,
+                mode,
+                policies: None,
+            }],
             default_mode: 1,
             ..Default::default()
         });

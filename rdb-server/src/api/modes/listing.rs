@@ -181,7 +181,7 @@ mod tests {
     const EVENTUAL: i32 = 2;
 
     fn declares(mode: i32) -> Vec<DeclaredNamespace> {
-        vec![DeclaredNamespace { name: "logs".into(), mode, policies: None }]
+        vec![DeclaredNamespace { name: "logs".into(), keyspace_events: 0, mode, policies: None }]
     }
 
     fn tables() -> MetaState {

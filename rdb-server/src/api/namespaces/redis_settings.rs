@@ -19,7 +19,7 @@ use tokio::time::Instant;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl NamespaceService {
-    pub(in crate::api) async fn set_keyspace_events(
+    pub(crate) async fn set_keyspace_events(
         &self,
         context: &RequestContext,
         name: &str,

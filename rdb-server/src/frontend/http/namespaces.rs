@@ -8,7 +8,9 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use rdb_json::namespaces::{Namespace, NamespaceChange, NamespaceList, NewNamespace, QuotaChange};
+use rdb_json::namespaces::{
+    Namespace, NamespaceChange, NamespaceList, NewNamespace, Notifications, QuotaChange,
+};
 use rdb_json::replication::Replication;
 use rdb_proto::raft;
 use std::sync::Arc;
@@ -193,6 +195,32 @@ pub(super) async fn set_quota(
     let change: QuotaChange = call.json().await?;
     let updated =
         api.catalog.set_quota(&call.context(), change.to_wire(call.namespace.clone())).await?;
+    Ok(Json(Namespace::from(updated)).into_response())
+}
+
+/// Select a namespace's keyspace notifications
+#[utoipa::path(
+    put,
+    path = "/v1/namespaces/{ns}/notifications",
+    tag = "namespaces",
+    operation_id = "set_notifications",
+    params(super::openapi::NamespacePath),
+    request_body(content = Notifications, content_type = "application/json"),
+    responses(
+        (status = 200, description = "The updated namespace", body = Namespace),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
+    )
+)]
+pub(super) async fn set_notifications(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = HttpRequest::plain_write(&api, request)?;
+    let Notifications { keyspace_events } = call.json().await?;
+    let updated =
+        api.catalog.set_keyspace_events(&call.context(), &call.namespace, &keyspace_events).await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 

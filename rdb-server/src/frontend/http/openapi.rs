@@ -40,6 +40,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::namespaces::change,
         super::namespaces::delete,
         super::namespaces::set_quota,
+        super::namespaces::set_notifications,
         super::namespaces::replication,
         super::modes::show,
         super::modes::switch,

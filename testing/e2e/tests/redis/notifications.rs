@@ -2,6 +2,9 @@
 
 use super::Redis;
 use rdb_e2e::cluster::DATA;
+use rdb_e2e::wait::eventually;
+use rdb_testkit::http;
+use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
 
@@ -64,4 +67,36 @@ async fn only_a_subscriber_that_has_missed_events_is_disconnected() {
     writer.expect(&[("FLUSHDB", "+OK")]).await;
     assert_eq!(listener.reply().await, "closed");
     other.expect(&[("PING", r#"["pong""#)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_setting_can_be_declared_and_changed_over_http() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "[namespaces.pages]\nmode = 'strong'\nkeyspace_events = 'E$'").unwrap();
+    let redis = Redis::start(3, &["--config", file.path().to_str().unwrap()]).await;
+    let client = redis.cluster.client();
+    let setting = async || client.describe_namespace("pages").await.unwrap().keyspace_events;
+    let send = async |method, path, body: &str| {
+        let json = [("content-type".to_owned(), "application/json".to_owned())];
+        http::send(redis.cluster.http_addr(0), method, path, &json, body.as_bytes())
+            .await
+            .unwrap()
+            .status
+    };
+    assert_eq!(setting().await, "$E");
+    for (classes, status, expected) in [("Kg", 200, "gK"), ("k", 400, "gK"), ("", 200, "")] {
+        let body = format!(r#"{{"keyspace_events":"{classes}"}}"#);
+        assert_eq!(send("PUT", "/v1/namespaces/pages/notifications", &body).await, status);
+        assert_eq!(setting().await, expected);
+    }
+    eventually(
+        std::time::Duration::from_secs(60),
+        "a new namespace follows its declaration",
+        async || {
+            send("DELETE", "/v1/namespaces/pages", "").await;
+            let status = send("POST", "/v1/namespaces", r#"{"name":"pages"}"#).await;
+            ensure(status == 201 && setting().await == "$E", status.to_string())
+        },
+    )
+    .await;
 }

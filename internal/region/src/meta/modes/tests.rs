@@ -29,7 +29,7 @@ fn member(store_id: u32) -> Member {
 }
 
 fn declares(mode: i32) -> DeclaredNamespace {
-    DeclaredNamespace { name: "logs".into(), mode, policies: None }
+    DeclaredNamespace { name: "logs".into(), keyspace_events: 0, mode, policies: None }
 }
 
 fn register(state: &mut MetaState, store: u32, mode: Option<i32>) -> NamespaceRow {

@@ -168,8 +168,12 @@ fn a_thousand_namespaces_fit_on_a_screen() {
 
 #[test]
 fn findings_of_one_kind_are_grouped() {
-    let declared =
-        |number: u32| DeclaredNamespace { name: format!("n{number}"), mode: 2, policies: None };
+    let declared = |number: u32| DeclaredNamespace {
+        name: format!("n{number}"),
+        keyspace_events: 0,
+        mode: 2,
+        policies: None,
+    };
     let odd = |id| with(id, |status| status.declared = (1..=100).map(declared).collect());
     let mut answer = cluster(vec![odd(1), odd(2)]);
     answer.namespaces = (1..=100)
@@ -229,8 +233,12 @@ fn many_eventual_namespaces_fit_on_a_screen_and_those_that_lag_come_first() {
 fn declared_mode_mismatch_during_a_switch_is_a_note() {
     let declares = |id| {
         with(id, |status| {
-            status.declared =
-                vec![DeclaredNamespace { name: "default".into(), mode: 1, policies: None }];
+            status.declared = vec![DeclaredNamespace {
+                name: "default".into(),
+                keyspace_events: 0,
+                mode: 1,
+                policies: None,
+            }];
             status.mismatches = vec![ModeMismatch {
                 namespace_id: 1,
                 store_id: id,
