@@ -22,6 +22,7 @@ pub use pending::PendingSweeps;
 
 use crate::layout;
 use bytes::Bytes;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::{Kind, PREFIX, row_key};
 use rdb_types::{GlobalKey, NamespaceId, Record, Timestamp};
@@ -120,7 +121,7 @@ impl Sweep {
             if record.kind != Kind::Row || record.tombstone {
                 continue;
             }
-            if slice.cost >= budget {
+            if slice.cost >= budget.min(threshold(SLICE).max(4 * SEEK_UNITS)) {
                 slice.remaining = Some(Sweep { keys: key..self.keys.end, ..self });
                 break;
             }

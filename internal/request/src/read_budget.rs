@@ -90,7 +90,7 @@ where
     S: AsRef<ReadBudget> + Send + 'static,
     T: Send + 'static,
 {
-    snapshot.as_ref().0.store(INLINE_ROWS, Relaxed);
+    snapshot.as_ref().0.store(tasks::threshold(INLINE_ROWS as usize).max(4) as i64, Relaxed);
     let result =
         Slot::take().map(|_slot| evaluate(&snapshot)).filter(|_| !snapshot.as_ref().is_exceeded());
     snapshot.as_ref().0.store(i64::MAX, Relaxed);

@@ -257,7 +257,7 @@ where
     }
 }
 
-/// A size above which the caller's store takes another path. It must not affect the result of apply.
+/// A size above which the caller's store takes another path. Some affect the result of apply, so all stores must shrink them alike.
 pub fn threshold(size: usize) -> usize {
     STORE.try_with(|it| (size >> it.0.threshold_shift.load(Relaxed)).max(1)).unwrap_or(size)
 }

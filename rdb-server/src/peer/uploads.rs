@@ -11,6 +11,7 @@ use rdb_proto::raft::{WriteOp, WriteResult, write_op::Kind};
 use rdb_region::deferred::{self, Split};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
+use rdb_runtime::tasks::threshold;
 use rdb_types::NamespaceId;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 const WAITING_BYTES: usize = 16 << 10;
 
 pub(super) fn is_large(op: &WriteOp) -> bool {
-    op.kind() == Kind::Collections && (op.rows_per_chunk > 0 || op.value.len() > WAITING_BYTES)
+    op.kind() == Kind::Collections
+        && (op.rows_per_chunk > 0 || op.value.len() > threshold(WAITING_BYTES).max(512))
 }
 
 impl Peer {
@@ -29,7 +31,7 @@ impl Peer {
     ) -> Result<Vec<WriteResult>, Error> {
         let (mut commits, mut rejections) = (Vec::new(), Vec::new());
         for op in ops {
-            if op.value.len() > WAITING_BYTES {
+            if op.value.len() > threshold(WAITING_BYTES).max(512) {
                 self.await_placement(&op, deadline).await;
             }
             let Split { uploads, commit } = match op.rows_per_chunk {

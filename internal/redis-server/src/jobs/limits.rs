@@ -75,7 +75,7 @@ pub(super) fn recheck_interval(in_flight: usize) -> Duration {
 
 /// Whether the next job must wait for another batch.
 pub(super) fn is_full(bytes: usize, keys: usize, elapsed: Duration) -> bool {
-    bytes >= BATCH_BYTES || keys >= BATCH_KEYS || elapsed >= BATCH_TIME
+    bytes >= BATCH_BYTES || keys >= threshold(BATCH_KEYS) || elapsed >= BATCH_TIME
 }
 
 /// The first placement that allows a job with a result and writes of these sizes.

@@ -24,6 +24,7 @@ use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
+use rdb_runtime::tasks::threshold;
 use rdb_types::Reason;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -91,7 +92,8 @@ impl Job {
             "restore" | "restore-asking" => args[3].len() > INLINE_PAYLOAD_BYTES,
             name => name == "lcs" || command.finds_keys_as_it_runs(),
         };
-        arguments + self.watched.len() > INLINE_ARGUMENTS || self.commands.iter().any(computes)
+        arguments + self.watched.len() > threshold(INLINE_ARGUMENTS).max(8)
+            || self.commands.iter().any(computes)
     }
 }
 

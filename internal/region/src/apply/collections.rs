@@ -15,6 +15,7 @@ use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::raft::CollectionWrite;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{KeyRange, StorageError};
 use rdb_types::collection::{Header, Kind, PREFIX, row_key};
 use rdb_types::{GlobalKey, NamespaceId, Record, Timestamp};
@@ -118,7 +119,8 @@ impl Applier<'_> {
         new: Option<Record>,
     ) -> Result<(), StorageError> {
         if let Some((old, header)) = old.as_ref().and_then(|old| Some((old, old.header()?))) {
-            let budget = if header.count > AT_ONCE as u64 { 0 } else { AT_ONCE };
+            let budget =
+                if header.count > threshold(AT_ONCE) as u64 { 0 } else { threshold(AT_ONCE) };
             let now_ms = self.state.last_timestamp.unix_ms();
             self.drop_deferred(global.namespace(), |it| {
                 is_committed(it) && it.key == global.user_key()
@@ -155,7 +157,7 @@ impl Applier<'_> {
         for range in &written.discarded {
             let subkeys = &range.start[..]..&range.end[..];
             let sweep = Sweep::of_subkeys(global, subkeys, just_before(timestamp));
-            self.remove_rows(sweep, AT_ONCE, timestamp.unix_ms())?;
+            self.remove_rows(sweep, threshold(AT_ONCE), timestamp.unix_ms())?;
         }
         let row = Record { kind: Kind::Row, timestamp, revision, epoch, ..Record::default() };
         for write in written.rows {

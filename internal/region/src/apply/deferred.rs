@@ -7,6 +7,7 @@ use crate::txn::Commit;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{CollectionWrite, DeferredRows, WriteOp};
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::{NamespaceId, Timestamp};
 
@@ -137,7 +138,7 @@ impl Applier<'_> {
             self.drop_deferred(namespace, |it| {
                 !is_committed(it) && it.expires_at_ms <= now.unix_ms()
             });
-            self.place_any(namespace, TICK_BUDGET.div_ceil(busy.len()))?;
+            self.place_any(namespace, threshold(TICK_BUDGET).div_ceil(busy.len()))?;
         }
         Ok(())
     }

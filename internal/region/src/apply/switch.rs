@@ -23,6 +23,7 @@ use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{self, SwitchStep};
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, StorageError};
 use rdb_types::{
     Digest, Epoch, GlobalKey, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector,
@@ -237,7 +238,7 @@ impl Applier<'_> {
     /// Removes a bounded number of dead records from the last eventual period. A strong namespace already treats them
     /// as absent.
     pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
-        let (region, mut budget) = (self.state.home(), SWEPT_PER_BATCH);
+        let (region, mut budget) = (self.state.home(), threshold(SWEPT_PER_BATCH));
         let unswept: Vec<NamespaceId> = self.state.unswept.iter().copied().collect();
         for namespace in unswept {
             if !self.state.is_strong(namespace) {

@@ -4,6 +4,7 @@ use super::{Answer, Applier, ChangeKind, done};
 use crate::sweep::{self, Sweep};
 use crate::{deferred, expiring, layout, notices};
 use bytes::Bytes;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, StorageError};
 use rdb_types::collection::{Header, parse_row_key};
 use rdb_types::deadlines::{is_due, parse_subkey};
@@ -37,12 +38,13 @@ impl Applier<'_> {
                 continue;
             }
             let range = layout::expiring_through(region, namespace, now.unix_ms());
-            let remaining = EXPIRED_PER_TICK - due.len();
+            let remaining = threshold(EXPIRED_PER_TICK).max(4) - due.len();
             for item in self.view.scan(Family::Expiry, &range, false).take(remaining) {
                 due.push(item?.0);
             }
         }
-        let mut left = Budget { fields: EXPIRED_PER_TICK, bytes: EXPIRED_BYTES_PER_TICK };
+        let mut left =
+            Budget { fields: threshold(EXPIRED_PER_TICK).max(4), bytes: EXPIRED_BYTES_PER_TICK };
         for stored in due {
             // Each record is read for the digest while writers wait. The next tick continues from here.
             if left.bytes == 0 {

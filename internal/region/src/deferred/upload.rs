@@ -6,6 +6,7 @@ use prost::Message;
 use rdb_proto::raft::collection_write::Row;
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::{CollectionWrite, CollectionWrites, RowChunk, Upload, WriteOp};
+use rdb_runtime::tasks::threshold;
 use std::cmp::Reverse;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -52,7 +53,7 @@ fn take_rows(op: &WriteOp, written: &mut CollectionWrite) -> Vec<WriteOp> {
     let chunks = runs(rows.into_iter(), op.rows_per_chunk as usize, CHUNK_BYTES)
         .map(|rows| RowChunk { rows });
     written.upload_id = xxh3_64_with_seed(&written.key, xxh3_64(&op.request_id));
-    let parts = runs(chunks, PART_CHUNKS, PART_BYTES).map(|chunks| {
+    let parts = runs(chunks, PART_CHUNKS, threshold(PART_BYTES)).map(|chunks| {
         let part = Upload { id: written.upload_id, first_chunk: written.uploaded_chunks, chunks };
         written.uploaded_chunks += part.chunks.len() as u64;
         WriteOp {

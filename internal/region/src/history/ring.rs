@@ -12,6 +12,7 @@
 use super::position::{Evicted, Position};
 use crate::change::{At, Change, EventualProgress, Period};
 use bytes::Bytes;
+use rdb_runtime::tasks::threshold;
 use rdb_types::Epoch;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -365,7 +366,7 @@ impl Ring {
         let mut bytes = 0;
         let mut previous = None;
         for (scanned, change) in self.changes.iter().skip(skipped).enumerate() {
-            let is_full = scanned >= SCAN_LIMIT || bytes >= READ_BATCH_BYTES;
+            let is_full = scanned >= SCAN_LIMIT || bytes >= threshold(READ_BATCH_BYTES);
             let is_same_txn = previous.is_some_and(|previous| change.shares_txn(previous));
             if cursor.next >= end || (is_full && !is_same_txn) {
                 break;

@@ -126,7 +126,7 @@ impl World {
             }
             Feature::Shards => happened(KEY_SPLITS),
             Feature::Moves => happened(MOVES) || happened(SPLITS),
-            Feature::Grpc | Feature::Thresholds | Feature::Tokens => report.coverage.entries > 0,
+            Feature::Grpc | Feature::Thresholds => report.coverage.entries > 0,
             Feature::Registers => report.tally.acknowledged > 0,
             Feature::Bank => report.tally.transfers > 0,
             Feature::Sessions => report.eventual.acknowledged > 0,

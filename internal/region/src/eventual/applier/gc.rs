@@ -15,6 +15,7 @@ use crate::layout::AT_ONCE_MS;
 use crate::layout::eventual as layout;
 use crate::{layout as rows, removals};
 use bytes::Bytes;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::collection::Kind;
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, VersionVector};
@@ -77,7 +78,8 @@ impl EventualApplier<'_> {
             let (at_ms, global) = rows::parse_expiring(&key)
                 .ok_or_else(|| corrupt(self.region, "an expiry", "its key is too short"))?;
             // Stop only between milliseconds, because the state records the last one fully expired.
-            if due.len() >= COLLECTED_PER_BATCH && due.last().is_some_and(|(last, _)| *last < at_ms)
+            if due.len() >= threshold(COLLECTED_PER_BATCH).max(8)
+                && due.last().is_some_and(|(last, _)| *last < at_ms)
             {
                 is_complete = false;
                 limit_ms = at_ms - 1;
@@ -201,7 +203,7 @@ impl EventualApplier<'_> {
         for (origin, last) in causally_stable.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
-                if dead_rows.len() >= COLLECTED_PER_BATCH {
+                if dead_rows.len() >= threshold(COLLECTED_PER_BATCH).max(8) {
                     is_complete = false;
                     break;
                 }
@@ -338,7 +340,9 @@ impl EventualApplier<'_> {
         let first = state.truncated.get(origin) + 1;
         let range = layout::entries(self.region, namespace, origin, first, last);
         let (mut freed, mut through) = (0, None);
-        for item in self.view.scan(Family::OriginLog, &range, false).take(TRUNCATED_PER_BATCH) {
+        for item in
+            self.view.scan(Family::OriginLog, &range, false).take(threshold(TRUNCATED_PER_BATCH))
+        {
             let (key, entry) = match item {
                 Ok(entry) => entry,
                 // A corrupt log cannot be replicated anyway.

@@ -10,6 +10,7 @@ use crate::layout::{self, AT_ONCE_MS};
 use crate::sweep::{self, Sweep};
 use bytes::Bytes;
 use rdb_proto::raft::OriginEntry;
+use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, StorageError, View};
 use rdb_types::merge::{MergeState, WriteId};
 use rdb_types::{Epoch, GlobalKey, NamespaceId, Record, RegionId, Timestamp};
@@ -30,7 +31,7 @@ pub fn expired_collections(
     through_ms: u64,
 ) -> Result<Vec<(u64, GlobalKey)>, StorageError> {
     let range = layout::expiring_through(region, namespace, through_ms.max(AT_ONCE_MS));
-    let rows = view.scan(Family::Expiry, &range, false).take(FINALIZED_PER_BATCH);
+    let rows = view.scan(Family::Expiry, &range, false).take(threshold(FINALIZED_PER_BATCH).max(2));
     rows.map(|row| {
         layout::parse_expiring(&row?.0)
             .ok_or_else(|| corrupt(region, "an expiry", "its key is too short"))
@@ -52,7 +53,7 @@ impl EventualApplier<'_> {
         elements: u64,
     ) -> Result<(), StorageError> {
         let sweep = Sweep::of_header(owner, &Record { timestamp: cutoff, ..Record::default() });
-        let rest = match elements > sweep::SLICE as u64 {
+        let rest = match elements > threshold(sweep::SLICE) as u64 {
             true => Some(sweep),
             false => self.remove_slice(owner.namespace(), sweep)?,
         };

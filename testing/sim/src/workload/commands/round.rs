@@ -246,6 +246,9 @@ impl Round {
             check(order::NAME, order::check(ordered, Model::new(policies, self.is_resp3)));
             counts.add(if self.is_strong { "strong rounds" } else { "eventual rounds" });
             counts.exercise(Feature::Commands);
+            if self.secret == NARROW_SECRET {
+                counts.exercise(Feature::Tokens);
+            }
         }
         if self.style == Style::Observed
             && self.has_final_reads
