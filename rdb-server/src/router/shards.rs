@@ -92,7 +92,7 @@ impl Locate for Router {
     }
 
     fn is_remote(&self, shard: &ShardRef) -> bool {
-        self.affinities.is_used() && self.find_local(shard).is_ok_and(|it| !self.is_local(&it))
+        shard.row(&self.namespaces.tables()).is_some_and(|it| !self.is_local(it))
     }
 }
 

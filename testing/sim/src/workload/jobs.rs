@@ -41,7 +41,7 @@ pub(super) async fn send(
 }
 
 /// Extracts the numbers from each reply, or describes a reply that holds anything else.
-pub(super) fn numbers_of(replies: &[Reply]) -> Result<Vec<Vec<u64>>, String> {
+pub(crate) fn numbers_of(replies: &[Reply]) -> Result<Vec<Vec<u64>>, String> {
     let numbers = |reply: &Reply| match reply {
         Reply::Nil => Some(Vec::new()),
         Reply::Integer(number) => Some(vec![u64::try_from(*number).ok()?]),

@@ -6,6 +6,7 @@
 mod availability;
 mod copies;
 mod expiry;
+mod grey;
 mod left_out;
 mod lost_region;
 mod merge;
@@ -22,7 +23,9 @@ use crate::invariants::liveness::{self, WITHIN};
 use crate::operator::{Done, eventually};
 use crate::plan::Keep;
 use crate::workload::requests::{self, number};
+use rdb_proto::convert::policies_to_wire;
 use rdb_proto::kv;
+use rdb_proto::raft::Policies;
 use rdb_proto::raft::change_placement::{Change, SplitShard};
 use rdb_types::{Mode, StoreId};
 use std::time::Duration;
@@ -73,6 +76,7 @@ impl World {
         }
         if can_forward && self.has(Shards) && self.has(Partitions) {
             self.split_in_partition().await?;
+            self.shard_unnoticed().await?;
         }
         if can_forward
             && self.has(Shards)
@@ -112,6 +116,8 @@ impl World {
             self.damage_journal().await;
         } else if is_redundant && self.has(Clocks) && self.skewed.is_empty() {
             self.start_with_wrong_clock().await?;
+        } else if is_timely && self.has(Grey) {
+            self.hang_leaders_disk().await?;
         } else if is_redundant {
             self.fail_announced_primary().await?;
         }
@@ -154,13 +160,20 @@ impl World {
         self.require(liveness::NAME, eventually(WITHIN, attempt)).await
     }
 
+    async fn create_unsharded(&mut self, name: &str, mode: Mode) -> Option<()> {
+        self.trace.record(format_args!("drill: {name}"));
+        let operator = self.operator.clone();
+        let replicas = operator.tables().placement().map(|_| 3);
+        let policies =
+            Policies { atomics: "local".to_owned(), ..policies_to_wire(&Default::default()) };
+        self.command(|| operator.create(name, mode, replicas, Some(policies.clone()))).await
+    }
+
     /// Creates a namespace in which the [`KEYS`] hold 1. With placement it has three replicas, and may be sharded.
     async fn create(&mut self, name: &str, mode: Mode) -> Option<()> {
-        self.trace.record(format_args!("drill: {name}"));
+        self.create_unsharded(name, mode).await?;
         let (operator, store) = (self.operator.clone(), self.ids()[0]);
-        let replicas = operator.tables().placement().map(|_| 3);
-        self.command(|| operator.create(name, mode, replicas, None)).await?;
-        if replicas.is_some() && self.has(Shards) {
+        if operator.tables().placement().is_some() && self.has(Shards) {
             self.command(|| operator.change(Change::MakeSharded(name.to_owned()))).await?;
         }
         for key in KEYS {

@@ -8,6 +8,8 @@ use crate::features::Feature;
 use crate::invariants::{done_or_undone, kept, liveness};
 use crate::operator::eventually;
 use crate::outages::Outage;
+use crate::resp::{Connection, ROOT_SECRET, rejection, words};
+use crate::workload::jobs::numbers_of;
 use crate::workload::requests::value_of;
 use rdb_proto::kv;
 use rdb_types::Mode;
@@ -17,6 +19,12 @@ use tokio::time::sleep;
 const NO_OLDER_EPOCH: &str = "nothing is served in an older epoch";
 const RESTORABLE: &str = "quarantined writes can be restored";
 const NAME: &str = "sealed";
+const CONFIRMS: &str = "WAIT counts only the stores that have a write";
+const SHARED: &str = "HSET y{1}h kept 1 removed 1; SADD y{1}s a; PFADD y{1}p a";
+const QUARANTINED: &str =
+    "HSET y{1}h kept 2 removed 2; SADD y{1}s b; ZADD y{1}z 3 m; PFADD y{1}p b";
+const RESTORED: &str =
+    "HEXISTS y{1}h removed; HGET y{1}h kept; SCARD y{1}s; ZSCORE y{1}z m; PFCOUNT y{1}p";
 
 impl World {
     pub(super) async fn leave_replica_out(&mut self) -> Option<()> {
@@ -25,6 +33,8 @@ impl World {
             (self.holders(NAME)?, self.operator.clone(), KEYS[1]);
         let planned_move = self.pick_move(&holders);
         let (victim, store) = planned_move.unwrap_or((self.pick(&holders), self.pick(&others)));
+        self.run_job(NAME, holders[0], SHARED).await?;
+        self.during(sleep(Duration::from_millis(300))).await?;
         self.outages.begin(Outage::Isolate, &[victim], FOR_GOOD_MS);
         let written = self.call(victim, || put(NAME, key, 2)).await?;
         self.expect(
@@ -32,6 +42,19 @@ impl World {
             written.is_ok(),
             format!("isolated store {victim} answered {written:?}"),
         )?;
+        let process = operator.process(victim)?;
+        let write = async move {
+            let mut connection =
+                Connection::open(&process.api, &format!("AUTH {ROOT_SECRET}; SELECT {NAME}"))
+                    .await?;
+            let replies =
+                connection.exchange(&Vec::from_iter(QUARANTINED.split(';').map(words))).await?;
+            replies.iter().find_map(rejection).map_or(Ok(connection), Err)
+        };
+        let written = self.during(process.tasks.spawn(write)).await?.ok()?;
+        let mut connection =
+            written.map_err(|it| self.findings.report(liveness::NAME, it.message)).ok()?;
+
         let is_strong = |it: &World| {
             let tables = it
                 .operator
@@ -48,6 +71,7 @@ impl World {
             format!("the switch without store {victim} does not end"),
         )?;
 
+        self.run_job(NAME, store, "HDEL y{1}h removed").await?;
         self.outages.heal();
         self.outages.begin(Outage::Isolate, &[victim, store], FOR_GOOD_MS);
         // The store turns to that replica once it has noticed that the others are silent.
@@ -96,6 +120,28 @@ impl World {
                 .ok_or(format!("the write of store {victim} is missing after {restored:?}"))
         };
         self.counts.add(kept::LEFT_OUT);
-        self.require(RESTORABLE, eventually(liveness::WITHIN, restore)).await
+        self.require(RESTORABLE, eventually(liveness::WITHIN, restore)).await?;
+        let waited =
+            self.during(connection.exchange(&[words("WAIT 2 500")])).await?.unwrap_or_default();
+        self.expect(
+            CONFIRMS,
+            waited.iter().all(|it| it.number() < Some(1)),
+            "it confirms a quarantined write".to_owned(),
+        )?;
+        self.command(async || {
+            operator
+                .cli(store)?
+                .restore_conflicts(NAME, "y", true)
+                .await
+                .map(drop)
+                .map_err(|it| it.message)
+        })
+        .await?;
+        let found = self.run_job(NAME, store, RESTORED).await?;
+        self.expect(
+            RESTORABLE,
+            numbers_of(&found).is_ok_and(|it| it.concat() == [0, 2, 2, 3, 2]),
+            format!("{RESTORED} gives {found:?}"),
+        )
     }
 }
