@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
 //! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
+//! | [`holds`] | the client's store, and the leader | protects such a job after conflicts |
 //! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
 //! | [`groups`] | the client's store | the rules of a sharded namespace |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
@@ -32,6 +33,7 @@ mod evaluation;
 mod executor;
 mod forward;
 mod groups;
+mod holds;
 mod job;
 mod limits;
 mod load;
@@ -79,6 +81,7 @@ pub(crate) const INLINE_SCRIPT_BYTES: usize = 4 << 10;
 /// The state of all jobs and blocked clients on a store.
 pub(super) struct Jobs {
     locks: local::KeyLocks,
+    holds: holds::Holds,
     outbox: outbox::Outbox,
     blocked: blocked::BlockedClients,
     executor: executor::Executor,
@@ -96,6 +99,7 @@ impl Default for Jobs {
     fn default() -> Jobs {
         Jobs {
             locks: Default::default(),
+            holds: Default::default(),
             outbox: Default::default(),
             blocked: Default::default(),
             executor: Default::default(),

@@ -158,7 +158,11 @@ impl Redis {
             let namespace = self.namespace_id(shard);
             let _admitted =
                 self.admit_jobs(namespace, request.jobs.len(), request.encoded_len())?;
-            let run = |job| async move {
+            let run = |job: raft::Job| async move {
+                if job.hold.is_some() {
+                    Box::pin(self.clone().serve_hold(shard.clone(), mode, job)).await;
+                    return JobOutcome::default();
+                }
                 outcome_of(match Work::decode(shard, mode, job) {
                     Ok(work) => self.run_work((from, namespace), work).await,
                     // A newer store may know more commands.

@@ -204,6 +204,9 @@ impl Redis {
         mut form: LeaderForm,
     ) -> Result<Done, Error> {
         form.job.id = self.store.new_request_id();
+        if client.context.caller == Caller::Resp && form.bytes() > MAX_JOB_BYTES {
+            form.extra_time = (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
+        }
         let started = Instant::now();
         let (asked, earlier) = (self.ask_until_known(client, &mut form).await, form.earlier());
         let result = match asked.transpose() {

@@ -54,6 +54,11 @@ pub(super) fn is_starving(conflicts: u32, keys: usize) -> bool {
     conflicts >= 2 && keys > MANY_KEYS
 }
 
+/// How long to protect a job whose attempt has taken this long.
+pub(super) fn protection(attempt: Duration) -> Duration {
+    4 * attempt + FENCE_DELAY
+}
+
 /// The number of leading items within both limits, and at least one if there is any.
 pub(super) fn prefix_within(
     sizes: impl Iterator<Item = usize>,

@@ -4,7 +4,9 @@
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
+use super::holds::Hold;
 use super::job::{self, Setting};
+use super::limits::{JOB_TIME, protection};
 use super::storage::{Form, JobBudget, writes_of};
 use super::{Client, Done, Job};
 use crate::Redis;
@@ -25,7 +27,7 @@ use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
 use rdb_runtime::tasks::threshold;
-use rdb_types::Reason;
+use rdb_types::{Mode, Reason};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -131,7 +133,9 @@ impl Redis {
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
         let mut backoff = Backoff::until(self.last_start(deadline));
+        let mut hold: Option<Hold> = None;
         loop {
+            let began = Instant::now();
             let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
             let snapshot = snapshot.map_err(|error| {
@@ -203,9 +207,18 @@ impl Redis {
             let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
             let form =
                 Form::of(job, &changes, &*snapshot, self.store.support() >= Support::Batches);
+            let needs_hold =
+                !changes.writes.is_empty() && (conflicts > 0 || began.elapsed() > JOB_TIME);
+            let read_keys =
+                Vec::from_iter(changes.reads.keys().take_while(|_| needs_hold).cloned());
             let mut writes = writes_of(changes, form);
-            let has_id = sent_as.is_some() && (is_strong || request_id.is_some());
-            let results = match (&sent_as, writes.pop_if(|_| has_id)) {
+            // Only the commit of a job passes the fence of its hold.
+            let held_as = hold
+                .as_ref()
+                .filter(|_| form != Form::Separate && snapshot.exists())
+                .map(|it| &it.id);
+            let id = sent_as.as_ref().filter(|_| is_strong || request_id.is_some()).or(held_as);
+            let results = match (id, writes.pop_if(|_| id.is_some())) {
                 (Some(id), Some(write)) => {
                     drop(snapshot);
                     let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
@@ -245,7 +258,14 @@ impl Redis {
             if job.is_optional || Instant::now() + pause >= self.last_start(deadline) {
                 return Err(too_contended());
             }
+            drop(hold.take());
             sleep(pause).during(Phase::Retry).await;
+            if !read_keys.is_empty() {
+                let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
+                let held =
+                    self.hold((shard, mode), read_keys, protection(began.elapsed()), deadline);
+                hold = Some(Box::pin(held).during(Phase::Queue).await);
+            }
         }
     }
 

@@ -151,7 +151,7 @@ impl Redis {
         }
     }
 
-    async fn send_jobs(
+    pub(super) async fn send_jobs(
         self: &Arc<Self>,
         shard: &ShardRef,
         jobs: Vec<raft::Job>,

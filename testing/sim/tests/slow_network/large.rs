@@ -91,3 +91,44 @@ async fn the_steps_of_a_rename_finish_without_its_client() {
     cluster.until_lengths("to", FIELDS).await;
     cluster.until_lengths("from", 0).await;
 }
+
+impl Cluster {
+    /// Its commits take 40 ms.
+    async fn strong_and_distant() -> Cluster {
+        let cluster = Cluster::start(1, 3, 40).await;
+        sleep(Duration::from_secs(2)).await;
+        cluster
+    }
+
+    async fn strong(&self, store: usize, command: &str) -> Reply {
+        let process = self.stores[store].process().unwrap();
+        process
+            .tasks
+            .enter(rdb_sim::resp::run_job(&process.api, "default", command))
+            .await
+            .unwrap()
+            .remove(0)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_writer_does_not_starve_a_job_that_cannot_travel() {
+    let cluster = Cluster::strong_and_distant().await;
+    let leader = cluster.leader().await;
+    let large = format!("RPUSH q{}", format!(" {}", "x".repeat(900_000)).repeat(16));
+    for (small, job) in [("RPUSH q x", &large[..]), ("INCR n", "INCR n; READONLY")] {
+        let writer = async {
+            loop {
+                cluster.strong(leader, small).await;
+            }
+        };
+        tokio::select! {
+        biased;
+        _ = writer => {}
+        reply = cluster.strong((leader + 1) % 3, job) => assert!(matches!(reply, Reply::Integer(2..)), "{reply:?}"),
+        }
+        let began = Instant::now();
+        cluster.strong(leader, small).await;
+        assert!(began.elapsed().as_millis() < 250, "the hold was not released");
+    }
+}
