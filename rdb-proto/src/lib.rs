@@ -163,6 +163,8 @@ pub const WIRE_MINOR_EVICTION: u32 = 8;
 pub const WIRE_MINOR_SHARD_STARTS: u32 = 9;
 /// The first minor version whose stores keep `DeclaredNamespace.keyspace_events`.
 pub const WIRE_MINOR_DECLARED_EVENTS: u32 = 9;
+/// The first minor version whose stores apply `CollectionWrites.pin_ms`.
+pub const WIRE_MINOR_PINS: u32 = 9;
 /// The first minor version whose stores merge the deadline of a field apart from its value.
 pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
 /// The first minor version whose stores read a data directory with folded keys.

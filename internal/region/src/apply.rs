@@ -547,6 +547,7 @@ pub mod restore;
 mod clear;
 mod deferred;
 mod jobs;
+mod pins;
 mod tick;
 
 mod txn;

@@ -40,6 +40,13 @@ pub fn of_key<'a>(all: &'a [DeferredRows], key: &[u8]) -> Option<&'a DeferredRow
     all.iter().find(|rows| is_committed(rows) && rows.key == key)
 }
 
+/// The time of a key's fields, while a slow job has stopped it.
+pub fn pinned_ms(all: &[DeferredRows], key: &[u8], now_ms: u64) -> Option<u64> {
+    all.iter()
+        .find(|it| it.pinned_ms != 0 && it.key == key && now_ms < it.expires_at_ms)
+        .map(|it| it.pinned_ms.min(now_ms))
+}
+
 /// The size of the rows that these writes of a collection store.
 pub fn put_bytes(owner: &[u8], rows: &[Row]) -> u64 {
     let prefix = row_key(owner, &[]).len();

@@ -129,9 +129,11 @@ impl Snapshot {
         self.part(key).1.receipt.epoch
     }
 
-    /// The Unix time that decides whether a key or one of its fields has expired.
+    /// The Unix time that decides whether a key's fields have expired.
     pub(crate) fn time_ms(&self, key: &[u8]) -> u64 {
-        self.part(key).1.now.unix_ms()
+        let part = self.part(key).1;
+        let now_ms = part.now.unix_ms();
+        rdb_region::deferred::pinned_ms(&part.deferred, key, now_ms).unwrap_or(now_ms)
     }
 
     fn part(&self, key: &[u8]) -> (GlobalKey, &Part) {

@@ -51,6 +51,7 @@ pub(super) struct Batch {
     turn: Option<tokio::sync::OwnedMutexGuard<()>>,
     reservation: Arc<Reservation>,
     conflicts: u32,
+    last_attempt: Duration,
     is_starving: bool,
     needs_barrier: bool,
     has_advanced_time: bool,
@@ -75,6 +76,7 @@ impl Batch {
             turn: None,
             reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
+            last_attempt: Duration::ZERO,
             is_starving: false,
             needs_barrier,
             has_advanced_time: false,
@@ -100,6 +102,7 @@ impl Batch {
                 let answer = self.answer_to(error);
                 self.jobs.drain(..).for_each(|queued| queued.answer(answer.clone()));
             }
+            self.last_attempt = now.elapsed();
         }
     }
 
@@ -135,7 +138,8 @@ impl Batch {
         self.enter(Phase::Execution);
         let evaluated = self.evaluate(snapshot, deadline).await;
         self.enter(Phase::Other);
-        let (verdicts, changes) = evaluated?;
+        let (verdicts, mut changes) = evaluated?;
+        redis.pin_fields(&mut changes, is_strong, self.conflicts, self.last_attempt);
         let mut unreached = self.jobs.split_off(verdicts.len());
         unreached.iter_mut().for_each(|queued| queued.enter(Phase::Queue, Instant::now()));
         self.unreached.splice(..0, unreached);

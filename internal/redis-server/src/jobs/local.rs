@@ -134,6 +134,7 @@ impl Redis {
         let mut rejection: Option<Error> = None;
         let mut backoff = Backoff::until(self.last_start(deadline));
         let mut hold: Option<Hold> = None;
+        let mut last_attempt = Duration::ZERO;
         loop {
             let began = Instant::now();
             let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
@@ -207,6 +208,7 @@ impl Redis {
             let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
             let form =
                 Form::of(job, &changes, &*snapshot, self.store.support() >= Support::Batches);
+            self.pin_fields(&mut changes, is_strong, conflicts, last_attempt);
             let needs_hold =
                 !changes.writes.is_empty() && (conflicts > 0 || began.elapsed() > JOB_TIME);
             let read_keys =
@@ -253,7 +255,7 @@ impl Redis {
             if was_outdated && Instant::now() < self.last_start(deadline) {
                 continue;
             }
-            conflicts += 1;
+            (conflicts, last_attempt) = (conflicts + 1, began.elapsed());
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
             if job.is_optional || Instant::now() + pause >= self.last_start(deadline) {
                 return Err(too_contended());
@@ -262,8 +264,7 @@ impl Redis {
             sleep(pause).during(Phase::Retry).await;
             if !read_keys.is_empty() {
                 let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
-                let held =
-                    self.hold((shard, mode), read_keys, protection(began.elapsed()), deadline);
+                let held = self.hold((shard, mode), read_keys, protection(last_attempt), deadline);
                 hold = Some(Box::pin(held).during(Phase::Queue).await);
             }
         }
@@ -296,6 +297,22 @@ impl Redis {
             .await
             .map_err(|_| too_contended())?;
         tasks::blocking(work).during(Phase::Execution).await.map_err(panicked)
+    }
+
+    /// Keeps the fields that a job has read from expiring between all of its attempts.
+    pub(super) fn pin_fields(
+        &self,
+        changes: &mut Changes,
+        is_strong: bool,
+        conflicts: u32,
+        last_attempt: Duration,
+    ) {
+        if changes.valid_before_ms.is_some()
+            && conflicts > u32::from(!is_strong)
+            && self.store.support() >= Support::Pins
+        {
+            changes.pin_ms = protection(last_attempt).as_millis() as u64;
+        }
     }
 
     pub(super) fn deadline_of(&self, client: &Client) -> Instant {

@@ -167,8 +167,15 @@ fn build_commit(mut changes: Changes, form: Form) -> Write {
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
     let valid_before_ms = changes.valid_before_ms.unwrap_or(0);
-    let collections =
-        CollectionWrites { writes, edits, listings, notices, valid_before_ms, later_step: None };
+    let collections = CollectionWrites {
+        writes,
+        edits,
+        listings,
+        notices,
+        valid_before_ms,
+        pin_ms: changes.pin_ms,
+        later_step: None,
+    };
     match collections == CollectionWrites::default() && form == Form::Strong {
         true => Write::Txn(txn),
         false => Write::Collections(txn, collections),

@@ -64,6 +64,8 @@ pub enum Support {
     Batches,
     /// Every store delivers a pub/sub message with an id only once.
     MessageIds,
+    /// A commit can stop the time of the fields that it has read.
+    Pins,
 }
 
 /// The stores that have synced a client's writes.

@@ -85,6 +85,8 @@ impl Applier<'_> {
     ) -> Result<(), StorageError> {
         let (namespace, now) = (hash.namespace(), self.state.last_timestamp);
         if left.fields == 0
+            || deferred::pinned_ms(self.deferred(namespace), &hash.user_key(), now.unix_ms())
+                .is_some()
             || deferred::of_key(self.deferred(namespace), &hash.user_key()).is_some()
         {
             return Ok(());

@@ -35,12 +35,12 @@ impl Current<'_> {
     fn evaluate(
         &self,
         request: &TxnRequest,
-        (collections, listings, valid_before_ms): (&Collections, &[Listing], u64),
+        (collections, listings, is_late): (&Collections, &[Listing], bool),
         commit: Commit,
     ) -> Result<(TxnResponse, Writes), Failure> {
         let mut uploaded = collections.values().filter(|it| it.uploaded_chunks > 0);
         if uploaded.any(|it| self.applier.upload_of(self.namespace, it).is_none())
-            || rdb_types::deadlines::is_due(valid_before_ms, self.time.unix_ms())
+            || is_late
             || !txn::listings_hold(self, listings)?
         {
             return Ok(Default::default());
@@ -93,8 +93,14 @@ impl Applier<'_> {
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| unknown_to_this_build("transaction"))?;
-        let CollectionWrites { writes: collections, listings, notices, valid_before_ms, .. } =
-            op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
+        let CollectionWrites {
+            writes: collections,
+            listings,
+            notices,
+            valid_before_ms,
+            pin_ms,
+            ..
+        } = op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let namespace = NamespaceId(op.namespace_id);
@@ -114,15 +120,20 @@ impl Applier<'_> {
             max_value_bytes: op.max_value_bytes,
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
+        let is_late = valid_before_ms != 0
+            && valid_before_ms <= self.field_time_ms(namespace, &request, time.unix_ms());
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) =
-            match current.evaluate(&request, (&collections, &listings, valid_before_ms), commit) {
+            match current.evaluate(&request, (&collections, &listings, is_late), commit) {
                 Ok(evaluated) => evaluated,
                 Err(Failure::Rejected(error)) => return Ok(Err(error)),
                 Err(Failure::Storage(error)) => return Err(error),
             };
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
+        }
+        if (is_late && pin_ms > 0) || (response.succeeded && !self.deferred(namespace).is_empty()) {
+            self.set_pins(namespace, &request, time.unix_ms(), if is_late { pin_ms } else { 0 });
         }
         if !response.succeeded {
             self.drop_deferred(namespace, |it| {

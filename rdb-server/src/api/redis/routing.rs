@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::{peer_request, peer_response};
-use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY};
+use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY, WIRE_MINOR_PINS};
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::shard::ShardRef;
@@ -38,16 +38,13 @@ impl Routing for RedisStore {
 
     fn support(&self) -> Support {
         let tables = self.namespaces.tables();
+        let has = |wire_minor| tables.require_wire_minor(wire_minor, "").is_ok();
         match &tables.cluster {
-            None => Support::LocalJobs,
-            Some(_) if tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "forward").is_err() => {
-                Support::LocalJobs
-            }
-            Some(cluster) if cluster.regions.len() > 2 => Support::Waiters,
-            Some(_) if tables.require_wire_minor(WIRE_MINOR_DISCOVERY, "").is_err() => {
-                Support::Batches
-            }
-            Some(_) => Support::MessageIds,
+            Some(it) if it.regions.len() > 2 && has(WIRE_MINOR_COLLECTIONS) => Support::Waiters,
+            Some(_) if has(WIRE_MINOR_PINS) => Support::Pins,
+            Some(_) if has(WIRE_MINOR_DISCOVERY) => Support::MessageIds,
+            Some(_) if has(WIRE_MINOR_COLLECTIONS) => Support::Batches,
+            _ => Support::LocalJobs,
         }
     }
 

@@ -132,3 +132,29 @@ async fn a_small_writer_does_not_starve_a_job_that_cannot_travel() {
         assert!(began.elapsed().as_millis() < 250, "the hold was not released");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_write_saves_fields_that_expire_faster_than_it_commits() {
+    let cluster = Cluster::strong_and_distant().await;
+    let fields =
+        Vec::from_iter((1..=300).map(|at| format!("HSETEX h PX {} FIELDS 1 {at} v", 10 * at)));
+    cluster.strong(0, &fields.join(";")).await;
+    let persist = format!(
+        "HPERSIST h FIELDS 300 {}",
+        Vec::from_iter((1..=300).map(|it| it.to_string())).join(" ")
+    );
+    let reader = async {
+        let mut lengths = Vec::new();
+        for _ in 0..80 {
+            let Reply::Integer(length) = cluster.strong(1, "HLEN h").await else { panic!() };
+            lengths.push(length);
+        }
+        lengths
+    };
+    let (Reply::Array(replies), lengths) = tokio::join!(cluster.strong(0, &persist), reader) else {
+        panic!()
+    };
+    let saved = replies.iter().filter(|it| **it == Reply::Integer(1)).count() as i64;
+    assert!(saved > 200 && lengths.last() == Some(&saved), "{saved}: {lengths:?}");
+    assert!(lengths.is_sorted_by(|a, b| a >= b), "a field returned: {lengths:?}");
+}

@@ -168,6 +168,7 @@ impl EventualApplier<'_> {
             notices,
             valid_before_ms,
             later_step,
+            pin_ms,
         } = op.collection_writes().ok_or_else(malformed)?;
         // A restored element gives its expiry only to a collection that it creates.
         if restored_by(&op.request_id).is_some()
@@ -176,7 +177,8 @@ impl EventualApplier<'_> {
         {
             request.success.retain(|it| !matches!(it.op, Some(Op::SetExpiry(_))));
         }
-        let is_valid = !is_due(valid_before_ms, moment.time.unix_ms());
+        // A job that keeps missing deadlines applies as of its snapshot, like a concurrent write of another store.
+        let is_valid = pin_ms > 0 || !is_due(valid_before_ms, moment.time.unix_ms());
         let (mut response, writes) = match is_valid && txn::listings_hold(&records, &listings)? {
             true => txn::evaluate(&records, &request, commit)?,
             false => Default::default(),
