@@ -80,13 +80,15 @@ impl KeyService {
         let id = NamespaceId(shard.row(&self.namespaces.tables()).map_or(root.id, |it| it.id));
         let target = collections.writes[0].key.clone();
         let source = txn.success.iter().map(key_of).find(|key| *key != target);
+        let has_source = source.is_some();
         // The first step's compares show that the keys have not changed between their snapshot and this vector.
         let (_running, seen) = region.begin_steps(id, target, source)?;
         let step_rows = if self.is_eager() { 1 } else { STEP_ROWS };
         let (first, later) = in_place(true, || divide((txn, collections), step_rows));
         let response = commit(first).await?;
         drop(fence);
-        let step = LaterStep { timestamp: response.version, seen: vector_to_wire(&seen) };
+        let step =
+            LaterStep { timestamp: response.version, seen: vector_to_wire(&seen), has_source };
         for (txn, collections) in later.into_iter().take_while(|_| response.succeeded) {
             let later_step = Some(step.clone());
             if let Err(Error { reason, .. }) =
@@ -113,10 +115,10 @@ fn divide((txn, mut all): Step, step_rows: usize) -> (Step, Vec<Step>) {
     let mut written = all.writes.remove(0);
     let (own, others): (Vec<_>, Vec<_>) =
         txn.success.into_iter().partition(|op| key_of(op) == written.key);
-    let mut runs =
-        runs(std::mem::take(&mut written.rows).into_iter(), step_rows, STEP_BYTES).peekable();
-    // Only a later step can date a removal by the version that it removes.
-    let mut next = Some(runs.next_if(|_| written.is_new).unwrap_or_default());
+    let mut rows = std::mem::take(&mut written.rows).into_iter();
+    // Only a later step can date a removal by the version that it removes, or excuse its size in a cache.
+    let mut next = Some(Vec::from_iter(rows.by_ref().take(written.is_new.into())));
+    let mut runs = runs(rows, step_rows, STEP_BYTES);
     let (mut compares, mut steps) = (txn.compare, Vec::new());
     while let Some(rows) = std::mem::replace(&mut next, runs.next()) {
         let mut notices = all.notices.clone();

@@ -158,3 +158,23 @@ async fn a_write_saves_fields_that_expire_faster_than_it_commits() {
     assert!(saved > 200 && lengths.last() == Some(&saved), "{saved}: {lengths:?}");
     assert!(lengths.is_sorted_by(|a, b| a >= b), "a field returned: {lengths:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rename_in_steps_evicts_nothing() {
+    use rdb_proto::raft::{Eviction, SetQuota};
+    let cluster = Cluster::with_large_hash().await;
+    cluster.redis(1, "SET volatile v EX 99999").await.unwrap();
+    let quota = SetQuota {
+        namespace: CART.0.into(),
+        max_bytes: Some(22 << 20),
+        evict: Some(Eviction::VolatileLru.into()),
+        ..SetQuota::default()
+    };
+    let (process, deadline) =
+        (cluster.stores[0].process().unwrap(), Instant::now() + Duration::from_secs(5));
+    process.tasks.enter(process.core.namespaces().set_quota(quota, deadline)).await.unwrap();
+    cluster.stores[1].disk.configure(|settings| settings.sync_us = 40_000);
+    cluster.redis(1, "RENAME from to").await.unwrap();
+    cluster.until_lengths("to", FIELDS).await;
+    assert_eq!(cluster.redis(0, "EXISTS volatile").await, Ok(Reply::Integer(1)));
+}

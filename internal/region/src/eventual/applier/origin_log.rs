@@ -105,6 +105,9 @@ impl EventualApplier<'_> {
         self.largest = self.largest.max(record.timestamp);
         if let Some(state) = self.change(namespace) {
             state.epoch = state.epoch.max(record.epoch);
+            if entry.surplus_until_ms != 0 {
+                state.surplus_until_ms = entry.surplus_until_ms;
+            }
             state.last_timestamp = state.last_timestamp.max(record.timestamp);
         }
         let next_change = self.changes.len();

@@ -18,6 +18,9 @@ use rdb_types::collection::Kind;
 use rdb_types::merge::{MergeState, WriteId};
 use rdb_types::{GlobalKey, Reason, Record, Timestamp};
 
+/// A `RENAME` without another step for this long counts as interrupted.
+const STEP_TIMEOUT_MS: u64 = 10_000;
+
 impl EventualApplier<'_> {
     /// Fills in the entry of a key. Without `written`, the step deletes it.
     pub(super) fn plan_later_step(
@@ -35,6 +38,10 @@ impl EventualApplier<'_> {
         let (local, mut seen) = local.zip(vector(&step.seen)).ok_or_else(|| {
             Error::new(Reason::Refused, "this replica cannot continue the command")
         })?;
+        if step.has_source {
+            entry.surplus_until_ms =
+                written.as_ref().map_or(1, |_| moment.time.unix_ms() + STEP_TIMEOUT_MS);
+        }
         let write_at = |timestamp| WriteId { timestamp, sequence: entry.sequence };
         let mut state = self.state_to_update(namespace, current, moment)?;
         state.note(write_at(Timestamp(entry.timestamp)));
