@@ -96,6 +96,9 @@ pub struct Selector {
     spared: usize,
     /// The last page's victims, with the lowest rank last.
     pool: Vec<Victim>,
+    /// The index rows before this one had no expired collection at `expired_since_ms`. They are of hashes that have lost only some fields.
+    expired_from: Bytes,
+    expired_since_ms: Option<u64>,
 }
 
 impl Selector {
@@ -107,7 +110,9 @@ impl Selector {
 
     /// Whether the last call may have stopped short of a victim. Otherwise there is none.
     pub fn is_searching(&self) -> bool {
-        !self.from.is_empty() || self.threshold.is_some()
+        !self.from.is_empty()
+            || self.threshold.is_some()
+            || (self.mode == Mode::Eventual && self.expired_since_ms.is_none())
     }
 
     /// Returns victims of up to about the wanted size, after a bounded amount of reading.
@@ -121,9 +126,9 @@ impl Selector {
         rng: &mut impl Rng,
     ) -> Result<Vec<Victim>, StorageError> {
         if self.mode == Mode::Eventual
-            && let expired @ [_, ..] = &expired(replica)?[..]
+            && let Some(expired) = self.choose_expired(replica)?
         {
-            return Ok(expired.to_vec());
+            return Ok(expired);
         }
         let (mut victims, mut bytes, mut pages) = (Vec::new(), 0, 0);
         let now_ms = replica.scope.now_ms;
@@ -153,6 +158,25 @@ impl Selector {
                     pages += 1;
                     self.read_page(replica, rng)?;
                 }
+            }
+        }
+    }
+
+    /// Returns `None` once it has seen the whole past of the expiry index, without finding any.
+    fn choose_expired(&mut self, replica: &Replica) -> Result<Option<Vec<Victim>>, StorageError> {
+        let now_ms = replica.scope.now_ms;
+        if self.expired_since_ms.take_if(|it| now_ms.abs_diff(*it) > REWIND_MS).is_some() {
+            self.expired_from.clear();
+        }
+        match expired(replica, &self.expired_from)? {
+            (victims, _) if !victims.is_empty() => Ok(Some(victims)),
+            (none, Some(next)) => {
+                self.expired_from = next;
+                Ok(Some(none))
+            }
+            (_, None) => {
+                self.expired_since_ms.get_or_insert(now_ms);
+                Ok(None)
             }
         }
     }
@@ -248,17 +272,18 @@ impl Selector {
     }
 }
 
-/// Some of the collections that have expired, and still count.
-fn expired(replica: &Replica) -> Result<Vec<Victim>, StorageError> {
+/// Some of the collections that have expired, and still count. Also returns the index row of the next page.
+fn expired(replica: &Replica, from: &Bytes) -> Result<(Vec<Victim>, Option<Bytes>), StorageError> {
     let (Replica { view, scope, keys, .. }, mut victims, mut read_bytes) =
         (replica, BTreeMap::new(), 0);
     let past = layout::expiring_through(scope.home, scope.namespace, scope.now_ms);
-    // Hashes that have lost only some fields gather at the start.
-    for row in view.scan(Family::Expiry, &past, true).take(SLICE[0] as usize) {
-        let Some((_, key)) = layout::parse_expiring(&row?.0).filter(|_| read_bytes < SLICE[1])
-        else {
-            break;
-        };
+    let past = KeyRange { start: past.start.max(from.clone()), end: past.end };
+    for (count, row) in (0..).zip(view.scan(Family::Expiry, &past, false)) {
+        let row = row?.0;
+        if count == SLICE[0] || read_bytes >= SLICE[1] {
+            return Ok((victims.into_values().collect(), Some(row)));
+        }
+        let Some((_, key)) = layout::parse_expiring(&row) else { continue };
         let key = layout::parse_expiring_fields(&key).map_or(key, |(_, hash)| hash);
         let Some(stored) =
             view.get(Family::Data, key.as_bytes())?.filter(|_| keys.contains(key.as_bytes()))
@@ -273,7 +298,7 @@ fn expired(replica: &Replica) -> Result<Vec<Victim>, StorageError> {
                 .insert(key.clone(), Victim { key, version: record.change_tag(), bytes, rank: 0 });
         }
     }
-    Ok(victims.into_values().collect())
+    Ok((victims.into_values().collect(), None))
 }
 
 fn decode(stored: Bytes) -> Result<Record, StorageError> {

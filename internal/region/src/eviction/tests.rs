@@ -77,3 +77,33 @@ fn shards_share_the_excess_by_their_sizes() {
     assert_eq!(share_of_excess([50, 1500], [200, 2000], [100, 1000]), [27, 788]);
     assert_eq!(share_of_excess([0, 0], [0, 0], [1, 1]), [0, 0]);
 }
+
+#[test]
+fn an_expired_collection_goes_first_wherever_it_is_in_the_index() {
+    let scope =
+        Scope { home: RegionId(2), namespace: NamespaceId(1), end: Bytes::new(), now_ms: NOW_MS };
+    let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
+    for number in 1..1500_u64 {
+        let key = GlobalKey::new(scope.namespace, number.to_string().as_bytes());
+        let value = rdb_types::collection::Header { count: 1, ..Default::default() }.encode();
+        let record = Record {
+            kind: Kind::Hash,
+            value,
+            expires_at_ms: u64::from(number == 750),
+            ..Record::default()
+        };
+        batch.put(Family::Data, key.as_bytes(), record.encode());
+        batch.put(
+            Family::Expiry,
+            layout::expiring_fields(scope.home, NOW_MS - number, &key),
+            Bytes::new(),
+        );
+    }
+    engine.write(&batch).unwrap();
+    let keys = layout::global_range(scope.namespace, &KeyRange::all());
+    let replica = Replica { view: &engine, scope, keys, reads: &ReadTimes::default() };
+    let (mut selector, mut rng) =
+        (Selector::new(Eviction::AllkeysLru, Mode::Eventual), rand::rngs::StdRng::seed_from_u64(1));
+    let first = (0..9).find_map(|_| selector.choose(&replica, [1, 0], &mut rng).unwrap().pop());
+    assert_eq!(first.unwrap().key, "750");
+}
