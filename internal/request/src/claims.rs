@@ -113,23 +113,10 @@ impl Claims {
 
     /// Waits for the exclusive claims that exist now and whose namespace and keys `overlaps` accepts.
     pub async fn pass(&self, overlaps: impl Fn(u32, &Scope) -> bool) {
-        self.pass_within(None, overlaps).await
-    }
-
-    /// Like [`Claims::pass`]. A `limit` replaces each claim's own.
-    pub async fn pass_within(
-        &self,
-        limit: Option<Duration>,
-        overlaps: impl Fn(u32, &Scope) -> bool,
-    ) {
         let earlier: Vec<_> = {
             let table = self.0.lock();
             let entries = table.exclusive.values().filter(|it| overlaps(it.namespace, &it.keys));
-            entries
-                .map(|entry| {
-                    (entry.released(), Instant::now() + limit.unwrap_or(entry.keys.max_delay))
-                })
-                .collect()
+            entries.map(|entry| (entry.released(), Instant::now() + entry.keys.max_delay)).collect()
         };
         for (released, until) in earlier {
             let _ = timeout_at(until, released.cancelled()).await; // its holder then has a conflict

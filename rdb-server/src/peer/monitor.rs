@@ -259,8 +259,6 @@ fn with_remedy(failure: &str) -> String {
 
 /// The interval between checks for expired records.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest that a tick waits for a job that has had a conflict.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for applying a tick.
 const TICK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A record that is overdue by more than this after a tick was left over by that tick.
@@ -296,11 +294,6 @@ pub(super) async fn propose_ticks(
         // The clock may be stepped or advanced during a long wait.
         asleep_delay = left.clamp(EXPIRY_INTERVAL, SLOW_INTERVAL);
         if left.is_zero() {
-            // Removing a field changes the version of its hash, which would starve a job that is slower than the ticks. Readers
-            // hide what is due meanwhile. A job may itself wait for rows to be placed or swept.
-            peer.fences
-                .pass_within(Some(FENCE_TIMEOUT), |id, _| !peer.has_due_work(NamespaceId(id)))
-                .await;
             // A failure is retried on the next iteration.
             let Ok(timestamp) = clock.reserve(1).await else {
                 continue;

@@ -12,7 +12,7 @@
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
-use super::limits::{BATCH_CONFLICTS, DIVISIBLE, FENCE_DELAY, JOB_TIME, is_divided, is_starving};
+use super::limits::{BATCH_CONFLICTS, DIVISIBLE, JOB_TIME, is_divided, is_starving, protection};
 use super::local::{commit_succeeded, is_outdated, panicked, too_contended};
 use super::storage::{Form, commit_of};
 use super::{Host, Reservation, from_abort};
@@ -250,7 +250,7 @@ impl Batch {
         let keys = Scope {
             keys: changes.reads.keys().cloned().collect(),
             prefixes: changes.prefixes.iter().cloned().collect(),
-            max_delay: FENCE_DELAY,
+            max_delay: protection(self.last_attempt),
         };
         let used_keys = changes.reads.len()
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();

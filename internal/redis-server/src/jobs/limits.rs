@@ -30,8 +30,8 @@ pub(super) const LARGE_JOB_TIMEOUTS: u32 = 6;
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
 
-/// The longest that a batch holds back a write, because unrelated writes that travel with it wait too.
-pub(super) const FENCE_DELAY: Duration = Duration::from_millis(250);
+/// The longest that a batch holds back a write after its first conflict, because unrelated writes that travel with it wait too.
+const FENCE_DELAY: Duration = Duration::from_millis(250);
 
 /// A job with more keys than this is [starving](is_starving) once a fence has not helped.
 const MANY_KEYS: usize = 1024;

@@ -307,7 +307,7 @@ impl Redis {
         conflicts: u32,
         last_attempt: Duration,
     ) {
-        if changes.valid_before_ms.is_some()
+        if changes.has_read_deadlines
             && conflicts > u32::from(!is_strong)
             && self.store.support() >= Support::Pins
         {

@@ -1,6 +1,7 @@
 //! Stops the time of a hash's fields for a job that is slower than they expire. Redis stops all time during a command.
 //!
-//! A commit that has missed a deadline *pins* its keys. Until one succeeds or the pin ends, readers and commits use the pin's time.
+//! A commit that fails again *pins* its keys. Until one succeeds or the pin ends, readers and commits use the pin's time, and
+//! ticks leave the fields alone.
 //! A pin is stored like an [upload](crate::deferred) without chunks.
 //!
 //! Invariant: the time of a key's fields never goes back, so a field that a reader has seen expire does not return.

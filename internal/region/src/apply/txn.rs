@@ -132,8 +132,15 @@ impl Applier<'_> {
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
-        if (is_late && pin_ms > 0) || (response.succeeded && !self.deferred(namespace).is_empty()) {
-            self.set_pins(namespace, &request, time.unix_ms(), if is_late { pin_ms } else { 0 });
+        if (!response.succeeded && pin_ms > 0)
+            || (response.succeeded && !self.deferred(namespace).is_empty())
+        {
+            self.set_pins(
+                namespace,
+                &request,
+                time.unix_ms(),
+                if response.succeeded { 0 } else { pin_ms },
+            );
         }
         if !response.succeeded {
             self.drop_deferred(namespace, |it| {

@@ -178,3 +178,27 @@ async fn a_rename_in_steps_evicts_nothing() {
     cluster.until_lengths("to", FIELDS).await;
     assert_eq!(cluster.redis(0, "EXISTS volatile").await, Ok(Reply::Integer(1)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_hold_of_a_store_that_crashes_ends_by_itself() {
+    let mut cluster = Cluster::strong_and_distant().await;
+    let leader = cluster.leader().await;
+    let (other, mut slowest) = ((leader + 1) % 3, Duration::ZERO);
+    // One of these instants is within the hold.
+    for after_ms in (200..500).step_by(60) {
+        let writer = async {
+            loop {
+                cluster.strong(leader, "RPUSH q x").await;
+            }
+        };
+        let both = futures::future::join(writer, cluster.strong(other, "RPUSH q y; READONLY"));
+        let _ = tokio::time::timeout(Duration::from_millis(after_ms), both).await;
+        cluster.stores[other].crash(&cluster.network, &Trace::new(false), None).await;
+        let began = Instant::now();
+        cluster.strong(leader, "RPUSH q x").await;
+        slowest = slowest.max(began.elapsed());
+        cluster.launch(other);
+        sleep(Duration::from_secs(3)).await;
+    }
+    assert!((250..2000).contains(&slowest.as_millis()), "{slowest:?}");
+}
