@@ -87,3 +87,19 @@ async fn read_errors_on_all_stores_keep_the_leader_and_leave_no_mark() {
     until("the marks are cleared", || marked() == 0).await;
     cluster.work(1).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_read_error_does_not_lengthen_the_timeout_of_a_job() {
+    let cluster =
+        Cluster::start_with(5, 3, 1, |it| it.consistency.request_timeout = Duration::from_secs(1))
+            .await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.stores.iter().for_each(|store| store.disk.fail_reads(true));
+    let (process, began) = (cluster.stores[0].process().unwrap(), Instant::now());
+    process
+        .tasks
+        .enter(rdb_sim::resp::run_job(&process.api, CART.0, "SADD s m"))
+        .await
+        .unwrap_err();
+    assert!(began.elapsed().as_secs() < 2, "{:?}", began.elapsed());
+}

@@ -37,6 +37,7 @@ const PATHS: Cases = Cases {
             "HINCRBY $key a 1 [; HPEXPIRE @1 $ms FIELDS 1 a]",
             "{PEXPIRE $key $ms|HSETEX $key PX $ms FIELDS 2 a 1 $member 2}",
             "{RENAME $key $key|COPY $key $key REPLACE|DEL $key}",
+            "{SET * 1 ; {MGET|EXISTS|DEL|RENAME} {a *|* a}|GET * ; SET a 1|RANDOMKEY}",
             "{ZADD $key $count {1|2|3}|ZREMRANGEBYSCORE $key 0 {4|200}|ZRANK $key 7}",
             "EVAL $fill 1 $key {HSET|SADD|ZADD|ZADD|RPUSH} {8|8|8|270} [; DEL @3 ; {HSET|SADD|ZADD} @3 1 1]",
         ],
@@ -48,7 +49,7 @@ const ASIDES: Cases = Cases {
     name: "asides",
     kind: "",
     contents: &[],
-    words: &[],
+    words: &[("library", &[LIBRARY])],
     templates: &[(
         exact,
         &[
@@ -61,6 +62,9 @@ const ASIDES: Cases = Cases {
             "{SCRIPT {FLUSH|EXISTS x|LOAD return}|FUNCTION {LIST [WITHCODE]|DUMP|STATS|DELETE none}|SCAN $count COUNT 1}",
             "WATCH a ; {UNWATCH|MULTI ; {INFO|WAIT 0 0|CLIENT ID} ; {EXEC|DISCARD}}",
             "RESET ; SELECT 0 ; {FLUSHDB|FLUSHALL|DEL a} ; {WAIT 1 20|WAITAOF 1 1 20}",
+            "SELECT 0 ; CONFIG SET {maxmemory {1mb|0|1x}|maxmemory-policy {allkeys-lru|noeviction|x}|notify-keyspace-events {KEA|x}|save 1}",
+            "SELECT 0 ; FUNCTION {LOAD [REPLACE] $library|RESTORE x|FLUSH|DELETE sim|LIST LIBRARYNAME s*} ; FCALL run 0 PING",
+            "SELECT 0 ; SADD a m ; COPY a b DB {0|1|default|none} [REPLACE]",
         ],
     )],
 };

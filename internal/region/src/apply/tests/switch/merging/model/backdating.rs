@@ -61,7 +61,7 @@ impl Cluster {
         let mut seen = self.stores[at].local.vector.clone();
         seen.join(&self.stores[at].local.partial);
         let timestamp = self.write(at, 0, Command::Hset(2), 1)?.0;
-        let step = LaterStep { timestamp, seen: convert::vector_to_wire(&seen) };
+        let step = LaterStep { has_source: false, timestamp, seen: convert::vector_to_wire(&seen) };
         let later = [(2, Command::Zrem(0)), (0, Command::Hset(0)), (0, Command::Hset(1))];
         let later = later.map(|(key, command)| command.to_op(KEYS[key], 1, None).unwrap());
         let later = [txn_of([TxnOp::delete(KEYS[2])])].into_iter().chain(later);
