@@ -13,6 +13,7 @@ mod merge;
 mod primary;
 mod rebuild;
 mod recovery;
+mod steps;
 
 use super::World;
 use crate::client::CALL_TIMEOUT;
@@ -90,6 +91,9 @@ impl World {
         let is_timely = is_redundant && self.eventual_ledger.with_writes(Writes::clocks_are_right);
         if is_timely && self.has(Caches) && self.has(Crashes) {
             self.expire_in_cache_during_outage().await?;
+        }
+        if is_timely && self.has(Commands) {
+            self.write_between_steps().await?;
         }
         if is_timely && self.has(Fields) && self.has(Weather) {
             self.write_among_expiring_fields().await?;

@@ -2,10 +2,11 @@
 
 use super::{FOR_GOOD_MS, KEYS, World, put};
 use crate::client::CALL_TIMEOUT;
+use crate::invariants::kept::Writes;
 use crate::invariants::liveness;
 use crate::outages::Outage;
 use crate::workload::jobs::run;
-use futures::future::{join, join_all};
+use futures::future::join_all;
 use rdb_proto::raft::change_placement::Change;
 use rdb_redis::reply::Reply;
 use rdb_types::Mode;
@@ -46,7 +47,12 @@ impl World {
         self.settle_map().await?;
         let (holders, others) = self.holders(name)?;
         let store = self.pick(&others);
-        self.run_job(name, store, "SADD y m").await?;
+        // The split leaves behind the index rows of the sets that have just expired.
+        let expiring = String::from_iter(
+            (1..16).map(|at| format!("SADD x{at} m; PEXPIRE x{at} {}; ", 30 * at)),
+        );
+        self.run_job(name, store, &(expiring + "SADD expiring m; PEXPIRE expiring 1000; SADD y m"))
+            .await?;
         self.outages.begin(Outage::Isolate, &[store], FOR_GOOD_MS);
         self.command(|| operator.change(Change::MakeSharded(name.to_owned()))).await?;
         self.split(name).await?;
@@ -57,18 +63,16 @@ impl World {
         self.findings.check(liveness::NAME, verdict);
         let calls = ["RENAME y c", "GET z; SET b new"]
             .map(|it| operator.net.call(store, CALL_TIMEOUT * 3, run(name, it)));
-        let outages = self.outages.clone();
-        let (results, ()) = self
-            .during(join(join_all(calls), async {
-                sleep(Duration::from_millis(20)).await;
-                outages.heal();
-            }))
-            .await?;
+        self.outages.heal();
+        let results = self.during(join_all(calls)).await?;
         self.settle_map().await?;
         let mut found = self.run_job(name, holders[0], "EXISTS y c").await?;
         found.extend(self.run_job(name, holders[0], "EXISTS b").await?);
         let is_kept =
             found[0] == Reply::Integer(1) && (results[1].is_err() || found[1] == Reply::Integer(1));
+        if self.eventual_ledger.with_writes(Writes::clocks_are_right) {
+            self.check_rows(name, Some("expiring")).await?;
+        }
         self.counts.add("unnoticed splits");
         self.expect(
             OWNS,

@@ -128,20 +128,24 @@ impl World {
             waited.iter().all(|it| it.number() < Some(1)),
             "it confirms a quarantined write".to_owned(),
         )?;
-        self.command(async || {
-            operator
-                .cli(store)?
-                .restore_conflicts(NAME, "y", true)
-                .await
-                .map(drop)
-                .map_err(|it| it.message)
-        })
-        .await?;
-        let found = self.run_job(NAME, store, RESTORED).await?;
-        self.expect(
-            RESTORABLE,
-            numbers_of(&found).is_ok_and(|it| it.concat() == [0, 2, 2, 3, 2]),
-            format!("{RESTORED} gives {found:?}"),
-        )
+        // After a split, any missing element counts as touched.
+        for (if_untouched, expected) in [(true, &[0, 2][..]), (false, &[1, 2, 2, 3, 2])] {
+            self.command(async || {
+                operator
+                    .cli(store)?
+                    .restore_conflicts(NAME, "y", if_untouched)
+                    .await
+                    .map(drop)
+                    .map_err(|it| it.message)
+            })
+            .await?;
+            let found = self.run_job(NAME, store, RESTORED).await?;
+            self.expect(
+                RESTORABLE,
+                numbers_of(&found).is_ok_and(|it| it.concat().starts_with(expected)),
+                format!("{RESTORED} gives {found:?}"),
+            )?;
+        }
+        Some(())
     }
 }

@@ -3,7 +3,7 @@
 //! Each store's part may be killed and run again. The stores then start in any order, and at first may not reach each other.
 //! A recovery rewrites the logs, so the observers do not run.
 
-use super::{KEYS, World, get, put};
+use super::{KEYS, World, get};
 use crate::client_network::ClientNetwork;
 use crate::disk::Point;
 use crate::features::{Counts, Feature};
@@ -13,6 +13,7 @@ use crate::plan::Keep;
 use crate::store::SimStore;
 use crate::trace::Trace;
 use crate::workload::audit::{call_with_retries, failed_at};
+use crate::workload::requests;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -116,7 +117,15 @@ impl Recovery {
                     .ok_or(format!("store {store} lacks a key of {name}"))?;
             }
             for name in names {
-                call_with_retries(&self.net, store, give_up, || put(name, KEYS[1], 2))
+                // A quota may reject a put, but no delete.
+                let request = || {
+                    requests::delete(rdb_proto::kv::DeleteRequest {
+                        namespace: name.clone(),
+                        key: KEYS[1].into(),
+                        ..Default::default()
+                    })
+                };
+                call_with_retries(&self.net, store, give_up, request)
                     .await
                     .map_err(failed_at(store, name))?;
             }
