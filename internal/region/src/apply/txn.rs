@@ -133,7 +133,7 @@ impl Applier<'_> {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
         if (!response.succeeded && pin_ms > 0)
-            || (response.succeeded && !self.deferred(namespace).is_empty())
+            || (!writes.is_empty() && !self.deferred(namespace).is_empty())
         {
             self.set_pins(
                 namespace,
