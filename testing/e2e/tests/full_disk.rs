@@ -52,7 +52,7 @@ async fn start_on(disk: &Path, count: usize, on_it: &[usize]) -> Cluster {
     }
     cluster.wait_all_ready().await;
     for store in on_it {
-        cluster.wait_for_journal(*store).await.unwrap();
+        cluster.wait_for_format(*store).await.unwrap();
     }
     cluster
 }

@@ -181,10 +181,14 @@ impl Cluster {
         self.wait_for(&[store], &what, probe).await
     }
 
-    /// Waits until a store has switched to the journal. Later writes are in it.
-    pub async fn wait_for_journal(&self, store: usize) -> Result<(), Error> {
-        let probe = async || ensure(!self.node(store).journal_segments().is_empty(), "it has none");
-        eventually(self.timeout, &format!("store {} has a journal", store + 1), probe).await
+    /// Waits until a store has the newest data format, which shows that it knows of every member's registration.
+    pub async fn wait_for_format(&self, store: usize) -> Result<(), Error> {
+        let probe = async || {
+            let text = std::fs::read_to_string(self.node(store).data_dir().join("STORE"))
+                .unwrap_or_default();
+            ensure(text.contains("format_version = 5"), text)
+        };
+        eventually(self.timeout, &format!("store {} has format 5", store + 1), probe).await
     }
 
     /// Waits until all stores are ready and reach each other.

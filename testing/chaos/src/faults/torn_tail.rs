@@ -77,7 +77,6 @@ impl Fault for TornTail {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
-            ctx.cluster.wait_for_journal(self.store).await?;
             let at = Instant::now();
             ctx.cluster.kill(self.store);
             let newest = ctx.cluster.node(self.store).journal_segments().pop();

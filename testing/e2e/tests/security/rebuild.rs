@@ -9,7 +9,7 @@ async fn only_a_rebuilt_store_inherits_a_certificate() {
     let mut secure = Secure::with_auth(3, &[]).await;
     secure.root().put("shop", "key", "value", PutOptions::default()).await.unwrap();
     for id in [4, 5] {
-        secure.cluster.wait_for_journal(2).await.unwrap();
+        secure.cluster.wait_for_format(2).await.unwrap();
         secure.cluster.stop(2).await;
         std::fs::remove_file(secure.cluster.node(2).data_dir().join("db/CURRENT")).unwrap();
         secure.start(2..3).await;
