@@ -121,8 +121,8 @@ pub struct Changes {
     pub overdue: Option<Bytes>,
     /// The earliest deadline of the fields that were read by name. The commit must come before it.
     pub valid_before_ms: Option<u64>,
-    /// Whether a key that was read has fields with deadlines. Each removal of one changes its version.
-    pub has_read_deadlines: bool,
+    /// The keys among `reads` that have fields with deadlines. Each removal of a field changes its key's version.
+    pub timed_keys: BTreeSet<Bytes>,
     /// How long the store stops the time of those fields for the next attempt, if the commit fails.
     pub pin_ms: u64,
     /// The messages to send once the writes are committed, in order. There may be some even without writes.

@@ -165,7 +165,9 @@ impl<'a> Db<'a> {
 
     fn note_expiry(&mut self, key: &Bytes, record: &Record) {
         let (now_ms, fields) = (self.now_ms.unsigned_abs(), record.deadlines());
-        self.changes.has_read_deadlines |= fields.count > 0;
+        if fields.count > 0 {
+            self.changes.timed_keys.insert(key.clone());
+        }
         if record.is_expired_at(now_ms)
             || (fields.are_due(now_ms) && fields.last_ms > self.storage.time_ms(key))
         {

@@ -99,6 +99,8 @@ pub struct Selector {
     /// The index rows before this one had no expired collection at `expired_since_ms`. They are of hashes that have lost only some fields.
     expired_from: Bytes,
     expired_since_ms: Option<u64>,
+    /// The pages before that row. More of them are read again less often.
+    expired_pages: u64,
 }
 
 impl Selector {
@@ -165,13 +167,17 @@ impl Selector {
     /// Returns `None` once it has seen the whole past of the expiry index, without finding any.
     fn choose_expired(&mut self, replica: &Replica) -> Result<Option<Vec<Victim>>, StorageError> {
         let now_ms = replica.scope.now_ms;
-        if self.expired_since_ms.take_if(|it| now_ms.abs_diff(*it) > REWIND_MS).is_some() {
-            self.expired_from.clear();
+        if self
+            .expired_since_ms
+            .take_if(|it| now_ms.abs_diff(*it) > REWIND_MS + 50 * self.expired_pages)
+            .is_some()
+        {
+            (self.expired_from, self.expired_pages) = Default::default();
         }
         match expired(replica, &self.expired_from)? {
             (victims, _) if !victims.is_empty() => Ok(Some(victims)),
             (none, Some(next)) => {
-                self.expired_from = next;
+                (self.expired_from, self.expired_pages) = (next, self.expired_pages + 1);
                 Ok(Some(none))
             }
             (_, None) => {

@@ -272,8 +272,9 @@ pub(super) async fn propose_ticks(
 ) {
     let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
     let (mut has_overdue, mut asleep_delay) = (false, DORMANT_INTERVAL);
+    let mut overdue_delay = Duration::ZERO;
     loop {
-        let delay = if has_overdue { Duration::ZERO } else { EXPIRY_INTERVAL };
+        let delay = if has_overdue { overdue_delay } else { EXPIRY_INTERVAL };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
@@ -304,6 +305,11 @@ pub(super) async fn propose_ticks(
             // Ticks run one at a time. Each removes a limited number of records, so the next follows at once if overdue
             // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
+            // The fields of a pinned hash stay overdue.
+            let is_pinned = peer.cell.with(|it| {
+                it.namespaces.values().flat_map(|it| &it.deferred).any(|it| it.pinned_ms != 0)
+            });
+            overdue_delay = POLL_INTERVAL * u32::from(is_pinned);
             let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
             has_overdue =
                 applied && peer.next_expiry_ms().is_some_and(|at_ms| at_ms <= long_due_ms);

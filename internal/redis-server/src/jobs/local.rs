@@ -307,7 +307,7 @@ impl Redis {
         conflicts: u32,
         last_attempt: Duration,
     ) {
-        if changes.has_read_deadlines
+        if !changes.timed_keys.is_empty()
             && conflicts > u32::from(!is_strong)
             && self.store.support() >= Support::Pins
         {

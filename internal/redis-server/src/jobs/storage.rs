@@ -174,6 +174,7 @@ fn build_commit(mut changes: Changes, form: Form) -> Write {
         notices,
         valid_before_ms,
         pin_ms: changes.pin_ms,
+        timed_keys: changes.timed_keys.into_iter().take_while(|_| changes.pin_ms > 0).collect(),
         later_step: None,
     };
     match collections == CollectionWrites::default() && form == Form::Strong {

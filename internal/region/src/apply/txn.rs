@@ -99,6 +99,7 @@ impl Applier<'_> {
             notices,
             valid_before_ms,
             pin_ms,
+            timed_keys,
             ..
         } = op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
@@ -121,7 +122,7 @@ impl Applier<'_> {
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
         };
         let is_late = valid_before_ms != 0
-            && valid_before_ms <= self.field_time_ms(namespace, &request, time.unix_ms());
+            && valid_before_ms <= self.field_time_ms(namespace, &timed_keys, time.unix_ms());
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) =
             match current.evaluate(&request, (&collections, &listings, is_late), commit) {
@@ -132,12 +133,10 @@ impl Applier<'_> {
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
-        if (!response.succeeded && pin_ms > 0)
-            || (!writes.is_empty() && !self.deferred(namespace).is_empty())
-        {
+        if pin_ms > 0 {
             self.set_pins(
                 namespace,
-                &request,
+                &timed_keys,
                 time.unix_ms(),
                 if response.succeeded { 0 } else { pin_ms },
             );

@@ -20,6 +20,8 @@ use rdb_types::{GlobalKey, Reason, Record, Timestamp};
 
 /// A `RENAME` without another step for this long counts as interrupted.
 const STEP_TIMEOUT_MS: u64 = 10_000;
+/// The time after the last step in which a concurrent `RENAME` takes its next.
+const LAST_STEP_MS: u64 = 500;
 
 impl EventualApplier<'_> {
     /// Fills in the entry of a key. Without `written`, the step deletes it.
@@ -39,8 +41,8 @@ impl EventualApplier<'_> {
             Error::new(Reason::Refused, "this replica cannot continue the command")
         })?;
         if step.has_source {
-            entry.surplus_until_ms =
-                written.as_ref().map_or(1, |_| moment.time.unix_ms() + STEP_TIMEOUT_MS);
+            entry.surplus_until_ms = moment.time.unix_ms()
+                + if written.is_some() { STEP_TIMEOUT_MS } else { LAST_STEP_MS };
         }
         let write_at = |timestamp| WriteId { timestamp, sequence: entry.sequence };
         let mut state = self.state_to_update(namespace, current, moment)?;

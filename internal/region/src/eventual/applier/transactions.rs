@@ -169,6 +169,7 @@ impl EventualApplier<'_> {
             valid_before_ms,
             later_step,
             pin_ms,
+            ..
         } = op.collection_writes().ok_or_else(malformed)?;
         // A restored element gives its expiry only to a collection that it creates.
         if restored_by(&op.request_id).is_some()
