@@ -163,7 +163,20 @@ pub(super) async fn ask_members(
 ) -> Result<Result<(BootstrapConfig, Option<Roster>), String>, Error> {
     let mut failures = Vec::new();
     for address in addresses {
-        let why = match send(address, request.clone()).await {
+        let (mut reply, asked_at) = (send(address, request.clone()).await, Instant::now());
+        // An earlier member may still apply the replacement that this one rejects, because the dead store has come back since.
+        let is_in_doubt = !failures.is_empty() && (request.replace != 0 || request.replace_lost);
+        let is_refusal = |it: &raft::JoinReply| {
+            it.error.clone().is_some_and(|it| Error::from_wire(it).reason == Reason::Refused)
+        };
+        while is_in_doubt
+            && reply.as_ref().is_ok_and(is_refusal)
+            && asked_at.elapsed() < JOIN_TIMEOUT
+        {
+            tokio::time::sleep(JOIN_RETRY).await;
+            reply = send(address, request.clone()).await;
+        }
+        let why = match reply {
             Ok(raft::JoinReply { bootstrap: Some(bootstrap), roster, .. }) => {
                 return Ok(Ok((bootstrap, roster)));
             }
@@ -400,5 +413,33 @@ impl StoreCore {
                 bootstrap.regions.into_iter().find(|region| region.id == RegionId::META.0)
             })
             .ok_or_else(|| Error::new(Reason::NotReady, "this store belongs to no cluster yet"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replacement_is_not_rejected_while_another_member_may_still_apply_it() {
+        for (applied_after_s, is_admitted) in [(2, true), (60, false)] {
+            let began = Instant::now();
+            let send: SendJoin = Box::new(move |address, _| {
+                let bootstrap =
+                    (began.elapsed().as_secs() >= applied_after_s).then(BootstrapConfig::default);
+                let error = bootstrap
+                    .is_none()
+                    .then(|| Error::new(Reason::Refused, "it is running").to_wire());
+                let reply = (address == "second").then(|| raft::JoinReply {
+                    bootstrap,
+                    error,
+                    ..Default::default()
+                });
+                Box::pin(std::future::ready(reply.ok_or("no response".to_owned())))
+            });
+            let request = raft::JoinRequest { replace: 3, ..Default::default() };
+            let result = ask_members(&send, &["first".into(), "second".into()], &request).await;
+            assert_eq!(result.map(|it| it.is_ok()).ok(), is_admitted.then_some(true));
+        }
     }
 }
