@@ -62,9 +62,9 @@ const ASIDES: Cases = Cases {
             "{SCRIPT {FLUSH|EXISTS x|LOAD return}|FUNCTION {LIST [WITHCODE]|DUMP|STATS|DELETE none}|SCAN $count COUNT 1}",
             "WATCH a ; {UNWATCH|MULTI ; {INFO|WAIT 0 0|CLIENT ID} ; {EXEC|DISCARD}}",
             "RESET ; SELECT 0 ; {FLUSHDB|FLUSHALL|DEL a} ; {WAIT 1 20|WAITAOF 1 1 20}",
-            "SELECT 0 ; CONFIG SET {maxmemory {1mb|0|1x}|maxmemory-policy {allkeys-lru|noeviction|x}|notify-keyspace-events {KEA|x}|save 1}",
-            "SELECT 0 ; FUNCTION {LOAD [REPLACE] $library|RESTORE x|FLUSH|DELETE sim|LIST LIBRARYNAME s*} ; FCALL run 0 PING",
-            "SELECT 0 ; SADD a m ; COPY a b DB {0|1|default|none} [REPLACE]",
+            "RESET ; CONFIG SET {maxmemory {1mb|0|1x}|maxmemory-policy {allkeys-lru|noeviction|x}|notify-keyspace-events {KEA|x}|save 1}",
+            "RESET ; FUNCTION {LOAD [REPLACE] $library|RESTORE x|FLUSH|DELETE sim|LIST LIBRARYNAME s*} ; FCALL run 0 PING",
+            "RESET ; SADD a m ; COPY a b DB {0|1|default|none} [REPLACE]",
         ],
     )],
 };
