@@ -224,7 +224,6 @@ async fn known_corruption_survives_a_restart_and_is_repaired_once_the_quorum_all
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_meets_corruption_after_sigterm_exits_and_rebuilds_at_its_next_start() {
     let mut cluster = Cluster::start(3, &[&ARGS[..], &["--shutdown-delay", "60s"]].concat()).await;
-    // Starting the journal flushes, which would divide the values between tables at random.
     cluster.wait_for_format(2).await.unwrap();
     let (client, mut rng) = (client_of(&cluster, 0), Rng::new(1));
     let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));

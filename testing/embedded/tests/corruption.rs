@@ -30,7 +30,7 @@ fn value(key: &str) -> String {
     letters.collect()
 }
 
-/// Puts the key to be corrupted, and others around it. They must all reach one file, so the journal has to start first.
+/// Puts the key to be corrupted, and others around it. They must all reach one file.
 /// Otherwise the key can be in a file's first block, which a starting store reads into its cache.
 async fn put_all(cluster: &Cluster) {
     cluster.wait_for_format(0).await.unwrap();

@@ -18,6 +18,20 @@ pub(crate) async fn corrupt(cluster: &Cluster, stores: &[usize]) {
         cluster.wait_for_format(*store).await.unwrap();
     }
     let (client, mut rng) = (client_of(cluster, 0), Rng::new(1));
+    // RocksDB soon compacts a table that overlaps no older one. Its corruption would then stop the store.
+    for key in ["k", "l"] {
+        client.put("cart", key, Rng::new(2).bytes(900 << 10), Default::default()).await.unwrap();
+    }
+    for &store in stores {
+        eventually(START, "it has flushed", async || {
+            let files = fs::read_dir(cluster.node(store).data_dir().join("db")).unwrap().flatten();
+            let mut tables = files
+                .filter(|it| it.path().extension().is_some_and(|it| it == "sst" || it == "blob"));
+            ensure(tables.any(|it| it.metadata().is_ok_and(|it| it.len() > 800 << 10)), "not yet")
+        })
+        .await;
+    }
+
     let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
     for (key, value) in values.iter().enumerate() {
         client.put("cart", format!("k{key}"), value.clone(), Default::default()).await.unwrap();
@@ -93,19 +107,6 @@ async fn a_region_keeps_its_quorum_if_its_second_corrupt_voter_stops_during_a_re
     cluster.stop(second).await;
     cluster.node_mut(second).set_flag("--rebuild", "off");
     cluster.restart(second).await;
-    // RocksDB soon compacts a table that overlaps no older one. Its corruption would then stop both stores.
-    for key in ["k", "l"] {
-        client.put("cart", key, Rng::new(2).bytes(900 << 10), Default::default()).await.unwrap();
-    }
-    for store in [first, second] {
-        eventually(START, "it has flushed", async || {
-            let files = fs::read_dir(cluster.node(store).data_dir().join("db")).unwrap().flatten();
-            let mut tables = files
-                .filter(|it| it.path().extension().is_some_and(|it| it == "sst" || it == "blob"));
-            ensure(tables.any(|it| it.metadata().is_ok_and(|it| it.len() > 800 << 10)), "not yet")
-        })
-        .await;
-    }
     corrupt(&cluster, &[first, second]).await;
     for store in [second, first] {
         // Another replica may answer in its place.
