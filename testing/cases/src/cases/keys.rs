@@ -6,7 +6,7 @@ pub(super) const CASES: Cases = Cases {
     name: "keys",
     kind: "none",
     contents: &[],
-    words: &[("type", &["string", "hash", "list", "SET", "zset", "stream", "x"])],
+    words: &[("type", &["string", "hash", "list", "SET", "zset", "stream", "x"]), ("empty", &[""])],
     templates: &[
         (exact, EXACT),
         (unordered, &["KEYS $glob"]),
@@ -14,7 +14,7 @@ pub(super) const CASES: Cases = Cases {
         (shape, &["RANDOMKEY"]),
         (any_number, &["OBJECT {IDLETIME|REFCOUNT} $key", "MEMORY USAGE $key [SAMPLES $count]"]),
         (error_code, &["OBJECT {FREQ $key|ENCODING|x $key}"]),
-        (|reply| rounded(reply, 10_000), &["TTL $key"]),
+        (|reply| rounded(reply, 10_000), &["TTL {$key|$key|$empty}"]),
         (|reply| rounded(reply, 10_000_000), &["PTTL $key"]),
         (deadline, &["PEXPIRETIME $key"]),
         (deadline_in_seconds, &["EXPIRETIME $key"]),

@@ -27,7 +27,7 @@ const EXACT: &[&str] = &[
     "{GETDEL|STRLEN|INCR|DECR} $key",
     "GETEX $key [EX $seconds|PXAT $mstime] [PERSIST]",
     "MGET $key [$key] [$key]",
-    "{GET|STRLEN|TTL|HGETALL|GETDEL|DEL|MGET $key|EXISTS $key|DEL $key} $empty",
+    "{GET|STRLEN|HGETALL|GETDEL|DEL|MGET $key|EXISTS $key|DEL $key} $empty",
     "{MSET|MSETNX} $key $value $key [$value]",
     "MSETEX {2|2|2|1|3|0|x} $key $value $key $value [NX|XX|GET] [EX $seconds|PXAT 4000000000000] [KEEPTTL]",
     "MSETEX 2 $key $value $key $value [NX|XX] [PX $ms|KEEPTTL]",

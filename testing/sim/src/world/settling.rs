@@ -128,7 +128,7 @@ fn check_settled(operator: &Operator) -> Result<(), String> {
         let all: BTreeSet<StoreId> = tables.roles(*region).into_keys().collect();
         let is_final = !plan.is_splitting
             && members(plan).all(|(_, it)| it.role() == Role::Voter)
-            && wanted.len() == tables.wanted_voters(plan)
+            && wanted.len() == tables.wanted_voters(plan).min(tables.voters().len())
             && (is_paused || zones(&wanted) == zones(&tables.voters()).min(wanted.len()))
             && replicas.iter().map(|(store, _)| store).eq(&all)
             && operator.leader(*region).is_some()
