@@ -107,7 +107,8 @@ impl Model {
     pub(super) fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
         for (key, record) in self.records() {
-            let value = record.header().map_or(record.value.clone(), |it| it.fields);
+            let value =
+                record.header().map_or((0, record.value.clone()), |it| (it.count, it.fields));
             (&key, record.kind as u8, record.expires_at_ms, value).hash(&mut hasher);
             self.rows(&key, &record)
                 .for_each(|(subkey, row)| (subkey, row.value, row.expires_at_ms).hash(&mut hasher));
