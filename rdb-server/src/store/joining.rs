@@ -166,11 +166,11 @@ pub(super) async fn ask_members(
         let (mut reply, asked_at) = (send(address, request.clone()).await, Instant::now());
         // An earlier member may still apply the replacement that this one rejects, because the dead store has come back since.
         let is_in_doubt = !failures.is_empty() && (request.replace != 0 || request.replace_lost);
-        let is_refusal = |it: &raft::JoinReply| {
+        let is_rejection = |it: &raft::JoinReply| {
             it.error.clone().is_some_and(|it| Error::from_wire(it).reason == Reason::Refused)
         };
         while is_in_doubt
-            && reply.as_ref().is_ok_and(is_refusal)
+            && reply.as_ref().is_ok_and(is_rejection)
             && asked_at.elapsed() < JOIN_TIMEOUT
         {
             tokio::time::sleep(JOIN_RETRY).await;
