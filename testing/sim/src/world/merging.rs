@@ -62,6 +62,8 @@ impl World {
                 fields::NAME,
                 verdict.ok_or(format!("{field} is {found:?} at store {store}")),
             );
+        }
+        if !self.renewed.lock().is_empty() {
             self.counts.exercise(Feature::Fields);
         }
         Some(())
