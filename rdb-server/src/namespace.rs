@@ -68,19 +68,22 @@ impl Namespaces {
         self.regions.tables()
     }
 
-    /// Whether any store is being removed.
+    /// Whether this store is being removed, or has been.
     pub(crate) fn is_store_leaving(&self) -> bool {
-        let tables = self.tables();
-        tables.stores.values().any(|row| row.state() == MemberState::Leaving)
+        matches!(self.own_state(), Some(MemberState::Leaving | MemberState::Removed))
+    }
+
+    fn own_state(&self) -> Option<MemberState> {
+        let (tables, me) = (self.tables(), self.regions.context().me);
+        tables.stores.get(&me).or_else(|| tables.removed.get(&me)).map(raft::StoreRow::state)
     }
 
     /// Fails while this store is joining, and once it is leaving or must stop.
     ///
     /// A store that was never `UP` has therefore accepted no writes, and can be removed without a fence.
     pub(crate) fn check_serving(&self) -> Result<(), Error> {
-        let (tables, me) = (self.tables(), self.regions.context().me);
-        let row = tables.stores.get(&me).or_else(|| tables.removed.get(&me));
-        match row.map(raft::StoreRow::state) {
+        let me = self.regions.context().me;
+        match self.own_state() {
             None | Some(MemberState::Up) => self.regions.context().cluster.check_serving(),
             Some(MemberState::Joining) => Err(Error::joining().outcome(Outcome::NotApplied)),
             Some(MemberState::Leaving | MemberState::Removed) => Err(Error::leaving(me)),

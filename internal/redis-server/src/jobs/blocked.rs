@@ -278,10 +278,9 @@ impl Redis {
                     }
                     reply => return Ok(Some(reply)),
                 },
-                Err(error) if error.is_unknown() || self.store.is_leaving() => {
-                    return Err(error);
-                }
+                Err(error) if error.is_unknown() => return Err(error),
                 Err(error) if is_out_of_range(&error) => {}
+                Err(error) if self.store.is_leaving() => return Err(error),
                 Err(error) if error.is_transient() || error.reason == Reason::DeadlineExceeded => {
                     sleep(RETRY_INTERVAL).await;
                 }
