@@ -84,6 +84,57 @@ async fn a_waiter_wakes_after_its_store_has_restarted() {
     assert_eq!(reply, Ok(vec![Reply::bulks(["new".into(), "2".into()])]));
 }
 
+/// While any store was leaving, the waiters of all stores got the errors that they should have outlasted.
+#[tokio::test(start_paused = true)]
+async fn waiters_outlast_a_split_while_another_store_leaves() {
+    const WAITERS: usize = 300;
+    let (mut cluster, holders, other) = Cluster::with_placed(Mode::Strong).await;
+    let (process, leaving) =
+        (cluster.stores[holders[0]].process().unwrap().clone(), cluster.stores[other].id);
+    let catalog = process.core.namespaces();
+    // The store cannot leave before it has fenced its writes here.
+    let eventual = CreateNamespaceCommand {
+        name: "everywhere".to_owned(),
+        mode: mode_to_wire(Mode::Eventual),
+        replicas: Some(0),
+        ..Default::default()
+    };
+    catalog.create(eventual, deadline()).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    cluster.put(other, "everywhere", "k").await.unwrap();
+    cluster.stall_syncs(&[other], Duration::MAX);
+    let removal = RemoveMemberRequest { store_id: leaving.get().into(), ..Default::default() };
+    process
+        .api
+        .members
+        .remove_member(&RequestContext::new(Caller::Local, None), removal)
+        .await
+        .unwrap();
+    cluster.stores[other].crash(&cluster.network, &Trace::new(false), None).await;
+    sleep(Duration::from_secs(5)).await;
+
+    let pop = |_| {
+        let api = process.api.clone();
+        tokio::spawn(async move { rdb_sim::resp::run_job(&api, PLACED, "BLPOP q 0").await })
+    };
+    let waiters = Vec::from_iter((0..WAITERS).map(pop));
+    sleep(Duration::from_secs(1)).await;
+    rdb_sim::resp::run_job(&process.api, PLACED, &format!("RPUSH q{}", " x".repeat(WAITERS)))
+        .await
+        .unwrap();
+    let split = SplitShard {
+        namespace_id: catalog.tables().namespace(PLACED).unwrap().id,
+        key: "m".into(),
+        is_automatic: false,
+    };
+    catalog.change_placement(Change::SplitShard(split), deadline()).await.unwrap();
+    assert!(!waiters.iter().all(JoinHandle::is_finished), "the split came too late");
+    for waiter in waiters {
+        assert_eq!(waiter.await.unwrap().unwrap(), [Reply::bulks(["q".into(), "x".into()])]);
+    }
+    assert!(catalog.tables().stores.contains_key(&leaving), "the store left too early");
+}
+
 /// A shard split just before it removed a leaving store, which never applied the split. The child waited for that store.
 #[tokio::test(start_paused = true)]
 async fn a_store_leaves_while_a_shard_splits() {
