@@ -96,7 +96,8 @@ impl Library {
     ) -> Result<T, ClientError> {
         let began = Instant::now();
         let result = call.await;
-        caller.check_deadline(what, began, TIMEOUT);
+        // A scan whose stream fails gets a new timeout to resume.
+        caller.check_deadline(what, began, if what == "scan" { TIMEOUT * 2 } else { TIMEOUT });
         caller.trace_call(what, result.as_ref().err().map(reason_of).as_deref());
         result.inspect_err(|error| self.ledger().refused(&reason_of(error)))
     }
