@@ -7,6 +7,7 @@
 
 mod allocator;
 pub(crate) mod clocks;
+mod conflicts;
 pub mod discovery;
 pub(crate) mod disk_delay;
 pub mod disk_monitor;

@@ -41,6 +41,15 @@ enum Work {
     Step,
 }
 
+/// A step, and the state from which it was chosen.
+struct Choice {
+    step: Step,
+    region: Region,
+    tables: Arc<MetaState>,
+    /// The log index that the replicas' health is relative to.
+    index: u64,
+}
+
 impl StoreCore {
     /// Updates the roster from the local store table, and ends the watches of a store that is leaving.
     pub(super) fn update_roster(&self) {
@@ -145,22 +154,39 @@ impl StoreCore {
     }
 
     async fn try_step(&self, peer: Arc<Peer>) -> RegionId {
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        if let Ok(Err(error)) = timeout_at(deadline, self.step(&peer, deadline)).await {
+        if let Err(error) = self.step(&peer).await {
             tracing::debug!(region = peer.id().0, %error, "could not change the members yet");
         }
         sleep(BUSY_INTERVAL).await;
         peer.id()
     }
 
-    async fn step(&self, peer: &Peer, deadline: Instant) -> Result<(), Error> {
+    async fn step(&self, peer: &Peer) -> Result<(), Error> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let Some(choice) =
+            timeout_at(deadline, self.choose_step(peer, deadline)).await.unwrap_or(Ok(None))?
+        else {
+            return Ok(());
+        };
+        if let Step::RemoveLearner(store) = choice.step
+            && peer.cell().with(|it| it.retired.contains(&store))
+            && choice.region.health.get(&store) == Some(&Health::CaughtUp)
+        {
+            self.keep_conflicts_of(peer, store).await?;
+        }
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        timeout_at(deadline, self.apply_choice(peer, choice, deadline)).await.unwrap_or(Ok(()))
+    }
+
+    /// Splits the region instead, if that is due.
+    async fn choose_step(&self, peer: &Peer, deadline: Instant) -> Result<Option<Choice>, Error> {
         // A replica has caught up if it is as far as this one was a moment before it responded. The region is read
         // first: a leaving store must have applied every seal that counts as done, or it might not quarantine its writes.
         peer.barrier(deadline).await?;
         let (id, mut region) = (peer.id(), self.region(peer));
         let index = peer.cell().applied_index();
         if let Some(child) = self.due_split(peer).filter(|_| !region.is_joint) {
-            return self.split(peer, child, deadline).await;
+            return self.split(peer, child, deadline).await.map(|()| None);
         }
         sleep(self.config.load().raft.heartbeat * 2).await;
         region.health = self.health_in(peer, index).await;
@@ -168,9 +194,16 @@ impl StoreCore {
         region.is_sealing = self.region(peer).is_sealing;
         let next = next_step(&tables, id, &region);
         peer.set_member_waits(next.waits);
-        let Some(step) = next.step else {
-            return Ok(());
-        };
+        Ok(next.step.map(|step| Choice { step, region, tables, index }))
+    }
+
+    async fn apply_choice(
+        &self,
+        peer: &Peer,
+        choice: Choice,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (id, Choice { step, region, tables, index }) = (peer.id(), choice);
         // A replica must apply every split that makes it a member of a child, and its health is relative to `index`.
         let has_split = peer.cell().with(|it| it.splits.values().any(|split| split.index > index));
         if has_split && matches!(step, Step::RemoveLearner(_)) {

@@ -4,7 +4,10 @@ use super::left_out::deadline;
 use super::*;
 use futures::StreamExt;
 use rdb_proto::kv::{ReadOptions, ScanRequest};
+use rdb_proto::raft::{ConflictPosition, RemoveConflicts, peer_request::Body};
+use rdb_raft::transport::PeerHandler;
 use rdb_region::eventual::EventualState;
+use rdb_region::eventual::listing::listed;
 use rdb_server::config::ByteSize;
 use rdb_types::{Epoch, Reason, SessionToken};
 
@@ -141,4 +144,39 @@ async fn a_removed_source_lists_every_write_that_the_cluster_lacks() {
             "{key}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_conflict_outlasts_the_only_replica_that_detected_it() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.disconnect(&[(0, 1), (0, 2), (1, 2)]).await;
+    for store in [0, 1] {
+        cluster.put(store, CART.0, "key").await.unwrap();
+        sleep(Duration::from_millis(10)).await;
+    }
+    cluster.disconnect(&[]).await;
+    until("all list it", || (0..3).all(|store| cluster.state(store).conflicts == 1)).await;
+    let listed = |store: usize| {
+        let rows = listed(&*cluster.stores[store].disk.engine, DATA, CART.1, None).flatten();
+        Vec::from_iter(rows.map(|it| (it.key, it.timestamp, it.origin, it.quarantined)))
+    };
+    let before = listed(0);
+    // Another arrival order has the same effect.
+    for store in [1, 2] {
+        let rows = vec![ConflictPosition { key: before[0].0.clone(), timestamp: before[0].1 }];
+        let remove = Body::RemoveConflicts(RemoveConflicts { namespace_id: CART.1.0, rows });
+        cluster
+            .core(store)
+            .manager()
+            .handle(cluster.stores[0].id, DATA, remove, Duration::from_secs(5))
+            .await
+            .unwrap();
+        assert_eq!(listed(store), []);
+    }
+    let process = cluster.stores[1].process().unwrap().clone();
+    let remove = rdb_proto::admin::RemoveMemberRequest { store_id: 1, ..Default::default() };
+    process.tasks.enter(process.api.members.remove_member(&context(), remove)).await.unwrap();
+    until("it is removed", || !cluster.core(1).namespaces().tables().removed.is_empty()).await;
+    assert_eq!([listed(1), listed(2)], [before.clone(), before]);
 }
