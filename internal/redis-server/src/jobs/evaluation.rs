@@ -140,14 +140,20 @@ impl Evaluation {
         work.job.evaluate(setting, &mut self.changes).inspect_err(|_| self.changes.roll_back())
     }
 
-    /// Blocks a new pop although its keys have elements, if earlier waiters are about to take all of them.
+    /// Blocks a pop although its keys have elements, if earlier waiters may be about to take all of them.
     fn wait_behind_others(&mut self, work: &Work) -> Option<Done> {
-        if !work.job.may_block || work.job.waiter != 0 {
+        // A turn ends with its leader or session. A resent job pops anyway: only its commit keeps an earlier attempt from doing so too.
+        let has_waited = work.job.waiter != 0;
+        let has_turn = || self.host.redis.has_turn(&work.shard, (work.from, work.job.waiter));
+        if !work.job.may_block || (has_waited && (work.is_resent || has_turn())) {
             return None;
         }
         let mut emptied = Changes::default();
         for key in work.job.keys() {
-            let waiters = self.host.redis.waiting_pops(&work.shard, &key);
+            let waiters = match has_waited {
+                true => u64::MAX,
+                false => self.host.redis.waiting_pops(&work.shard, &key),
+            };
             if waiters > 0 && self.elements(&key)? <= waiters {
                 emptied.writes.insert(key, None);
             } else if self.changes.writes.contains_key(&key) {

@@ -71,6 +71,8 @@ pub(super) struct Work {
     pub(super) id: Bytes,
     pub(super) caller: Principal,
     pub(super) is_resent: bool,
+    /// The store that sent it.
+    pub(super) from: StoreId,
     pub(super) placement: Placement,
     pub(super) deadline: Instant,
 }
@@ -119,7 +121,7 @@ fn outcome_of((answer, phases): (Answer, Phases)) -> JobOutcome {
 }
 
 impl Work {
-    fn decode(shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
+    fn decode(from: StoreId, shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
         let placement = sent.placement();
         let job = Job {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
@@ -139,6 +141,7 @@ impl Work {
             id: sent.id,
             caller: sent.caller.map_or(Principal::Unrestricted, Principal::of),
             is_resent: sent.is_resent,
+            from,
             placement,
             deadline: Instant::now() + Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT),
         })
@@ -163,8 +166,8 @@ impl Redis {
                     Box::pin(self.clone().serve_hold(shard.clone(), mode, job)).await;
                     return JobOutcome::default();
                 }
-                outcome_of(match Work::decode(shard, mode, job) {
-                    Ok(work) => self.run_work((from, namespace), work).await,
+                outcome_of(match Work::decode(from, shard, mode, job) {
+                    Ok(work) => self.run_work(namespace, work).await,
                     // A newer store may know more commands.
                     Err(_) => (moved(Placement::Local, 0), Phases::default()),
                 })
@@ -191,10 +194,11 @@ impl Redis {
             id: form.job.id.clone(),
             caller: form.caller.clone(),
             is_resent: form.job.is_resent,
+            from: self.store_id,
             placement: form.job.placement(),
             deadline: Instant::now() + Duration::from_millis(form.job.timeout_ms),
         };
-        let outcome = outcome_of(self.run_work((self.store_id, namespace), work).await);
+        let outcome = outcome_of(self.run_work(namespace, work).await);
         self.await_messages(std::slice::from_ref(&outcome)).await;
         Ok(outcome)
     }
@@ -223,11 +227,7 @@ impl Redis {
         }
     }
 
-    async fn run_work(
-        self: &Arc<Self>,
-        (from, namespace): (StoreId, u32),
-        work: Work,
-    ) -> (Answer, Phases) {
+    async fn run_work(self: &Arc<Self>, namespace: u32, work: Work) -> (Answer, Phases) {
         self.fetch_cursors(&work.job, work.shard.name()).await;
         let (answer, answered) = timeline::channel();
         let (is_alone, waiter) = (work.placement == Placement::Alone, work.job.waiter);
@@ -253,12 +253,12 @@ impl Redis {
         } else if waiter == 0 {
             self.enqueue(queued);
         } else {
-            self.take_turn((from, waiter), queued);
+            self.take_turn((work.from, waiter), queued);
         }
         let unanswered = || (failed(&rdb_request::retry::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
         if waiter != 0 && matches!(&answer, Answer::Result(result) if result.blocked.is_none()) {
-            self.end_turn(&work.shard, (from, waiter));
+            self.end_turn(&work.shard, (work.from, waiter));
         }
         (answer, phases)
     }

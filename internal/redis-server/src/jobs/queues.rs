@@ -261,6 +261,10 @@ impl<J> Queues<J> {
         has_offered
     }
 
+    pub(super) fn has_turn(&self, id: WaiterId) -> bool {
+        self.waiters.get(&id).is_some_and(|it| it.turn.is_some())
+    }
+
     /// Takes the job of a waiter's turn, and releases it once those of earlier turns have arrived.
     pub(super) fn arrive(&mut self, id: WaiterId, job: J) {
         let line = self.waiters.get(&id).and_then(|Entry { waiter, turn }| {

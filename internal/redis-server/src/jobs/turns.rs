@@ -91,6 +91,10 @@ impl Redis {
         shards.get(shard).map_or(0, |it| it.queues.pops(key) as u64)
     }
 
+    pub(super) fn has_turn(&self, shard: &ShardRef, waiter: WaiterId) -> bool {
+        self.jobs.turns.shards.lock().get(shard).is_some_and(|it| it.queues.has_turn(waiter))
+    }
+
     pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) {
         let work = queued.work.clone();
         self.with_queues(&work.shard, |it| it.queues.arrive(waiter, queued));

@@ -224,3 +224,31 @@ async fn a_batched_job_keeps_its_own_deadline() {
         "its commit was in flight"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiters_keep_their_order_when_the_leader_changes_during_their_turns() {
+    let cluster = Cluster::start(1, 3, 4).await;
+    let send = |store: usize, line: &'static str| {
+        let api = cluster.stores[store].process().unwrap().api.clone();
+        tokio::spawn(async move { rdb_sim::resp::run_job(&api, "default", line).await.unwrap() })
+    };
+    for delay_ms in 1..16 {
+        cluster.move_leader(DATA, 0).await;
+        sleep(Duration::from_secs(3)).await;
+        let mut waiters = Vec::new();
+        for store in [0, 1, 0, 2] {
+            waiters.push(send(store, "BLPOP q 0"));
+            sleep(Duration::from_millis(400)).await;
+        }
+        send(0, "RPUSH q 1 2 3 4");
+        sleep(Duration::from_millis(delay_ms)).await;
+        cluster.move_leader(DATA, 1).await;
+        for (waiter, element) in waiters.into_iter().zip(["1", "2", "3", "4"]) {
+            assert_eq!(
+                waiter.await.unwrap(),
+                [Reply::bulks(["q".into(), element.into()])],
+                "after {delay_ms} ms"
+            );
+        }
+    }
+}
