@@ -253,6 +253,8 @@ fn during_a_sync_written_batches_proceed_and_synced_batches_queue() {
 #[test]
 fn batches_take_effect_in_the_order_of_submission() {
     const PUTS: u32 = 2_000;
+    // Callbacks run on several threads, and must report in the order in which they read.
+    static REPORTING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let engine = Arc::new(MemoryEngine::new());
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
@@ -273,6 +275,7 @@ fn batches_take_effect_in_the_order_of_submission() {
                         batch,
                         durability,
                         Box::new(move |result| {
+                            let _reporting = REPORTING.lock();
                             let seen = engine.get(Family::Data, &[writer]);
                             let _ = to.send((writer, number, durability, result, seen));
                         }),
