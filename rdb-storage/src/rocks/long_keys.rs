@@ -130,8 +130,7 @@ pub(super) struct Unfolding<'a> {
     head: Bytes,
     /// Their stored keys without the head, as a stack of runs. The runs are in order, and the keys within one are not.
     runs: Vec<Vec<Bytes>>,
-    /// The stored row that follows them.
-    following: Option<Row>,
+
     has_failed: bool,
 }
 
@@ -145,7 +144,7 @@ impl<'a> Unfolding<'a> {
             wanted: first.or(last).map(|_| range.clone()),
             head: Bytes::new(),
             runs: Vec::new(),
-            following: None,
+
             has_failed: false,
         }
     }
@@ -172,8 +171,7 @@ impl<'a> Unfolding<'a> {
                     sort.add(suffix, self.unfold(self.stored.reread(key)?)?);
                 }
             } else {
-                let next = self.following.take().map(Ok).or_else(|| self.stored.next());
-                match next.transpose()? {
+                match self.stored.next().transpose()? {
                     Some(row) if row.0.len() > HEAD_BYTES => self.read_head(row, &mut sort)?,
                     Some(row) if !self.is_wanted(&row.0) => continue,
                     row => return Ok(row),
@@ -187,18 +185,34 @@ impl<'a> Unfolding<'a> {
         }
     }
 
-    /// Reads the stored rows that share the head of `first`.
+    /// Reads the stored rows that share the head of `first`. The scan is limited to them, because the next row may be as large.
+
     fn read_head(&mut self, first: Row, sort: &mut Sort) -> Result<(), StorageError> {
         self.head = first.0.slice(..HEAD_BYTES);
-        self.following = Some(first);
-        while let Some(row) = self.following.take_if(|row| head_of(&row.0) == Some(&self.head)) {
+        let after = |key: &[u8]| Bytes::from([key, &[0]].concat());
+        let KeyRange { start, end } = self.stored.range.clone();
+        let (sharing, rest) = if self.stored.reverse {
+            let lowest = after(&self.head);
+            (KeyRange::new(lowest.clone(), first.0.clone()), Some(KeyRange::new(start, lowest)))
+        } else {
+            let beyond = prefix_end(&self.head);
+            let sharing = KeyRange { start: after(&first.0), end: beyond.clone() };
+            (sharing, beyond.map(|start| KeyRange { start, end }))
+        };
+        self.stored.restart(sharing);
+        let mut next = Some(first);
+        while let Some(row) = next {
             let suffix = Bytes::copy_from_slice(&row.0[HEAD_BYTES..]);
             let row = self.unfold(row)?;
             if self.is_wanted(&row.0) {
                 sort.add(suffix, row);
             }
-            self.following = self.stored.next().transpose()?;
+            next = self.stored.next().transpose()?;
         }
+        if let Some(rest) = rest {
+            self.stored.restart(rest);
+        }
+
         Ok(())
     }
 }
@@ -293,6 +307,23 @@ mod tests {
                     prop_assert!(read(&*before.0) == read(&*before.1));
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_scan_does_not_read_the_row_after_a_long_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let options = RocksOptions { folds_long_keys: true, ..RocksOptions::default() };
+        let engine = RocksEngine::open(directory.path(), options).unwrap();
+        let mut batch = WriteBatch::new();
+        (1..4).for_each(|byte| batch.put(Family::Data, vec![byte; 1 << 20], ""));
+        engine.write(&batch).unwrap();
+        let read_mib =
+            || rocksdb::PerfContext::default().metric(rocksdb::PerfMetric::IterReadBytes) >> 20;
+        for reverse in [false, true] {
+            let before = read_mib();
+            let rows = engine.scan(Family::Data, &KeyRange::all(), reverse);
+            assert_eq!(Vec::from_iter(rows.map(|_| read_mib() - before)), [1, 2, 3]);
         }
     }
 

@@ -187,7 +187,7 @@ impl Database {
             range,
             reverse,
             fills_cache,
-            phase: if is_on_runtime() { Phase::Cached } else { Phase::Direct },
+            phase: Phase::first(),
             last: None,
             ahead: VecDeque::new(),
             returned: 0,
@@ -215,6 +215,12 @@ enum Phase {
     Done,
 }
 
+impl Phase {
+    fn first() -> Phase {
+        if is_on_runtime() { Phase::Cached } else { Phase::Direct }
+    }
+}
+
 /// A RocksDB iterator as a [`Scan`].
 pub(super) struct RocksScan<'a> {
     pub(super) database: &'a Database,
@@ -222,7 +228,7 @@ pub(super) struct RocksScan<'a> {
     iterator: Option<DBRawIterator<'a>>,
     moment: ScanSnapshot<'a>,
     family: Family,
-    range: KeyRange,
+    pub(super) range: KeyRange,
     pub(super) reverse: bool,
     fills_cache: bool,
     phase: Phase,
@@ -240,6 +246,13 @@ impl<'a> RocksScan<'a> {
             ScanSnapshot::Own(snapshot) => snapshot,
             ScanSnapshot::Of(snapshot) => snapshot,
         }
+    }
+
+    /// Continues with another range of the same snapshot, and frees the rows that it holds.
+    pub(super) fn restart(&mut self, range: KeyRange) {
+        self.phase = if range.is_empty() { Phase::Done } else { Phase::first() };
+        (self.range, self.iterator, self.last) = (range, None, None);
+        self.ahead.clear();
     }
 
     /// Reads a row that this scan has returned.
