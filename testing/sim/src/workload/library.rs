@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 /// Time limit for one call, including all its attempts.
 const TIMEOUT: Duration = Duration::from_secs(5);
+const LATER_PAGE: &str = "later page of a scan";
 
 pub(crate) const PROFILE: Profile = Profile {
     name: "caller",
@@ -97,7 +98,7 @@ impl Library {
         let began = Instant::now();
         let result = call.await;
         // A scan whose stream fails gets a new timeout to resume.
-        caller.check_deadline(what, began, if what == "scan" { TIMEOUT * 2 } else { TIMEOUT });
+        caller.check_deadline(what, began, if what == LATER_PAGE { TIMEOUT * 2 } else { TIMEOUT });
         caller.trace_call(what, result.as_ref().err().map(reason_of).as_deref());
         result.inspect_err(|error| self.ledger().refused(&reason_of(error)))
     }
@@ -226,9 +227,12 @@ impl Library {
         };
         // Only each page's deadline is checked. The final reads check the contents.
         let mut pages = caller.env.net.scanner(PUTS_NAMESPACE, options);
+        let mut what = "scan";
         while let Ok(Some(_)) =
-            self.call(caller, "scan", async { pages.next().await.transpose() }).await
-        {}
+            self.call(caller, what, async { pages.next().await.transpose() }).await
+        {
+            what = LATER_PAGE;
+        }
     }
 }
 
