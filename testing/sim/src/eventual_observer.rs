@@ -20,7 +20,9 @@ use rdb_runtime::store_keys;
 use rdb_server::peer::Peer;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::Kind;
-use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
+use rdb_types::{
+    Digest, Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -228,6 +230,7 @@ impl EventualObserver {
     /// Compares the contents of all replicas. The cluster must be idle, and all vectors equal.
     pub fn compare(&self, running: &[(StoreId, Process)]) {
         let mut all: BTreeMap<_, (StoreId, BTreeMap<Bytes, Record>)> = BTreeMap::new();
+        let mut seals = BTreeMap::new();
         // A record counts as expired if any replica has expired it.
         let mut expired_through: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
         for (_, process) in running {
@@ -247,8 +250,11 @@ impl EventualObserver {
                 for namespace in eventual_namespaces(&peer) {
                     let scope = (peer.home(), namespace);
                     let through_ms = expired_through.get(&scope).copied().unwrap_or(0);
+                    let last_seal =
+                        peer.cell().with(|it| Some(it.namespaces.get(&namespace)?.last_seal()));
+                    let last_seal = *seals.entry(scope).or_insert(last_seal.unwrap_or(Epoch(0)));
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
-                        Ok(rows) => convergence::comparable(rows),
+                        Ok(rows) => convergence::comparable(rows, last_seal),
                         Err(why) => {
                             self.findings
                                 .report(convergence::NAME, format!("store {store}: {why}"));

@@ -270,7 +270,7 @@ impl SwitchObserver {
             };
             let records =
                 in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
-            let records = convergence::comparable(records);
+            let records = convergence::comparable(records, old.last_seal());
             let fence = new.fences.last().map(|fence| fence.vector.clone());
             let scope = (home, namespace, new.last_seal().0);
             let sealed = observations.sealed.entry(scope).or_insert_with(|| Sealed {

@@ -52,7 +52,13 @@ impl Reported {
 }
 
 /// Erases the fields of merged records that depend on when a replica swept or collected garbage. Digests omit them too.
-pub fn comparable(mut records: BTreeMap<Bytes, Record>) -> BTreeMap<Bytes, Record> {
+///
+/// A cancelled seal gives a period several epochs, and a merged string gets one of them by arrival order. Only its side of
+/// `last_seal` must agree.
+pub fn comparable(
+    mut records: BTreeMap<Bytes, Record>,
+    last_seal: Epoch,
+) -> BTreeMap<Bytes, Record> {
     for record in records.values_mut() {
         if let Some(header) = record.header() {
             record.value = Header { cleared_at: Timestamp::ZERO, ..header }.encode();
@@ -60,6 +66,8 @@ pub fn comparable(mut records: BTreeMap<Bytes, Record>) -> BTreeMap<Bytes, Recor
         record.merge_state = Bytes::new();
         if record.kind != Kind::String {
             record.epoch = Epoch(0);
+        } else if record.origin_sequence > 0 {
+            record.epoch = if record.epoch < last_seal { Epoch(0) } else { last_seal };
         }
     }
     records
@@ -87,10 +95,20 @@ mod tests {
             let cleared_at = Timestamp(cleared_at.into());
             let value = Header { cleared_at, count, ..Header::default() }.encode();
             let header = Record { kind: Kind::Set, value, merge_state, ..Record::default() };
-            comparable([(Bytes::from("set"), header)].into())
+            comparable([(Bytes::from("set"), header)].into(), Epoch(0))
         };
         assert_eq!(replica(1, 5), replica(2, 5));
         assert_ne!(replica(1, 5), replica(1, 6));
+    }
+
+    #[test]
+    fn the_epochs_of_a_string_may_differ_only_on_one_side_of_the_seal() {
+        let replica = |epoch| {
+            let record = Record { epoch: Epoch(epoch), origin_sequence: 1, ..Record::default() };
+            comparable([(Bytes::new(), record)].into(), Epoch(3))
+        };
+        assert_eq!(replica(4), replica(6));
+        assert_ne!(replica(4), replica(2));
     }
 
     #[test]
