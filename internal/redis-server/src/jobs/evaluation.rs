@@ -11,7 +11,7 @@ use prost::Message;
 use rdb_proto::raft::JobResult;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
-use rdb_redis::changes::Changes;
+use rdb_redis::changes::{Changes, Read};
 use rdb_redis::reply::{Abort, Reply};
 use rdb_redis::storage::{Budget, MAX_BYTES};
 use rdb_runtime::error::{Error, Kind as ErrorKind};
@@ -142,10 +142,10 @@ impl Evaluation {
 
     /// Blocks a pop although its keys have elements, if earlier waiters may be about to take all of them.
     fn wait_behind_others(&mut self, work: &Work) -> Option<Done> {
-        // A turn ends with its leader or session. A resent job pops anyway: only its commit keeps an earlier attempt from doing so too.
+        // A turn ends with its leader or session.
         let has_waited = work.job.waiter != 0;
         let has_turn = || self.host.redis.has_turn(&work.shard, (work.from, work.job.waiter));
-        if !work.job.may_block || (has_waited && (work.is_resent || has_turn())) {
+        if !work.job.may_block || (has_waited && has_turn()) {
             return None;
         }
         let mut emptied = Changes::default();
@@ -162,6 +162,11 @@ impl Evaluation {
         }
         if emptied.writes.is_empty() {
             return None;
+        }
+        // The record of a resent job keeps its earlier attempt from popping, so it must commit in the shard of its keys.
+        for key in emptied.writes.keys().filter(|_| work.is_resent) {
+            let exists = self.snapshot.get(key).ok()?.is_some();
+            self.changes.reads.entry(key.clone()).or_insert(Read::Exists(exists));
         }
         let changes = std::mem::replace(&mut self.changes, emptied);
         let done = self.evaluate(work);

@@ -252,3 +252,33 @@ async fn waiters_keep_their_order_when_the_leader_changes_during_their_turns() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiters_keep_their_order_when_the_leader_dies_during_their_turns() {
+    for delay_ms in 0..10 {
+        let mut cluster = Cluster::start(delay_ms + 1, 3, 4).await;
+        let send = |store: usize, line: &'static str| {
+            let api = cluster.stores[store].process().unwrap().api.clone();
+            tokio::spawn(
+                async move { rdb_sim::resp::run_job(&api, "default", line).await.unwrap() },
+            )
+        };
+        cluster.move_leader(DATA, 0).await;
+        sleep(Duration::from_secs(3)).await;
+        let mut waiters = Vec::new();
+        for store in [1, 2, 1, 2] {
+            waiters.push(send(store, "BLPOP q 0"));
+            sleep(Duration::from_millis(400)).await;
+        }
+        send(1, "RPUSH q 1 2 3 4").await.unwrap();
+        sleep(Duration::from_millis(delay_ms)).await;
+        cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+        for (waiter, element) in waiters.into_iter().zip(["1", "2", "3", "4"]) {
+            assert_eq!(
+                waiter.await.unwrap(),
+                [Reply::bulks(["q".into(), element.into()])],
+                "after {delay_ms} ms"
+            );
+        }
+    }
+}
