@@ -123,7 +123,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 0 to 6 | releases 0.1.0 and 0.2.0, whose log entries are still applied |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, and the record of migrations |
+/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, copied conflicts, and the record of migrations |
 pub const WIRE_MINOR: u32 = 9;
 /// The oldest minor version that a peer may speak: that of release 0.3.0.
 pub const OLDEST_WIRE_MINOR: u32 = 7;
@@ -165,6 +165,8 @@ pub const WIRE_MINOR_SHARD_STARTS: u32 = 9;
 pub const WIRE_MINOR_DECLARED_EVENTS: u32 = 9;
 /// The first minor version whose stores apply `CollectionWrites.pin_ms`.
 pub const WIRE_MINOR_PINS: u32 = 9;
+/// The minor version that copies the conflicts of a leaving replica.
+pub const WIRE_MINOR_COPIED_CONFLICTS: u32 = 9;
 /// The first minor version whose stores merge the deadline of a field apart from its value.
 pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
 /// The first minor version whose stores read a data directory with folded keys.

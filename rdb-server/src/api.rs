@@ -87,7 +87,8 @@ pub struct Api {
     pub(crate) gate: Arc<gate::Gate>,
     pub(crate) catalog: Arc<namespaces::NamespaceService>,
     pub(crate) modes: Arc<modes::ModeService>,
-    pub(crate) conflicts: Arc<conflicts::ConflictService>,
+    /// Lists, restores and dismisses conflicts.
+    pub conflicts: Arc<conflicts::ConflictService>,
     pub(crate) restore: Arc<restore::RestoreService>,
     pub(crate) admin: Arc<admin::AdminService>,
     pub(crate) placement: Arc<placement::PlacementService>,

@@ -183,6 +183,8 @@ pub struct Peer {
     pub(crate) opened_at: Instant,
     /// While this replica leads: what each store's membership change is waiting for.
     member_waits: Mutex<BTreeMap<StoreId, String>>,
+    /// Held while a page of a leaving replica's conflicts is read and copied. Removals share it.
+    pub(crate) conflict_copy: tokio::sync::RwLock<()>,
     served_snapshots: tokio::sync::Mutex<BTreeMap<StoreId, ServedSnapshot>>,
     stop: CancellationToken,
 }
@@ -297,6 +299,7 @@ impl Peer {
             snapshots_in_flight,
             progress: Progress::default(),
             member_waits: Mutex::default(),
+            conflict_copy: tokio::sync::RwLock::default(),
             served_snapshots: tokio::sync::Mutex::default(),
             stop: stop.clone(),
         });

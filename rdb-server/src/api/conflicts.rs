@@ -59,7 +59,7 @@ const FORWARDED_ROWS: usize = 32;
 type Rows = BoxStream<'static, Result<raft::Conflict, Error>>;
 
 /// Lists, restores and dismisses conflicts.
-pub(crate) struct ConflictService {
+pub struct ConflictService {
     gate: Arc<Gate>,
     catalog: Arc<NamespaceService>,
     router: Router,
@@ -210,7 +210,7 @@ impl ConflictService {
     }
 
     /// Removes the selected conflicts from the logs without changing any key. `cursor` is as in a restore.
-    pub(crate) async fn dismiss_conflicts(
+    pub async fn dismiss_conflicts(
         &self,
         context: &RequestContext,
         request: &raft::DismissConflictsRequest,

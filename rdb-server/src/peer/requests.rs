@@ -63,7 +63,8 @@ impl Peer {
                 }
                 peer_request::Body::RemoveConflicts(remove) => {
                     peer.remove_conflicts(remove, deadline).await?;
-                    let reply = raft::RemoveConflictsReply {};
+                    let is_retired = peer.cell().with(|it| it.retired.contains(&peer.me));
+                    let reply = raft::RemoveConflictsReply { is_retired };
                     Ok(peer_response::Body::RemoveConflicts(reply))
                 }
                 peer_request::Body::MoveLeader(raft::MoveLeader { to_store }) => {
@@ -105,6 +106,7 @@ impl Peer {
         remove: raft::RemoveConflicts,
         deadline: Instant,
     ) -> Result<(), Error> {
+        let _no_copy = self.conflict_copy.read().await;
         let (region, namespace) = (self.home(), NamespaceId(remove.namespace_id));
         self.check_holds(namespace)?;
         let is_strong = self.is_strong(namespace);

@@ -6,6 +6,7 @@
 use super::StoreCore;
 use super::membership::STEP_TIMEOUT;
 use crate::peer::Peer;
+use rdb_proto::WIRE_MINOR_COPIED_CONFLICTS;
 use rdb_proto::raft::{self, ConflictRow, command, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::eventual::conflicts;
@@ -17,13 +18,20 @@ impl StoreCore {
     /// Each page has its own timeout.
     pub(super) async fn keep_conflicts_of(&self, peer: &Peer, store: StoreId) -> Result<(), Error> {
         let (tables, region) = (self.namespaces.tables(), self.regions().require(peer.id())?);
+        if tables.require_wire_minor(WIRE_MINOR_COPIED_CONFLICTS, "copy conflicts").is_err() {
+            return Ok(());
+        }
         let sealed: Vec<_> = peer.cell().with(|summary| {
             let open = summary.namespaces.iter().filter(|(_, state)| state.closed.is_none());
             open.map(|(id, state)| (*id, state.last_seal())).filter(|it| it.1 > Epoch(0)).collect()
         });
         for (namespace, last_seal) in sealed {
             let mut after = None;
-            while let Some(page) = self.conflicts_at(peer, store, namespace, after).await? {
+            loop {
+                let _no_removal = peer.conflict_copy.write().await;
+                let Some(page) = self.conflicts_at(peer, store, namespace, after).await? else {
+                    break;
+                };
                 // The seal that retired the store made the earlier rows final. Later ones are between the remaining stores.
                 let rows = page
                     .rows

@@ -186,7 +186,6 @@ impl<'a> Unfolding<'a> {
     }
 
     /// Reads the stored rows that share the head of `first`. The scan is limited to them, because the next row may be as large.
-
     fn read_head(&mut self, first: Row, sort: &mut Sort) -> Result<(), StorageError> {
         self.head = first.0.slice(..HEAD_BYTES);
         let after = |key: &[u8]| Bytes::from([key, &[0]].concat());

@@ -3,11 +3,15 @@
 //! This module never reads the namespace's data, which differs between replicas in eventual mode. The replica that
 //! quarantines a write determines the contents of its row ([`crate::quarantine`]).
 //!
-//! Invariant: the counts in the namespace's row match the list.
+//! # Invariants
+//!
+//! - The counts in the namespace's row match the list.
+//! - No other row is evicted while the list holds a [copied](conflicts::is_copy) conflict.
 
 use super::{Applier, done, refuse};
 use crate::eventual::conflicts;
 use crate::layout::eventual as eventual_layout;
+use crate::state::Quarantine;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
@@ -38,6 +42,7 @@ impl Applier<'_> {
             }
             let row =
                 ConflictRow { quarantined: row.quarantined || !row.from_backup, ..row.clone() };
+            list.has_copies |= conflicts::is_copy(&row);
             let row = Bytes::from(row.encode_to_vec());
             list.rows += 1;
             list.bytes += row.len() as u64;
@@ -45,7 +50,30 @@ impl Applier<'_> {
         }
         let bound_bytes = conflicts::bound_bytes(report.bound_bytes);
         let whole = eventual_layout::all_quarantined(region, namespace);
-        let mut stored = self.view.scan(Family::Conflicts, &whole, false).peekable();
+        let mut evicted_copies = BTreeSet::new();
+        if list.has_copies && list.bytes > bound_bytes {
+            for item in self
+                .view
+                .scan(Family::Conflicts, &whole, false)
+                .chain(new.clone().into_iter().map(Ok))
+            {
+                let (at, row) = item?;
+                if list.bytes <= bound_bytes {
+                    break;
+                }
+                if conflicts::is_copy(&conflicts::decode(region, row.clone())?) {
+                    count_eviction(list, &row);
+                    new.remove(&at);
+                    self.batch.delete(Family::Conflicts, &at);
+                    evicted_copies.insert(at);
+                }
+            }
+            list.has_copies = list.bytes <= bound_bytes;
+        }
+        let stored = self.view.scan(Family::Conflicts, &whole, false);
+        let mut stored = stored
+            .filter(|it| !it.as_ref().is_ok_and(|(at, _)| evicted_copies.contains(at)))
+            .peekable();
         let mut last_evicted = None;
         // Evict the oldest rows, whether stored or new.
         while list.bytes > bound_bytes {
@@ -58,9 +86,7 @@ impl Applier<'_> {
                 false => stored.next().transpose()?,
             };
             let Some((at, row)) = oldest else { break };
-            list.rows = list.rows.saturating_sub(1);
-            list.bytes = list.bytes.saturating_sub(row.len() as u64);
-            list.dropped += 1;
+            count_eviction(list, &row);
             last_evicted = Some(at);
         }
         if let Some(last) = last_evicted {
@@ -125,4 +151,10 @@ impl Applier<'_> {
         }
         Ok(())
     }
+}
+
+fn count_eviction(list: &mut Quarantine, row: &[u8]) {
+    list.rows = list.rows.saturating_sub(1);
+    list.bytes = list.bytes.saturating_sub(row.len() as u64);
+    list.dropped += 1;
 }

@@ -99,6 +99,11 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
     }
 }
 
+/// Whether the row was copied from the conflict log of a leaving replica. A row from a backup has no sequence number.
+pub fn is_copy(row: &ConflictRow) -> bool {
+    row.from_backup && row.sequence > 0
+}
+
 /// The row's losing write.
 pub fn loser(row: &ConflictRow) -> Option<Dot> {
     Some(Dot { origin: StoreId::new(u64::from(row.origin))?, sequence: row.sequence })

@@ -77,6 +77,8 @@ pub struct Quarantine {
     pub bytes: u64,
     /// Number of writes evicted because the list was full.
     pub dropped: u64,
+    /// Whether the list may hold [copied](crate::eventual::conflicts::is_copy) conflicts.
+    pub has_copies: bool,
 }
 
 /// A seal in progress.
@@ -217,6 +219,7 @@ impl NamespaceState {
             quarantined_rows: self.quarantined.rows,
             quarantined_bytes: self.quarantined.bytes,
             quarantined_dropped: self.quarantined.dropped,
+            has_copied_conflicts: self.quarantined.has_copies,
             changed_index: self.changed.map_or(0, |(index, _)| index),
             changed_next: self.changed.map_or(0, |(_, next)| next),
             restore: self.restore.clone(),
@@ -266,6 +269,7 @@ impl NamespaceState {
                 rows: row.quarantined_rows,
                 bytes: row.quarantined_bytes,
                 dropped: row.quarantined_dropped,
+                has_copies: row.has_copied_conflicts,
             },
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
             restore: row.restore.clone(),

@@ -74,20 +74,40 @@ impl ConflictLogs {
         rows: Vec<ConflictPosition>,
         not_removed: &mut NotRemoved,
     ) {
+        if self.remove_once(region, &rows, not_removed).await {
+            self.remove_once(region, &rows, not_removed).await;
+        }
+    }
+
+    /// Returns whether a replica is leaving, so that the leader may have copied its rows meanwhile.
+    async fn remove_once(
+        &self,
+        region: RegionId,
+        rows: &[ConflictPosition],
+        not_removed: &mut NotRemoved,
+    ) -> bool {
+        let mut is_leaving = false;
         let requests = self.members.iter().map(|store| {
             let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
                 namespace_id: self.namespace.id,
-                rows: rows.clone(),
+                rows: rows.to_vec(),
             });
             async move { (*store, self.ask(*store, region, remove).await) }
         });
         for (store, answer) in futures::future::join_all(requests).await {
             let why = match answer {
-                Ok(Some(peer_response::Body::RemoveConflicts(_)) | None) => continue,
+                Ok(Some(peer_response::Body::RemoveConflicts(reply))) if !reply.is_retired => {
+                    continue;
+                }
+                Ok(Some(peer_response::Body::RemoveConflicts(_)) | None) => {
+                    is_leaving = true;
+                    continue;
+                }
                 Ok(_) => "unexpected response".to_owned(),
                 Err(why) => why,
             };
             not_removed.entry(store).or_insert(why);
         }
+        is_leaving
     }
 }

@@ -421,8 +421,7 @@ impl Restore<'_> {
         if row.is_stray {
             return Ok(Some(STRAY));
         }
-        // The conflict of a removed replica has this flag too, but keeps its sequence number.
-        if row.from_backup && row.sequence == 0 {
+        if row.from_backup && !rdb_region::eventual::conflicts::is_copy(row) {
             return Ok(Some(
                 "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
             ));

@@ -180,3 +180,38 @@ async fn a_conflict_outlasts_the_only_replica_that_detected_it() {
     until("it is removed", || !cluster.core(1).namespaces().tables().removed.is_empty()).await;
     assert_eq!([listed(1), listed(2)], [before.clone(), before]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn conflicts_that_are_dismissed_during_a_removal_stay_dismissed() {
+    let cluster = Cluster::start(1, 3, 20).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.disconnect(&[(0, 1), (0, 2), (1, 2)]).await;
+    let keys = Vec::from_iter((1000..1600).map(|it| it.to_string()));
+    for store in [0, 1] {
+        futures::future::try_join_all(keys.iter().map(|key| cluster.put(store, CART.0, key)))
+            .await
+            .unwrap();
+    }
+    cluster.disconnect(&[]).await;
+    until("all list them", || (0..3).all(|store| cluster.state(store).conflicts == 600)).await;
+    cluster.move_leader(DATA, 1).await;
+    let process = cluster.stores[1].process().unwrap().clone();
+    let remove = rdb_proto::admin::RemoveMemberRequest { store_id: 1, ..Default::default() };
+    process.tasks.enter(process.api.members.remove_member(&context(), remove)).await.unwrap();
+    let dismiss = async |(key, at): (&String, u64)| {
+        sleep(Duration::from_millis(10 * at)).await;
+        let request = rdb_proto::raft::DismissConflictsRequest {
+            namespace: CART.0.into(),
+            prefix: key.clone().into(),
+            ..Default::default()
+        };
+        let dismissed = process.api.conflicts.dismiss_conflicts(&context(), &request, None).await;
+        dismissed.is_ok_and(|it| it.0.warnings.is_empty()).then(|| Bytes::from(key.clone()))
+    };
+    let dismissed = process.tasks.enter(join_all(keys.iter().zip(0..).map(dismiss))).await;
+    assert!(!cluster.core(1).namespaces().tables().removed.is_empty(), "they span the removal");
+    assert!(dismissed.iter().flatten().count() > 300);
+    for row in listed(&*cluster.stores[1].disk.engine, DATA, CART.1, None).flatten() {
+        assert!(!dismissed.contains(&Some(row.key.clone())), "{row:?}");
+    }
+}

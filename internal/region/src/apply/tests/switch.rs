@@ -265,7 +265,7 @@ fn quarantined(replica: &Replica) -> BTreeMap<u64, Bytes> {
     rows.map(|row| {
         let stored = row.unwrap().1;
         let row = conflicts::decode(rdb_types::RegionId(2), stored.clone()).unwrap();
-        assert!(row.quarantined);
+        assert_eq!(row.quarantined, !row.from_backup);
         (row.timestamp, stored)
     })
     .collect()

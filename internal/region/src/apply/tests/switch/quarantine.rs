@@ -236,3 +236,32 @@ fn a_removal_before_the_sweep_stays_recorded() {
     }
     assert!(!replica.region.state.unswept.contains(&ONE));
 }
+
+#[test]
+fn copied_conflicts_take_only_the_space_that_quarantined_writes_leave() {
+    let mut replica = Replica::strong();
+    for (timestamps, from_backup, expected, dropped) in [
+        (1..3, false, &[1, 2][..], 0),
+        (3..6, true, &[1, 2, 4, 5], 1),
+        (6..7, false, &[1, 2, 5, 6], 2),
+        (7..12, false, &[8, 9, 10, 11], 7),
+        (12..13, true, &[8, 9, 10, 11], 8),
+    ] {
+        let row = |timestamp| raft::ConflictRow {
+            timestamp,
+            sequence: 1,
+            from_backup,
+            value: vec![0; 1000].into(),
+            ..Default::default()
+        };
+        let writes = raft::QuarantineWrites {
+            namespace_id: 1,
+            rows: timestamps.map(row).collect(),
+            bound_bytes: 4500,
+        };
+        assert_eq!(replica.region.run(command::Kind::QuarantineWrites(writes)), done());
+        let list = replica.namespace().quarantined;
+        assert_eq!(Vec::from_iter(quarantined(&replica).into_keys()), expected);
+        assert_eq!((list.rows, list.dropped), (expected.len() as u64, dropped));
+    }
+}
