@@ -315,14 +315,17 @@ mod tests {
         let options = RocksOptions { folds_long_keys: true, ..RocksOptions::default() };
         let engine = RocksEngine::open(directory.path(), options).unwrap();
         let mut batch = WriteBatch::new();
-        (1..4).for_each(|byte| batch.put(Family::Data, vec![byte; 1 << 20], ""));
+        [1, 3, 5].iter().for_each(|byte| batch.put(Family::Data, vec![*byte; 2 * HEAD_BYTES], ""));
+        // The tombstones between them show how far it has read.
+        [2, 4].iter().for_each(|byte| batch.delete(Family::Data, [*byte]));
         engine.write(&batch).unwrap();
-        let read_mib =
-            || rocksdb::PerfContext::default().metric(rocksdb::PerfMetric::IterReadBytes) >> 20;
         for reverse in [false, true] {
-            let before = read_mib();
+            let before = engine.stats().skipped_tombstones;
             let rows = engine.scan(Family::Data, &KeyRange::all(), reverse);
-            assert_eq!(Vec::from_iter(rows.map(|_| read_mib() - before)), [1, 2, 3]);
+            assert_eq!(
+                Vec::from_iter(rows.map(|_| engine.stats().skipped_tombstones - before)),
+                [0, 1, 2]
+            );
         }
     }
 
