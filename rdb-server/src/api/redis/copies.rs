@@ -224,9 +224,10 @@ impl RedisStore {
                     reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
                 );
             }
+            let region = self.regions.region_of(row);
             match is_placed {
-                true => stores.extend(tables.holders(self.regions.region_of(row))),
-                false => stores.extend(everyone()),
+                true => stores.extend(tables.holders(region)),
+                false => stores.extend(everyone().filter(|it| !tables.has_no_data(region, *it))),
             }
             stores.insert(local);
             written.push(Written { local, targets, own: own_count });

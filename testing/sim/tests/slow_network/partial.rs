@@ -10,6 +10,7 @@ use rdb_region::eventual::EventualState;
 use rdb_region::eventual::listing::listed;
 use rdb_server::config::ByteSize;
 use rdb_types::{Epoch, Reason, SessionToken};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Keys that take four round trips to sync.
 const KEYS: u64 = 16;
@@ -213,5 +214,27 @@ async fn conflicts_that_are_dismissed_during_a_removal_stay_dismissed() {
     assert!(dismissed.iter().flatten().count() > 300);
     for row in listed(&*cluster.stores[1].disk.engine, DATA, CART.1, None).flatten() {
         assert!(!dismissed.contains(&Some(row.key.clone())), "{row:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_counts_a_leaving_store_only_if_it_is_drained() {
+    for (accept_missing, count) in [(false, 1), (true, 0)] {
+        let mut cluster = Cluster::start(1, 3, 1).await;
+        sleep(Duration::from_secs(2)).await;
+        let process = cluster.stores[1].process().unwrap().clone();
+        let remove = rdb_proto::admin::RemoveMemberRequest {
+            store_id: 3,
+            accept_missing,
+            ..Default::default()
+        };
+        process.tasks.enter(process.api.members.remove_member(&context(), remove)).await.unwrap();
+        // This stalls the removal.
+        cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+        let mut connection = process.api.redis.connect(rdb_runtime::permits::Permits::new(1));
+        connection.write_all(b"SELECT cart\r\nSET k v\r\nWAIT 1 500\r\n").await.unwrap();
+        let mut replies = [0; 12];
+        connection.read_exact(&mut replies).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&replies), format!("+OK\r\n+OK\r\n:{count}"));
     }
 }
