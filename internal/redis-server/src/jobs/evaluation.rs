@@ -148,13 +148,17 @@ impl Evaluation {
         if !work.job.may_block || (has_waited && has_turn()) {
             return None;
         }
-        let mut emptied = Changes::default();
+        let (mut emptied, mut kinds) = (Changes::default(), Vec::new());
         for key in work.job.keys() {
             let waiters = match has_waited {
                 true => u64::MAX,
                 false => self.host.redis.waiting_pops(&work.shard, &key),
             };
-            if waiters > 0 && self.elements(&key)? <= waiters {
+            if waiters > 0
+                && let (kind, elements) = self.elements(&key)?
+                && elements <= waiters
+            {
+                kinds.extend(kind);
                 emptied.writes.insert(key, None);
             } else if self.changes.writes.contains_key(&key) {
                 return None;
@@ -171,19 +175,24 @@ impl Evaluation {
         let changes = std::mem::replace(&mut self.changes, emptied);
         let done = self.evaluate(work);
         self.changes = changes;
-        done.ok().filter(|done| done.blocked.is_some() && !done.has_written)
+        let done = done.ok().filter(|done| !done.has_written)?;
+        // A key of another type is an error, except for a client that is already waiting.
+        let wanted = done.blocked.as_ref()?.r#type;
+        (has_waited || kinds.iter().all(|kind| *kind as i32 == wanted)).then_some(done)
     }
 
-    /// The size of a list or sorted set, which is 0 if it is missing. Returns `None` for any other type.
-    fn elements(&self, key: &Bytes) -> Option<u64> {
+    /// The kind and size of a list or sorted set. A missing key has no kind. Returns `None` for any other type.
+    fn elements(&self, key: &Bytes) -> Option<(Option<Kind>, u64)> {
         let value = match self.changes.writes.get(key) {
             Some(value) => value.as_ref().map(|it| (it.kind, it.bytes.clone())),
             None => self.snapshot.get(key).ok()?.map(|it| (it.kind, it.value)),
         };
         match value {
-            Some((Kind::List | Kind::SortedSet, header)) => Some(Header::decode(header)?.count),
+            Some((kind @ (Kind::List | Kind::SortedSet), header)) => {
+                Some((Some(kind), Header::decode(header)?.count))
+            }
             Some(_) => None,
-            None => Some(0),
+            None => Some((None, 0)),
         }
     }
 }

@@ -282,3 +282,20 @@ async fn waiters_keep_their_order_when_the_leader_dies_during_their_turns() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pop_of_the_wrong_type_does_not_wait_behind_others() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    let send = |line: &'static str| {
+        let api = cluster.stores[0].process().unwrap().api.clone();
+        tokio::spawn(async move { rdb_sim::resp::run_job(&api, "default", line).await })
+    };
+    for (pop, write) in [("BLPOP a 9", "ZADD a 1 x"), ("BZPOPMIN b 9", "RPUSH b x")] {
+        let waiter = send(pop);
+        sleep(Duration::from_secs(1)).await;
+        send(write).await.unwrap().unwrap();
+        let reply = send(pop).await.unwrap().unwrap();
+        assert!(matches!(&reply[0], Reply::Error(it) if it.starts_with("WRONGTYPE")), "{reply:?}");
+        assert!(!waiter.is_finished());
+    }
+}
