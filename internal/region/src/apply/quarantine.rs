@@ -75,8 +75,10 @@ impl Applier<'_> {
             .filter(|it| !it.as_ref().is_ok_and(|(at, _)| evicted_copies.contains(at)))
             .peekable();
         let mut last_evicted = None;
+        // A restore can leave the list above its bound. Copies must not trim it.
+        let is_handover = report.rows.first().is_some_and(conflicts::is_copy);
         // Evict the oldest rows, whether stored or new.
-        while list.bytes > bound_bytes {
+        while list.bytes > bound_bytes && !is_handover {
             let is_new = match (stored.peek(), new.first_key_value()) {
                 (Some(Ok((stored_key, _))), Some((new_key, _))) => new_key < stored_key,
                 (stored_key, _) => stored_key.is_none(),

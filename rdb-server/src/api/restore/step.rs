@@ -193,7 +193,8 @@ impl RestoreStep<'_> {
             let command = command::Kind::QuarantineWrites(raft::QuarantineWrites {
                 namespace_id: self.row.id,
                 rows: rows.collect(),
-                bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),
+                // A backup merges the lists of all replicas and shards, and each of those had its own bound.
+                bound_bytes: u64::MAX,
             });
             region.propose(command, self.deadline).await?;
         }

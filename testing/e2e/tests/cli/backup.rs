@@ -392,6 +392,35 @@ async fn an_interrupted_backup_leaves_the_previous_one() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_keeps_more_conflicts_than_one_list_may_hold() {
+    let cluster = start(1, &[]).await;
+    let (at, client, file) = (endpoints(&cluster), client(&cluster), path(&cluster, "backup"));
+    json(&at, &["ns", "create", "source", "--conflict-log", "64KiB"]);
+    let rows = (1..=100).map(|version| rdb_proto::backup::Conflict {
+        key: format!("k{version}").into(),
+        value: vec![b'v'; 1000].into(),
+        version: version << 32,
+        quarantined: version <= 40,
+        ..Default::default()
+    });
+    let rows = rdb_proto::backup::Conflicts { conflicts: rows.collect() };
+    for step in
+        [Step::Begin(Begin::default()), Step::Conflicts(rows), Step::Finish(Default::default())]
+    {
+        let request = RestoreRequest {
+            namespace: "source".to_owned(),
+            restore_id: 7,
+            step: Some(step),
+            ..Default::default()
+        };
+        client.restore(request).await.unwrap();
+    }
+    json(&at, &["backup", "create", &file, "-n", "source"]);
+    json(&at, &["backup", "restore", &file, "-n", "source", "--as", "cart"]);
+    assert_eq!(conflicts(&cluster).len(), 100);
+}
+
 /// Files of every released format version must keep restoring.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_format_1_restores() {

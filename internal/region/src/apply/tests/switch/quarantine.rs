@@ -246,6 +246,8 @@ fn copied_conflicts_take_only_the_space_that_quarantined_writes_leave() {
         (6..7, false, &[1, 2, 5, 6], 2),
         (7..12, false, &[8, 9, 10, 11], 7),
         (12..13, true, &[8, 9, 10, 11], 8),
+        (13..14, false, &[8, 9, 10, 11, 13], 8),
+        (14..15, true, &[8, 9, 10, 11, 13], 9),
     ] {
         let row = |timestamp| raft::ConflictRow {
             timestamp,
@@ -256,8 +258,8 @@ fn copied_conflicts_take_only_the_space_that_quarantined_writes_leave() {
         };
         let writes = raft::QuarantineWrites {
             namespace_id: 1,
+            bound_bytes: if timestamps.start == 13 { u64::MAX } else { 4500 },
             rows: timestamps.map(row).collect(),
-            bound_bytes: 4500,
         };
         assert_eq!(replica.region.run(command::Kind::QuarantineWrites(writes)), done());
         let list = replica.namespace().quarantined;
