@@ -12,13 +12,13 @@ use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, OriginPosition, RegionReport, VectorPart};
 use rdb_redis_server::store::{Copies, WrittenRanges};
-use rdb_region::meta::shards;
+use rdb_region::meta::{MetaState, shards};
 use rdb_region::state::FENCES_KEPT;
 use rdb_request::context::RequestContext;
 use rdb_request::positions::Positions;
 use rdb_runtime::error::Error;
 
-use rdb_types::{Mode, StoreId};
+use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -153,6 +153,7 @@ struct Written {
     targets: Vec<Target>,
     /// The number of leading targets that are the connection's own positions. The others include other clients' writes.
     own: usize,
+    region: Option<RegionId>,
 }
 
 impl Written {
@@ -171,9 +172,10 @@ impl Written {
         }
     }
 
-    fn copies(&self, reports: &Reports) -> Copies {
+    fn copies(&self, reports: &Reports, tables: &MetaState) -> Copies {
         let has_all = |store: &&StoreId| {
             !reports[*store].is_empty()
+                && !self.region.is_some_and(|it| tables.has_no_data(it, **store))
                 && self.targets.iter().all(|it| it.is_reached_by(**store, reports))
         };
         let holders = Vec::from_iter(reports.keys().filter(has_all));
@@ -230,11 +232,16 @@ impl RedisStore {
                 false => stores.extend(everyone().filter(|it| !tables.has_no_data(region, *it))),
             }
             stores.insert(local);
-            written.push(Written { local, targets, own: own_count });
+            written.push(Written { local, targets, own: own_count, region: Some(region) });
         }
         if written.is_empty() {
             stores.extend(everyone());
-            written.push(Written { local: self.store_id, targets: Vec::new(), own: 0 });
+            written.push(Written {
+                local: self.store_id,
+                targets: Vec::new(),
+                own: 0,
+                region: None,
+            });
         }
         let (mut reports, count) = (Reports::new(), stores.len());
         let polls = stores.into_iter().map(|store| {
@@ -260,7 +267,13 @@ impl RedisStore {
             let copies = match positions.is_lost() {
                 true => Copies { is_lost: true, ..Copies::default() },
                 false => {
-                    written.iter().map(|it| it.copies(&reports)).reduce(least).unwrap_or_default()
+                    // A store can be given up during the wait.
+                    let tables = self.namespaces.tables();
+                    written
+                        .iter()
+                        .map(|it| it.copies(&reports, &tables))
+                        .reduce(least)
+                        .unwrap_or_default()
                 }
             };
             (copies, count - reports.len())

@@ -238,3 +238,25 @@ async fn wait_counts_a_leaving_store_only_if_it_is_drained() {
         assert_eq!(String::from_utf8_lossy(&replies), format!("+OK\r\n+OK\r\n:{count}"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn wait_does_not_count_a_store_that_is_given_up_meanwhile() {
+    let mut cluster = Cluster::start(1, 3, 1).await;
+    cluster.disconnect(&[(0, 2), (1, 2)]).await;
+    let process = cluster.stores[1].process().unwrap().clone();
+    let mut connection = process.api.redis.connect(rdb_runtime::permits::Permits::new(1));
+    connection.write_all(b"SELECT cart\r\nSET k v\r\nWAIT 2 9000\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    let remove = rdb_proto::admin::RemoveMemberRequest {
+        store_id: 3,
+        accept_missing: true,
+        ..Default::default()
+    };
+    process.tasks.enter(process.api.members.remove_member(&context(), remove)).await.unwrap();
+    cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+    cluster.disconnect(&[]).await;
+    let mut replies = [0; 12];
+    connection.read_exact(&mut replies).await.unwrap();
+    assert_eq!(cluster.state(2).keys, 1, "the store has received the write");
+    assert_eq!(String::from_utf8_lossy(&replies), "+OK\r\n+OK\r\n:1");
+}
