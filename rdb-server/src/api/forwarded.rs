@@ -99,6 +99,10 @@ impl ForwardedService {
             self.leave_store(from, deadline).await;
             return Ok(peer_response::Body::Forward(ForwardReply::default()));
         }
+        if forward.is_new_leader {
+            self.router.follow_leader(rdb_types::NamespaceId(forward.namespace_id), from);
+            return Ok(peer_response::Body::Forward(ForwardReply::default()));
+        }
         let in_flight = self.admit(from, &forward)?;
         let row = self.forwarded_row(&forward, deadline).await?;
         self.check_disk(&row, &forward)?;

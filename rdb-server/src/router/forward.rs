@@ -8,6 +8,7 @@
 
 mod affinity;
 mod answer;
+mod leaders;
 mod untimed;
 
 pub(super) use affinity::Affinities;
@@ -210,7 +211,12 @@ impl Router {
         if follows_leader && state.store != store {
             affinity.state.lock().move_to(store, true);
         }
-        match self.send(row, &affinity, store, request, doubt_ms, deadline).await {
+        let result = tokio::select! {
+            biased;
+            result = self.send(row, &affinity, store, request, doubt_ms, deadline) => result,
+            failure = affinity.until_replaced(store), if shape.needs_leader => Err(failure),
+        };
+        match result {
             Ok((answer, leader)) => {
                 sent.is_answered = true;
                 drop(sent);
@@ -321,7 +327,7 @@ impl Router {
             doubt_through_ms,
             min_epoch: affinity.state.lock().epoch,
             request: Some(request),
-            is_stopping: false,
+            ..Forward::default()
         });
         let timeout = deadline.saturating_duration_since(Instant::now());
         let response =

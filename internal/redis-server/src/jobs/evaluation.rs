@@ -150,13 +150,13 @@ impl Evaluation {
         }
         let (mut emptied, mut kinds) = (Changes::default(), Vec::new());
         for key in work.job.keys() {
-            let waiters = match has_waited {
+            let waiters = |kind| match has_waited {
                 true => u64::MAX,
-                false => self.host.redis.waiting_pops(&work.shard, &key),
+                false => self.host.redis.waiting_pops(&work.shard, &key, kind),
             };
-            if waiters > 0
+            if waiters(None) > 0
                 && let (kind, elements) = self.elements(&key)?
-                && elements <= waiters
+                && elements <= waiters(kind)
             {
                 kinds.extend(kind);
                 emptied.writes.insert(key, None);

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{SyncWaiters, Turns, Waiter};
 use rdb_types::StoreId;
+use rdb_types::collection::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -280,11 +281,14 @@ impl<J> Queues<J> {
         self.released.push(job);
     }
 
-    /// The number of clients that wait to pop from a key.
-    pub(super) fn pops(&self, key: &[u8]) -> usize {
+    /// The number of clients that wait to pop from a key of this kind. `None` is a missing key.
+    pub(super) fn pops(&self, key: &[u8], kind: Option<Kind>) -> usize {
         let line = self.lines.get(key);
         let waiters = line.into_iter().flat_map(|line| &line.waiters);
-        waiters.filter(|(kind, _)| **kind != ValueType::Stream).map(|(_, it)| it.len()).sum()
+        let pops = |wanted: ValueType| {
+            kind.map_or(wanted != ValueType::Stream, |it| it as i32 == wanted as i32)
+        };
+        waiters.filter(|(wanted, _)| pops(**wanted)).map(|(_, it)| it.len()).sum()
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -16,6 +16,7 @@ use rdb_request::locate::{is_cross_group, is_out_of_range};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{tasks, watch};
+use rdb_types::collection::Kind;
 use rdb_types::{Reason, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,9 +87,9 @@ impl Redis {
         }
     }
 
-    pub(super) fn waiting_pops(&self, shard: &ShardRef, key: &[u8]) -> u64 {
+    pub(super) fn waiting_pops(&self, shard: &ShardRef, key: &[u8], kind: Option<Kind>) -> u64 {
         let shards = self.jobs.turns.shards.lock();
-        shards.get(shard).map_or(0, |it| it.queues.pops(key) as u64)
+        shards.get(shard).map_or(0, |it| it.queues.pops(key, kind) as u64)
     }
 
     pub(super) fn has_turn(&self, shard: &ShardRef, waiter: WaiterId) -> bool {
@@ -121,13 +122,19 @@ impl Redis {
             sync.is_resumed |=
                 self.jobs.turns.shards.lock().contains_key(&ShardRef::whole(shard.name()));
         }
+        let mut is_takeover = false;
         let mut offered = self.with_queues(&shard, |it| {
+            is_takeover = sync.is_resumed && it.queues.is_idle();
             it.queues.sync(from, sync, now);
             if !is_poll {
                 it.changed.notify_one();
             }
             it.offered.subscribe()
         });
+        if is_takeover {
+            let (redis, shard) = (self.clone(), shard.clone());
+            self.tasks.spawn(async move { redis.store.announce_leadership(&shard).await });
+        }
         loop {
             let turns = self.with_queues(&shard, |it| it.queues.turns(from, session));
             let ended = || Error::new(Reason::Refused, "the session has ended");

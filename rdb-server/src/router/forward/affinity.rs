@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::RwLock;
+use tokio::sync::{Notify, RwLock};
 use tokio::time::Instant;
 
 /// The prefix of the rows that hold [`State::stored_ms`], followed by the namespace's id.
@@ -43,6 +43,8 @@ pub(super) struct Affinity {
     pub(super) gate: RwLock<()>,
     storing: tokio::sync::Mutex<()>,
     pub(super) state: Mutex<State>,
+    /// Notified when a leader has [announced](super::leaders) itself.
+    pub(super) announced: Notify,
 }
 
 /// The times are those in UUIDv7 request ids, or those of [`super::untimed`].
@@ -73,6 +75,7 @@ impl Affinity {
             gate: RwLock::new(()),
             storing: Default::default(),
             state: state.into(),
+            announced: Notify::new(),
         })
     }
 

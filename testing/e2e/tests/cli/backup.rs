@@ -414,7 +414,7 @@ async fn a_restore_keeps_more_conflicts_than_one_list_may_hold() {
             step: Some(step),
             ..Default::default()
         };
-        client.restore(request).await.unwrap();
+        client.restore_step(request).await.unwrap();
     }
     json(&at, &["backup", "create", &file, "-n", "source"]);
     json(&at, &["backup", "restore", &file, "-n", "source", "--as", "cart"]);

@@ -299,3 +299,31 @@ async fn a_pop_of_the_wrong_type_does_not_wait_behind_others() {
         assert!(!waiter.is_finished());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_without_a_replica_keeps_its_place_when_the_leader_is_cut_off() {
+    // One of the three leads.
+    for cut_off in 0..3 {
+        let (cluster, mut holders, outsider) = Cluster::with_placed(Mode::Strong).await;
+        let send = |store: usize, line: &'static str| {
+            let api = cluster.stores[store].process().unwrap().api.clone();
+            tokio::spawn(async move { rdb_sim::resp::run_job(&api, PLACED, line).await.unwrap() })
+        };
+        let (cut_off, mut waiters) = (cluster.stores[holders.remove(cut_off)].id, Vec::new());
+        for store in [outsider, holders[0]] {
+            waiters.push(send(store, "BLPOP q 0"));
+            sleep(Duration::from_millis(600)).await;
+        }
+        cluster.network.set_cuts(
+            cluster.stores.iter().flat_map(|it| [(it.id, cut_off), (cut_off, it.id)]).collect(),
+        );
+        send(holders[0], "RPUSH q 1 2").await.unwrap();
+        for (waiter, element) in waiters.into_iter().zip(["1", "2"]) {
+            assert_eq!(
+                waiter.await.unwrap(),
+                [Reply::bulks(["q".into(), element.into()])],
+                "without {cut_off}"
+            );
+        }
+    }
+}

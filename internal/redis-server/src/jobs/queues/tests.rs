@@ -89,7 +89,10 @@ fn dead_store_loses_all_its_places_after_one_turn() {
     leader.queues.arrive((store(2), 20), 20);
     leader.queues.expire(leader.now + TURN_TIMEOUT);
     assert_eq!(leader.queues.released, [20]);
-    assert_eq!(leader.queues.pops(b"k"), 1);
+    assert_eq!(
+        [None, Some(Kind::List), Some(Kind::SortedSet)].map(|kind| leader.queues.pops(b"k", kind)),
+        [1, 1, 0]
+    );
     assert!(!leader.queues.sync(store(1), SyncWaiters::default(), leader.now));
     leader.queues.expire(leader.now + SESSION_TIMEOUT);
     assert!(leader.queues.is_idle() && leader.queues.lines.is_empty());
