@@ -20,6 +20,8 @@ pub(crate) struct Waiters {
     counts: Counts,
     /// Whether no fault can delay a waiter's arrival.
     is_ordered: bool,
+    /// With automatic ids, the stores restart just before this.
+    first_step_ms: Option<u64>,
 }
 
 impl Waiters {
@@ -35,13 +37,18 @@ impl Waiters {
             Restarts,
             Feature::Grey,
         ];
-        Waiters { counts, is_ordered: !delays.into_iter().any(|it| options.has(it)) }
+        Waiters {
+            counts,
+            first_step_ms: None,
+            is_ordered: !delays.into_iter().any(|it| options.has(it)),
+        }
     }
 }
 
 impl Workload for Waiters {
     async fn step(&mut self, client: &mut Client) {
         let began_ms = client.now_ms();
+        let is_starting = began_ms < *self.first_step_ms.get_or_insert(began_ms) + 2_000;
         let key = format!("q{}-{}-{began_ms}", client.rng.random_range(1..60), client.number);
         let (pop, push, count) = match client.rng.random_bool(0.5) {
             true => (format!("BLPOP {key} 0"), format!("RPUSH {key} 1 2 3"), format!("LLEN {key}")),
@@ -102,7 +109,7 @@ impl Workload for Waiters {
             }
         }
         // Clients that arrive while the cluster forms have no order.
-        if !self.is_ordered || began_ms < 2_000 {
+        if !self.is_ordered || is_starting {
             received.sort_unstable();
         }
         if attempts == 1 && !received.is_sorted_by(|one, next| one < next) {
