@@ -2,6 +2,7 @@
 
 use super::{FOR_GOOD_MS, World};
 use crate::clock::EPOCH_MS;
+use crate::features::Feature;
 use crate::network::Weather;
 use crate::outages::Outage;
 use crate::plan::{Fault, Keep};
@@ -63,11 +64,18 @@ impl World {
             slowest_us: 70_000,
             ..Weather::HEALTHY
         });
-        for _ in 0..4 {
+        for count in 1..=4 {
             let result = self.call(store, || run(name, "HINCRBY h count 1")).await?;
+            let mut is_applied = result.is_ok();
+            // Simulated sockets carry one segment at a time, which doubles a round trip. The pinned attempt can then commit late.
+            if self.has(Feature::Grpc) && result.as_ref().is_err_and(|it| it.maybe_applied) {
+                self.during(sleep(Duration::from_secs(1))).await?;
+                is_applied = self.run_job(name, store, "HMGET h count").await?
+                    == [Reply::bulks([count.to_string().into()])];
+            }
             self.expect(
                 STARVED,
-                result.is_ok(),
+                is_applied,
                 format!("a write among expiring fields got {result:?}"),
             )?;
         }
