@@ -139,7 +139,8 @@ impl Router {
         session: &[u8],
         deadline: Instant,
     ) -> Result<(), Error> {
-        if session.is_empty() || self.namespaces.tables().placement().is_none() {
+        // This store may even have missed that placement was enabled.
+        if session.is_empty() {
             return Ok(());
         }
         // The region rejects a malformed token.

@@ -2,9 +2,11 @@
 
 use super::left_out::deadline;
 use super::*;
+use futures::StreamExt;
 use rdb_proto::admin::RemoveMemberRequest;
+use rdb_proto::kv::WatchRequest;
 use rdb_proto::raft::CreateNamespaceCommand;
-use rdb_proto::raft::change_placement::{Change, Enable, SplitShard};
+use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas, SplitShard};
 use rdb_redis::reply::Reply;
 use rdb_types::Reason;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -326,4 +328,42 @@ async fn a_waiter_without_a_replica_keeps_its_place_when_the_leader_is_cut_off()
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token_invalid() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.disconnect(&[(0, 2), (1, 2)]).await;
+    let core = cluster.core(0);
+    let namespace_id = core.namespaces().tables().namespace("default").unwrap().id;
+    let split = SplitShard { namespace_id, key: "m".into(), is_automatic: false };
+    let replicas = SetReplicas { namespace: "default".to_owned(), replicas: 3 };
+    for change in [
+        Change::Enable(Enable::default()),
+        Change::SetReplicas(replicas),
+        Change::MakeSharded("default".to_owned()),
+        Change::SplitShard(split),
+    ] {
+        core.namespaces().change_placement(change, deadline()).await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+    }
+    let watch = async |store: usize, session: Bytes| -> ApiResult<Bytes> {
+        let (process, context) =
+            (cluster.stores[store].process().unwrap(), RequestContext::new(Caller::Local, None));
+        let request = WatchRequest {
+            namespace: "default".to_owned(),
+            prefix: "x".into(),
+            session,
+            ..Default::default()
+        };
+        let first =
+            async { process.api.keys.watch(&context, request).await?.next().await.unwrap() };
+        Ok(process.tasks.enter(first).await?.session)
+    };
+    let token = watch(0, Bytes::new()).await.unwrap();
+    assert!(cluster.core(2).namespaces().tables().placement().is_none());
+    assert_eq!(watch(2, token.clone()).await.unwrap_err().error.reason, Reason::StaleReplica);
+    cluster.disconnect(&[]).await;
+    watch(2, token).await.unwrap();
 }
