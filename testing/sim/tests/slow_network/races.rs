@@ -332,9 +332,15 @@ async fn a_waiter_without_a_replica_keeps_its_place_when_the_leader_is_cut_off()
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token_invalid() {
-    let cluster = Cluster::start(1, 3, 1).await;
+    let cluster = Cluster::start(1, 4, 1).await;
     sleep(Duration::from_secs(2)).await;
-    cluster.disconnect(&[(0, 2), (1, 2)]).await;
+    cluster.move_leader(RegionId::META, 0).await;
+    cluster.move_leader(DATA, 0).await;
+    // The namespace gets its region before the store counts as silent, and then drops that replica.
+    let cut_off = cluster.stores[3].id;
+    cluster.network.set_cuts(
+        cluster.stores.iter().flat_map(|it| [(it.id, cut_off), (cut_off, it.id)]).collect(),
+    );
     let core = cluster.core(0);
     let namespace_id = core.namespaces().tables().namespace("default").unwrap().id;
     let split = SplitShard { namespace_id, key: "m".into(), is_automatic: false };
@@ -345,9 +351,17 @@ async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token
         Change::MakeSharded("default".to_owned()),
         Change::SplitShard(split),
     ] {
-        core.namespaces().change_placement(change, deadline()).await.unwrap();
-        sleep(Duration::from_secs(3)).await;
+        let limit = Instant::now() + Duration::from_secs(5);
+        while let Err(error) = core.namespaces().change_placement(change.clone(), deadline()).await
+        {
+            assert!(Instant::now() < limit, "{error}");
+            sleep(Duration::from_millis(10)).await;
+        }
     }
+    until("the shard has split", || {
+        core.namespaces().tables().plans.values().all(|it| !it.is_splitting)
+    })
+    .await;
     let watch = async |store: usize, session: Bytes| -> ApiResult<Bytes> {
         let (process, context) =
             (cluster.stores[store].process().unwrap(), RequestContext::new(Caller::Local, None));
@@ -362,8 +376,8 @@ async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token
         Ok(process.tasks.enter(first).await?.session)
     };
     let token = watch(0, Bytes::new()).await.unwrap();
-    assert!(cluster.core(2).namespaces().tables().placement().is_none());
-    assert_eq!(watch(2, token.clone()).await.unwrap_err().error.reason, Reason::StaleReplica);
+    assert!(cluster.core(3).namespaces().tables().placement().is_none());
+    assert_eq!(watch(3, token.clone()).await.unwrap_err().error.reason, Reason::StaleReplica);
     cluster.disconnect(&[]).await;
-    watch(2, token).await.unwrap();
+    watch(3, token).await.unwrap();
 }
