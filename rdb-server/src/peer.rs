@@ -28,6 +28,7 @@ mod sleep;
 mod snapshot_server;
 pub mod strong;
 pub mod switch;
+mod takeover;
 mod uploads;
 mod withdrawal;
 
@@ -325,6 +326,7 @@ impl Peer {
         tasks::spawn_vital(monitor_replica(
             Arc::downgrade(&peer),
             context.clock.clone(),
+            takeover::Takeovers::new(context),
             context.fatal.clone(),
             stop.clone(),
         ));

@@ -295,9 +295,6 @@ pub trait Routing {
     /// Fails, with a hint for the sender, unless this store leads the namespace's region.
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error>;
 
-    /// Tells the stores without a replica that this one leads. They see no election, and may still wait for a leader that hangs.
-    fn announce_leadership<'a>(&'a self, shard: &'a ShardRef) -> BoxFuture<'a, ()>;
-
     /// Sends a request to the leader once, or passes it to `here`. It checks for a new leader at `interval`.
     fn ask_leader<'a>(
         &'a self,

@@ -99,8 +99,8 @@ impl ForwardedService {
             self.leave_store(from, deadline).await;
             return Ok(peer_response::Body::Forward(ForwardReply::default()));
         }
-        if forward.is_new_leader {
-            self.router.follow_leader(rdb_types::NamespaceId(forward.namespace_id), from);
+        if forward.leads_region != 0 {
+            self.router.follow_leader(rdb_types::RegionId(forward.leads_region), from);
             return Ok(peer_response::Body::Forward(ForwardReply::default()));
         }
         let in_flight = self.admit(from, &forward)?;

@@ -6,6 +6,7 @@
 use super::Peer;
 use super::corruption::ReadKind;
 use super::sleep::DORMANT_INTERVAL;
+use super::takeover::Takeovers;
 use rdb_proto::raft;
 use rdb_raft::{LogRetention, RaftStatus};
 use rdb_region::{expiring, sweep};
@@ -140,6 +141,7 @@ impl Peer {
 pub(super) async fn monitor_replica(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
+    mut takeovers: Takeovers,
     fatal: watch::Sender<Option<Ending>>,
     stop: CancellationToken,
 ) {
@@ -212,6 +214,9 @@ pub(super) async fn monitor_replica(
                 None => {
                     tracing::info!(region, term, lost = leader.map(StoreId::get), "leader lost")
                 }
+            }
+            if let Some(elected) = current_leader {
+                takeovers.elected(&peer, elected);
             }
             leader = current_leader;
         }

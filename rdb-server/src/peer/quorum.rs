@@ -153,6 +153,11 @@ impl QuorumWatch {
         self.contacts.age(store).is_some_and(|age| age < wait)
     }
 
+    /// Whether `store` has been silent for the shortest election timeout.
+    pub(super) fn may_hang(&self, store: StoreId) -> bool {
+        self.contacts.age(store).is_none_or(|age| age >= self.config.load().raft.election_min)
+    }
+
     /// Whether this replica leads.
     pub fn is_leader(&self) -> bool {
         self.leader() == Some(self.me)

@@ -214,7 +214,13 @@ impl Router {
         let result = tokio::select! {
             biased;
             result = self.send(row, &affinity, store, request, doubt_ms, deadline) => result,
-            failure = affinity.until_replaced(store), if shape.needs_leader => Err(failure),
+            leader = affinity.until_replaced(store), if shape.needs_leader => {
+                if follows_leader {
+                    affinity.state.lock().move_to(leader, true);
+                }
+                let why = format!("store {leader} has become the leader");
+                Err(TransportError::NoAnswer { to: store, why })
+            }
         };
         match result {
             Ok((answer, leader)) => {

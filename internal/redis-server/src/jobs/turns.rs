@@ -122,19 +122,13 @@ impl Redis {
             sync.is_resumed |=
                 self.jobs.turns.shards.lock().contains_key(&ShardRef::whole(shard.name()));
         }
-        let mut is_takeover = false;
         let mut offered = self.with_queues(&shard, |it| {
-            is_takeover = sync.is_resumed && it.queues.is_idle();
             it.queues.sync(from, sync, now);
             if !is_poll {
                 it.changed.notify_one();
             }
             it.offered.subscribe()
         });
-        if is_takeover {
-            let (redis, shard) = (self.clone(), shard.clone());
-            self.tasks.spawn(async move { redis.store.announce_leadership(&shard).await });
-        }
         loop {
             let turns = self.with_queues(&shard, |it| it.queues.turns(from, session));
             let ended = || Error::new(Reason::Refused, "the session has ended");

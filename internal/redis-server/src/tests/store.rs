@@ -279,9 +279,6 @@ impl Routing for MapStore {
     fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
         if self.loses_reply.load(Relaxed) { None } else { Some(Box::pin(std::future::pending())) }
     }
-    fn announce_leadership<'a>(&'a self, _: &'a ShardRef) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
-    }
     fn check_leader(&self, _: &ShardRef) -> Result<(), Error> {
         Ok(())
     }

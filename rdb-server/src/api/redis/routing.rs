@@ -60,10 +60,6 @@ impl Routing for RedisStore {
         ))
     }
 
-    fn announce_leadership<'a>(&'a self, shard: &'a ShardRef) -> BoxFuture<'a, ()> {
-        Box::pin(self.router.announce_leadership(shard))
-    }
-
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error> {
         self.job_region(shard)?.not_leader_error().map_or(Ok(()), Err)
     }

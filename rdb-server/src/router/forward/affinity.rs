@@ -67,6 +67,8 @@ pub(super) struct State {
     pub(super) stored_ms: u64,
     /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
     pub(super) corrupt: Option<StoreId>,
+    /// The leader that has announced itself last.
+    pub(super) announced: Option<StoreId>,
 }
 
 impl Affinity {
@@ -116,6 +118,7 @@ impl State {
             unanswered_ms,
             stored_ms: 0,
             corrupt: None,
+            announced: None,
         }
     }
 
@@ -182,6 +185,10 @@ impl Affinities {
 
     pub(in crate::router) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<NamespaceId, Arc<Affinity>> {
+        self.by_namespace.lock().clone()
     }
 
     /// Records that a store is shutting down, and returns the namespaces whose requests go to it.
