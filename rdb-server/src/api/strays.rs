@@ -99,7 +99,12 @@ impl Converter<'_> {
         let by_key = rows.into_iter().map(|row| (user_key(&row.key), row));
         for (owner, rows) in self.router.group_by_shard(self.root, by_key) {
             // The list's size limit must not drop the only copy.
-            let writes = QuarantineWrites { namespace_id: owner.id, rows, bound_bytes: u64::MAX };
+            let writes = QuarantineWrites {
+                namespace_id: owner.id,
+                rows,
+                bound_bytes: u64::MAX,
+                is_restore: false,
+            };
             let (tables, region) = (self.router.namespaces().tables(), RegionId(owner.region_id));
             let timeout = self.router.default_deadline() - Instant::now();
             if !self

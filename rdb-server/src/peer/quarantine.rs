@@ -118,6 +118,7 @@ impl QuarantineReporter {
                     namespace_id: namespace.0,
                     rows: page.rows,
                     bound_bytes: self.policies.of(namespace).conflict_log_bytes,
+                    is_restore: false,
                 };
                 let command =
                     raft::Command { kind: Some(command::Kind::QuarantineWrites(quarantine)) };

@@ -57,8 +57,12 @@ impl StoreCore {
                         .find(|row| row.id == namespace.0)
                         .and_then(|row| row.policies.as_ref());
                     let bound_bytes = policies.map_or(0, |it| it.conflict_log_bytes);
-                    let writes =
-                        raft::QuarantineWrites { namespace_id: namespace.0, rows, bound_bytes };
+                    let writes = raft::QuarantineWrites {
+                        namespace_id: namespace.0,
+                        rows,
+                        bound_bytes,
+                        is_restore: false,
+                    };
                     region
                         .propose(
                             command::Kind::QuarantineWrites(writes),

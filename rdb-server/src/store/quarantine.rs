@@ -107,7 +107,8 @@ impl StoreCore {
         rows: Vec<ConflictRow>,
     ) -> bool {
         let bound_bytes = shard.policies.as_ref().map_or(0, |it| it.conflict_log_bytes);
-        let writes = raft::QuarantineWrites { namespace_id: shard.id, rows, bound_bytes };
+        let writes =
+            raft::QuarantineWrites { namespace_id: shard.id, rows, bound_bytes, is_restore: false };
         self.stores()
             .offer(
                 tables,

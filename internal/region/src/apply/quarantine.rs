@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - The counts in the namespace's row match the list.
-//! - No other row is evicted while the list holds a [copied](conflicts::is_copy) conflict.
+//! - No other row is evicted while the list holds a [copied or restored](conflicts::is_evicted_first) conflict.
 
 use super::{Applier, done, refuse};
 use crate::eventual::conflicts;
@@ -42,7 +42,7 @@ impl Applier<'_> {
             }
             let row =
                 ConflictRow { quarantined: row.quarantined || !row.from_backup, ..row.clone() };
-            list.has_copies |= conflicts::is_copy(&row);
+            list.has_copies |= conflicts::is_copy(&row) || report.is_restore;
             let row = Bytes::from(row.encode_to_vec());
             list.rows += 1;
             list.bytes += row.len() as u64;
@@ -50,6 +50,9 @@ impl Applier<'_> {
         }
         let bound_bytes = conflicts::bound_bytes(report.bound_bytes);
         let whole = eventual_layout::all_quarantined(region, namespace);
+        // A restore can leave the list above its bound. Copies must not trim it.
+        let is_handover = report.rows.first().is_some_and(conflicts::is_copy);
+        let goes_first = if is_handover { conflicts::is_copy } else { conflicts::is_evicted_first };
         let mut evicted_copies = BTreeSet::new();
         if list.has_copies && list.bytes > bound_bytes {
             for item in self
@@ -61,22 +64,20 @@ impl Applier<'_> {
                 if list.bytes <= bound_bytes {
                     break;
                 }
-                if conflicts::is_copy(&conflicts::decode(region, row.clone())?) {
+                if goes_first(&conflicts::decode(region, row.clone())?) {
                     count_eviction(list, &row);
                     new.remove(&at);
                     self.batch.delete(Family::Conflicts, &at);
                     evicted_copies.insert(at);
                 }
             }
-            list.has_copies = list.bytes <= bound_bytes;
+            list.has_copies = is_handover || list.bytes <= bound_bytes;
         }
         let stored = self.view.scan(Family::Conflicts, &whole, false);
         let mut stored = stored
             .filter(|it| !it.as_ref().is_ok_and(|(at, _)| evicted_copies.contains(at)))
             .peekable();
         let mut last_evicted = None;
-        // A restore can leave the list above its bound. Copies must not trim it.
-        let is_handover = report.rows.first().is_some_and(conflicts::is_copy);
         // Evict the oldest rows, whether stored or new.
         while list.bytes > bound_bytes && !is_handover {
             let is_new = match (stored.peek(), new.first_key_value()) {

@@ -220,7 +220,7 @@ impl Applier<'_> {
             (from.rows, from.bytes) =
                 (from.rows.saturating_sub(1), from.bytes.saturating_sub(stored.len() as u64));
             (to.rows, to.bytes) = (to.rows + 1, to.bytes + stored.len() as u64);
-            to.has_copies |= conflicts::is_copy(&row);
+            to.has_copies |= from.has_copies && conflicts::is_evicted_first(&row);
             self.batch.delete(Family::Conflicts, key);
             if is_member {
                 let key = lists::quarantined(region, child_id, Timestamp(row.timestamp), &row.key);

@@ -104,6 +104,11 @@ pub fn is_copy(row: &ConflictRow) -> bool {
     row.from_backup && row.sequence > 0
 }
 
+/// Whether a row of the list of quarantined writes is only a conflict, from a leaving replica or from a backup.
+pub(crate) fn is_evicted_first(row: &ConflictRow) -> bool {
+    row.from_backup && !row.quarantined
+}
+
 /// The row's losing write.
 pub fn loser(row: &ConflictRow) -> Option<Dot> {
     Some(Dot { origin: StoreId::new(u64::from(row.origin))?, sequence: row.sequence })

@@ -77,7 +77,7 @@ pub struct Quarantine {
     pub bytes: u64,
     /// Number of writes evicted because the list was full.
     pub dropped: u64,
-    /// Whether the list may hold [copied](crate::eventual::conflicts::is_copy) conflicts.
+    /// Whether the list may hold [copied](crate::eventual::conflicts::is_copy) or restored conflicts.
     pub has_copies: bool,
 }
 

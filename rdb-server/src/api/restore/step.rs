@@ -4,6 +4,7 @@ use super::{RestoreService, invalid, progress};
 use crate::region::Region;
 use bytes::Bytes;
 use rdb_diagnostics::events::kind;
+use rdb_proto::WIRE_MINOR_COPIED_CONFLICTS;
 use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::Step};
 use rdb_proto::events::Event;
 use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};
@@ -172,6 +173,8 @@ impl RestoreStep<'_> {
     }
 
     async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
+        let tables = self.service.regions.tables();
+        let is_restore = tables.require_wire_minor(WIRE_MINOR_COPIED_CONFLICTS, "").is_ok();
         for (region, conflicts) in
             self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
         {
@@ -195,6 +198,7 @@ impl RestoreStep<'_> {
                 rows: rows.collect(),
                 // A backup merges the lists of all replicas and shards, and each of those had its own bound.
                 bound_bytes: u64::MAX,
+                is_restore,
             });
             region.propose(command, self.deadline).await?;
         }

@@ -359,6 +359,7 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
         namespace_id: 1,
         rows: vec![conflict_row(b"k", 8)],
         bound_bytes: 0,
+        is_restore: false,
     };
     assert_eq!(replica.region.run(command::Kind::QuarantineWrites(report)), done());
     let families: BTreeSet<_> = rows(&replica).into_iter().map(|row| row.0.name()).collect();

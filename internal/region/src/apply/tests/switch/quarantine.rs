@@ -7,7 +7,8 @@ use super::*;
 fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
     let mut replicas = [Replica::strong(), Replica::strong()];
     let quarantine = |replicas: &mut [Replica; 2], rows: Vec<raft::ConflictRow>| {
-        let report = raft::QuarantineWrites { namespace_id: 1, rows, bound_bytes: 0 };
+        let report =
+            raft::QuarantineWrites { namespace_id: 1, rows, bound_bytes: 0, is_restore: false };
         for replica in replicas.iter_mut() {
             let answer = replica.region.run(command::Kind::QuarantineWrites(report.clone()));
             assert_eq!(answer, done());
@@ -86,6 +87,7 @@ fn a_quarantine_report_evicts_the_oldest_rows_immediately() {
             namespace_id: 1,
             rows: timestamps.map(row).collect(),
             bound_bytes: 10_000,
+            is_restore: false,
         })
     };
     for (timestamps, reported_so_far) in [(200..250, 50), (100..200, 150), (250..260, 160)] {
@@ -260,10 +262,40 @@ fn copied_conflicts_take_only_the_space_that_quarantined_writes_leave() {
             namespace_id: 1,
             bound_bytes: if timestamps.start == 13 { u64::MAX } else { 4500 },
             rows: timestamps.map(row).collect(),
+            is_restore: false,
         };
         assert_eq!(replica.region.run(command::Kind::QuarantineWrites(writes)), done());
         let list = replica.namespace().quarantined;
         assert_eq!(Vec::from_iter(quarantined(&replica).into_keys()), expected);
         assert_eq!((list.rows, list.dropped), (expected.len() as u64, dropped));
+    }
+}
+
+#[test]
+fn restored_conflicts_are_evicted_before_restored_quarantined_writes() {
+    let mut replica = Replica::strong();
+    // A restore, a copy from a leaving replica, and a quarantined write.
+    for (timestamps, from_backup, sequence, expected) in [
+        (1..7, true, 0, &[1, 2, 3, 4, 5, 6][..]),
+        (7..8, true, 1, &[1, 2, 3, 4, 5, 6]),
+        (8..9, false, 1, &[1, 2, 6, 8]),
+    ] {
+        let row = |timestamp| raft::ConflictRow {
+            timestamp,
+            sequence,
+            from_backup,
+            quarantined: timestamp < 3,
+            value: vec![0; 1000].into(),
+            ..Default::default()
+        };
+        let is_restore = sequence == 0;
+        let writes = raft::QuarantineWrites {
+            namespace_id: 1,
+            bound_bytes: if is_restore { u64::MAX } else { 4500 },
+            rows: timestamps.map(row).collect(),
+            is_restore,
+        };
+        assert_eq!(replica.region.run(command::Kind::QuarantineWrites(writes)), done());
+        assert_eq!(Vec::from_iter(quarantined(&replica).into_keys()), expected);
     }
 }
