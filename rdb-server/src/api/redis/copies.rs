@@ -7,7 +7,7 @@
 
 use super::RedisStore;
 
-use futures::stream::{self, Stream, StreamExt};
+use futures::stream::{self, BoxStream, SelectAll, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, OriginPosition, RegionReport, VectorPart};
@@ -20,6 +20,7 @@ use rdb_runtime::error::Error;
 
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -154,6 +155,7 @@ struct Written {
     /// The number of leading targets that are the connection's own positions. The others include other clients' writes.
     own: usize,
     region: Option<RegionId>,
+    is_placed: bool,
 }
 
 impl Written {
@@ -192,9 +194,7 @@ impl RedisStore {
         context: &RequestContext,
         ranges: &WrittenRanges,
     ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
-        let (mut written, mut stores) = (Vec::new(), BTreeSet::new());
-        let everyone = || self.store.context().cluster.others().into_iter().chain([self.store_id]);
-        let mut replicas = Vec::new();
+        let (mut written, mut replicas) = (Vec::new(), Vec::new());
         for name in ranges.namespaces() {
             let is_written = |shard: &NamespaceRow| ranges.overlaps(name, &shards::range(shard));
             // In a strong namespace, this waits until the replica has applied the writes.
@@ -202,7 +202,7 @@ impl RedisStore {
                 self.keys.inspect_shards(context, name, Subject::Report, is_written).await?,
             );
         }
-        let (tables, own_writes) = (self.namespaces.tables(), context.positions());
+        let own_writes = context.positions();
         for (replica, row) in replicas {
             let row = &row;
             let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
@@ -226,36 +226,28 @@ impl RedisStore {
                     reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
                 );
             }
-            let region = self.regions.region_of(row);
-            match is_placed {
-                true => stores.extend(tables.holders(region)),
-                false => stores.extend(everyone().filter(|it| !tables.has_no_data(region, *it))),
-            }
-            stores.insert(local);
-            written.push(Written { local, targets, own: own_count, region: Some(region) });
+            let region = Some(self.regions.region_of(row));
+            written.push(Written { local, targets, own: own_count, region, is_placed });
         }
         if written.is_empty() {
-            stores.extend(everyone());
-            written.push(Written {
-                local: self.store_id,
-                targets: Vec::new(),
-                own: 0,
-                region: None,
-            });
+            let (local, targets) = (self.store_id, Vec::new());
+            written.push(Written { local, targets, own: 0, region: None, is_placed: false });
         }
-        let (mut reports, count) = (Reports::new(), stores.len());
-        let polls = stores.into_iter().map(|store| {
-            let polls = stream::unfold(Duration::ZERO, move |pause| async move {
-                sleep(pause).await;
-                let regions = self.stores.status(store).await.map(|status| status.regions);
-                Some(((store, regions), (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE)))
-            });
-            polls.boxed()
-        });
-        let positions = ranges.positions.clone();
-        Ok(stream::select_all(polls).map(move |(store, regions)| {
+        let (mut reports, positions) = (Reports::new(), ranges.positions.clone());
+        let (mut polls, mut polled) = (SelectAll::new(), BTreeSet::new());
+        Ok(stream::poll_fn(move |task| {
+            // Replicas can be added or given up during the wait.
+            let tables = self.namespaces.tables();
+            for store in written.iter().flat_map(|it| self.holders(it, &tables)) {
+                if polled.insert(store) {
+                    polls.push(self.poll_reports(store));
+                }
+            }
+            let Some((store, regions)) = ready!(polls.poll_next_unpin(task)) else {
+                return Poll::Ready(None);
+            };
             let latest = reports.entry(store).or_default();
-            if let Ok(regions) = regions {
+            if let Some(regions) = regions {
                 *latest = regions;
             }
             let least = |one: Copies, other: Copies| Copies {
@@ -266,17 +258,36 @@ impl RedisStore {
             written.iter_mut().for_each(|it| it.settle(&reports, &positions));
             let copies = match positions.is_lost() {
                 true => Copies { is_lost: true, ..Copies::default() },
-                false => {
-                    // A store can be given up during the wait.
-                    let tables = self.namespaces.tables();
-                    written
-                        .iter()
-                        .map(|it| it.copies(&reports, &tables))
-                        .reduce(least)
-                        .unwrap_or_default()
-                }
+                false => written
+                    .iter()
+                    .map(|it| it.copies(&reports, &tables))
+                    .reduce(least)
+                    .unwrap_or_default(),
             };
-            (copies, count - reports.len())
+            Poll::Ready(Some((copies, polled.len() - reports.len())))
+        }))
+    }
+
+    /// The stores that may hold these writes.
+    fn holders(&self, written: &Written, tables: &MetaState) -> Vec<StoreId> {
+        let mut stores = vec![written.local];
+        if let Some(region) = written.region.filter(|_| written.is_placed) {
+            stores.extend(tables.holders(region));
+        } else {
+            let everyone = self.store.context().cluster.others().into_iter().chain([self.store_id]);
+            let is_given_up =
+                |store| written.region.is_some_and(|it| tables.has_no_data(it, store));
+            stores.extend(everyone.filter(|it| !is_given_up(*it)));
+        }
+        stores
+    }
+
+    /// Asks a store for its reports, with growing pauses. `None` is a failure.
+    fn poll_reports(&self, store: StoreId) -> BoxStream<'_, (StoreId, Option<Vec<RegionReport>>)> {
+        Box::pin(stream::unfold(Duration::ZERO, move |pause| async move {
+            sleep(pause).await;
+            let regions = self.stores.status(store).await.ok().map(|status| status.regions);
+            Some(((store, regions), (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE)))
         }))
     }
 }
