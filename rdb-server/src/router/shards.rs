@@ -15,7 +15,7 @@ use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
-use rdb_types::{NamespaceId, Reason};
+use rdb_types::{ClusterTag, NamespaceId, Reason, SessionToken};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
@@ -143,22 +143,30 @@ impl Router {
         if session.is_empty() {
             return Ok(());
         }
-        // The region rejects a malformed token.
-        let ids = match session::decode(session) {
-            Ok(Some(Token::Session(token))) => vec![token.namespace()],
-            Ok(Some(Token::Watch(token))) => token.0.iter().map(|it| it.seen.namespace()).collect(),
+        // The region rejects a malformed or foreign token.
+        let tokens = match session::decode(session) {
+            Ok(Some(Token::Session(token))) => vec![token],
+            Ok(Some(Token::Watch(token))) => token.0.into_iter().map(|it| it.seen).collect(),
             _ => return Ok(()),
         };
         let mut tables = self.namespaces.tables();
-        let next_id = tables.cluster.as_ref().map_or(0, |it| it.next_namespace_id);
-        if ids.iter().any(|id| id.0 >= next_id) {
+        let may_be_new_shard = |token: &SessionToken| {
+            tables.cluster.as_ref().is_none_or(|cluster| {
+                token.namespace().0 >= cluster.next_namespace_id
+                    && !token.is_foreign_to(ClusterTag::of(&cluster.cluster_id))
+                    && (cluster.placement.is_some()
+                        || cluster.regions.iter().all(|it| it.id != token.region().0))
+            })
+        };
+        if tokens.iter().any(may_be_new_shard) {
             let refreshed =
                 self.namespaces.refresh(deadline.min(Instant::now() + SESSION_WAIT)).await;
             let text = "this store does not know the region of the session token yet; ask another one or try again";
             tables = refreshed.map_err(|_| Error::new(Reason::StaleReplica, text))?;
         }
-        ids.iter()
-            .filter_map(|id| tables.row(*id))
+        tokens
+            .iter()
+            .filter_map(|token| tables.row(token.namespace()))
             .filter(|it| is_pending(it))
             .for_each(|it| self.record_birth(it));
         Ok(())
