@@ -20,8 +20,8 @@ use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
 use rdb_proto::slowlog::slow_log_server::SlowLogServer;
 use std::borrow::Borrow;
-use std::sync::Arc;
-use tonic::service::Routes;
+use std::sync::{Arc, LazyLock};
+use tonic::service::{Routes, RoutesBuilder};
 
 #[derive(Clone)]
 pub(crate) struct Services {
@@ -62,7 +62,7 @@ pub(crate) use service;
 /// Routes the services, and reflection. `limit` is the size of the largest request.
 pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     let all = Services { api, max_request_bytes: limit as u64 };
-    let mut routes = Routes::builder();
+    let mut routes = RoutesBuilder::from(REFLECTION.clone());
     routes.add_service(KvServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(RaftServiceServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(AdminServer::new(all.clone()).max_decoding_message_size(limit));
@@ -78,6 +78,12 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(SlowLogServer::new(all.clone()).max_decoding_message_size(limit));
     // A corrupt store hands over its writes here, each with its merge state.
     routes.add_service(JoinServer::new(all).max_decoding_message_size(2 * limit.max(2 << 20)));
+    routes.routes()
+}
+
+/// Decoding the descriptors is slow, so the stores of a process share the result.
+static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
+    let mut routes = Routes::builder();
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
@@ -87,4 +93,4 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
         routes.add_service(v1).add_service(v1alpha);
     }
     routes.routes()
-}
+});
