@@ -4,12 +4,13 @@ use super::left_out::deadline;
 use super::*;
 use futures::StreamExt;
 use rdb_proto::admin::RemoveMemberRequest;
-use rdb_proto::kv::WatchRequest;
+use rdb_proto::kv::{ReadOptions, WatchRequest};
 use rdb_proto::raft::CreateNamespaceCommand;
 use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas, SplitShard};
 use rdb_redis::reply::Reply;
-use rdb_types::Reason;
+use rdb_types::{ClusterTag, Epoch, Reason, SessionToken};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::prelude::*;
@@ -327,6 +328,72 @@ async fn a_waiter_without_a_replica_keeps_its_place_when_the_leader_is_cut_off()
                 "without {cut_off}"
             );
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_waiter_has_no_replica_and_keeps_its_place_when_the_leader_is_cut_off() {
+    for cut_off in 0..3 {
+        let (cluster, mut holders, outsider) = Cluster::with_placed(Mode::Strong).await;
+        let send = |store: usize, line: &'static str| {
+            let api = cluster.stores[store].process().unwrap().api.clone();
+            tokio::spawn(async move { rdb_sim::resp::run_job(&api, PLACED, line).await.unwrap() })
+        };
+        let (cut_off, first) =
+            (cluster.stores[holders.remove(cut_off)].id, send(outsider, "BLPOP q 0"));
+        sleep(Duration::from_millis(600)).await;
+        cluster.network.set_cuts(
+            cluster.stores.iter().flat_map(|it| [(it.id, cut_off), (cut_off, it.id)]).collect(),
+        );
+        let second = send(holders[0], "BLPOP q 0");
+        sleep(Duration::from_millis(1500)).await;
+        send(holders[0], "RPUSH q 1 2").await.unwrap();
+        for (waiter, element) in [(first, "1"), (second, "2")] {
+            let expected = [Reply::bulks(["q".into(), element.into()])];
+            assert_eq!(waiter.await.unwrap(), expected, "without {cut_off}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_counts_a_replica_that_is_added_meanwhile() {
+    for mode in [Mode::Strong, Mode::Eventual] {
+        let (mut cluster, holders, _) = Cluster::with_placed(mode).await;
+        cluster.stores[holders[2]].crash(&cluster.network, &Trace::new(false), None).await;
+        sleep(Duration::from_secs(2)).await;
+        let process = cluster.stores[holders[0]].process().unwrap();
+        let mut connection = process.api.redis.connect(rdb_runtime::permits::Permits::new(1));
+        connection.write_all(b"SELECT placed\r\nSET k v\r\nWAIT 2 60000\r\n").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let remove = RemoveMemberRequest {
+            store_id: cluster.stores[holders[2]].id.get().into(),
+            accept_missing: true,
+            ..Default::default()
+        };
+        let context = RequestContext::new(Caller::Local, None);
+        process.tasks.enter(process.api.members.remove_member(&context, remove)).await.unwrap();
+        let mut replies = [0; 12];
+        connection.read_exact(&mut replies).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&replies), "+OK\r\n+OK\r\n:2", "{mode:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_names_no_shard_needs_no_quorum() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    cluster.disconnect(&[(0, 2), (1, 2)]).await;
+    let process = cluster.stores[2].process().unwrap();
+    let own = cluster.peers(DATA).flatten().next().unwrap().cluster();
+    for (issuer, region, expected) in
+        [(own, DATA, None), (ClusterTag::of("other"), RegionId(9), Some(Reason::InvalidArgument))]
+    {
+        let token = SessionToken::new(region, NamespaceId(99), Epoch(1)).issued_by(issuer);
+        let read = ReadOptions { session: token.encode(), ..Default::default() };
+        let request =
+            GetRequest { namespace: CART.0.to_owned(), key: "k".into(), read: Some(read) };
+        let context = RequestContext::new(Caller::Local, None);
+        let result = process.tasks.enter(process.api.keys.get(&context, request)).await;
+        assert_eq!(result.err().map(|it| it.error.reason), expected);
     }
 }
 
