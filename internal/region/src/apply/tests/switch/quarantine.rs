@@ -296,6 +296,10 @@ fn restored_conflicts_are_evicted_before_restored_quarantined_writes() {
             is_restore,
         };
         assert_eq!(replica.region.run(command::Kind::QuarantineWrites(writes)), done());
-        assert_eq!(Vec::from_iter(quarantined(&replica).into_keys()), expected);
+        let list = eventual_layout::all_quarantined(rdb_types::RegionId(2), ONE);
+        let stored = replica.region.engine.scan(Family::Conflicts, &list, false);
+        let rows =
+            stored.map(|it| conflicts::decode(rdb_types::RegionId(2), it.unwrap().1).unwrap());
+        assert_eq!(Vec::from_iter(rows.map(|it| it.timestamp)), expected);
     }
 }
