@@ -262,6 +262,20 @@ mod tests {
     }
 
     #[test]
+    fn a_replacement_waits_for_a_voter_that_the_quorum_needs() {
+        for (voters, down, why, waits) in [
+            (&[5, 6, 7][..], &[6, 7][..], "because store 6 does not respond", true),
+            (&[7], &[7], "only voter of region 3", false),
+        ] {
+            let mut view = view(voters, STRONG, down);
+            view.statuses.values_mut().flatten().for_each(|status| status.uptime_ms = 60_000);
+            let error = view.replacement(store(7)).unwrap_err();
+            assert!(error.message.contains(why), "{error:?}");
+            assert_eq!(error.is_transient(), waits, "{error:?}");
+        }
+    }
+
+    #[test]
     fn a_region_without_namespaces_is_dropped_if_it_blocks_a_removal() {
         for (voters, down, dropped) in [
             (&[7][..], &[7][..], &[3][..]),

@@ -228,8 +228,10 @@ impl View {
         self.check_silent(store)?;
         let mut others = self.blockers(store);
         others.remove(&store);
+        // A voter that the quorum needs may only be restarting.
+        let lacks_voter = self.tables.voters().iter().any(|it| *it != store && !self.responds(*it));
         let mut leave = match self.removal(store, true) {
-            Err(error) if !others.is_empty() => return wait(error.message),
+            Err(error) if lacks_voter || !others.is_empty() => return wait(error.message),
             leave => leave?,
         };
         // The fences wait until each other missing store returns or is replaced too, so its writes stay valid.
