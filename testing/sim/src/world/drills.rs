@@ -191,7 +191,18 @@ impl World {
             })
             .await?;
         }
-        self.settle_map().await
+        self.settle_map().await?;
+        // An append that the previous drill dropped is sent again only after its timeout. The drill's own checks report a
+        // store that is still behind after this.
+        let is_known = async || {
+            let plans = &operator.tables().plans;
+            let is_current = operator.net.running().iter().all(|(_, process)| {
+                let tables = process.core.namespaces().tables();
+                tables.namespace(name).is_some() && tables.plans == *plans
+            });
+            is_current.then_some(()).ok_or_else(String::new)
+        };
+        self.during(eventually(Duration::from_secs(5), is_known)).await.map(drop)
     }
 
     /// Asks for a split between the [`KEYS`].
