@@ -460,7 +460,14 @@ impl Reports {
     }
 
     /// Finds a replica with a different digest for the same writes, now or at a checkpoint. One of the two is corrupt.
-    pub fn differing(&self, namespace: NamespaceId, local: &Report) -> Option<StoreId> {
+    ///
+    /// A replica whose log is ahead may have applied this one's removal, and collected tombstones that never came here.
+    pub fn differing(
+        &self,
+        namespace: NamespaceId,
+        local: &Report,
+        own_applied_index: u64,
+    ) -> Option<StoreId> {
         if local.partial {
             return None;
         }
@@ -468,6 +475,7 @@ impl Reports {
         namespace_reports
             .by_store
             .iter()
+            .filter(|(_, received)| received.applied_index <= own_applied_index)
             .find(|(_, received)| {
                 let report = &received.report;
                 if received.acted_on || report.epoch != local.epoch || report.partial {

@@ -351,11 +351,12 @@ impl MaintenanceWorker {
             return;
         };
         let own_report = shared.own_report(served.epoch, &durable);
+        let (applied_index, others) = shared.applied();
         let (behind, differing) = {
             let reports = shared.reports.lock();
             let behind =
                 reports.sync_source(namespace, &own_report, &durable.gc_watermark, Instant::now());
-            (behind, reports.differing(namespace, &own_report))
+            (behind, others.and_then(|_| reports.differing(namespace, &own_report, applied_index)))
         };
         let (region, name) = (shared.region.0, shared.name_of(namespace));
         let (from, reason) = match (behind, differing) {

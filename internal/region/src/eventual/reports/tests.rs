@@ -185,14 +185,14 @@ fn a_report_triggers_one_repair_and_still_counts_for_lag() {
     let local = report(&[(1, 5)]);
     let differs = Report { digest: Digest(9), ..local.clone() };
     reports.record_report(NAMESPACE, store(2), differs.clone(), 0, now);
-    assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
+    assert_eq!(reports.differing(NAMESPACE, &local, 0), Some(store(2)));
     reports.acted_on(NAMESPACE, store(2), 0);
-    assert_eq!(reports.differing(NAMESPACE, &local), None);
+    assert_eq!(reports.differing(NAMESPACE, &local, 0), None);
     let lag = reports.lag(NAMESPACE, store(2), &holding(&local.vector));
     assert_eq!(lag.writes, 0);
     let later = now + Duration::from_millis(250);
     reports.record_report(NAMESPACE, store(2), differs, 0, later);
-    assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
+    assert_eq!(reports.differing(NAMESPACE, &local, 0), Some(store(2)));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn replicas_with_different_vectors_are_compared_once_per_checkpoint() {
     let local = Report { vector: vector(&[(1, 8)]), ..at(2000, 5, 7) };
     let differs = |reports: &mut Reports, theirs| {
         reports.record_report(NAMESPACE, store(2), theirs, 0, now);
-        reports.differing(NAMESPACE, &local).is_some()
+        reports.differing(NAMESPACE, &local, 0).is_some()
     };
     for harmless in [at(2000, 5, 7), at(2000, 4, 6), at(4000, 5, 6)] {
         assert!(!differs(&mut reports, harmless));
@@ -266,8 +266,17 @@ fn digests_are_compared_only_at_equal_progress() {
         local.clone(),
     ] {
         reports.record_report(NAMESPACE, store(2), same, 0, now);
-        assert_eq!(reports.differing(NAMESPACE, &local), None);
+        assert_eq!(reports.differing(NAMESPACE, &local, 0), None);
     }
     reports.record_report(NAMESPACE, store(2), other, 0, now);
-    assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
+    assert_eq!(reports.differing(NAMESPACE, &local, 0), Some(store(2)));
+}
+
+#[test]
+fn digests_are_not_compared_with_a_replica_that_may_have_removed_this_one() {
+    let (mut reports, local) = (Reports::default(), report(&[(1, 5)]));
+    let other = Report { digest: Digest(9), ..local.clone() };
+    reports.record_report(NAMESPACE, store(2), other, 8, Instant::now());
+    assert_eq!(reports.differing(NAMESPACE, &local, 7), None);
+    assert_eq!(reports.differing(NAMESPACE, &local, 8), Some(store(2)));
 }

@@ -128,7 +128,7 @@ fn a_pending_sweep_keeps_the_tombstone_and_suspends_the_comparison_of_digests() 
     cluster.collect_garbage(B);
     let [swept, pending, _] = &cluster.stores;
     assert_ne!(swept.local.digest, pending.local.digest);
-    assert_eq!(pending.reports.differing(ONE, &pending.report()), None);
+    assert_eq!(pending.reports.differing(ONE, &pending.report(), u64::MAX), None);
     assert!(pending.records()[KEYS[0]].tombstone);
     cluster.settle();
     assert!(cluster.stores[B].records().is_empty());
