@@ -69,9 +69,10 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     } else {
         run_seal_job(shared, namespace, epoch, SealWork::Barrier).await?;
     }
+    // The state is read first, because an earlier leader's request may merge more entries during the sync.
+    let state = shared.state(namespace);
     let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
-    let state = shared.state(namespace);
     // The state matches the request only if the epoch has not ended meanwhile.
     if shared.serving_state(namespace) != Some(served) {
         return Err(stale_epoch_error(namespace, epoch));
