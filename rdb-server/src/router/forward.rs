@@ -25,7 +25,7 @@ use rdb_raft::transport::{Lane, TransportError};
 use rdb_request::locate::is_moved;
 use rdb_request::retry::{Effect, Source};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
+use rdb_types::{Epoch, NamespaceId, Reason, RequestId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,7 +148,7 @@ impl Router {
         &self,
         search: &mut Search<'_>,
         row: &NamespaceRow,
-        request: Request,
+        mut request: Request,
         unanswered: &BTreeSet<StoreId>,
         deadline: Instant,
     ) -> Result<Delivery, Error> {
@@ -207,6 +207,15 @@ impl Router {
         let id_ms = if untimed.is_empty() { id_ms } else { id_ms.max(now_ms) };
         untimed.retain(|key| self.affinities.untimed.lock().insert(key.clone(), now_ms));
         let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
+        // No bound is stored for a strong write, so a switch must not turn it into an eventual one.
+        if let Request::Writes(writes) = &mut request
+            && is_strong
+            && store != self.me
+            && !state.hides_epoch
+        {
+            let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0 && id_time_ms(op).is_some());
+            ops.for_each(|op| op.epoch = state.epoch.max(row.first_epoch).max(Epoch::FIRST.0));
+        }
         let follows_leader = is_strong && !shape.is_local;
         if follows_leader && state.store != store {
             affinity.state.lock().move_to(store, true);
@@ -342,8 +351,8 @@ impl Router {
         let is_strong = reply.mode() == kv::Mode::Strong;
         if reply.mode() != kv::Mode::Unspecified {
             let state = &mut *affinity.state.lock();
-            // Release 0.3.0 reports no epoch.
-            if reply.epoch == 0 || reply.epoch >= state.epoch {
+            state.hides_epoch = reply.epoch == 0;
+            if state.hides_epoch || reply.epoch >= state.epoch {
                 state.mode = Some((row.settled_attempt, is_strong));
             }
             state.epoch = state.epoch.max(reply.epoch);

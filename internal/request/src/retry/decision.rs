@@ -121,6 +121,14 @@ pub fn next_step(
         Source::Local if effect.writes && is_interrupted(error) => Step::Hold,
         Source::Local if is_moved(error) => Step::ChangeReplica,
         Source::Reply if is_moved(error) || is_corrupt => Step::ChangeReplica,
+        // The write was forwarded for an epoch that has ended. The reply names the current one.
+        Source::Reply
+            if error.reason == Reason::ModeChanged
+                && is_interrupted(error)
+                && backoff.may_retry_at(error, now) =>
+        {
+            Step::Wait
+        }
         Source::Replica if is_about_replica(error) || is_corrupt => Step::ChangeReplica,
         // A lagging replica is no reason for all of this store's clients to change theirs.
         Source::KeptReplica if error.reason == Reason::NotReady || is_corrupt => {

@@ -56,6 +56,8 @@ fn the_step_follows_from_the_error_and_its_source() {
         (Reply, moved(), [ChangeReplica; 2]),
         (Reply, rejected(Corruption), [ChangeReplica; 2]),
         (Reply, rejected(ModeSwitching), [Return, Wait]),
+        (Reply, rejected(ModeChanged), [Wait; 2]),
+        (Reply, rejected(ModeChanged).with(SEEN_EPOCH, 1), [Return, Wait]),
         (Replica, rejected(NotLeader), [ChangeReplica; 2]),
         (Replica, rejected(StaleReplica), [ChangeReplica; 2]),
         (Replica, unknown(rejected(OutcomeUnknown)), [ChangeReplica; 2]),
