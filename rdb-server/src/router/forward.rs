@@ -25,7 +25,7 @@ use rdb_raft::transport::{Lane, TransportError};
 use rdb_request::locate::is_moved;
 use rdb_request::retry::{Effect, Source};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Epoch, NamespaceId, Reason, RequestId, StoreId};
+use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,7 +214,7 @@ impl Router {
             && !state.hides_epoch
         {
             let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0 && id_time_ms(op).is_some());
-            ops.for_each(|op| op.epoch = state.epoch.max(row.first_epoch).max(Epoch::FIRST.0));
+            ops.for_each(|op| op.epoch = state.strong_epoch(row));
         }
         let follows_leader = is_strong && !shape.is_local;
         if follows_leader && state.store != store {
@@ -233,7 +233,7 @@ impl Router {
         };
         match result {
             Ok((answer, leader)) => {
-                sent.is_answered = true;
+                sent.is_answered = id_ms == 0 || answer.decides_all_writes();
                 drop(sent);
                 if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
                     affinity.state.lock().move_to(leader, true);

@@ -12,7 +12,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
 use rdb_runtime::store_keys;
 use rdb_storage::{Committer, Durability, Family, KeyRange, StorageError, WriteBatch};
-use rdb_types::{NamespaceId, StoreId};
+use rdb_types::{Epoch, NamespaceId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -123,6 +123,12 @@ impl State {
             corrupt: None,
             announced: None,
         }
+    }
+
+    /// The epoch for a write that is forwarded as strong. If no reply has named a strong one, the first epoch is a guess.
+    pub(super) fn strong_epoch(&self, row: &NamespaceRow) -> u64 {
+        let replied = self.mode.filter(|(_, is_strong)| *is_strong).map_or(0, |_| self.epoch);
+        replied.max(row.first_epoch).max(Epoch::FIRST.0)
     }
 
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
@@ -247,5 +253,15 @@ mod tests {
         assert_eq!(state.doubt_ms, 120);
         state.record(store(3), 130, true);
         assert_eq!(state.doubt_ms, 130);
+    }
+
+    #[test]
+    fn a_strong_write_never_names_an_epoch_that_a_reply_called_eventual() {
+        let row = NamespaceRow { first_epoch: 2, ..NamespaceRow::default() };
+        let initial = State::new(StoreId::new(1).unwrap(), 100);
+        let replied = |is_strong| State { mode: Some((0, is_strong)), epoch: 5, ..initial };
+        assert_eq!(initial.strong_epoch(&row), 2);
+        assert_eq!(replied(true).strong_epoch(&row), 5);
+        assert_eq!(replied(false).strong_epoch(&row), 2);
     }
 }

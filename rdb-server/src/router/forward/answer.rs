@@ -6,7 +6,7 @@ use super::affinity::Affinity;
 use crate::region::Regions;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::raft::{ForwardReply, NextPiece, peer_request, peer_response};
+use rdb_proto::raft::{ForwardReply, NextPiece, forward, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
@@ -50,6 +50,17 @@ impl Answer {
     ) -> Answer {
         let cursor = first.cursor;
         Answer { regions, store, lane, first: Some(first), cursor, is_broken: false, affinity }
+    }
+
+    /// Whether the answer to a batch of writes has a final result for each. A write that has timed out on the replica may
+    /// still be applied there. An answer in several pieces counts as undecided.
+    pub(super) fn decides_all_writes(&self) -> bool {
+        let whole = self.first.as_ref().filter(|reply| !reply.is_partial);
+        let message = whole.and_then(|reply| forward::Results::decode(reply.piece.clone()?).ok());
+        message.is_some_and(|message| {
+            let mut errors = message.results.into_iter().filter_map(|result| result.error);
+            errors.all(|error| !Error::from_wire(error).is_unknown())
+        })
     }
 
     /// The only message. After an error, the request may have been applied.
