@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The longest that a handover waits for the old replica to open, for its position, and for the new one to catch up.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A request id counts as at most this far in the future, so that one client's clock cannot put all writes in doubt.
+/// A request id that is further in the future counts as having no time, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
 /// The time in a write's request id, if it has one.
@@ -49,7 +49,6 @@ struct Shape {
     /// Any replica of a strong namespace serves it equally well.
     is_local: bool,
     is_bulk: bool,
-    newest_id_ms: u64,
 }
 
 impl Shape {
@@ -60,14 +59,10 @@ impl Shape {
             options.as_ref().is_some_and(|it| it.consistency() == Consistency::Stale)
         };
         match request {
-            Request::Writes(writes) => Shape {
-                newest_id_ms: writes.ops.iter().filter_map(id_time_ms).max().unwrap_or(0),
-                ..write
-            },
             Request::StrongJobs(_) | Request::SyncWaiters(_) => {
                 Shape { needs_leader: true, ..write }
             }
-            Request::EventualJobs(_) | Request::RestoreConflicts(_) => write,
+            Request::Writes(_) | Request::EventualJobs(_) | Request::RestoreConflicts(_) => write,
             // The sender gives an id to a job that may write.
             Request::LocalJob(local) if local.job.iter().any(|job| !job.id.is_empty()) => write,
             Request::Reads(all) => {
@@ -124,10 +119,7 @@ impl Router {
         let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
-        let sent_ms = |op| {
-            id_time_ms(op)
-                .or_else(|| self.affinities.untimed.lock().get(&untimed::key(row.id, op)?))
-        };
+        let sent_ms = |op| self.affinities.untimed.lock().get(row.id, op).or(id_time_ms(op));
         doubt_ms > 0 && ops.iter().any(|op| sent_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 
@@ -187,33 +179,34 @@ impl Router {
         if is_sticky && state.store != store {
             return Ok(Delivery::Unsent);
         }
-        let (now_ms, mut untimed) = (self.request_id_ms(), Vec::new());
-        if let Request::Writes(writes) = &request {
-            untimed.extend(writes.ops.iter().filter_map(|op| untimed::key(row.id, op)));
-        }
-        let is_doubted =
-            |key| self.affinities.untimed.lock().get(key).is_some_and(|ms| ms <= state.doubt_ms);
-        let is_retry =
-            unanswered.iter().any(|other| *other != store) || untimed.iter().any(is_doubted);
+        let ops = if let Request::Writes(writes) = &request { &writes.ops[..] } else { &[] };
+        let now_ms = self.request_id_ms();
+        let (id_ms, mut untimed) = untimed::classify(row.id, ops, now_ms + MAX_ID_LEAD_MS);
+        let is_doubted = |op| {
+            self.affinities.untimed.lock().get(row.id, op).is_some_and(|ms| ms <= state.doubt_ms)
+        };
+        let is_retry = unanswered.iter().any(|other| *other != store) || ops.iter().any(is_doubted);
         let doubt_ms = match is_retry {
             true => u64::MAX,
             false => state.doubt_ms,
         };
-        let id_ms = shape.newest_id_ms.min(now_ms + MAX_ID_LEAD_MS);
         if is_sticky && store != self.me {
-            let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
+            let committer = &self.regions.context().committer;
+            let stored = affinity.store_bound(committer, row, id_ms, now_ms);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
         }
         let id_ms = if untimed.is_empty() { id_ms } else { id_ms.max(now_ms) };
         untimed.retain(|key| self.affinities.untimed.lock().insert(key.clone(), now_ms));
         let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
-        // No bound is stored for a strong write, so a switch must not turn it into an eventual one.
+        // No bound is stored for a strong write, so a switch must not turn it into an eventual one. All writes of the
+        // message name the epoch, or the others would overtake those that are rejected.
         if let Request::Writes(writes) = &mut request
             && is_strong
             && store != self.me
             && !state.hides_epoch
+            && writes.ops.iter().any(|op| id_time_ms(op).is_some())
         {
-            let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0 && id_time_ms(op).is_some());
+            let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0);
             ops.for_each(|op| op.epoch = state.strong_epoch(row));
         }
         let follows_leader = is_strong && !shape.is_local;
@@ -225,7 +218,7 @@ impl Router {
             result = self.send(row, &affinity, store, request, doubt_ms, deadline) => result,
             leader = affinity.until_replaced(store), if shape.needs_leader => {
                 if follows_leader {
-                    affinity.state.lock().move_to(leader, true);
+                    affinity.state.lock().follow(leader, state.epoch);
                 }
                 let why = format!("store {leader} has become the leader");
                 Err(TransportError::NoAnswer { to: store, why })
@@ -236,7 +229,7 @@ impl Router {
                 sent.is_answered = id_ms == 0 || answer.decides_all_writes();
                 drop(sent);
                 if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
-                    affinity.state.lock().move_to(leader, true);
+                    affinity.state.lock().follow(leader, state.epoch);
                 }
                 Ok(Delivery::Answered(store, answer.into()))
             }

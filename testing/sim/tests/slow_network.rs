@@ -6,6 +6,7 @@ mod left_out;
 mod machines;
 mod partial;
 mod races;
+mod retries;
 mod sleeping;
 
 use bytes::Bytes;

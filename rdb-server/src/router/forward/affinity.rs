@@ -22,6 +22,10 @@ use tokio::time::Instant;
 
 /// The prefix of the rows that hold [`State::stored_ms`], followed by the namespace's id.
 const BOUND_ROW: &str = "forwarded/";
+/// The same for [`State::lead_ms`].
+const LEAD_ROW: &str = "forwarded-lead/";
+/// The stored lead is rounded up to a multiple of this.
+const LEAD_STEP_MS: u64 = 50;
 /// The stored bound is this far ahead of the newest request id, so that few writes wait for a sync.
 const BOUND_LEAD_MS: u64 = 60_000;
 /// How long a store that has announced its shutdown is the last choice.
@@ -67,6 +71,8 @@ pub(super) struct State {
     unanswered_ms: u64,
     /// The durable bound on the eventual writes that went to other stores.
     pub(super) stored_ms: u64,
+    /// The durable bound on how far their request ids have been ahead of this store's clock since it started.
+    lead_ms: u64,
     /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
     pub(super) corrupt: Option<StoreId>,
     /// The leader that has announced itself last.
@@ -90,18 +96,28 @@ impl Affinity {
         committer: &Committer,
         row: &NamespaceRow,
         id_ms: u64,
+        now_ms: u64,
     ) -> Result<(), StorageError> {
-        let is_covered = || id_ms <= self.state.lock().stored_ms;
+        let lead_ms = id_ms.saturating_sub(now_ms).next_multiple_of(LEAD_STEP_MS);
+        let is_covered = || {
+            let state = self.state.lock();
+            id_ms <= state.stored_ms && lead_ms <= state.lead_ms
+        };
         if is_covered() {
             return Ok(());
         }
         let _storing = self.storing.lock().await;
         if !is_covered() {
-            let (mut batch, bound_ms) = (WriteBatch::new(), id_ms + BOUND_LEAD_MS);
-            let key = store_keys::row(&format!("{BOUND_ROW}{}", row.id));
-            batch.put(Family::Region, key, bound_ms.to_be_bytes());
+            let (mut batch, old) = (WriteBatch::new(), *self.state.lock());
+            let bound_ms = old.stored_ms.max(id_ms + BOUND_LEAD_MS);
+            let lead_ms = old.lead_ms.max(lead_ms);
+            for (prefix, ms) in [(BOUND_ROW, bound_ms), (LEAD_ROW, lead_ms)] {
+                let key = store_keys::row(&format!("{prefix}{}", row.id));
+                batch.put(Family::Region, key, ms.to_be_bytes());
+            }
             committer.commit(batch, Durability::Synced).await?;
-            self.state.lock().stored_ms = bound_ms;
+            let state = &mut *self.state.lock();
+            (state.stored_ms, state.lead_ms) = (bound_ms, lead_ms);
         }
         Ok(())
     }
@@ -120,6 +136,7 @@ impl State {
             sent_ms,
             unanswered_ms,
             stored_ms: 0,
+            lead_ms: 0,
             corrupt: None,
             announced: None,
         }
@@ -129,6 +146,14 @@ impl State {
     pub(super) fn strong_epoch(&self, row: &NamespaceRow) -> u64 {
         let replied = self.mode.filter(|(_, is_strong)| *is_strong).map_or(0, |_| self.epoch);
         replied.max(row.first_epoch).max(Epoch::FIRST.0)
+    }
+
+    /// Turns to the leader that a strong request has found, unless the namespace has become eventual since `sent_epoch`.
+    /// That would change its replica without a handover.
+    pub(super) fn follow(&mut self, leader: StoreId, sent_epoch: u64) {
+        if self.epoch == sent_epoch || self.mode.is_none_or(|(_, is_strong)| is_strong) {
+            self.move_to(leader, true);
+        }
     }
 
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
@@ -173,13 +198,17 @@ impl Affinities {
         for row in context.engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
             let bound = row.ok().and_then(|(key, value)| {
                 let id = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
-                Some((NamespaceId(id), u64::from_be_bytes(value[..].try_into().ok()?)))
+                let decode = |value: &[u8]| value.try_into().ok().map(u64::from_be_bytes);
+                let lead_key = store_keys::row(&format!("{LEAD_ROW}{id}"));
+                let lead = context.engine.get(Family::Region, &lead_key).ok()?;
+                Some((NamespaceId(id), decode(&value)?, lead.map_or(Some(0), |it| decode(&it))?))
             });
-            let Some((namespace, stored_ms)) = bound else {
+            let Some((namespace, stored_ms, lead_ms)) = bound else {
                 initial.doubt_ms = started_ms;
                 break;
             };
-            let state = State { doubt_ms: stored_ms.min(started_ms), stored_ms, ..initial };
+            let state =
+                State { doubt_ms: stored_ms.min(started_ms + lead_ms), stored_ms, ..initial };
             by_namespace.insert(namespace, Affinity::new(state));
         }
         let is_used = AtomicBool::new(!by_namespace.is_empty());
@@ -253,6 +282,17 @@ mod tests {
         assert_eq!(state.doubt_ms, 120);
         state.record(store(3), 130, true);
         assert_eq!(state.doubt_ms, 130);
+    }
+
+    #[test]
+    fn a_late_strong_reply_does_not_change_the_replica_of_an_eventual_namespace() {
+        let (old, leader) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
+        for (epoch, is_strong, expected) in [(3, false, old), (3, true, leader), (1, false, leader)]
+        {
+            let mut state = State { mode: Some((0, is_strong)), epoch, ..State::new(old, 100) };
+            state.follow(leader, 1);
+            assert_eq!(state.store, expected, "epoch {epoch}, strong: {is_strong}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Remembers when this store first forwarded each request id that is not a UUIDv7.
+//! Remembers when this store first forwarded each request id that is not a UUIDv7, or whose time is far in the future.
 //!
 //! That time stands in for the one in the id, so that another replica does not take a retry for a new write.
 
@@ -11,10 +11,16 @@ const GENERATION: usize = 32 << 10;
 /// A namespace id and a request id.
 type Key = (u32, Box<[u8]>);
 
-/// The key of a write whose request id holds no time.
-pub(super) fn key(namespace: u32, op: &WriteOp) -> Option<Key> {
-    let is_untimed = !op.request_id.is_empty() && super::id_time_ms(op).is_none();
-    is_untimed.then(|| (namespace, op.request_id[..].into()))
+/// The newest time up to `latest_ms` in the request ids of some writes, or else 0, and the keys of the other ids.
+pub(super) fn classify(namespace: u32, ops: &[WriteOp], latest_ms: u64) -> (u64, Vec<Key>) {
+    let (mut newest_ms, mut untimed) = (0, Vec::new());
+    for op in ops.iter().filter(|op| !op.request_id.is_empty()) {
+        match super::id_time_ms(op).filter(|ms| *ms <= latest_ms) {
+            Some(ms) => newest_ms = newest_ms.max(ms),
+            None => untimed.push((namespace, op.request_id[..].into())),
+        }
+    }
+    (newest_ms, untimed)
 }
 
 #[derive(Default)]
@@ -24,7 +30,15 @@ pub(super) struct UntimedIds {
 }
 
 impl UntimedIds {
-    pub(super) fn get(&self, key: &Key) -> Option<u64> {
+    /// When a write was first forwarded. Any id may be here, because one that was far in the future comes closer.
+    pub(super) fn get(&self, namespace: u32, op: &WriteOp) -> Option<u64> {
+        if self.newer.is_empty() && self.older.is_empty() {
+            return None;
+        }
+        self.find(&(namespace, op.request_id[..].into()))
+    }
+
+    fn find(&self, key: &Key) -> Option<u64> {
         self.newer.get(key).or_else(|| self.older.get(key)).copied()
     }
 
@@ -33,7 +47,7 @@ impl UntimedIds {
         if self.newer.len() >= GENERATION {
             self.older = std::mem::take(&mut self.newer);
         }
-        self.get(&key).is_none() && self.newer.insert(key, now_ms).is_none()
+        self.find(&key).is_none() && self.newer.insert(key, now_ms).is_none()
     }
 
     /// Forgets an id whose only attempt was not applied.

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::prelude::*;
 
-const PLACED: &str = "placed";
+pub(super) const PLACED: &str = "placed";
 
 impl Cluster {
     fn begin(&self, store: usize, job: &'static str) -> JoinHandle<Result<Vec<Reply>, Reason>> {
@@ -25,12 +25,12 @@ impl Cluster {
         })
     }
 
-    fn stall_syncs(&self, stores: &[usize], time: Duration) {
+    pub(super) fn stall_syncs(&self, stores: &[usize], time: Duration) {
         stores.iter().for_each(|it| self.stores[*it].disk.configure(|disk| disk.sync_stall = time));
     }
 
     /// Four stores, the three that hold [`PLACED`], and the other one.
-    async fn with_placed(mode: Mode) -> (Cluster, Vec<usize>, usize) {
+    pub(super) async fn with_placed(mode: Mode) -> (Cluster, Vec<usize>, usize) {
         let cluster = Cluster::start(1, 4, 2).await;
         sleep(Duration::from_secs(1)).await;
         let core = cluster.core(0);
@@ -447,75 +447,4 @@ async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token
     assert_eq!(watch(3, token.clone()).await.unwrap_err().error.reason, Reason::StaleReplica);
     cluster.disconnect(&[]).await;
     watch(3, token).await.unwrap();
-}
-
-/// A store that had missed a switch forwarded a write as a strong one, and restarted. Its own replica then took the retry
-/// for a new eventual write.
-#[tokio::test(start_paused = true)]
-async fn a_write_is_applied_once_if_its_store_missed_a_switch_and_restarts() {
-    let mut applied_before_crash = 0;
-    for uptime_ms in [4, 6, 8, 16, 64, 256] {
-        let began = Instant::now();
-        let (mut cluster, holders, _) = Cluster::with_placed(Mode::Strong).await;
-        let (victim, trace) = (holders[2], Trace::new(false));
-        cluster.stores[victim].crash(&cluster.network, &trace, None).await;
-        sleep(Duration::from_secs(2)).await;
-        let (name, mode) = (PLACED.to_owned(), mode_to_wire(Mode::Eventual));
-        let target = SetTarget { name, mode, ..SetTarget::default() };
-        cluster.core(holders[0]).namespaces().set_target(target, deadline()).await.unwrap();
-        sleep(Duration::from_secs(2)).await;
-        // The write must not reach the victim's replica before the retry does.
-        for other in &holders[..2] {
-            cluster.network.clog(cluster.stores[*other].id, Lane::Origins, Duration::from_secs(60));
-        }
-
-        // An id from before the start would be in doubt anyway.
-        let id_ms = rdb_sim::clock::EPOCH_MS + began.elapsed().as_millis() as u64 + 100;
-        let id = uuid::Builder::from_unix_timestamp_millis(id_ms, &[7; 10]).into_uuid();
-        let put = |cluster: &Cluster| {
-            let process = cluster.stores[victim].process().unwrap().clone();
-            let request = PutRequest {
-                namespace: PLACED.to_owned(),
-                key: "k".into(),
-                value: "v".into(),
-                request_id: Bytes::copy_from_slice(id.as_bytes()),
-                ..PutRequest::default()
-            };
-            async move {
-                let context = RequestContext::new(Caller::Local, None);
-                process.tasks.enter(process.api.keys.put(&context, request)).await
-            }
-        };
-        cluster.launch(victim);
-        let first = async {
-            while put(&cluster).await.is_err() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        let _ = tokio::time::timeout(Duration::from_millis(uptime_ms), first).await;
-        cluster.stores[victim].crash(&cluster.network, &trace, Some(0)).await;
-        sleep(Duration::from_secs(1)).await;
-
-        let mut version = 0;
-        for other in &holders[..2] {
-            let process = cluster.stores[*other].process().unwrap();
-            let request = GetRequest { namespace: PLACED.to_owned(), key: "k".into(), read: None };
-            let context = RequestContext::new(Caller::Local, None);
-            let found = process.tasks.enter(process.api.keys.get(&context, request)).await;
-            version = version.max(found.unwrap().version);
-        }
-        if version != 0 {
-            applied_before_crash += 1;
-            cluster.launch(victim);
-            sleep(Duration::from_secs(2)).await;
-            match put(&cluster).await {
-                Ok(retry) => assert_eq!(retry.version, version, "after {uptime_ms} ms"),
-                Err(it) => assert_eq!(it.error.reason, Reason::RequestIdExpired),
-            }
-        }
-        for store in &mut cluster.stores {
-            store.crash(&cluster.network, &trace, None).await;
-        }
-    }
-    assert!(applied_before_crash > 0, "no write reached another replica before the crash");
 }

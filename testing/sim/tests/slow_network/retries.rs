@@ -1,0 +1,173 @@
+//! Tests that a forwarded write is applied once, although its retry reaches another replica.
+
+use super::left_out::deadline;
+use super::races::PLACED;
+use super::*;
+use rdb_proto::kv::PutResponse;
+use rdb_proto::raft::change_placement::{Change, SetReplicas};
+use rdb_types::Reason;
+
+/// A UUIDv7 that is ahead of the stores' clocks. An id from before a store's start would be in doubt anyway.
+fn request_id(began: Instant, lead_ms: u64) -> Bytes {
+    let ms = rdb_sim::clock::EPOCH_MS + began.elapsed().as_millis() as u64 + lead_ms;
+    let id = uuid::Builder::from_unix_timestamp_millis(ms, &[7; 10]).into_uuid();
+    Bytes::copy_from_slice(id.as_bytes())
+}
+
+impl Cluster {
+    /// Writes the key `k` of [`PLACED`] with a request id.
+    async fn put_once(&self, store: usize, id: &Bytes) -> ApiResult<PutResponse> {
+        let process = self.stores[store].process().unwrap();
+        let request = PutRequest {
+            namespace: PLACED.to_owned(),
+            key: "k".into(),
+            value: "v".into(),
+            request_id: id.clone(),
+            ..PutRequest::default()
+        };
+        let context = RequestContext::new(Caller::Local, None);
+        process.tasks.enter(process.api.keys.put(&context, request)).await
+    }
+
+    async fn version_at(&self, store: usize) -> u64 {
+        let process = self.stores[store].process().unwrap();
+        let request = GetRequest { namespace: PLACED.to_owned(), key: "k".into(), read: None };
+        let context = RequestContext::new(Caller::Local, None);
+        process.tasks.enter(process.api.keys.get(&context, request)).await.unwrap().version
+    }
+}
+
+/// A store that had missed a switch forwarded a write as a strong one, and restarted. Its own replica then took the retry
+/// for a new eventual write.
+#[tokio::test(start_paused = true)]
+async fn a_write_is_applied_once_if_its_store_missed_a_switch_and_restarts() {
+    let mut applied_before_crash = 0;
+    for uptime_ms in [4, 6, 8, 16, 64, 256] {
+        let began = Instant::now();
+        let (mut cluster, holders, _) = Cluster::with_placed(Mode::Strong).await;
+        let (victim, trace) = (holders[2], Trace::new(false));
+        cluster.stores[victim].crash(&cluster.network, &trace, None).await;
+        sleep(Duration::from_secs(2)).await;
+        let (name, mode) = (PLACED.to_owned(), mode_to_wire(Mode::Eventual));
+        let target = SetTarget { name, mode, ..SetTarget::default() };
+        cluster.core(holders[0]).namespaces().set_target(target, deadline()).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        // The write must not reach the victim's replica before the retry does.
+        for other in &holders[..2] {
+            cluster.network.clog(cluster.stores[*other].id, Lane::Origins, Duration::from_secs(60));
+        }
+
+        let id = request_id(began, 100);
+        cluster.launch(victim);
+        let first = async {
+            while cluster.put_once(victim, &id).await.is_err() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let _ = tokio::time::timeout(Duration::from_millis(uptime_ms), first).await;
+        cluster.stores[victim].crash(&cluster.network, &trace, Some(0)).await;
+        sleep(Duration::from_secs(1)).await;
+
+        let mut version = 0;
+        for other in &holders[..2] {
+            version = version.max(cluster.version_at(*other).await);
+        }
+        if version != 0 {
+            applied_before_crash += 1;
+            cluster.launch(victim);
+            sleep(Duration::from_secs(2)).await;
+            match cluster.put_once(victim, &id).await {
+                Ok(retry) => assert_eq!(retry.version, version, "after {uptime_ms} ms"),
+                Err(it) => assert_eq!(it.error.reason, Reason::RequestIdExpired),
+            }
+        }
+        for store in &mut cluster.stores {
+            store.crash(&cluster.network, &trace, None).await;
+        }
+    }
+    assert!(applied_before_crash > 0, "no write reached another replica before the crash");
+}
+
+/// A replica with a hung disk reported a write as timed out. A handover took that for an answer, so the new replica applied
+/// the retry, and the old one later applied the first attempt.
+#[tokio::test(start_paused = true)]
+async fn a_write_that_timed_out_on_its_replica_stays_in_doubt_after_a_handover() {
+    let began = Instant::now();
+    let (cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
+    cluster.put(sender, PLACED, "first").await.unwrap();
+    // Only the replica that the sender uses can make its writes fail.
+    let mut used = None;
+    for holder in &holders {
+        cluster.stall_syncs(&[*holder], Duration::MAX);
+        used = used.or(cluster.put(sender, PLACED, "probe").await.err().map(|_| *holder));
+        cluster.stall_syncs(&[*holder], Duration::ZERO);
+        sleep(Duration::from_secs(3)).await;
+    }
+    let old = used.unwrap();
+    let healthy = *holders.iter().find(|it| **it != old).unwrap();
+    let catalog = cluster.core(healthy);
+    let tables = catalog.namespaces().tables();
+    for region in [RegionId::META, tables.regions_of(tables.namespace(PLACED).unwrap())[0]] {
+        for peer in cluster.peers(region).flatten() {
+            peer.transfer_leader(Some(cluster.stores[healthy].id)).await.unwrap();
+        }
+    }
+    sleep(Duration::from_secs(1)).await;
+
+    // The second write waits behind the first, so the old replica's session token does not cover it.
+    cluster.stall_syncs(&[old], Duration::MAX);
+    cluster.put(sender, PLACED, "ahead").await.unwrap_err();
+    let id = request_id(began, 100);
+    let first = cluster.put_once(sender, &id).await.unwrap_err();
+    assert_eq!(first.error.reason, Reason::DeadlineExceeded);
+
+    // The sender hands over to its own new replica.
+    let replicas = SetReplicas { namespace: PLACED.to_owned(), replicas: 4 };
+    catalog.namespaces().change_placement(Change::SetReplicas(replicas), deadline()).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    cluster.put(sender, PLACED, "moved").await.unwrap();
+    let retry = cluster.put_once(sender, &id).await;
+    assert_eq!(retry.unwrap_err().error.reason, Reason::RequestIdExpired);
+
+    assert_eq!(cluster.version_at(sender).await, 0);
+    cluster.stall_syncs(&[old], Duration::ZERO);
+    sleep(Duration::from_secs(5)).await;
+    assert_ne!(cluster.version_at(sender).await, 0, "the old replica has dropped the write");
+}
+
+/// The time in an id from a fast clock was newer than any doubt, so another replica took the retry for a new write.
+#[tokio::test(start_paused = true)]
+async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
+    for (lead_ms, restarts) in [(4_500, false), (6_000, false), (3_600_000, false), (4_500, true)] {
+        let began = Instant::now();
+        let (mut cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
+        for holder in &holders {
+            cluster.network.clog(
+                cluster.stores[*holder].id,
+                Lane::Origins,
+                Duration::from_secs(60),
+            );
+        }
+        let (id, trace) = (request_id(began, lead_ms), Trace::new(false));
+        let version = cluster.put_once(sender, &id).await.unwrap().version;
+        let mut applied_at = Vec::new();
+        for holder in &holders {
+            applied_at.extend((cluster.version_at(*holder).await == version).then_some(*holder));
+        }
+        assert_eq!(applied_at.len(), 1, "the write has replicated");
+        cluster.stores[applied_at[0]].crash(&cluster.network, &trace, None).await;
+        if restarts {
+            cluster.stores[sender].crash(&cluster.network, &trace, None).await;
+            cluster.launch(sender);
+        }
+        sleep(Duration::from_secs(3)).await;
+
+        let retry = cluster.put_once(sender, &id).await.map_err(|it| it.error.reason);
+        assert_eq!(retry, Err(Reason::RequestIdExpired), "{lead_ms} ms, restarts: {restarts}");
+        sleep(Duration::from_secs(3)).await;
+        cluster.put_once(sender, &request_id(began, 0)).await.unwrap();
+        for store in &mut cluster.stores {
+            store.crash(&cluster.network, &trace, None).await;
+        }
+    }
+}
