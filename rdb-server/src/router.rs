@@ -102,7 +102,8 @@ impl Router {
     pub(crate) fn request_id_ms(&self) -> u64 {
         const MAX_LAG_MS: u64 = 10_000;
         let clock = &self.regions.context().clock;
-        clock.unix_ms().max(clock.hybrid_ms().saturating_sub(MAX_LAG_MS))
+        let now_ms = clock.unix_ms().max(clock.hybrid_ms().saturating_sub(MAX_LAG_MS));
+        now_ms.max(self.affinities.first_id_ms)
     }
 
     /// The deadline of a step that a long request starts now.

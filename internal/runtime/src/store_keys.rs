@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// - `promise`: the only disk that may name this one in a bootstrap config.
 /// - `starts`: the data directory's incarnation, which counts its starts.
 /// - `forwarded/NAMESPACE`: the upper bound on the request ids of eventual writes that went to other stores.
-/// - `forwarded-lead/NAMESPACE`: how far those ids have been ahead of this store's clock.
+/// - `forwarded-ahead/NAMESPACE`: a tighter bound on those that came from a fast clock.
 /// - `seen/STORE`: the last incarnation seen of that store.
 pub fn row(name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + name.len());

@@ -22,10 +22,12 @@ use tokio::time::Instant;
 
 /// The prefix of the rows that hold [`State::stored_ms`], followed by the namespace's id.
 const BOUND_ROW: &str = "forwarded/";
-/// The same for [`State::lead_ms`].
-const LEAD_ROW: &str = "forwarded-lead/";
-/// The stored lead is rounded up to a multiple of this.
-const LEAD_STEP_MS: u64 = 50;
+/// The same for [`State::ahead_ms`].
+const AHEAD_ROW: &str = "forwarded-ahead/";
+/// A request id that is at most this far in the future is in the past after a restart.
+const MIN_RESTART_MS: u64 = 100;
+/// The most that [`State::ahead_ms`] exceeds the newest request id. More would save syncs, but prolong the doubt after a restart.
+const AHEAD_SLACK_MS: u64 = 500;
 /// The stored bound is this far ahead of the newest request id, so that few writes wait for a sync.
 const BOUND_LEAD_MS: u64 = 60_000;
 /// How long a store that has announced its shutdown is the last choice.
@@ -37,6 +39,8 @@ pub(in crate::router) struct Affinities {
     /// Spares the lock on a store that has never forwarded.
     is_used: AtomicBool,
     initial: State,
+    /// The earliest time for the request ids that this store makes. They are new, so no doubt from before the start may cover them.
+    pub(in crate::router) first_id_ms: u64,
     /// The last store that announced its shutdown, and when.
     stopping: Mutex<Option<(StoreId, Instant)>>,
     pub(super) untimed: Mutex<super::untimed::UntimedIds>,
@@ -71,8 +75,8 @@ pub(super) struct State {
     unanswered_ms: u64,
     /// The durable bound on the eventual writes that went to other stores.
     pub(super) stored_ms: u64,
-    /// The durable bound on how far their request ids have been ahead of this store's clock since it started.
-    lead_ms: u64,
+    /// A tighter durable bound on those that came from a fast clock.
+    ahead_ms: u64,
     /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
     pub(super) corrupt: Option<StoreId>,
     /// The leader that has announced itself last.
@@ -98,10 +102,10 @@ impl Affinity {
         id_ms: u64,
         now_ms: u64,
     ) -> Result<(), StorageError> {
-        let lead_ms = id_ms.saturating_sub(now_ms).next_multiple_of(LEAD_STEP_MS);
+        let lead_ms = Some(id_ms.saturating_sub(now_ms)).filter(|ms| *ms > MIN_RESTART_MS);
         let is_covered = || {
             let state = self.state.lock();
-            id_ms <= state.stored_ms && lead_ms <= state.lead_ms
+            id_ms <= state.stored_ms && (lead_ms.is_none() || id_ms <= state.ahead_ms)
         };
         if is_covered() {
             return Ok(());
@@ -110,14 +114,14 @@ impl Affinity {
         if !is_covered() {
             let (mut batch, old) = (WriteBatch::new(), *self.state.lock());
             let bound_ms = old.stored_ms.max(id_ms + BOUND_LEAD_MS);
-            let lead_ms = old.lead_ms.max(lead_ms);
-            for (prefix, ms) in [(BOUND_ROW, bound_ms), (LEAD_ROW, lead_ms)] {
+            let ahead_ms = old.ahead_ms.max(lead_ms.map_or(0, |ms| id_ms + ms.min(AHEAD_SLACK_MS)));
+            for (prefix, ms) in [(BOUND_ROW, bound_ms), (AHEAD_ROW, ahead_ms)] {
                 let key = store_keys::row(&format!("{prefix}{}", row.id));
                 batch.put(Family::Region, key, ms.to_be_bytes());
             }
             committer.commit(batch, Durability::Synced).await?;
             let state = &mut *self.state.lock();
-            (state.stored_ms, state.lead_ms) = (bound_ms, lead_ms);
+            (state.stored_ms, state.ahead_ms) = (bound_ms, ahead_ms);
         }
         Ok(())
     }
@@ -136,7 +140,7 @@ impl State {
             sent_ms,
             unanswered_ms,
             stored_ms: 0,
-            lead_ms: 0,
+            ahead_ms: 0,
             corrupt: None,
             announced: None,
         }
@@ -194,21 +198,26 @@ impl Affinities {
     pub(in crate::router) fn load(context: &PeerContext) -> Affinities {
         let started_ms = context.clock.unix_ms();
         let (mut initial, mut by_namespace) = (State::new(context.me, started_ms), BTreeMap::new());
-        let prefix = store_keys::row(BOUND_ROW);
+        let (prefix, mut first_id_ms) = (store_keys::row(BOUND_ROW), 0);
         for row in context.engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
             let bound = row.ok().and_then(|(key, value)| {
                 let id = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
                 let decode = |value: &[u8]| value.try_into().ok().map(u64::from_be_bytes);
-                let lead_key = store_keys::row(&format!("{LEAD_ROW}{id}"));
-                let lead = context.engine.get(Family::Region, &lead_key).ok()?;
-                Some((NamespaceId(id), decode(&value)?, lead.map_or(Some(0), |it| decode(&it))?))
+                let ahead_key = store_keys::row(&format!("{AHEAD_ROW}{id}"));
+                let ahead = context.engine.get(Family::Region, &ahead_key).ok()?;
+                Some((NamespaceId(id), decode(&value)?, ahead.map_or(Some(0), |it| decode(&it))?))
             });
-            let Some((namespace, stored_ms, lead_ms)) = bound else {
+            let Some((namespace, stored_ms, ahead_ms)) = bound else {
                 initial.doubt_ms = started_ms;
                 break;
             };
-            let state =
-                State { doubt_ms: stored_ms.min(started_ms + lead_ms), stored_ms, ..initial };
+            // The clock may have been set back.
+            let ahead_ms = ahead_ms.min(started_ms + super::MAX_ID_LEAD_MS + AHEAD_SLACK_MS);
+            if ahead_ms > started_ms {
+                first_id_ms = first_id_ms.max(ahead_ms + 1);
+            }
+            let doubt_ms = stored_ms.min(started_ms.max(ahead_ms));
+            let state = State { doubt_ms, stored_ms, ahead_ms, ..initial };
             by_namespace.insert(namespace, Affinity::new(state));
         }
         let is_used = AtomicBool::new(!by_namespace.is_empty());
@@ -216,6 +225,7 @@ impl Affinities {
             by_namespace: by_namespace.into(),
             is_used,
             initial,
+            first_id_ms,
             stopping: Mutex::default(),
             untimed: Mutex::default(),
         }

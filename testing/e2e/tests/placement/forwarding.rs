@@ -329,3 +329,43 @@ async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_resta
     plain.put_as(identified("fresh")).await.unwrap();
     Plain::on(&cluster, 1).await.namespace("cart").put_as(trusted).await.unwrap();
 }
+
+/// The store forwards its first write for an epoch that has ended, and must send it again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_batch_with_two_kinds_of_request_ids_keeps_its_order() {
+    let (cluster, admin) = start(4, &[], true).await;
+    admin.create_namespace_with_replicas("shop", Some(Mode::Eventual), 3).await.unwrap();
+    let region = settled(&admin, "shop").await;
+    super::shards::switch(
+        &client_of(&cluster, &[region.leader as usize - 1]),
+        "shop",
+        Mode::Strong,
+    )
+    .await;
+    let store = outsider(&cluster, &region) as usize - 1;
+    let local = client_of(&cluster, &[store]);
+    eventually(SETTLE, "the store lists the namespace as strong", async || {
+        let listed = local.describe_namespace("shop").await.map_err(|it| it.to_string())?;
+        ensure(listed.mode() == kv::Mode::Strong, format!("{listed:?}"))
+    })
+    .await;
+
+    let put = |id, put| {
+        let put = kv::PutRequest { namespace: "shop".to_owned(), ..put };
+        kv::BatchRequest { id, op: Some(kv::batch_request::Op::Put(put)), ..Default::default() }
+    };
+    let second = put(1, kv::PutRequest { request_id: "order-7".into(), ..identified("b") });
+    let message = kv::BatchRequest { also: vec![second], ..put(0, identified("a")) };
+    let plain = Plain::on(&cluster, store).await;
+    let answers = plain.kv.clone().batch(futures::stream::iter([message])).await;
+    let (mut answers, mut versions) = (answers.unwrap().into_inner(), [0; 2]);
+    while let Some(mut answer) = answers.message().await.unwrap() {
+        for answer in std::mem::take(&mut answer.also).into_iter().chain([answer]) {
+            let Some(kv::batch_response::Result::Put(put)) = &answer.result else {
+                panic!("{answer:?}")
+            };
+            versions[answer.id as usize] = put.version;
+        }
+    }
+    assert!(0 < versions[0] && versions[0] < versions[1], "{versions:?}");
+}

@@ -164,6 +164,9 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
 
         let retry = cluster.put_once(sender, &id).await.map_err(|it| it.error.reason);
         assert_eq!(retry, Err(Reason::RequestIdExpired), "{lead_ms} ms, restarts: {restarts}");
+        let api = cluster.stores[sender].process().unwrap().api.clone();
+        let fresh = rdb_sim::resp::run_job(&api, PLACED, "SET fresh 1").await;
+        assert!(fresh.is_ok(), "{lead_ms} ms, restarts: {restarts}: {fresh:?}");
         sleep(Duration::from_secs(3)).await;
         cluster.put_once(sender, &request_id(began, 0)).await.unwrap();
         for store in &mut cluster.stores {
