@@ -20,7 +20,6 @@ use rdb_runtime::error::Error;
 
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -186,14 +185,94 @@ impl Written {
     }
 }
 
+/// The state of one `WAIT`.
+struct Count<'a> {
+    store: &'a RedisStore,
+    /// Without the first deadline, which the wait may outlast.
+    context: RequestContext,
+    ranges: &'a WrittenRanges,
+    /// The regions from before `written` was read.
+    layout: Vec<RegionId>,
+    written: Vec<Written>,
+    reports: Reports,
+    polls: SelectAll<BoxStream<'a, (StoreId, Option<Vec<RegionReport>>)>>,
+    polled: BTreeSet<StoreId>,
+}
+
+impl Count<'_> {
+    async fn next(&mut self) -> Option<(Copies, usize)> {
+        // After a split or a merge, other regions have the writes. If they do not answer, the next call asks again.
+        let layout = self.store.layout(self.ranges);
+        if layout != self.layout
+            && let Ok(written) = self.store.written(&self.context, self.ranges).await
+        {
+            (self.layout, self.written) = (layout, written);
+        }
+        // Replicas can be added or given up during the wait.
+        for written in &self.written {
+            for store in self.store.holders(written, &self.store.namespaces.tables()) {
+                if self.polled.insert(store) {
+                    self.polls.push(self.store.poll_reports(store));
+                }
+            }
+        }
+        let (store, regions) = self.polls.next().await?;
+        let latest = self.reports.entry(store).or_default();
+        if let Some(regions) = regions {
+            *latest = regions;
+        }
+        Some((self.copies(), self.polled.len() - self.reports.len()))
+    }
+
+    fn copies(&mut self) -> Copies {
+        let (reports, positions) = (&self.reports, &self.ranges.positions);
+        self.written.iter_mut().for_each(|it| it.settle(reports, positions));
+        if positions.is_lost() {
+            return Copies { is_lost: true, ..Copies::default() };
+        }
+        let least = |one: Copies, other: Copies| Copies {
+            is_local: one.is_local && other.is_local,
+            others: one.others.min(other.others),
+            is_lost: false,
+        };
+        let tables = self.store.namespaces.tables();
+        self.written.iter().map(|it| it.copies(reports, &tables)).reduce(least).unwrap_or_default()
+    }
+}
+
 impl RedisStore {
     /// Polls the stores for the writes that this store has acknowledged in these ranges. The stream yields after each
     /// response or failure, with the number of stores that have yet to give their first. It never ends.
-    pub(crate) async fn count_copies(
+    pub(crate) async fn count_copies<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        ranges: &'a WrittenRanges,
+    ) -> Result<impl Stream<Item = (Copies, usize)> + Send + 'a, Error> {
+        let layout = self.layout(ranges);
+        let written = self.written(context, ranges).await?;
+        let (reports, polls, polled) = (Reports::new(), SelectAll::new(), BTreeSet::new());
+        let context = RequestContext { deadline: None, ..context.clone() };
+        let count = Count { store: self, context, ranges, layout, written, reports, polls, polled };
+        Ok(stream::unfold(count, |mut count| async move { Some((count.next().await?, count)) }))
+    }
+
+    /// The regions that hold these ranges.
+    fn layout(&self, ranges: &WrittenRanges) -> Vec<RegionId> {
+        let (tables, mut regions) = (self.namespaces.tables(), Vec::new());
+        for name in ranges.namespaces() {
+            let rows = tables.namespace(name).into_iter().flat_map(|it| tables.shards_of(it));
+            let rows = rows.filter(|it| ranges.overlaps(name, &shards::range(it)));
+            regions.extend(rows.map(|it| self.regions.region_of(it)));
+        }
+        regions
+    }
+
+    /// The targets that cover the writes that this store has acknowledged in these ranges.
+    async fn written(
         &self,
         context: &RequestContext,
         ranges: &WrittenRanges,
-    ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
+    ) -> Result<Vec<Written>, Error> {
         let (mut written, mut replicas) = (Vec::new(), Vec::new());
         for name in ranges.namespaces() {
             let is_written = |shard: &NamespaceRow| ranges.overlaps(name, &shards::range(shard));
@@ -233,39 +312,7 @@ impl RedisStore {
             let (local, targets) = (self.store_id, Vec::new());
             written.push(Written { local, targets, own: 0, region: None, is_placed: false });
         }
-        let (mut reports, positions) = (Reports::new(), ranges.positions.clone());
-        let (mut polls, mut polled) = (SelectAll::new(), BTreeSet::new());
-        Ok(stream::poll_fn(move |task| {
-            // Replicas can be added or given up during the wait.
-            let tables = self.namespaces.tables();
-            for store in written.iter().flat_map(|it| self.holders(it, &tables)) {
-                if polled.insert(store) {
-                    polls.push(self.poll_reports(store));
-                }
-            }
-            let Some((store, regions)) = ready!(polls.poll_next_unpin(task)) else {
-                return Poll::Ready(None);
-            };
-            let latest = reports.entry(store).or_default();
-            if let Some(regions) = regions {
-                *latest = regions;
-            }
-            let least = |one: Copies, other: Copies| Copies {
-                is_local: one.is_local && other.is_local,
-                others: one.others.min(other.others),
-                is_lost: false,
-            };
-            written.iter_mut().for_each(|it| it.settle(&reports, &positions));
-            let copies = match positions.is_lost() {
-                true => Copies { is_lost: true, ..Copies::default() },
-                false => written
-                    .iter()
-                    .map(|it| it.copies(&reports, &tables))
-                    .reduce(least)
-                    .unwrap_or_default(),
-            };
-            Poll::Ready(Some((copies, polled.len() - reports.len())))
-        }))
+        Ok(written)
     }
 
     /// The stores that may hold these writes.

@@ -378,6 +378,38 @@ async fn wait_counts_a_replica_that_is_added_meanwhile() {
     }
 }
 
+/// A change of replicas splits a namespace off its shared region. `WAIT` kept counting the replicas of that one.
+#[tokio::test(start_paused = true)]
+async fn wait_follows_a_namespace_into_its_own_region() {
+    for (mode, store) in
+        [Mode::Strong, Mode::Eventual].into_iter().flat_map(|it| [(it, 0), (it, 3)])
+    {
+        let cluster = Cluster::start(1, 4, 2).await;
+        sleep(Duration::from_secs(1)).await;
+        let core = cluster.core(0);
+        let catalog = core.namespaces();
+        catalog.change_placement(Change::Enable(Enable::default()), deadline()).await.unwrap();
+        for name in ["neighbor", PLACED] {
+            let (name, mode, replicas) = (name.to_owned(), mode_to_wire(mode), Some(3));
+            let create = CreateNamespaceCommand { name, mode, replicas, ..Default::default() };
+            catalog.create(create, deadline()).await.unwrap();
+        }
+        sleep(Duration::from_secs(3)).await;
+        let region = || catalog.tables().namespace(PLACED).unwrap().region_id;
+        let shared = region();
+        let process = cluster.stores[store].process().unwrap();
+        let mut connection = process.api.redis.connect(rdb_runtime::permits::Permits::new(1));
+        connection.write_all(b"SELECT placed\r\nSET k v\r\nWAIT 3 60000\r\n").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let replicas = SetReplicas { namespace: PLACED.to_owned(), replicas: 4 };
+        catalog.change_placement(Change::SetReplicas(replicas), deadline()).await.unwrap();
+        let mut replies = [0; 12];
+        connection.read_exact(&mut replies).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&replies), "+OK\r\n+OK\r\n:3", "{mode:?} at {store}");
+        assert_ne!(region(), shared, "the namespace was not split off");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_token_that_names_no_shard_needs_no_quorum() {
     let cluster = Cluster::start(1, 3, 1).await;
