@@ -4,7 +4,6 @@ use super::left_out::deadline;
 use super::races::PLACED;
 use super::*;
 use rdb_proto::kv::PutResponse;
-use rdb_proto::raft::change_placement::{Change, SetReplicas};
 use rdb_types::Reason;
 
 /// A UUIDv7 that is ahead of the stores' clocks. An id from before a store's start would be in doubt anyway.
@@ -15,12 +14,16 @@ fn request_id(began: Instant, lead_ms: u64) -> Bytes {
 }
 
 impl Cluster {
-    /// Writes the key `k` of [`PLACED`] with a request id.
-    async fn put_once(&self, store: usize, id: &Bytes) -> ApiResult<PutResponse> {
+    async fn put_once(
+        &self,
+        store: usize,
+        key: &'static str,
+        id: &Bytes,
+    ) -> ApiResult<PutResponse> {
         let process = self.stores[store].process().unwrap();
         let request = PutRequest {
             namespace: PLACED.to_owned(),
-            key: "k".into(),
+            key: key.into(),
             value: "v".into(),
             request_id: id.clone(),
             ..PutRequest::default()
@@ -60,7 +63,7 @@ async fn a_write_is_applied_once_if_its_store_missed_a_switch_and_restarts() {
         let id = request_id(began, 100);
         cluster.launch(victim);
         let first = async {
-            while cluster.put_once(victim, &id).await.is_err() {
+            while cluster.put_once(victim, "k", &id).await.is_err() {
                 sleep(Duration::from_millis(1)).await;
             }
         };
@@ -76,7 +79,7 @@ async fn a_write_is_applied_once_if_its_store_missed_a_switch_and_restarts() {
             applied_before_crash += 1;
             cluster.launch(victim);
             sleep(Duration::from_secs(2)).await;
-            match cluster.put_once(victim, &id).await {
+            match cluster.put_once(victim, "k", &id).await {
                 Ok(retry) => assert_eq!(retry.version, version, "after {uptime_ms} ms"),
                 Err(it) => assert_eq!(it.error.reason, Reason::RequestIdExpired),
             }
@@ -104,30 +107,24 @@ async fn a_write_that_timed_out_on_its_replica_stays_in_doubt_after_a_handover()
         sleep(Duration::from_secs(3)).await;
     }
     let old = used.unwrap();
-    let healthy = *holders.iter().find(|it| **it != old).unwrap();
-    let catalog = cluster.core(healthy);
-    let tables = catalog.namespaces().tables();
-    for region in [RegionId::META, tables.regions_of(tables.namespace(PLACED).unwrap())[0]] {
-        for peer in cluster.peers(region).flatten() {
-            peer.transfer_leader(Some(cluster.stores[healthy].id)).await.unwrap();
-        }
-    }
+    let [id, unsent, answered] = [0, 1, 2].map(|lead_ms| request_id(began, lead_ms));
+    cluster.put_once(sender, "answered", &answered).await.unwrap();
     sleep(Duration::from_secs(1)).await;
 
     // The second write waits behind the first, so the old replica's session token does not cover it.
     cluster.stall_syncs(&[old], Duration::MAX);
     cluster.put(sender, PLACED, "ahead").await.unwrap_err();
-    let id = request_id(began, 100);
-    let first = cluster.put_once(sender, &id).await.unwrap_err();
+    let first = cluster.put_once(sender, "k", &id).await.unwrap_err();
     assert_eq!(first.error.reason, Reason::DeadlineExceeded);
 
-    // The sender hands over to its own new replica.
-    let replicas = SetReplicas { namespace: PLACED.to_owned(), replicas: 4 };
-    catalog.namespaces().change_placement(Change::SetReplicas(replicas), deadline()).await.unwrap();
-    sleep(Duration::from_secs(5)).await;
-    cluster.put(sender, PLACED, "moved").await.unwrap();
-    let retry = cluster.put_once(sender, &id).await;
+    let process = cluster.stores[old].process().unwrap().clone();
+    tokio::spawn(async move {
+        process.tasks.enter(rdb_server::server::drain(&process.core, &process.api)).await
+    });
+    sleep(Duration::from_secs(10)).await;
+    let retry = cluster.put_once(sender, "k", &id).await;
     assert_eq!(retry.unwrap_err().error.reason, Reason::RequestIdExpired);
+    cluster.put_once(sender, "unsent", &unsent).await.expect("the handover was complete");
 
     assert_eq!(cluster.version_at(sender).await, 0);
     cluster.stall_syncs(&[old], Duration::ZERO);
@@ -149,7 +146,7 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
             );
         }
         let (id, trace) = (request_id(began, lead_ms), Trace::new(false));
-        let version = cluster.put_once(sender, &id).await.unwrap().version;
+        let version = cluster.put_once(sender, "k", &id).await.unwrap().version;
         let mut applied_at = Vec::new();
         for holder in &holders {
             applied_at.extend((cluster.version_at(*holder).await == version).then_some(*holder));
@@ -162,13 +159,15 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
         }
         sleep(Duration::from_secs(3)).await;
 
-        let retry = cluster.put_once(sender, &id).await.map_err(|it| it.error.reason);
+        let retry = cluster.put_once(sender, "k", &id).await.map_err(|it| it.error.reason);
         assert_eq!(retry, Err(Reason::RequestIdExpired), "{lead_ms} ms, restarts: {restarts}");
+        // After a failed handover, all new writes are in doubt until the newest id has passed, for up to 5 s.
+        let is_serving = restarts || lead_ms > 5_000;
         let api = cluster.stores[sender].process().unwrap().api.clone();
         let fresh = rdb_sim::resp::run_job(&api, PLACED, "SET fresh 1").await;
-        assert!(fresh.is_ok(), "{lead_ms} ms, restarts: {restarts}: {fresh:?}");
+        assert!(fresh.is_ok() || !is_serving, "{lead_ms} ms, restarts: {restarts}: {fresh:?}");
         sleep(Duration::from_secs(3)).await;
-        cluster.put_once(sender, &request_id(began, 0)).await.unwrap();
+        cluster.put_once(sender, "k", &request_id(began, 0)).await.unwrap();
         for store in &mut cluster.stores {
             store.crash(&cluster.network, &trace, None).await;
         }
