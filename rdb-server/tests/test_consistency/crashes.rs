@@ -147,7 +147,8 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             bounds.push(got.receipt.unwrap().staleness_bound_ms);
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        assert!(u128::from(bounds[0]) >= quorum_timeout.as_millis(), "{bounds:?}");
+        // The quorum timeout counts from the last heartbeat, which may precede the read that reset the bound.
+        assert!(u128::from(bounds[0]) + 250 >= quorum_timeout.as_millis(), "{bounds:?}");
         assert!(bounds.windows(2).all(|pair| pair[1] >= pair[0] + 250), "{bounds:?}");
         let (entries, _) = store
             .scan(kv::ScanRequest {
