@@ -11,7 +11,7 @@ use crate::error::{ClientError, ErrorKind};
 use rdb_proto::admin::{self, admin_client::AdminClient};
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use rdb_proto::{convert, kv};
-use rdb_types::{Atomics, Durability, Mode, Policies, Reason};
+use rdb_types::{Atomics, Durability, Mode, Policies, Reads, Reason};
 use tonic::{Request, Response, Status};
 
 /// Changes to some of a namespace's policies. Start from `PolicyChange::default()`, which changes
@@ -62,6 +62,22 @@ fn require_atomics(
     }
     let text = format!(
         "namespace {} exists, but the store is too old for the atomics policy; upgrade every store, then set it",
+        namespace.name
+    );
+    Err(too_old(operation, text))
+}
+
+/// Like [`require_atomics`], for the reads policy.
+fn require_reads(
+    operation: &'static str,
+    namespace: raft::Namespace,
+    reads: Reads,
+) -> Result<raft::Namespace, ClientError> {
+    if convert::reads(namespace.policies.as_ref()) == reads {
+        return Ok(namespace);
+    }
+    let text = format!(
+        "namespace {} exists, but the store is too old for lease reads; upgrade every store, then set them",
         namespace.name
     );
     Err(too_old(operation, text))
@@ -120,6 +136,7 @@ impl Client {
     ) -> Result<raft::Namespace, ClientError> {
         let (name, replicas) = (request.name.clone(), request.replicas);
         let atomics = convert::atomics(request.policies.as_ref());
+        let reads = convert::reads(request.policies.as_ref());
         let operation = "creating a namespace";
         let made = self
             .raft(Call::declaration(operation, &name), request, |mut client, request| async move {
@@ -132,6 +149,10 @@ impl Client {
             );
             return Err(too_old(operation, text));
         }
+        let made = match reads {
+            Reads::Lease => require_reads(operation, made, reads)?,
+            Reads::Quorum => made,
+        };
         match atomics {
             Atomics::Local => require_atomics(operation, made, atomics),
             Atomics::Reject => Ok(made),
@@ -155,7 +176,7 @@ impl Client {
         self.create_namespace_from(request).await
     }
 
-    /// Replaces all of a namespace's policies except atomics. To change only some, use [`Client::change_policies`].
+    /// Replaces all of a namespace's policies except those of atomics and reads. To change only some, use [`Client::change_policies`].
     pub async fn update_namespace(
         &self,
         name: &str,
@@ -200,6 +221,29 @@ impl Client {
             raft::Policies { atomics: atomics.to_string(), ..current.policies.unwrap_or_default() };
         let updated = self.update_policies(name, policies, vec!["atomics".to_owned()]).await?;
         require_atomics("updating a namespace", updated, atomics)
+    }
+
+    /// Sets how a namespace's linearizable reads are confirmed, and keeps the other policies. [`Reads::Lease`] needs every
+    /// store to be newer than 0.4.0.
+    pub async fn set_reads(
+        &self,
+        name: &str,
+        reads: Reads,
+    ) -> Result<raft::Namespace, ClientError> {
+        let current = self.describe_namespace(name).await?;
+        if convert::reads(current.policies.as_ref()) == reads {
+            return Ok(current);
+        }
+        let policies =
+            raft::Policies { reads: reads.to_string(), ..current.policies.unwrap_or_default() };
+        match self.update_policies(name, policies, vec!["reads".to_owned()]).await {
+            // The only field that an older store can reject.
+            Err(error) if error.reason == Some(Reason::InvalidArgument) => {
+                let text = "the store is too old for lease reads; upgrade every store";
+                Err(too_old("updating a namespace", text.to_owned()))
+            }
+            updated => require_reads("updating a namespace", updated?, reads),
+        }
     }
 
     async fn update_policies(

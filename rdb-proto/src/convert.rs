@@ -5,7 +5,7 @@
 use crate::{kv, raft};
 use prost::bytes::Bytes;
 use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Mode, Policies, Record, Skipped, StoreId, VersionVector};
+use rdb_types::{Atomics, Mode, Policies, Reads, Record, Skipped, StoreId, VersionVector};
 
 impl crate::backup::Record {
     /// The number of its [`Kind`]. A field with a deadline is a row.
@@ -63,6 +63,9 @@ pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str
     if !wire.atomics.is_empty() {
         wire.atomics.parse::<Atomics>().map_err(|why| ("policies.atomics", why))?;
     }
+    if !wire.reads.is_empty() {
+        wire.reads.parse::<Reads>().map_err(|why| ("policies.reads", why))?;
+    }
     let natural = |field, number: i64| {
         u64::try_from(number).map_err(|_| (field, format!("{number} is negative")))
     };
@@ -87,15 +90,34 @@ pub fn atomics_to_row(atomics: Atomics) -> String {
     }
 }
 
+/// Decodes the reads policy. An empty or unknown one is `Quorum`.
+pub fn reads(wire: Option<&raft::Policies>) -> Reads {
+    let named = wire.filter(|wire| !wire.reads.is_empty());
+    named.and_then(|wire| wire.reads.parse().ok()).unwrap_or_default()
+}
+
+/// Like [`atomics_to_row`], for the reads policy.
+pub fn reads_to_row(reads: Reads) -> String {
+    match reads {
+        Reads::Quorum => String::new(),
+        Reads::Lease => reads.to_string(),
+    }
+}
+
 impl raft::NamespaceRow {
+    /// The reads policy.
+    pub fn reads(&self) -> Reads {
+        reads(self.policies.as_ref())
+    }
+
     /// The atomics policy.
     pub fn atomics(&self) -> Atomics {
         atomics(self.policies.as_ref())
     }
 }
 
-/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics` only
-/// if `new` has it, because older clients do not know that field.
+/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics` and
+/// `reads` only if `new` has them, because older clients do not know those fields.
 ///
 /// # Errors
 /// Returns the first name that is not a policy.
@@ -105,8 +127,12 @@ pub fn merge_policies<'n>(
     only: &'n [String],
 ) -> Result<raft::Policies, &'n str> {
     if only.is_empty() {
-        let named = if new.atomics.is_empty() { &old } else { new };
-        return Ok(raft::Policies { atomics: atomics_to_row(atomics(Some(named))), ..new.clone() });
+        let named = |is_omitted| Some(if is_omitted { &old } else { new });
+        return Ok(raft::Policies {
+            atomics: atomics_to_row(atomics(named(new.atomics.is_empty()))),
+            reads: reads_to_row(reads(named(new.reads.is_empty()))),
+            ..new.clone()
+        });
     }
     for name in only {
         crate::policies::copy(name, &mut old, new).ok_or(name.as_str())?;
@@ -114,7 +140,7 @@ pub fn merge_policies<'n>(
     Ok(old)
 }
 
-/// Encodes policies, without naming the atomics policy.
+/// Encodes policies, without naming those of atomics and reads.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {
         durability: policies.durability.as_str().to_owned(),
@@ -122,6 +148,7 @@ pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
         ttl_ms: i64::try_from(policies.ttl_ms).unwrap_or(i64::MAX),
         conflict_log_bytes: policies.conflict_log_bytes,
         atomics: String::new(),
+        reads: String::new(),
     }
 }
 

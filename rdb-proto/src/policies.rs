@@ -3,12 +3,12 @@
 //! Partial updates, the checks of wire versions, the audit log, the event log and `flaredb ns describe` read the table.
 //! A new policy also needs its field in the protos, and its typed form in the flags and the JSON.
 
-use crate::convert::{atomics, atomics_to_row};
+use crate::convert::{atomics, atomics_to_row, reads, reads_to_row};
 use crate::raft::{NamespaceRow, Policies, Quota};
-use crate::{WIRE_MINOR_EVICTION, WIRE_MINOR_NOTICES};
+use crate::{WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES};
 use Field::{InPolicies, InQuota, Separate};
 use Value::{Count, Millis, Word};
-use rdb_types::Mode::{self, Eventual};
+use rdb_types::Mode::{self, Eventual, Strong};
 use rdb_types::keyspace::Classes;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ pub static POLICIES: &[Policy] = &[
     row("ttl_ms",             "none",   None,           None,                      InPolicies(|it| Millis(it.ttl_ms), |to, it| to.ttl_ms = it.ttl_ms)),
     row("conflict_log_bytes", "64MiB",  None,           None,                      InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
     row("atomics",            "reject", Some(Eventual), None,                      InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
+    row("reads",              "quorum", Some(Strong),   Some(WIRE_MINOR_LEASES),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
     row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
     row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
     row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
@@ -143,6 +144,7 @@ mod tests {
             ttl_ms: 2,
             conflict_log_bytes: 3,
             atomics: "local".into(),
+            reads: "lease".into(),
         };
         let mut copied = Policies::default();
         for name in selectable() {
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(copy("max_keys", &mut copied, &all), None);
         assert_eq!(
             audit_text(Some(&all)),
-            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local"
+            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local reads=lease"
         );
     }
 }

@@ -374,6 +374,9 @@ impl Namespaces {
                 if !given.atomics.is_empty() {
                     create.policies.get_or_insert_default().atomics = given.atomics;
                 }
+                if !given.reads.is_empty() {
+                    create.policies.get_or_insert_default().reads = given.reads;
+                }
             }
         }
         let wanted = NamespaceRow { policies: create.policies.clone(), ..Default::default() };

@@ -181,6 +181,8 @@ pub struct Peer {
     progress: Progress,
     /// The reads and writes that this replica has answered.
     pub(crate) requests: AtomicU64,
+    /// Set when a client on another store waits for this replica to apply its writes.
+    pub(crate) is_awaited: AtomicBool,
     pub(crate) opened_at: Instant,
     /// While this replica leads: what each store's membership change is waiting for.
     member_waits: Mutex<BTreeMap<StoreId, String>>,
@@ -243,6 +245,7 @@ impl Peer {
             cell: cell.clone(),
             transport: context.transport.clone(),
             network,
+            clock: context.clock.clone(),
         });
         let eventual = Eventual::start(
             EventualCore {
@@ -294,6 +297,7 @@ impl Peer {
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
             requests: AtomicU64::new(0),
+            is_awaited: false.into(),
             opened_at: Instant::now(),
             corruption,
             rewrite_turn: Arc::default(),
@@ -450,8 +454,17 @@ impl Peer {
 
     /// Resolves when a read here is linearizable.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64, Error> {
+        self.barrier_by(rdb_types::Reads::Quorum, deadline).await
+    }
+
+    /// Like [`Peer::barrier`], under a namespace's policy.
+    pub async fn barrier_by(
+        &self,
+        policy: rdb_types::Reads,
+        deadline: Instant,
+    ) -> Result<u64, Error> {
         self.wake();
-        let barrier = self.reads.barrier(false, deadline).during(Phase::ReadBarrier);
+        let barrier = self.reads.barrier(policy, deadline).during(Phase::ReadBarrier);
         self.unless_interrupted(Reason::NotReady, pin!(barrier)).await
     }
 

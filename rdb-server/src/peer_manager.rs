@@ -392,6 +392,10 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { Err(error) });
         }
         if let peer_request::Body::Status(body) = &request {
+            if body.awaits_commits {
+                let relaxed = std::sync::atomic::Ordering::Relaxed;
+                self.peers().iter().for_each(|peer| peer.is_awaited.store(true, relaxed));
+            }
             let usage = body.usage_of.map(|namespace| self.usage.report(namespace, Instant::now()));
             let mut status = raft::StoreStatus { usage, ..self.status_of(&body.regions) };
             if body.brief {

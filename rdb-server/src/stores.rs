@@ -127,8 +127,10 @@ impl Stores {
         join_all(queries).await.into_iter().collect()
     }
 
-    pub(crate) async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
-        self.status_with(store, StoreStatusRequest::default()).await
+    /// A store's status, for a client that waits for that store's replicas.
+    pub(crate) async fn awaited_status(&self, store: StoreId) -> Result<StoreStatus, String> {
+        self.status_with(store, StoreStatusRequest { awaits_commits: true, ..Default::default() })
+            .await
     }
 
     /// A store's status with the reports of only these regions.

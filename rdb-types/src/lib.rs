@@ -34,7 +34,7 @@ pub use expiry::Expiry;
 pub use grant::{Grant, Keys, Level};
 pub use ids::{Epoch, NamespaceId, RegionId, StoreId};
 pub use key::GlobalKey;
-pub use namespace::{Atomics, Durability, Mode, NameError, NamespaceName, Policies};
+pub use namespace::{Atomics, Durability, Mode, NameError, NamespaceName, Policies, Reads};
 pub use reason::Reason;
 pub use record::Record;
 pub use request_id::RequestId;

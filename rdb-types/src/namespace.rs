@@ -123,7 +123,47 @@ impl FromStr for Atomics {
     }
 }
 
-/// A namespace's settings other than its mode and its [`Atomics`].
+/// How the leader of a strong namespace confirms that a linearizable read is up to date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Reads {
+    /// With a round trip to a quorum. This assumes nothing about clocks.
+    #[default]
+    Quorum,
+    /// From a lease, without a round trip. The stores' clocks must run at the same rate, within 10%.
+    Lease,
+}
+
+impl Reads {
+    /// The user-facing name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Reads::Quorum => "quorum",
+            Reads::Lease => "lease",
+        }
+    }
+}
+
+impl fmt::Display for Reads {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Reads {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Reads, String> {
+        match text {
+            "quorum" => Ok(Reads::Quorum),
+            "lease" => Ok(Reads::Lease),
+            other => {
+                Err(format!("there is no reads policy {other:?}; it is \"quorum\" or \"lease\""))
+            }
+        }
+    }
+}
+
+/// A namespace's settings other than its mode, its [`Atomics`] and its [`Reads`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
     /// The point at which an eventual write is acknowledged.

@@ -26,8 +26,18 @@ pub enum Atomics {
     Local,
 }
 
+/// How the leader of a strong namespace confirms a linearizable read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Reads {
+    /// With a round trip to a quorum.
+    Quorum,
+    /// From a lease. The stores' clocks must run at the same rate, within 10%.
+    Lease,
+}
+
 /// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
-/// PUT). PUT keeps `atomics` too.
+/// PUT). PUT keeps `atomics` and `reads` too.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoliciesChange {
@@ -42,6 +52,7 @@ pub struct PoliciesChange {
     #[schema(value_type = Option<u64>, maximum = 1_099_511_627_776u64)]
     conflict_log_bytes: Option<Number>,
     atomics: Option<Atomics>,
+    reads: Option<Reads>,
 }
 
 impl PoliciesChange {
@@ -63,6 +74,11 @@ impl PoliciesChange {
                 Some(Atomics::Reject) => "reject".to_owned(),
                 Some(Atomics::Local) => "local".to_owned(),
             },
+            reads: match self.reads {
+                None => String::new(),
+                Some(Reads::Quorum) => "quorum".to_owned(),
+                Some(Reads::Lease) => "lease".to_owned(),
+            },
         }
     }
 
@@ -74,6 +90,7 @@ impl PoliciesChange {
             self.ttl_ms.map(|_| "ttl_ms"),
             self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
             self.atomics.map(|_| "atomics"),
+            self.reads.map(|_| "reads"),
         ];
         given.into_iter().flatten().map(str::to_owned).collect()
     }
@@ -176,6 +193,9 @@ pub struct Policies {
     /// reject or local
     #[schema(example = "reject")]
     atomics: &'static str,
+    /// quorum or lease
+    #[schema(example = "quorum")]
+    reads: &'static str,
 }
 
 /// A namespace. The counts come from one replica, and `regions` is 0 if none responds.
@@ -215,6 +235,7 @@ impl From<raft::Namespace> for Namespace {
             state: state_name(it.state),
             policies: Policies {
                 atomics: convert::atomics(Some(&policies)).as_str(),
+                reads: convert::reads(Some(&policies)).as_str(),
                 durability: policies.durability,
                 max_lag_ms: policies.max_lag_ms.into(),
                 ttl_ms: policies.ttl_ms.into(),

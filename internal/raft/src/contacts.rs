@@ -26,6 +26,7 @@ pub struct Contacts {
     round_trips: Mutex<BTreeMap<StoreId, VecDeque<Duration>>>,
     /// The last failed probe of each store that had been in contact before.
     interrupted_at: Mutex<BTreeMap<StoreId, Instant>>,
+    sent_requests: AtomicU64,
 }
 
 impl Contacts {
@@ -36,7 +37,13 @@ impl Contacts {
             last_contact_ms: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
             round_trips: Mutex::default(),
             interrupted_at: Mutex::default(),
+            sent_requests: AtomicU64::new(0),
         }
+    }
+
+    /// The number of requests that this store has made of others.
+    pub fn sent_requests(&self) -> u64 {
+        self.sent_requests.load(Ordering::Relaxed)
     }
 
     /// Records how long a probe took, or `None` if it failed.
@@ -116,6 +123,7 @@ impl Transport for ContactTracker {
         request: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
+        self.contacts.sent_requests.fetch_add(1, Ordering::Relaxed);
         let response = self.inner.call(to, lane, region, request, timeout);
         let (contacts, deadline) = (self.contacts.clone(), Instant::now() + timeout);
         Box::pin(async move {

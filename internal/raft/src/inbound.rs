@@ -2,41 +2,36 @@
 //!
 //! # Invariants
 //!
-//! - Each sender's appends reach openraft in the order of the [`Inbound::append`] calls. They are
-//!   pipelined, so a slow disk does not block the next one, and are answered in order. Only [`heartbeats`] may pass them.
-//! - openraft ends an append stream at the first rejection. Appends queued behind it fail with
-//!   `NOT_READY`, and the next append opens a new stream. The sender always resumes from the
-//!   rejected position.
-//! - Queues are bounded. A sender that exceeds its window gets an error instead of blocking.
+//! - Appends reach openraft in the order of the [`Inbound::append`] calls. They are pipelined, so a slow disk does not
+//!   block the next one.
+//! - An append counts toward [`OPEN_APPENDS`] until openraft has answered it, even if its sender has stopped waiting.
+//!   Beyond that limit, a sender gets an error instead of blocking.
 
 mod heartbeats;
 
 use crate::sleep::Sleep;
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
-use crate::{LogId, Raft, TypeConfig, Vote, WireError, runtime, wire};
+use crate::{LogId, Raft, RaftLogStore, TypeConfig, Vote, WireError, runtime, wire};
 use futures::future::BoxFuture;
-use futures::stream::StreamExt;
 use futures::{FutureExt, TryFutureExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use rdb_proto::raft;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
-use std::collections::{BTreeMap, VecDeque};
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::Semaphore;
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
-/// The maximum number of a sender's appends that wait for openraft. This is far more than a sender keeps in flight.
-const QUEUED_APPENDS: usize = 256;
-/// The maximum number of a sender's appends that openraft has received but not answered.
-const OPEN_APPENDS: usize = 64;
+/// The most appends that openraft has received but not answered. This is far more than a sender keeps in flight.
+const OPEN_APPENDS: usize = 128;
 
 /// The pending response to a request.
 pub(crate) type Reply<T> = BoxFuture<'static, Result<T, Error>>;
@@ -46,8 +41,9 @@ pub struct Inbound {
     region: RegionId,
     raft: Raft,
     sleep: Arc<Sleep>,
-    /// The append queue of each sender. Dropping a queue ends the task that drains it.
-    senders: Mutex<BTreeMap<StoreId, mpsc::Sender<Append>>>,
+    log: RaftLogStore,
+    open_appends: Arc<Semaphore>,
+    commits_can_wait: AtomicBool,
     /// Locked while a chunk is written or a snapshot is installed.
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     /// The time at which a snapshot was last discarded for lack of disk space.
@@ -65,18 +61,11 @@ const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 /// The error metadata key for a chunk that was rejected because a complete snapshot is being installed.
 pub(crate) const INSTALLING: &str = "installing";
 
-/// The channel for an append's response.
-type AppendAnswer = oneshot::Sender<Result<raft::AppendReply, Error>>;
-
-struct Append {
-    request: AppendEntriesRequest<TypeConfig>,
-    reply: AppendAnswer,
-}
-
 impl Inbound {
     /// Serves `raft`, the replica of `region`. Holding the handle keeps the replica running.
     pub(crate) fn new(
         raft: Raft,
+        log: RaftLogStore,
         region: RegionId,
         spool: Arc<dyn SnapshotSpool>,
         sleep: Arc<Sleep>,
@@ -86,12 +75,19 @@ impl Inbound {
             region,
             raft,
             sleep,
-            senders: Mutex::new(BTreeMap::new()),
+            log,
+            open_appends: Arc::new(Semaphore::new(OPEN_APPENDS)),
+            commits_can_wait: false.into(),
             snapshots,
             last_no_space_at: Mutex::default(),
             answers_early: false.into(),
             acknowledged: Arc::default(),
         }
+    }
+
+    /// Sets whether the leader may send its commit index late, because nobody reads or watches this replica.
+    pub fn let_commits_wait(&self, can_wait: bool) {
+        self.commits_can_wait.store(can_wait, Relaxed);
     }
 
     /// Discards a partly received snapshot, to free space on a full disk.
@@ -142,60 +138,57 @@ impl Inbound {
 
     /// Handles an append or a heartbeat. An append is queued before this returns.
     pub fn append(&self, from: StoreId, request: raft::AppendRequest) -> Reply<raft::AppendReply> {
-        let region = self.region;
+        if let Some(reply) = self.confirm(&request) {
+            return ready(Ok(reply));
+        }
+        let (region, commits_can_wait) = (self.region, self.commits_can_wait.load(Relaxed));
         let request = match wire::append(request) {
             Ok(request) => request,
             Err(error) => return ready(Err(invalid("append", &error))),
         };
         if self.may_answer_early(&request) {
-            return self.heartbeat(request);
+            return self.heartbeat(request, commits_can_wait);
         }
-        let (position, acknowledged) =
-            ((request.vote, wire::last_of(&request)), self.acknowledged.clone());
-        let (reply, answer) = oneshot::channel();
-        let append = Append { request, reply };
-        let mut senders = self.senders.lock();
-        let queue = senders.entry(from).or_insert_with(|| {
-            let (queue, appends) = mpsc::channel(QUEUED_APPENDS);
-            TypeConfig::spawn(serve_appends(self.raft.clone(), region, appends));
-            queue
-        });
-        match queue.try_send(append) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => {
-                let message = format!(
-                    "store {from} has {QUEUED_APPENDS} appends to region {region} waiting; send fewer at once"
-                );
-                return ready(Err(Error::new(Reason::Overloaded, message).with("region", region)));
+        let Ok(permit) = self.open_appends.clone().try_acquire_owned() else {
+            let message = format!(
+                "region {region} has {OPEN_APPENDS} appends waiting; store {from} must send fewer at once"
+            );
+            return ready(Err(Error::new(Reason::Overloaded, message).with("region", region)));
+        };
+        let (raft, acknowledged) = (self.raft.clone(), self.acknowledged.clone());
+        let (vote, last) = (request.vote, wire::last_of(&request));
+        let mut reply = async move {
+            let result = raft.append_entries(request).await.map_err(|it| stopped(region, it))?;
+            drop(permit);
+            let reply = wire::append_reply_to_wire(&result, last);
+            if reply.result() == raft::append_reply::Result::Success {
+                let mut acknowledged = acknowledged.lock();
+                if *acknowledged < Some((vote, last)) {
+                    *acknowledged = Some((vote, last));
+                }
             }
-            // The task has ended, because the replica stopped.
-            Err(mpsc::error::TrySendError::Closed(_)) => {
-                return ready(Err(stopped(region, "it was shut down")));
-            }
+            Ok(raft::AppendReply { commits_can_wait, ..reply })
         }
-        async move {
-            let reply =
-                answer.await.unwrap_or_else(|_| Err(stopped(region, "it was shut down")))?;
-            let mut acknowledged = acknowledged.lock();
-            if reply.result() == raft::append_reply::Result::Success
-                && *acknowledged < Some(position)
-            {
-                *acknowledged = Some(position);
-            }
-            Ok(reply)
+        .boxed();
+        // The first poll queues it. openraft's channel has far more capacity than there are open requests.
+        match unconstrained(&mut reply).now_or_never() {
+            Some(reply) => ready(reply),
+            None => Box::pin(OpenAppend(Some(reply))),
         }
-        .boxed()
     }
 
     /// Handles a vote request.
     pub fn vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
         let (raft, region, sleep) = (self.raft.clone(), self.region, self.sleep.clone());
+        if request.leadership_transfer {
+            self.log.with_ballot(|ballot, _| ballot.release(request.transfer_term));
+        }
         async move {
             let is_transfer = request.leadership_transfer;
             let mut request =
                 wire::vote_request(&request).map_err(|error| invalid("vote", &error))?;
             if is_transfer {
-                // A transfer overrides the lease of any leader. No read relies on a lease.
+                // A transfer overrides openraft's lease of any leader. Reads rely only on the ballot's promise.
                 let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await;
                 request.leadership_transfer_from =
                     Some(own_vote.map_err(|error| stopped(region, error))?);
@@ -226,6 +219,7 @@ impl Inbound {
         request: raft::TransferLeaderRequest,
     ) -> Reply<raft::TransferLeaderReply> {
         let (raft, region) = (self.raft.clone(), self.region);
+        self.log.with_ballot(|ballot, _| ballot.release(request.from.unwrap_or_default().term));
         async move {
             let request =
                 wire::transfer(&request).map_err(|error| invalid("transfer_leader", &error))?;
@@ -251,81 +245,26 @@ impl Inbound {
     }
 }
 
-/// Feeds the appends of one sender to openraft until the queue is dropped.
-async fn serve_appends(raft: Raft, region: RegionId, mut appends: mpsc::Receiver<Append>) {
-    while let Some(first) = appends.recv().await {
-        if serve_stream(&raft, region, first, &mut appends).await.is_none() {
-            return;
+/// The pending response to an append. If it is dropped, a task waits for it instead.
+struct OpenAppend(Option<Reply<raft::AppendReply>>);
+
+impl Future for OpenAppend {
+    type Output = Result<raft::AppendReply, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let polled = self.0.as_mut().map_or(Poll::Pending, |reply| reply.poll_unpin(context));
+        if polled.is_ready() {
+            self.0 = None;
         }
+        polled
     }
 }
 
-/// Serves one append stream, from `first` to the first rejection. Returns `None` if the queue was dropped.
-async fn serve_stream(
-    raft: &Raft,
-    region: RegionId,
-    first: Append,
-    appends: &mut mpsc::Receiver<Append>,
-) -> Option<()> {
-    let mut open = OpenAppends(VecDeque::new());
-    // The channel holds all open appends, so a send never blocks.
-    let (requests, mut input) = mpsc::channel(OPEN_APPENDS);
-    let input = futures::stream::poll_fn(move |context| input.poll_recv(context));
-    let mut answers = pin!(raft.stream_append(input));
-    open.add(first, &requests);
-    loop {
-        tokio::select! {
-            // Poll responses first, because they free slots for new appends.
-            biased;
-            answer = answers.next() => match answer {
-                Some(Ok(result)) => {
-                    let refused = result.is_err();
-                    open.answer(&result);
-                    if refused {
-                        open.fail_all(|| {
-                            let message = format!("an earlier append to region {region} was rejected; resend from that \
-                             position");
-                            Error::new(Reason::NotReady, message).with("region", region)
-                        });
-                        return Some(());
-                    }
-                }
-                Some(Err(fatal)) => {
-                    open.fail_all(|| stopped(region, &fatal));
-                    return Some(());
-                }
-                None => {
-                    open.fail_all(|| stopped(region, "it was shut down"));
-                    return Some(());
-                }
-            },
-            next = appends.recv(), if open.0.len() < OPEN_APPENDS => open.add(next?, &requests),
-        }
-    }
-}
-
-/// The appends that openraft has not answered yet, in order.
-struct OpenAppends(VecDeque<(Option<LogId>, AppendAnswer)>);
-
-impl OpenAppends {
-    fn add(&mut self, append: Append, requests: &mpsc::Sender<AppendEntriesRequest<TypeConfig>>) {
-        let last = wire::last_of(&append.request);
-        // The channel cannot be full. If it is closed, the response stream also ends and reports that.
-        if requests.try_send(append.request).is_ok() {
-            self.0.push_back((last, append.reply));
-        }
-    }
-
-    fn answer(&mut self, result: &AppendResult<TypeConfig>) {
-        if let Some((last, reply)) = self.0.pop_front() {
-            // The caller may have stopped waiting.
-            let _ = reply.send(Ok(wire::append_reply_to_wire(result, last)));
-        }
-    }
-
-    fn fail_all(&mut self, make_error: impl Fn() -> Error) {
-        for (_, reply) in self.0.drain(..) {
-            let _ = reply.send(Err(make_error()));
+impl Drop for OpenAppend {
+    fn drop(&mut self) {
+        if let Some(reply) = self.0.take().filter(|_| tokio::runtime::Handle::try_current().is_ok())
+        {
+            rdb_runtime::tasks::spawn(reply);
         }
     }
 }

@@ -11,7 +11,7 @@
 //! | [`log_store`] | a region's log, on disk with its tail in memory |
 //! | [`network`] | outgoing messages |
 //! | [`inbound`], [`snapshot_receiver`] | incoming messages |
-//! | [`followers`] | leadership confirmation for reads |
+//! | [`followers`], [`lease`] | leadership confirmation for reads |
 //! | [`sleep`] | stopping the timers of an idle replica |
 //! | [`snapshot`] | the snapshot format: sorted rows of a frozen view, in chunks |
 //! | [`transport`], [`contacts`] | connections between stores, and when each store was last heard |
@@ -29,6 +29,7 @@ pub mod contacts;
 mod deferred;
 mod followers;
 mod inbound;
+pub mod lease;
 mod log_disk;
 pub mod log_keys;
 mod log_retention;
@@ -49,13 +50,13 @@ pub mod transport;
 pub mod wire;
 
 pub use adapter::Adapter;
-pub use followers::{Followers, is_quorum};
+pub use followers::{Followers, Round, is_quorum};
 pub use inbound::Inbound;
 pub use log_retention::{LogRetention, Purge, RetentionInputs};
 pub use log_store::{LogStoreOptions, RaftLogStore};
 pub use machine::StateMachine;
 pub use network::{NetworkSettings, OnCorruption, QuorumView, RegionNetwork};
-pub use replica::{MemberChange, ProposeError, Replica};
+pub use replica::{LocalRead, MemberChange, ProposeError, Replica};
 pub use settings::{RaftSettings, SettingsError, raft_config};
 pub use snapshot::{
     FrozenSnapshot, InFlightSnapshots, ReceivedSnapshot, SnapshotData, SnapshotItem, SnapshotReader,

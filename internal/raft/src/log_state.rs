@@ -26,8 +26,8 @@ pub(crate) struct LogContents {
     /// The persisted vote.
     pub(crate) vote: Option<Vote>,
     committed: Option<LogId>,
-    /// `committed` has not been written to disk yet.
-    commit_unwritten: bool,
+    /// The last value of `committed` that was written to disk.
+    written_commit: Option<LogId>,
     pub(crate) purged: Option<LogId>,
     /// The id of the last entry, or `purged` if the log is empty.
     pub(crate) last: Option<LogId>,
@@ -59,7 +59,7 @@ impl LogContents {
         LogContents {
             vote: stored.vote,
             committed: stored.committed,
-            commit_unwritten: false,
+            written_commit: stored.committed,
             purged: stored.purged,
             last: stored.last,
             first: next_index(stored.purged),
@@ -79,13 +79,17 @@ impl LogContents {
 
     /// Marks all entries through `committed` as committed.
     pub(crate) fn commit(&mut self, committed: Option<LogId>) {
-        self.commit_unwritten |= committed != self.committed;
         self.committed = committed;
     }
 
-    /// Returns the committed log id if it is unwritten, for the next write to include.
-    pub(crate) fn take_unwritten_commit(&mut self) -> Option<LogId> {
-        self.committed.filter(|_| std::mem::take(&mut self.commit_unwritten))
+    /// Returns the committed log id for the next write to include, if it is at least `min_advance` past the written one.
+    pub(crate) fn take_unwritten_commit(&mut self, min_advance: u64) -> Option<LogId> {
+        let advance = next_index(self.committed).abs_diff(next_index(self.written_commit));
+        if self.committed == self.written_commit || advance < min_advance {
+            return None;
+        }
+        self.written_commit = self.committed;
+        self.committed
     }
 
     /// The commit index, if a leader has contradicted this log.

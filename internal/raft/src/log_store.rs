@@ -16,6 +16,7 @@
 //!   flight may still be written (for example, after a full disk), so everything from the failed
 //!   position onward is then deleted. None of it was reported durable.
 
+use crate::lease::Ballot;
 use crate::log_disk;
 use crate::log_keys as keys;
 use crate::log_retention::{LogRetention, Purge, RetentionInputs};
@@ -28,7 +29,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft;
-use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
+use rdb_storage::{Committer, Durability, Engine, Family, Op, StorageError, WriteBatch};
 use rdb_types::RegionId;
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -36,6 +37,12 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An append also writes the commit index once that has advanced by this many entries. Without it, the append touches
+/// only the journal.
+const COMMIT_ROW_INTERVAL: u64 = 64;
 
 /// Memory limits for a region's log.
 #[derive(Clone, Debug)]
@@ -69,7 +76,10 @@ struct Shared {
     contents: Mutex<LogContents>,
     /// This log's share of the store's disk budget.
     share_bytes: AtomicU64,
-    vote_saved_at: Mutex<Option<tokio::time::Instant>>,
+    vote_saved_at: Mutex<Option<Instant>>,
+    /// Its times count from `opened_at`.
+    ballot: Mutex<Ballot>,
+    opened_at: Instant,
 }
 
 impl RaftLogStore {
@@ -96,6 +106,7 @@ impl RaftLogStore {
         options: LogStoreOptions,
     ) -> Result<RaftLogStore, StorageError> {
         let stored = log_disk::load(&*engine, region)?;
+        let ballot = Ballot::new(stored.vote.as_ref().map(wire::vote_to_wire).unwrap_or_default());
         let contents = LogContents::new(stored, options.cache_bytes);
         let (contents, share_bytes) = (Mutex::new(contents), AtomicU64::new(u64::MAX));
         let shared = Shared {
@@ -106,6 +117,8 @@ impl RaftLogStore {
             contents,
             share_bytes,
             vote_saved_at: Mutex::default(),
+            ballot: Mutex::new(ballot),
+            opened_at: Instant::now(),
         };
         Ok(RaftLogStore { shared: Arc::new(shared), inline_bytes: usize::MAX })
     }
@@ -115,7 +128,23 @@ impl RaftLogStore {
         RaftLogStore { inline_bytes, ..self }
     }
 
-    pub(crate) fn has_saved_vote_within(&self, period: std::time::Duration) -> bool {
+    /// Calls `use_ballot` with the time on the ballot's clock.
+    pub(crate) fn with_ballot<T>(&self, use_ballot: impl FnOnce(&mut Ballot, Duration) -> T) -> T {
+        let mut ballot = self.shared.ballot.lock();
+        use_ballot(&mut ballot, self.shared.opened_at.elapsed())
+    }
+
+    /// The latest vote, even if it is not durable yet.
+    pub(crate) fn latest_vote(&self) -> raft::Vote {
+        self.shared.ballot.lock().vote()
+    }
+
+    /// The last entry that this replica may have applied.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.shared.contents.lock().committed()
+    }
+
+    pub(crate) fn has_saved_vote_within(&self, period: Duration) -> bool {
         self.shared.vote_saved_at.lock().is_some_and(|at| at.elapsed() < period)
     }
 
@@ -284,7 +313,9 @@ impl Shared {
         invalid_from: Option<u64>,
         done: impl FnOnce(&Shared, Result<(), StorageError>) + Send + 'static,
     ) {
-        if let Some(committed) = self.contents.lock().take_unwritten_commit() {
+        let is_append = batch.ops().all(|op| matches!(op, Op::Put { family: Family::RaftLog, .. }));
+        let min_advance = if is_append { COMMIT_ROW_INTERVAL } else { 0 };
+        if let Some(committed) = self.contents.lock().take_unwritten_commit(min_advance) {
             let key = keys::state(self.region, keys::COMMITTED);
             let row = wire::log_id_to_wire(&committed).encode_to_vec();
             batch.put(Family::RaftState, key, row);
@@ -413,18 +444,27 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         self.clone()
     }
 
+    /// Every vote passes here before another store sees it, so this is where a promise to a leader is kept.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let wait = self.with_ballot(|ballot, now| {
+            ballot.begin(wire::vote_to_wire(vote));
+            ballot.blocked_until()?.checked_sub(now)
+        });
+        if let Some(wait) = wait {
+            tokio::time::sleep(wait).await;
+        }
         let mut batch = WriteBatch::new();
         let key = keys::state(self.shared.region, keys::VOTE);
         batch.put(Family::RaftState, key, wire::vote_to_wire(vote).encode_to_vec());
         batch.require_watermark();
         self.write_synced(batch).await?;
         self.shared.contents.lock().vote = Some(*vote);
-        *self.shared.vote_saved_at.lock() = Some(tokio::time::Instant::now());
+        *self.shared.vote_saved_at.lock() = Some(Instant::now());
+        self.shared.ballot.lock().saved();
         Ok(())
     }
 
-    /// The commit index is written with the log's next batch, because a separate write would cost as much as the
+    /// The commit index is written with a later batch of the log, because a separate write would cost as much as the
     /// entry's. A replica that is killed before then resumes from its applied index.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut contents = self.shared.contents.lock();

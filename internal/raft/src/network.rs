@@ -15,11 +15,12 @@ mod heartbeats;
 mod piggyback;
 mod snapshot_sender;
 
+use crate::lease::Lease;
 use crate::settings::ElectionTimers;
 use crate::sleep::Sleep;
 use crate::transport::{Lane, SharedTransport, TransportError};
 use crate::{
-    RaftLogStore, RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, wire,
+    RaftLogStore, RaftSettings, Round, Snapshot, SnapshotData, TypeConfig, Vote, WireError, wire,
 };
 use append_stream::{AppendStream, Timeouts};
 use futures::future::BoxFuture;
@@ -33,11 +34,11 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
-use piggyback::Piggyback;
-use rdb_proto::raft::{AppendRequest, peer_request, peer_response};
+use piggyback::{Demand, Piggyback};
+use rdb_proto::raft::{AppendRequest, append_reply, peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -162,7 +163,7 @@ impl NetworkSettings {
 /// The network of one region, as one of its replicas sees it.
 #[derive(Clone)]
 pub struct RegionNetwork {
-    outbound: Arc<Outbound>,
+    pub(crate) outbound: Arc<Outbound>,
     log: Option<RaftLogStore>,
 }
 
@@ -174,6 +175,10 @@ pub(crate) struct Outbound {
     pub(crate) settings: NetworkSettings,
     pub(crate) on_corruption: OnCorruption,
     sleep: Arc<Sleep>,
+    /// The highest commit index that was sent. A follower can apply it before this replica has recorded it.
+    pub(crate) announced: AtomicU64,
+    pub(crate) lease: Mutex<Lease>,
+    demands: Mutex<BTreeMap<StoreId, Arc<Demand>>>,
 }
 
 /// Called when data read for another replica is corrupt.
@@ -189,7 +194,17 @@ impl RegionNetwork {
         on_corruption: OnCorruption,
     ) -> RegionNetwork {
         let sleep = Arc::new(Sleep::new(settings.election));
-        let outbound = Outbound { region, transport, quorum, settings, on_corruption, sleep };
+        let outbound = Outbound {
+            region,
+            transport,
+            quorum,
+            settings,
+            on_corruption,
+            sleep,
+            announced: AtomicU64::new(0),
+            lease: Mutex::default(),
+            demands: Mutex::default(),
+        };
         RegionNetwork { outbound: Arc::new(outbound), log: None }
     }
 
@@ -203,14 +218,38 @@ impl RegionNetwork {
         &self.outbound.sleep
     }
 
-    /// Queues a heartbeat before it returns. The future yields the response.
-    pub(crate) fn heartbeat(
+    /// Asks a follower whether it still has the leader's vote, and records its promise. The request is queued before this
+    /// returns. The future yields `None` if there is no valid response.
+    pub(crate) fn confirm(
         &self,
         to: StoreId,
-        heartbeat: &AppendEntriesRequest<TypeConfig>,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<AppendResult<TypeConfig>, RpcError>> {
-        self.outbound.append(to, Lane::Control, heartbeat, None, timeout)
+        round: Round<'_>,
+    ) -> impl Future<Output = Option<append_reply::Result>> + use<> {
+        let (outbound, Round { vote, timeout, lease_time, .. }) = (self.outbound.clone(), round);
+        let request = AppendRequest {
+            vote: Some(vote),
+            quorum_age_ms: outbound.quorum.quorum_age_ms(),
+            accepting_data: outbound.quorum.accepting_data(),
+            only_confirms: true,
+            wants_lease: lease_time.is_some(),
+            ..AppendRequest::default()
+        };
+        let call = outbound.call(to, Lane::Control, peer_request::Body::Append(request), timeout);
+        async move {
+            let Ok(peer_response::Body::Append(reply)) = call.await else { return None };
+            if let Some(sent_at) = lease_time {
+                let promise = Duration::from_millis(reply.lease_ms.into());
+                outbound.lease.lock().record(vote.term, to.get().into(), sent_at, promise);
+            }
+            reply.result.try_into().ok()
+        }
+    }
+
+    /// Sends the commit index to one follower, or to all, without waiting for further entries.
+    pub(crate) fn announce_commit(&self, only: Option<StoreId>) {
+        let demands = self.outbound.demands.lock();
+        let wanted = demands.iter().filter(|(store, _)| only.is_none_or(|only| only == **store));
+        wanted.for_each(|(_, demand)| demand.hurry());
     }
 
     fn client(&self, target: u64, heartbeats: Option<Heartbeats>) -> PeerClient {
@@ -287,6 +326,10 @@ impl Outbound {
         self.transport.call(to, lane, self.region, request, timeout)
     }
 
+    fn demand(&self, of: StoreId) -> Arc<Demand> {
+        self.demands.lock().entry(of).or_default().clone()
+    }
+
     /// Queues an append before it returns. The future yields the response.
     pub(crate) fn append(
         &self,
@@ -297,11 +340,14 @@ impl Outbound {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<AppendResult<TypeConfig>, RpcError>> {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
+        self.announced.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::SeqCst);
+        let demand = self.demand(to);
         let message =
             AppendRequest { prev_checksum, ..wire::append_to_wire(request, &self.quorum) };
         let response = self.call(to, lane, peer_request::Body::Append(message), timeout);
         let decode = move |response| match response {
             Ok(peer_response::Body::Append(reply)) => {
+                demand.set_can_wait(reply.commits_can_wait);
                 wire::append_reply(&reply, prev, last).map_err(wire_error)
             }
             Ok(other) => Err(unexpected("append", &other)),
@@ -352,7 +398,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 outbound.append(to, Lane::Append, &request, checksum, window_timeout)
             };
             let timeouts = Timeouts::new(to, self.outbound.clone());
-            AppendStream::new(Piggyback::new(input), window, Some(timeouts), send).boxed()
+            let requests = Piggyback::new(input, outbound.demand(to));
+            AppendStream::new(requests, window, Some(timeouts), send).boxed()
         });
         futures::future::ready(opened).boxed()
     }
@@ -414,6 +461,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        self.outbound.lease.lock().end(request.from_leader().leader_id.term);
         let message = peer_request::Body::TransferLeader(wire::transfer_to_wire(&request));
         match self.call_control(message).await? {
             peer_response::Body::TransferLeader(reply) if reply.accepted => Ok(Ok(())),

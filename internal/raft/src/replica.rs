@@ -1,20 +1,22 @@
 //! The handle to one member of a Raft group: proposals, read indexes, leadership and log compaction.
 
+use crate::lease::MAX_PROMISE;
 use crate::sleep::Sleep;
 use crate::{
     Adapter, Command, EntryPayload, Followers, Inbound, LogId, Membership, Outcome, Raft,
-    RaftLogStore, RaftSettings, RaftStatus, RegionNetwork, Snapshot, SnapshotSpool, StoreNode,
-    TypeConfig, Vote, deferred, is_quorum, raft_config,
+    RaftLogStore, RaftSettings, RaftStatus, RegionNetwork, Round, Snapshot, SnapshotSpool,
+    StoreNode, StoredMembership, TypeConfig, deferred, is_quorum, raft_config, wire,
 };
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
-use openraft::{LinearizerOption, RaftState};
+use openraft::{LinearizerOption, ServerState};
 use parking_lot::Mutex;
+use rdb_proto::raft::Vote;
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,8 +30,33 @@ pub struct Replica {
     region: RegionId,
     raft: Raft,
     status: RaftStatus,
+    log: RaftLogStore,
+    network: RegionNetwork,
     sleep: Arc<Sleep>,
     elections: Arc<Mutex<Elections>>,
+}
+
+/// A read index that needed no round trip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalRead {
+    /// It covers everything that was committed before the call.
+    pub index: u64,
+    /// Whether the lease is half used, and a round should renew it.
+    pub needs_renewal: bool,
+}
+
+/// What a leader knows without asking Raft's task.
+struct Leadership {
+    vote: Vote,
+    members: Arc<StoredMembership>,
+    /// The highest index that any replica may have applied. `None` until an entry of this term is committed.
+    index: Option<u64>,
+}
+
+impl Leadership {
+    fn voters(&self) -> &[BTreeSet<u64>] {
+        self.members.membership().get_joint_config()
+    }
 }
 
 /// The two conditions for starting elections. openraft has one switch for both.
@@ -88,15 +115,16 @@ impl Replica {
             let network = network.with_checksums_of(log.clone());
             let is_starting = Arc::new(AtomicBool::new(true));
             let machine = machine.for_replica(log.clone(), is_starting.clone());
-            let log = log.deferring_commands(deferred::INLINE_BYTES);
-            let raft = Raft::build(me.get().into(), config, network, log, machine)
+            log.with_ballot(|ballot, now| ballot.restart(me.get().into(), now));
+            let deferring = log.clone().deferring_commands(deferred::INLINE_BYTES);
+            let raft = Raft::build(me.get().into(), config, network.clone(), deferring, machine)
                 .await
                 .map_err(cannot(region, "start"))?;
             is_starting.store(false, Ordering::Relaxed);
             raft.run();
             let elections = Arc::new(Mutex::new(Elections { is_ticking: true, is_allowed: true }));
             let status = RaftStatus(raft.metrics());
-            Ok(Replica { region, raft, status, sleep, elections })
+            Ok(Replica { region, raft, status, log, network, sleep, elections })
         })
     }
 
@@ -157,7 +185,7 @@ impl Replica {
 
     /// Creates the handler of Raft messages from other replicas.
     pub fn inbound(&self, spool: Arc<dyn SnapshotSpool>) -> Inbound {
-        Inbound::new(self.raft.clone(), self.region, spool, self.sleep.clone())
+        Inbound::new(self.raft.clone(), self.log.clone(), self.region, spool, self.sleep.clone())
     }
 
     /// Replicates a command and returns the result of applying it. Never returns on an isolated leader.
@@ -172,53 +200,73 @@ impl Replica {
         }
     }
 
-    /// An index that covers everything committed before this call. `None` if this replica cannot confirm that it is
-    /// the leader.
-    pub async fn read_index(&self, followers: &mut Followers, timeout: Duration) -> Option<u64> {
-        let (me, vote, voters) = {
+    /// Sends the commit index to one follower, or to all, without waiting for further entries.
+    pub fn announce_commit(&self, only: Option<StoreId>) {
+        self.network.announce_commit(only);
+    }
+
+    /// `None` unless this process was elected, and has not begun to vote since.
+    fn leadership(&self) -> Option<Leadership> {
+        let (vote, members) = {
             let metrics = self.status.0.borrow();
-            let membership = metrics.membership_config.membership();
-            (metrics.id, metrics.vote, membership.get_joint_config().clone())
+            let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
+            (wire::vote_to_wire(leads.then_some(&metrics.vote)?), metrics.membership_config.clone())
         };
+        let committed = self.log.committed().filter(|id| id.leader_id.term == vote.term);
+        let announced = self.network.outbound.announced.load(Ordering::SeqCst);
+        let index = committed.map(|id| id.index.max(announced));
+        // The published status may lag.
+        (vote.committed && self.vote() == vote).then_some(Leadership { vote, members, index })
+    }
+
+    /// A read index, if this replica is the only voter, or has a lease at `lease_time`.
+    pub fn local_read_index(&self, lease_time: Option<Duration>) -> Option<LocalRead> {
+        let leadership = self.leadership()?;
+        let (vote, voters, index) = (leadership.vote, leadership.voters(), leadership.index?);
+        if voters.iter().flatten().all(|voter| *voter == vote.node) {
+            return Some(LocalRead { index, needs_renewal: false });
+        }
+        let (now, lease) = (lease_time?, self.network.outbound.lease.lock());
+        let needs_renewal = !lease.holds(vote, voters, now + MAX_PROMISE / 2);
+        (!needs_renewal || lease.holds(vote, voters, now))
+            .then_some(LocalRead { index, needs_renewal })
+    }
+
+    /// An index that covers everything committed before this call. `None` if this replica cannot confirm that it is
+    /// the leader. With the present `lease_time`, it also renews the lease.
+    pub async fn read_index(
+        &self,
+        followers: &mut Followers,
+        timeout: Duration,
+        lease_time: Option<Duration>,
+    ) -> Option<u64> {
         // Read the index first, then confirm leadership: a replica that still leads with this vote also led when the
         // index was read. Safety does not depend on openraft's record of recent acknowledgements.
-        let option = LinearizerOption::new(None, true);
-        let linearizer = self.raft.get_read_linearizer(option).await.ok()?;
-        let index = linearizer.read_log_id().index();
-        let leads = vote.committed && vote.leader_id.voted_for == me;
-        let confirmed = leads && followers.confirm_leadership(me, vote, &voters, timeout).await;
-        confirmed.then_some(index)
+        let leadership = self.leadership()?;
+        let index = match leadership.index {
+            Some(index) => index,
+            // Only openraft knows the index of this term's first entry.
+            None => {
+                let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true));
+                Box::pin(linearizer).await.ok()?.read_log_id().index()
+            }
+        };
+        let round =
+            Round { vote: leadership.vote, voters: leadership.voters(), timeout, lease_time };
+        followers.confirm_leadership(round).await.then_some(index)
     }
 
     /// This replica's vote, as of now. Its published status may lag.
-    pub async fn vote(&self) -> Option<Vote> {
-        self.read_state(|state| *state.vote_ref()).await
-    }
-
-    /// Like openraft's `with_raft_state`, which logs an error if its caller has stopped waiting. `None` if Raft has stopped.
-    async fn read_state<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
-    ) -> Option<T> {
-        let (sender, answer) = tokio::sync::oneshot::channel();
-        self.raft.external_request(|state| drop(sender.send(read(state)))).await.ok()?;
-        answer.await.ok()
+    pub fn vote(&self) -> Vote {
+        self.log.latest_vote()
     }
 
     /// An index that covers everything committed before `follower` read its `vote`. `None` unless that vote is this
     /// leader's, and the two are a quorum. No later term can then have had a leader.
-    pub async fn read_index_confirmed_by(&self, follower: StoreId, vote: Vote) -> Option<u64> {
-        let me = self.status.0.borrow().id;
-        let both = [me, follower.get().into()].into();
-        let confirmed = self.read_state(move |state| {
-            let voters = state.membership_state.effective().membership().get_joint_config();
-            *state.vote_ref() == vote && is_quorum(&both, voters)
-        });
-        if !(vote.committed && vote.leader_id.voted_for == me && confirmed.await?) {
-            return None;
-        }
-        let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
-        Some(linearizer.ok()?.read_log_id().index())
+    pub fn read_index_confirmed_by(&self, follower: StoreId, vote: Vote) -> Option<u64> {
+        let leadership = self.leadership().filter(|it| it.vote == vote)?;
+        let both = [vote.node, follower.get().into()].into();
+        leadership.index.filter(|_| is_quorum(&both, leadership.voters()))
     }
 
     /// Commits a membership change. Fails unless this replica leads, and the last change is the committed entry

@@ -203,7 +203,7 @@ pub(crate) fn append_to_wire(
         committed: request.leader_commit.as_ref().map(log_id_to_wire),
         quorum_age_ms: view.quorum_age_ms(),
         accepting_data: view.accepting_data(),
-        prev_checksum: None,
+        ..raft::AppendRequest::default()
     }
 }
 
@@ -244,7 +244,7 @@ pub(crate) fn append_reply_to_wire(
     last: Option<LogId>,
 ) -> raft::AppendReply {
     let reply =
-        |result: ReplyKind| raft::AppendReply { result: result as i32, matching: None, vote: None };
+        |result: ReplyKind| raft::AppendReply { result: result as i32, ..Default::default() };
     match result {
         Ok(matching) if *matching == last => reply(ReplyKind::Success),
         Ok(matching) => raft::AppendReply {
@@ -300,10 +300,11 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::V
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
         leadership_transfer: request.leadership_transfer_from.is_some(),
+        transfer_term: request.leadership_transfer_from.map_or(0, |from| from.leader_id.term),
     }
 }
 
-/// Decodes a vote or pre-vote request. The wire format does not name the leader that asked for a transfer, so the
+/// Decodes a vote or pre-vote request. Older stores do not name the leader that asked for a transfer, so the
 /// receiver fills in `leadership_transfer_from`.
 ///
 /// # Errors

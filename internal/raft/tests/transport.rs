@@ -5,4 +5,5 @@ mod abuse;
 mod breaks;
 mod calls;
 mod faults;
+mod frames;
 mod harness;

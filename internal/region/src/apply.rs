@@ -49,7 +49,7 @@ pub struct Applier<'a> {
     cleared: Vec<KeyRange>,
     /// The work that the current entry may still spend on removing rows.
     sweep_budget: usize,
-    /// While an entry's writes are applied: a range of global keys in which the view has no record.
+    /// While an entry's writes or a collection's rows are applied: a range of global keys in which the view has no record.
     vacant: Option<KeyRange>,
     fresh_ids: FreshIds,
     touched: BTreeSet<NamespaceId>,

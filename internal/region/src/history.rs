@@ -172,6 +172,11 @@ impl History {
         self.notifier.subscribe()
     }
 
+    /// Whether any watch is open.
+    pub fn is_watched(&self) -> bool {
+        self.notifier.has_receivers()
+    }
+
     fn notify(&self) {
         self.notifier.send_if_modified(|version| {
             *version += 1;

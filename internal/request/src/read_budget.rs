@@ -7,6 +7,7 @@ use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{host, tasks};
 use rdb_types::Reason;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ impl Drop for Slot {
     }
 }
 
-/// The rows that may still be read from a snapshot. It is unlimited outside [`evaluate_within_budget`].
+/// The rows that may still be read from a snapshot. It is unlimited outside [`try_within_budget`].
 pub struct ReadBudget(AtomicI64);
 
 impl Default for ReadBudget {
@@ -80,9 +81,21 @@ impl ReadBudget {
     }
 }
 
+/// Calls `evaluate` on this task. `None` if it must run again on a thread, which also turns a panic into an error.
+pub fn try_within_budget<S: AsRef<ReadBudget>, T>(
+    snapshot: &mut S,
+    evaluate: impl FnOnce(&mut S) -> T,
+) -> Option<T> {
+    let _slot = Slot::take()?;
+    snapshot.as_ref().0.store(tasks::threshold(INLINE_ROWS as usize).max(4) as i64, Relaxed);
+    let result = catch_unwind(AssertUnwindSafe(|| evaluate(snapshot))).ok();
+    let left = snapshot.as_ref().0.swap(i64::MAX, Relaxed);
+    result.filter(|_| left >= 0)
+}
+
 /// Calls `evaluate`, which must have no side effects, and returns the snapshot with its result.
 pub async fn evaluate_within_budget<S, T>(
-    snapshot: S,
+    mut snapshot: S,
     deadline: Instant,
     evaluate: impl Fn(&S) -> T + Send + 'static,
 ) -> Result<(S, T), Error>
@@ -90,11 +103,7 @@ where
     S: AsRef<ReadBudget> + Send + 'static,
     T: Send + 'static,
 {
-    snapshot.as_ref().0.store(tasks::threshold(INLINE_ROWS as usize).max(4) as i64, Relaxed);
-    let result =
-        Slot::take().map(|_slot| evaluate(&snapshot)).filter(|_| !snapshot.as_ref().is_exceeded());
-    snapshot.as_ref().0.store(i64::MAX, Relaxed);
-    if let Some(result) = result {
+    if let Some(result) = try_within_budget(&mut snapshot, |it| evaluate(it)) {
         return Ok((snapshot, result));
     }
     let work = tasks::costly(deadline, move || {
@@ -108,6 +117,13 @@ where
 mod tests {
     use super::*;
     use std::thread;
+
+    #[test]
+    fn a_panic_does_not_reach_the_caller_or_leave_a_limit() {
+        let mut budget = std::sync::Arc::<ReadBudget>::default();
+        assert_eq!(try_within_budget(&mut budget, |_| -> u8 { panic!("a bug") }), None);
+        assert!(budget.spend(1 << 30).is_ok());
+    }
 
     #[tokio::test]
     async fn only_a_costly_evaluation_leaves_its_thread_and_its_result_is_whole() {

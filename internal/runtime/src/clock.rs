@@ -216,6 +216,11 @@ impl StoreClock {
         self.physical.unix_ms()
     }
 
+    /// See [`PhysicalClock::lease_time`].
+    pub fn lease_time(&self) -> Option<std::time::Duration> {
+        self.physical.lease_time()
+    }
+
     /// Records another store's time, `its_unix_ms`, from a response that has just arrived. `asked_ms` is the
     /// [`StoreClock::monotonic_ms`] at which the request was sent.
     pub fn record_reading(&self, store: StoreId, asked_ms: u64, its_unix_ms: u64) {

@@ -20,11 +20,12 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use rdb_types::Reason;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -131,7 +132,7 @@ impl Tasks {
             running.handles.insert(id, None);
             id
         };
-        let future = self.freezable(future);
+        let future = counted(self.freezable(future));
         let listed = Listed { shared: self.0.clone(), id };
         // The lock must not be held: a runtime that is shutting down drops the task here, which unregisters it.
         let handle = tokio::spawn(STORE.scope(self.clone(), async move {
@@ -205,6 +206,28 @@ impl Tasks {
     }
 }
 
+/// Each thread adds its polls to [`POLLS`] in steps of this many, so that threads do not contend.
+const POLLS_PER_STEP: u64 = 16;
+static POLLS: AtomicU64 = AtomicU64::new(0);
+
+/// How often the tasks of this process's stores have been polled. Those of the gRPC and HTTP libraries do not count.
+pub fn polls() -> u64 {
+    POLLS.load(Relaxed)
+}
+
+fn counted<T>(mut future: BoxFuture<'static, T>) -> impl Future<Output = T> {
+    thread_local! {
+        static UNREPORTED: Cell<u64> = const { Cell::new(0) };
+    }
+    std::future::poll_fn(move |context| {
+        UNREPORTED.set((UNREPORTED.get() + 1) % POLLS_PER_STEP);
+        if UNREPORTED.get() == 0 {
+            POLLS.fetch_add(POLLS_PER_STEP, Relaxed);
+        }
+        future.poll_unpin(context)
+    })
+}
+
 fn current() -> Option<Tasks> {
     STORE.try_with(Tasks::clone).ok()
 }
@@ -250,7 +273,7 @@ where
     let future: BoxFuture<'static, F::Output> = Box::pin(future);
     match current() {
         Some(store) => {
-            let future = store.freezable(future);
+            let future = counted(store.freezable(future));
             Box::pin(STORE.scope(store, future))
         }
         None => future,

@@ -105,6 +105,11 @@ impl<T> Sender<T> {
         self.0.borrow()
     }
 
+    /// Whether any receiver exists.
+    pub fn has_receivers(&self) -> bool {
+        self.0.turn.lock().receivers > 0
+    }
+
     /// Creates a receiver that has already seen the current value.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = {

@@ -122,6 +122,16 @@ impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream<I> {
         address: &str,
         tls: &Arc<Tls>,
     ) -> io::Result<(Stream<I>, Option<Identity>)> {
+        Stream::connect_with_preface(io, address, tls, PREFACE).await
+    }
+
+    /// Like [`Stream::connect`], for a caller whose first bytes will be `preface`.
+    pub async fn connect_with_preface(
+        io: I,
+        address: &str,
+        tls: &Arc<Tls>,
+        preface: &[u8],
+    ) -> io::Result<(Stream<I>, Option<Identity>)> {
         let name = host_of(address).map_err(io::Error::other)?;
         tls.refresh();
         let material = tls.current.load_full();
@@ -129,7 +139,7 @@ impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream<I> {
         let stream = TlsStream::Client(connected.await.map_err(explain::io_error)?);
         let mut session = Session::new(stream, tls.clone(), address.to_owned())?;
         let greeted = async {
-            session.stream.write_all(PREFACE).await?;
+            session.stream.write_all(preface).await?;
             session.stream.flush().await?;
             session.stream.fill_buf().await.map(drop)
         };
@@ -138,7 +148,7 @@ impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream<I> {
             Some(defect) => explain::tls_error(&format!("{}: {defect}", explain::REJECTED)),
             None => explain::io_error(error),
         })?;
-        session.skip_bytes = PREFACE.len();
+        session.skip_bytes = preface.len();
         let identity = identity_of(&session.stream);
         Ok((Stream(State::Encrypted(session)), identity))
     }
@@ -235,6 +245,12 @@ trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
+    /// Moves the connection out. This stream fails from then on.
+    #[must_use]
+    pub fn detach(&mut self) -> Stream<I> {
+        Stream(std::mem::replace(&mut self.0, State::Failed))
+    }
+
     /// Completes the handshake, and returns the stream to use.
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Io>>> {
         if let State::Handshake(handshake) = &mut self.0 {

@@ -19,7 +19,7 @@ use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
 use rdb_status::text::mode;
 use rdb_types::keyspace::Classes;
-use rdb_types::{Atomics, Durability, Mode, Policies};
+use rdb_types::{Atomics, Durability, Mode, Policies, Reads};
 use serde_json::{Value, json};
 use set_mode::SetMode;
 use std::process::ExitCode;
@@ -86,7 +86,11 @@ pub(super) fn durability_parser() -> impl TypedValueParser<Value = Durability> {
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
-/// Like [`mode_parser`], for an atomics policy.
+fn reads_parser() -> impl TypedValueParser<Value = Reads> {
+    let words = [Reads::Quorum, Reads::Lease].map(Reads::as_str);
+    PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
+}
+
 fn eviction_parser() -> impl TypedValueParser<Value = raft::Eviction> {
     PossibleValuesParser::new(raft::Eviction::NAMES)
         .try_map(|word| raft::Eviction::named(&word).ok_or("unknown policy"))
@@ -193,6 +197,10 @@ pub(crate) struct PolicyArgs {
     /// atomically on the store that receives them (local)
     #[arg(long, value_parser = atomics_parser())]
     atomics: Option<Atomics>,
+    /// While strong, confirm each read with a round trip (quorum), or let the leader answer alone
+    /// (lease). A lease assumes that the stores' clocks run at the same rate, within 10%
+    #[arg(long, value_parser = reads_parser())]
+    reads: Option<Reads>,
     /// Quota on the size of keys and values: 512MiB, 10GiB, or none
     #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
     max_bytes: Option<u64>,
@@ -300,6 +308,7 @@ impl Ns {
                     mode: create.mode.map_or(0, convert::mode_to_wire),
                     policies: Some(raft::Policies {
                         atomics,
+                        reads: create.policies.reads.map(|it| it.to_string()).unwrap_or_default(),
                         ..convert::policies_to_wire(&policies)
                     }),
                     replicas: create.replicas,
@@ -341,6 +350,9 @@ impl Ns {
                 }
                 if let Some(atomics) = policies.atomics {
                     client.set_atomics(&name, atomics).await?;
+                }
+                if let Some(reads) = policies.reads {
+                    client.set_reads(&name, reads).await?;
                 }
                 let updated = client.change_policies(&name, policies.change()).await?;
                 show_namespace(shared, &policies.set_others(&client, updated).await?)?;

@@ -113,6 +113,7 @@ const policiesView = ({ policies, replicas, sharded, keyspace_events }) =>
     ["Sharded", sharded ? "yes" : "no"],
     ["Durability", policies.durability],
     ["Atomics while eventual", policies.atomics],
+    ["Reads while strong", policies.reads],
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],
     ["Default time to live", Number(policies.ttl_ms) ? duration(policies.ttl_ms) : "none"],
     ["Conflict log", Number(policies.conflict_log_bytes) ? size(policies.conflict_log_bytes) : "default size"],

@@ -350,6 +350,7 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
             convert::policies(row.policies.as_ref())
                 .map(|policies| raft::Policies {
                     atomics: convert::atomics_to_row(row.atomics()),
+                    reads: convert::reads_to_row(row.reads()),
                     ..convert::policies_to_wire(&policies)
                 })
                 .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
@@ -391,7 +392,7 @@ pub(super) fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
         .map_err(|error| not_applied(Error::invalid("name", error.to_string())))
 }
 
-/// Validates the policies of a request and fills in the defaults. An unnamed atomics policy stays unnamed.
+/// Validates the policies of a request and fills in the defaults. Those of atomics and reads stay unnamed if they are.
 fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
     let policies = convert::policies(wire).map_err(|(field, why)| Error::invalid(field, why))?;
     policies.check().map_err(|error| {
@@ -399,8 +400,8 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
         let text = format!("policies.{error}");
         Error::invalid(&field, text).with("limit", error.limit)
     })?;
-    let atomics = wire.map(|wire| wire.atomics.clone()).unwrap_or_default();
-    Ok(raft::Policies { atomics, ..convert::policies_to_wire(&policies) })
+    let raft::Policies { atomics, reads, .. } = wire.cloned().unwrap_or_default();
+    Ok(raft::Policies { atomics, reads, ..convert::policies_to_wire(&policies) })
 }
 
 fn not_applied(error: Error) -> Error {

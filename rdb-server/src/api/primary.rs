@@ -23,7 +23,7 @@ use rdb_region::meta::MetaState;
 use rdb_request::operation::Operation;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
-use rdb_types::{Mode, NamespaceName, RegionId, StoreId};
+use rdb_types::{Mode, NamespaceName, Reads, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +57,8 @@ pub(crate) struct PrimaryService {
     namespaces: Namespaces,
     stores: Stores,
     probes: Mutex<BTreeMap<StoreId, Probe>>,
+    /// While database 0 has lease reads: its leader, and since when that has led with this primary announced.
+    lease_holder: Mutex<Option<(StoreId, u64, Instant)>>,
 }
 
 fn announced(tables: &MetaState) -> Option<StoreId> {
@@ -77,6 +79,7 @@ impl PrimaryService {
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
             probes: Mutex::default(),
+            lease_holder: Mutex::default(),
         })
     }
 
@@ -205,9 +208,26 @@ impl PrimaryService {
         }
     }
 
+    /// The only region of database 0, if that is strong and has lease reads.
+    fn leased_region(&self, tables: &MetaState) -> Option<RegionId> {
+        let row = self.database_0(tables).filter(|row| row.reads() == Reads::Lease)?;
+        let is_strong = convert::mode(row.mode) == Some(Mode::Strong);
+        let [region] = tables.regions_of(row)[..] else { return None };
+        is_strong.then_some(region)
+    }
+
+    fn lease_age(&self, tables: &MetaState, leader: Option<StoreId>) -> Duration {
+        let (mut holder, epoch) = (self.lease_holder.lock(), tables.primary_epoch());
+        let leader = leader.filter(|_| self.leased_region(tables).is_some());
+        let known = holder.filter(|it| (Some(it.0), it.1) == (leader, epoch));
+        *holder = known.or(leader.map(|leader| (leader, epoch, Instant::now())));
+        holder.map_or(Duration::ZERO, |(.., since)| since.elapsed())
+    }
+
     fn candidates(&self, tables: &MetaState) -> Vec<Candidate> {
         let leader =
             self.database_0(tables).and_then(|row| self.regions.serving(row).ok()?.leader());
+        let lease_age = self.lease_age(tables, leader);
         let probes = self.probes.lock();
         let all = tables.stores.iter().filter_map(|(&store, row)| {
             let (addresses, probe) =
@@ -221,6 +241,7 @@ impl PrimaryService {
                     .filter(|it| !it.is_empty())
                     .count(),
                 is_leader: leader == Some(store),
+                lease_age: lease_age * u32::from(leader == Some(store)),
             })
         });
         all.collect()
@@ -334,10 +355,21 @@ impl PrimaryService {
     pub(super) async fn fail_over(&self, context: &RequestContext) -> Result<bool, Error> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            match choice::successor(&self.candidates(&tables), announced(&tables)) {
-                Some(next) => self.announce(&tables, next.store, deadline).await.map(|()| true),
-                None => Ok(false),
+            let all = self.candidates(&tables);
+            let Some(next) = choice::successor(&all, announced(&tables)) else { return Ok(false) };
+            self.announce(&tables, next.store, deadline).await?;
+            // The primary would return to the leader, as it does if this fails.
+            if let Some(region) = self.leased_region(&tables)
+                && let Some(leader) = all.iter().find(|it| it.is_leader)
+            {
+                let request = raft::MoveLeader { to_store: next.store.get().into() };
+                let request = peer_request::Body::MoveLeader(request);
+                let _ = self
+                    .stores
+                    .ask(leader.store, Lane::Control, region, request, MIN_TIMEOUT)
+                    .await;
             }
+            Ok(true)
         };
         self.gate.run(context, Operation::MovePrimary, work).await.map_err(|failed| failed.error)
     }

@@ -84,7 +84,7 @@ impl Cluster {
             promised: own_handshake.promised,
             incarnations: Some(own_handshake.incarnations),
             seen: own_handshake.seen,
-            original: None,
+            ..HelloReply::default()
         }
     }
 }

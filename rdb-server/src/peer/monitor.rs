@@ -13,8 +13,9 @@ use rdb_region::{expiring, sweep};
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::error::Ending;
 use rdb_storage::Family;
-use rdb_types::{NamespaceId, StoreId};
+use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,6 +27,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a store with a skewed clock keeps a leadership that has returned to it.
 const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
+/// A follower needs each commit index at once for this long after its last request from a client.
+const CLIENT_MEMORY: Duration = Duration::from_secs(10);
+
+/// When a replica last served a client.
+struct Demand {
+    requests: u64,
+    at: Option<Instant>,
+}
+
+impl Demand {
+    /// Whether nobody would notice if the replica applied entries a little later.
+    fn can_wait(&mut self, peer: &Peer) -> bool {
+        let requests = peer.requests.load(Relaxed);
+        if std::mem::replace(&mut self.requests, requests) != requests
+            || peer.is_awaited.swap(false, Relaxed)
+            || peer.cell.history().is_watched()
+        {
+            self.at = Some(Instant::now());
+        }
+        peer.id() != RegionId::META && self.at.is_none_or(|at| at.elapsed() >= CLIENT_MEMORY)
+    }
+}
 
 impl Peer {
     /// Whether the ticks have rows of a strong namespace to place or to sweep.
@@ -153,7 +176,7 @@ pub(super) async fn monitor_replica(
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
-    let mut is_ticking = true;
+    let (mut is_ticking, mut demand) = (true, Demand { requests: 0, at: None });
     loop {
         let was_asleep = pacer.was_asleep();
         tokio::select! {
@@ -164,6 +187,7 @@ pub(super) async fn monitor_replica(
         let Some(peer) = peer.upgrade() else { return };
         let region = peer.id().0;
         peer.quorum.refresh_view();
+        peer.inbound.let_commits_wait(demand.can_wait(&peer));
         if peer.raft.sleep().needs_ticks(peer.position().term) != is_ticking {
             is_ticking = !is_ticking;
             peer.raft.set_ticks(is_ticking).await;

@@ -2,7 +2,8 @@
 //!
 //! A read can be served once this replica has applied everything committed when the read arrived (Ongaro,
 //! "Consensus: Bridging Theory and Practice", 6.4). Each round asks the leader once for all reads that arrived
-//! before the round began. Leases are not used, because they need bounded clock drift.
+//! before the round began. A sole voter needs no round. Nor does a leader that holds a [lease](rdb_raft::lease), if the
+//! reader accepts that: it assumes bounded clock drift. Such reads start a round to renew the lease before it ends.
 //!
 //! The leader confirms its leadership directly with its [`Followers`]. The network credits a late response to a later
 //! heartbeat, so openraft's ReadIndex would let a paused leader serve a stale read. A follower's request carries its
@@ -14,19 +15,19 @@
 //! `STALE_REPLICA` so that another store can serve them. After [`BEHIND_AFTER`] the store reports itself not ready. Both
 //! limits are durations, not entry counts, because readers wait for the time that catching up takes.
 //!
-//! Invariant: a read is answered only by a round that began after the read arrived.
+//! Invariant: a read is answered only by a round that began, or a lease that held, after the read arrived.
 
 use super::quorum::{QuorumWatch, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rdb_proto::raft::{ReadIndexRequest, peer_request, peer_response};
-use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
-use rdb_raft::{Followers, RegionNetwork, Replica, wire};
+use rdb_raft::{Followers, RegionNetwork, Replica};
 use rdb_region::machine::SummaryCell;
+use rdb_runtime::clock::StoreClock;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{Reads as Policy, Reason, RegionId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -54,8 +55,19 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting read or round checks whether to give up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The least time between two rounds that only renew a lease.
+const RENEWAL_SPACING: Duration = Duration::from_millis(25);
+
+/// Whose read a round serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    Local(Policy),
+    /// A follower's round. It needs only the index, and waits to apply it itself.
+    Follower,
+}
+
 struct Waiter {
-    forwarded: bool,
+    reader: Reader,
     reply: oneshot::Sender<Result<u64, Error>>,
 }
 
@@ -67,7 +79,8 @@ pub struct Reads {
     sender: mpsc::Sender<Waiter>,
     round_state: Arc<Mutex<RoundState>>,
     cell: Arc<SummaryCell>,
-    sleep: Arc<Sleep>,
+    raft: Replica,
+    clock: Arc<StoreClock>,
 }
 
 /// State learned from the rounds.
@@ -79,6 +92,8 @@ struct RoundState {
     pending: Option<PendingIndex>,
     /// The shortest recent time to obtain a read index. A busy store takes longer, but that is no reason for more rounds.
     round_trip: Option<Duration>,
+    /// When a read last asked for the lease to be renewed.
+    renewal_asked_at: Option<Instant>,
 }
 
 /// What a round needs for itself. Later rounds use it again.
@@ -145,6 +160,8 @@ pub struct ReadCore {
     pub transport: SharedTransport,
     /// The network to the followers.
     pub network: RegionNetwork,
+    /// The clock of leases.
+    pub clock: Arc<StoreClock>,
 }
 
 impl Reads {
@@ -158,14 +175,56 @@ impl Reads {
             sender,
             round_state: round_state.clone(),
             cell: core.cell.clone(),
-            sleep: core.raft.sleep().clone(),
+            raft: core.raft.clone(),
+            clock: core.clock.clone(),
         };
         rdb_runtime::tasks::spawn_vital(core.run(receiver, round_state));
         reads
     }
 
     /// Waits until this replica has applied everything committed at the time of the call. Returns that read index.
-    pub async fn barrier(&self, forwarded: bool, deadline: Instant) -> Result<u64, Error> {
+    pub async fn barrier(&self, policy: Policy, deadline: Instant) -> Result<u64, Error> {
+        let began = Instant::now();
+        let lease_time = (policy == Policy::Lease).then(|| self.clock.lease_time()).flatten();
+        if let Some(read) = self.raft.local_read_index(lease_time)
+            && self.wait_briefly(read.index, deadline).await
+        {
+            // The region's other namespaces may not trust the clock, so a lease does not count as freshness.
+            if lease_time.is_none() {
+                self.confirm(read.index, began);
+            }
+            if read.needs_renewal {
+                self.renew_lease(began);
+            }
+            return Ok(read.index);
+        }
+        self.join_round(Reader::Local(policy), deadline).await
+    }
+
+    /// Whether `index` is applied soon. If not, a round handles the lag.
+    async fn wait_briefly(&self, index: u64, deadline: Instant) -> bool {
+        if self.cell.applied_index() >= index {
+            return true;
+        }
+        let until = deadline.min(Instant::now() + POLL_INTERVAL);
+        tokio::time::timeout_at(until, self.cell.wait_applied(index)).await.is_ok()
+    }
+
+    fn renew_lease(&self, now: Instant) {
+        let asked_at = &mut self.round_state.lock().renewal_asked_at;
+        if asked_at.is_none_or(|at| now - at >= RENEWAL_SPACING) {
+            *asked_at = Some(now);
+            self.start_round(Policy::Lease);
+        }
+    }
+
+    fn start_round(&self, policy: Policy) {
+        // If the queue is full, more rounds will run anyway.
+        let (reader, (reply, _)) = (Reader::Local(policy), oneshot::channel());
+        let _ = self.sender.try_send(Waiter { reader, reply });
+    }
+
+    async fn join_round(&self, reader: Reader, deadline: Instant) -> Result<u64, Error> {
         let shutting_down = || Error::new(Reason::NotReady, "this store is shutting down");
         let deadline_error = || {
             Error::new(
@@ -173,15 +232,14 @@ impl Reads {
                 "the deadline passed before the read could be served",
             )
         };
-        // A follower that forwards a read needs only the index, and waits to apply it itself.
-        if let Some(pending) = self.pending_for(TIMEOUT).filter(|_| !forwarded) {
+        if let Some(pending) = self.pending_for(TIMEOUT).filter(|_| reader != Reader::Follower) {
             // Starts a round to check whether the replica still lags.
             self.staleness();
             return Err(self.stale_replica_error(pending));
         }
         let (reply, answer) = oneshot::channel();
         let wait = async {
-            self.sender.send(Waiter { forwarded, reply }).await.map_err(|_| shutting_down())?;
+            self.sender.send(Waiter { reader, reply }).await.map_err(|_| shutting_down())?;
             answer.await.unwrap_or_else(|_| Err(shutting_down()))
         };
         tokio::pin!(wait);
@@ -204,22 +262,16 @@ impl Reads {
     /// Returns the read index for a follower's round.
     pub(super) async fn serve(
         &self,
-        raft: &Replica,
         from: StoreId,
         request: ReadIndexRequest,
         deadline: Instant,
     ) -> Result<u64, Error> {
-        let confirmed = async {
-            let index = raft.read_index_confirmed_by(from, wire::vote(&request.vote?)).await?;
-            // A new leader's index may be uncommitted, and then be lost.
-            self.cell.wait_applied(index).await;
-            Some(index)
+        let index = match request.vote.and_then(|it| self.raft.read_index_confirmed_by(from, it)) {
+            Some(index) => index,
+            None => self.join_round(Reader::Follower, deadline).await?,
         };
-        match tokio::time::timeout_at(deadline.min(Instant::now() + POLL_INTERVAL), confirmed).await
-        {
-            Ok(Some(index)) => Ok(index),
-            _ => self.barrier(true, deadline).await,
-        }
+        self.raft.announce_commit(Some(from));
+        Ok(index)
     }
 
     fn pending_for(&self, min_age: Duration) -> Option<PendingIndex> {
@@ -284,10 +336,8 @@ impl Reads {
     pub fn staleness(&self) -> Option<Duration> {
         let fresh = self.round_state.lock().fresh_as_of;
         let is_old = fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100));
-        if is_old && !self.sleep.is_asleep() {
-            let (reply, _) = oneshot::channel();
-            // If the queue is full, more rounds will run anyway.
-            let _ = self.sender.try_send(Waiter { forwarded: false, reply });
+        if is_old && !self.raft.sleep().is_asleep() {
+            self.start_round(Policy::Quorum);
         }
         fresh.map(|at| at.elapsed())
     }
@@ -429,23 +479,24 @@ impl ReadCore {
         let leader = match route {
             Route::Lost => return Err(Some(self.quorum.lost(None))),
             Route::Lead => {
-                let index = self.raft.read_index(followers, wait_limit);
+                let wants_lease =
+                    waiters.iter().any(|it| it.reader == Reader::Local(Policy::Lease));
+                let lease_time = wants_lease.then(|| self.clock.lease_time()).flatten();
+                let index = self.raft.read_index(followers, wait_limit, lease_time);
                 let index = tokio::time::timeout(wait_limit, index).await;
                 return index.ok().flatten().ok_or(None);
             }
             Route::Follow(leader) => Some(leader),
             Route::Wait => None,
         };
-        for waiter in waiters.extract_if(.., |waiter| waiter.forwarded) {
+        for waiter in waiters.extract_if(.., |waiter| waiter.reader == Reader::Follower) {
             let _ = waiter.reply.send(Err(self.quorum.not_leader()));
         }
         let Some(leader) = leader.filter(|_| !waiters.is_empty()) else {
             return Err(None);
         };
-        // Raft may be waiting for the disk, which a read need not.
-        let vote = tokio::time::timeout(RECHECK_INTERVAL, self.raft.vote()).await;
-        let vote = vote.ok().flatten().map(|vote| wire::vote_to_wire(&vote));
-        let request = peer_request::Body::ReadIndex(ReadIndexRequest { vote });
+        let request = ReadIndexRequest { vote: Some(self.raft.vote()) };
+        let request = peer_request::Body::ReadIndex(request);
         let call = self.transport.call(leader, Lane::Control, self.region, request, wait_limit);
         tokio::select! {
             biased;

@@ -76,7 +76,7 @@ impl Peer {
                     .await
                     .map(peer_response::Body::Salvaged),
                 peer_request::Body::ReadIndex(request) => {
-                    let index = peer.reads.serve(&peer.raft, from, request, deadline).await?;
+                    let index = peer.reads.serve(from, request, deadline).await?;
                     Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
                 }
                 peer_request::Body::Write(write) => {

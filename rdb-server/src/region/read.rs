@@ -146,7 +146,7 @@ impl Region {
             let region = peer.id().0;
             if let std::collections::btree_map::Entry::Vacant(entry) = waits.barriers.entry(region)
             {
-                entry.insert(peer.barrier(waits.deadline).await);
+                entry.insert(peer.barrier_by(row.reads(), waits.deadline).await);
             }
             if let Err(error) = &waits.barriers[&region] {
                 return Err(error.clone());

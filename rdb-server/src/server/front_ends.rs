@@ -144,7 +144,8 @@ impl FrontEnds {
             self.tls().is_some(),
             self.api.gate.buffers().clone(),
         );
-        let incoming = Incoming::new(listener, self.permits.clone()).with_tls(self.tls()).map_ok({
+        let incoming = Incoming::new(listener, self.permits.clone()).with_tls(self.tls());
+        let incoming = incoming.with_frames(&self.peer_service, core.tasks()).map_ok({
             let clients = clients.clone();
             move |connection| clients.meter(connection)
         });

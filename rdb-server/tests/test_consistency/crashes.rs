@@ -140,15 +140,14 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         assert_no_quorum(&rejection, &[""]);
 
         // Stale reads continue, and their bound grows with time.
-        let mut bounds = Vec::new();
+        let (mut bounds, since_kill) = (Vec::new(), killed.elapsed());
         for _ in 0..3 {
             let got = store.get_stale(acknowledged.last().unwrap()).await.unwrap();
             assert!(got.found, "a write that this store has applied is there");
             bounds.push(got.receipt.unwrap().staleness_bound_ms);
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        // The quorum timeout counts from the last heartbeat, which may precede the read that reset the bound.
-        assert!(u128::from(bounds[0]) + 250 >= quorum_timeout.as_millis(), "{bounds:?}");
+        assert!(u128::from(bounds[0]) >= since_kill.as_millis(), "{bounds:?}, {since_kill:?}");
         assert!(bounds.windows(2).all(|pair| pair[1] >= pair[0] + 250), "{bounds:?}");
         let (entries, _) = store
             .scan(kv::ScanRequest {

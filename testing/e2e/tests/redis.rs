@@ -12,6 +12,7 @@ mod functions;
 mod indexes;
 mod jobs;
 mod large;
+mod leases;
 mod listings;
 mod memory;
 mod merging;

@@ -29,6 +29,41 @@ fn fuzz_session_tokens() {
     });
 }
 
+/// A connection yields the same messages however its bytes are divided, and always ends with its input.
+#[test]
+fn fuzz_frames_between_stores() {
+    use futures::FutureExt;
+    use prost::Message;
+    use rdb_proto::raft::{AppendRequest, Entry, Hello, PeerRequest, peer_request::Body};
+    use rdb_raft::transport::grpc::frames::{Frames, PREFACE};
+
+    let read = |buffered: &[u8], rest: &[u8]| {
+        let io = tokio::io::join(std::io::Cursor::new(rest.to_vec()), tokio::io::sink());
+        let messages = async {
+            let mut frames = Frames::open(Box::new(io), buffered.into(), None::<&()>).await.ok()?;
+            let mut messages: Vec<PeerRequest> = Vec::new();
+            loop {
+                match std::future::poll_fn(|context| frames.poll_message(context)).await {
+                    Ok(message) => messages.push(message),
+                    Err(error) => return Some((messages, error.kind())),
+                }
+            }
+        };
+        messages.now_or_never().expect("it waits for no more input")
+    };
+    let append = AppendRequest { entries: vec![Entry::default(); 3], ..Default::default() };
+    let mut seed = PREFACE.to_vec();
+    for body in [Some(Body::Hello(Hello::default())), None, Some(Body::Append(append))] {
+        let message = PeerRequest { body, ..Default::default() }.encode_to_vec();
+        seed.extend((message.len() as u32).to_be_bytes().into_iter().chain(message));
+    }
+    fuzz(&[seed], |bytes| {
+        let (whole, (buffered, rest)) = (read(&[], bytes), bytes.split_at(bytes.len() / 2));
+        assert_eq!(read(buffered, rest), whole);
+        whole.filter(|(_, end)| *end == std::io::ErrorKind::UnexpectedEof).map(drop)
+    });
+}
+
 #[test]
 fn fuzz_records() {
     let live = Record {

@@ -114,6 +114,10 @@ impl PhysicalClock for ProcessClock {
     fn wall_unix_ms(&self) -> u64 {
         self.machine.state.lock().wall_ms()
     }
+
+    fn lease_time(&self) -> Option<std::time::Duration> {
+        Some(std::time::Duration::from_millis(self.machine.state.lock().count_ms()))
+    }
 }
 
 #[cfg(test)]

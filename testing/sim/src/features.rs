@@ -58,6 +58,8 @@ pub enum Feature {
     Feeds,
     /// Fields of hashes that expire.
     Fields,
+    /// Leaders read from leases.
+    Leases,
 
     /// Backups of several regions.
     Backups,
@@ -107,7 +109,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields];
+const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases];
 
 impl Feature {
     /// Every feature.
@@ -133,6 +135,7 @@ impl Feature {
             Clocks | Grey => (30, 3, &[]),
             Caches | Sketches | Feeds | Fields => (30, 1, &[]),
             Commands | Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
+            Leases => (40, 2, &[]),
             Journal => (75, 1, &[]),
             Thresholds | Tokens | Bank | Keys | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),

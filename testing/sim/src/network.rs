@@ -76,6 +76,10 @@ pub struct Envelope {
 pub trait Tap: Send + Sync {
     /// Called when a request is sent.
     fn leaves(&self, _envelope: &Envelope) {}
+    /// Called after that. Return `Some` to answer the request without sending it.
+    fn intercept(&self, _envelope: &Envelope) -> Option<Answer> {
+        None
+    }
     /// Extra latency for a request.
     fn delay(&self, _envelope: &Envelope) -> Duration {
         Duration::ZERO
@@ -477,6 +481,9 @@ impl Transport for SimTransport {
         let envelope = Envelope { from: self.me, to, lane, region, body };
         for tap in &self.network.0.taps {
             tap.leaves(&envelope);
+        }
+        if let Some(answer) = self.network.0.taps.iter().find_map(|tap| tap.intercept(&envelope)) {
+            return Box::pin(std::future::ready(answer));
         }
         let event = Event::Request { envelope, deadline, reply: Some(reply) };
         self.network.post(event, self.me, to, lane, false);

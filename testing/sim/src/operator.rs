@@ -230,6 +230,15 @@ impl Operator {
         .await
     }
 
+    pub(crate) async fn use_leases(&self, name: &'static str) -> Done {
+        self.send(self.newest(), ("lease reads", name), move |it| async move {
+            let policies = Policies { reads: "lease".to_owned(), ..Default::default() };
+            it.core.namespaces().update(name, policies, &["reads".to_owned()], deadline()).await?;
+            Ok(())
+        })
+        .await
+    }
+
     pub(crate) async fn load_library(&self, name: &'static str, code: &'static str) -> Done {
         self.send(self.newest(), ("load a library", name), |it| async move {
             let mut connection = Connection::open(&it.api, &format!("SELECT {name}")).await?;

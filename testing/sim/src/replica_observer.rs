@@ -113,7 +113,10 @@ impl Replicas {
 }
 
 impl Tap for Replicas {
-    fn request(&self, _: &mut Envelope) -> Option<Answer> {
+    fn request(&self, envelope: &mut Envelope) -> Option<Answer> {
+        if matches!(&envelope.body, peer_request::Body::Append(it) if it.wants_lease) {
+            self.counts.exercise(Feature::Leases);
+        }
         None
     }
 

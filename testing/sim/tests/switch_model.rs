@@ -13,6 +13,7 @@
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
 //! | `closing.rs` | the model of a shard that closes for a merge |
 //! | `reads.rs` | the model of a follower's linearizable read |
+//! | `leases.rs` | the model of a leader's linearizable read, by a round or from a lease |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
@@ -38,6 +39,7 @@ mod closing;
 mod gc;
 mod joins;
 mod leader;
+mod leases;
 mod log;
 mod membership;
 mod model;

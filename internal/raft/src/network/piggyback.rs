@@ -1,45 +1,75 @@
-//! Lets the commit index travel with the next entries while writes arrive back to back.
+//! Lets the commit index travel with the next entries.
 //!
 //! openraft reports each advance of the commit index to a follower at once, in an append without entries. For sequential
-//! writes, that doubles the messages. This adapter holds such a notification briefly, and drops it if another request follows.
+//! writes, that doubles the messages. This adapter holds such a notification, and drops it if another request follows.
 //! That is safe because every request carries the latest commit index, and openraft treats responses as cumulative.
 //!
-//! Reads and watches on the follower wait for the notification. It is therefore held only after a streak of notifications that
-//! entries followed closely, and one that was held in vain ends the streak.
+//! | The follower | A notification is held |
+//! |---|---|
+//! | has no readers or watchers | for [`IDLE_HOLD`] |
+//! | has some | for [`HOLD`], and only after a streak of notifications that entries followed closely |
+//! | asks for a read index, or the entry is no plain write | not at all |
 
 use crate::TypeConfig;
+use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// The longest time for which a commit notification is held.
 const HOLD: Duration = Duration::from_millis(2);
+const IDLE_HOLD: Duration = Duration::from_millis(20);
 /// Notifications are held only after this many in a row were closely followed by entries.
 const STREAK: u32 = 16;
 
+/// How soon one follower needs the commit index.
+#[derive(Default)]
+pub(super) struct Demand {
+    can_wait: AtomicBool,
+    /// The notification that is held, or else the next one, must be sent at once.
+    is_urgent: AtomicBool,
+    stream: AtomicWaker,
+}
+
+impl Demand {
+    pub(super) fn set_can_wait(&self, can_wait: bool) {
+        self.can_wait.store(can_wait, SeqCst);
+    }
+
+    pub(super) fn hurry(&self) {
+        self.is_urgent.store(true, SeqCst);
+        self.stream.wake();
+    }
+}
+
 /// See the [module](self).
 pub(super) struct Piggyback<S> {
+    demand: Arc<Demand>,
     requests: futures::stream::Fuse<S>,
     held_notification: Option<Request>,
     timer: Pin<Box<Sleep>>,
     /// The arrival time of the first notification since the last entries.
     notified_at: Option<Instant>,
     streak: u32,
+    has_sent_entries: bool,
 }
 
 impl<S: Stream> Piggyback<S> {
-    pub(super) fn new(requests: S) -> Piggyback<S> {
+    pub(super) fn new(requests: S, demand: Arc<Demand>) -> Piggyback<S> {
         Piggyback {
+            demand,
             requests: requests.fuse(),
             held_notification: None,
             timer: Box::pin(sleep(HOLD)),
             notified_at: None,
             streak: 0,
+            has_sent_entries: false,
         }
     }
 }
@@ -54,24 +84,33 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
             };
             let now = Instant::now();
             if !request.entries.is_empty() {
+                (self.held_notification, self.has_sent_entries) = (None, true);
                 if let Some(at) = self.notified_at.take() {
-                    let is_close = self.held_notification.take().is_some() || now - at <= HOLD;
-                    self.streak = if is_close { STREAK.min(self.streak + 1) } else { 0 };
+                    self.streak = if now - at <= HOLD { STREAK.min(self.streak + 1) } else { 0 };
                 }
                 return Poll::Ready(Some(request));
             }
-            let due = *self.notified_at.get_or_insert(now) + HOLD;
-            if self.streak < STREAK {
-                return Poll::Ready(Some(request));
-            }
-            self.timer.as_mut().reset(due);
+            let notified_at = *self.notified_at.get_or_insert(now);
+            // The first request of a stream may be a probe, whose response openraft awaits.
+            let hold = match self.demand.can_wait.load(SeqCst) && self.has_sent_entries {
+                true => IDLE_HOLD,
+                false if self.streak >= STREAK => HOLD,
+                false => {
+                    self.held_notification = None;
+                    return Poll::Ready(Some(request));
+                }
+            };
+            self.timer.as_mut().reset(notified_at + hold);
             self.held_notification = Some(request);
         }
         if self.held_notification.is_none() {
             return Poll::Pending;
         }
-        ready!(self.timer.as_mut().poll(context));
-        self.streak = 0;
+        self.demand.stream.register(context.waker());
+        if !self.demand.is_urgent.swap(false, SeqCst) {
+            ready!(self.timer.as_mut().poll(context));
+            self.streak = 0;
+        }
         Poll::Ready(self.held_notification.take())
     }
 }
@@ -88,7 +127,7 @@ mod tests {
     impl Leader {
         fn new() -> Leader {
             let (sender, requests) = unbounded();
-            Leader(sender, Piggyback::new(requests))
+            Leader(sender, Piggyback::new(requests, Arc::default()))
         }
 
         /// Submits a request, and returns whether it was sent immediately.
@@ -137,6 +176,28 @@ mod tests {
         assert_eq!(leader.1.next().await.unwrap().leader_commit, Some(log_id(1, 201)));
         assert_eq!(began.elapsed(), HOLD);
         assert!(leader.sends(1, 201) && leader.sends(0, 202), "the streak has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_without_readers_waits_for_the_next_entries_unless_it_is_hurried() {
+        let mut leader = Leader::new();
+        leader.1.demand.set_can_wait(true);
+        assert!(leader.sends(0, 0), "a probe");
+        for index in 0..100 {
+            assert!(leader.sends(1, index) && !leader.sends(0, index + 1));
+            tokio::time::advance(IDLE_HOLD / 2).await;
+        }
+        let began = Instant::now();
+        assert_eq!(leader.1.next().await.unwrap().leader_commit, Some(log_id(1, 100)));
+        assert_eq!(began.elapsed(), IDLE_HOLD / 2);
+
+        assert!(leader.sends(1, 100) && !leader.sends(0, 101));
+        leader.1.demand.hurry();
+        assert!(leader.1.next().now_or_never().is_some());
+        // The request for a read index can overtake the notification.
+        leader.1.demand.hurry();
+        assert!(leader.sends(1, 101) && leader.sends(0, 102));
+        assert!(leader.sends(1, 102) && !leader.sends(0, 103));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Tests what [`Replica`] adds to openraft, in a group of three on a paused clock.
 
+mod leases;
+
 use super::*;
 use crate::transport::{Lane, Transport, TransportError};
 use crate::{

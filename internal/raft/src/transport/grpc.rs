@@ -1,8 +1,8 @@
-//! The production transport: gRPC over TCP.
+//! The production transport: gRPC and [frames] over TCP.
 //!
 //! [`GrpcTransport`] sends and [`PeerService`] receives. Each destination store gets one HTTP/2
-//! connection with one stream per lane, opened on demand. The [`Handshake`] decides which stores
-//! may communicate.
+//! connection with one stream per lane, opened on demand. Raft's two lanes get a framed connection each
+//! instead, if that store accepts them. The [`Handshake`] decides which stores may communicate.
 //!
 //! # Invariants
 //!
@@ -17,13 +17,14 @@
 mod accept;
 mod calls;
 mod dial;
+pub mod frames;
 mod line;
 mod link;
 mod probe;
 mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
-pub use dial::{Dial, Tcp, TcpWithTls};
+pub use dial::{Connecting, Dial, Tcp, TcpWithTls};
 pub use link::explain;
 pub use probe::{PROBE_HEADER, Prober};
 pub use serve::PeerService;
@@ -180,10 +181,13 @@ impl GrpcTransport {
             let (handshake, dial) = (Arc::clone(&self.handshake), Arc::clone(&self.dial));
             Link::new(to, handshake, self.options.clone(), dial)
         });
-        let lane_client = lane_clients
-            .entry((to, lane))
-            .or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
-        Some(Arc::clone(lane_client))
+        let mut client_of = |lane, companion| {
+            let new = || LaneClient::new(lane, Arc::clone(link), companion);
+            Arc::clone(lane_clients.entry((to, lane)).or_insert_with(new))
+        };
+        // A new leader must not wait for a connection before it sends its first entry.
+        let companion = (lane == Lane::Control).then(|| client_of(Lane::Append, None));
+        Some(client_of(lane, companion))
     }
 }
 

@@ -2,7 +2,9 @@
 
 use crate::raft_suite::cluster::{Cluster, eventually, keys};
 use rdb_proto::raft::{self, peer_request::Body};
-use rdb_raft::{FileSpool, Followers, MemorySpool, NetworkSettings, RaftSettings, Vote, wire};
+use rdb_raft::{
+    FileSpool, Followers, MemorySpool, NetworkSettings, RaftSettings, Round, Vote, wire,
+};
 use rdb_types::Reason;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,7 +120,9 @@ async fn a_deposed_leader_cannot_confirm_leadership() {
     let is_followed = async |id: u64, vote: Vote| {
         let mut followers = Followers::new(cluster.stores[&id].network.clone());
         let timeout = Duration::from_millis(500);
-        followers.confirm_leadership(id, vote, &voters, timeout).await
+        let round =
+            Round { vote: wire::vote_to_wire(&vote), voters: &voters, timeout, lease_time: None };
+        followers.confirm_leadership(round).await
     };
     let vote = cluster.metrics(old).vote;
     assert!(is_followed(old, vote).await);
@@ -333,8 +337,6 @@ async fn a_stopped_replica_returns_not_ready() {
     let vote = Some(wire::vote_to_wire(&cluster.metrics(leader).vote));
     let append = raft::AppendRequest { vote, ..Default::default() };
     for request in [
-        Body::Append(append.clone()),
-        // The second append arrives after the first has ended the stream.
         Body::Append(append),
         Body::Vote(raft::VoteRequest { vote, ..Default::default() }),
         Body::PreVote(raft::VoteRequest { vote, ..Default::default() }),

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-fn hello(from: u32, to: u32) -> PeerRequest {
+pub(super) fn hello(from: u32, to: u32) -> PeerRequest {
     let hello = Hello {
         from: Some(Member { store_id: from, ..Member::default() }),
         to_store: to,

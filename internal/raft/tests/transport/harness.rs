@@ -11,6 +11,7 @@ use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerServic
 use rdb_raft::transport::{Greeting, Handshake, Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::error::Error;
 use rdb_runtime::permits::Permits;
+use rdb_runtime::tasks::Tasks;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -177,6 +178,7 @@ impl Handshake for Identity {
 pub(crate) struct Server {
     pub(crate) address: String,
     pub(crate) handler: Arc<Scripted>,
+    pub(crate) permits: Arc<Permits>,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -186,6 +188,18 @@ impl Server {
     }
 
     pub(crate) async fn start_with(id: u64, address: &str, options: &GrpcOptions) -> Server {
+        Server::start_as(id, address, options, true).await
+    }
+
+    /// Without frames, it is like a store of an older release.
+    pub(crate) async fn start_as(
+        id: u64,
+        address: &str,
+        options: &GrpcOptions,
+        has_frames: bool,
+    ) -> Server {
+        let permits = Permits::new(MAX_CONNECTIONS);
+        let counted = permits.clone();
         let handler = Arc::new(Scripted::default());
         let service = PeerService::new(
             Arc::clone(&handler) as Arc<dyn PeerHandler>,
@@ -203,14 +217,14 @@ impl Server {
         runtime.spawn(async move {
             let listener = bind(&address).await;
             sender.send(listener.local_addr().unwrap()).unwrap();
-            server
-                .add_service(service.server())
-                .serve_with_incoming(Incoming::new(listener, Permits::new(MAX_CONNECTIONS)))
-                .await
-                .unwrap();
+            let mut incoming = Incoming::new(listener, counted);
+            if has_frames {
+                incoming = incoming.with_frames(&service, &Tasks::system());
+            }
+            server.add_service(service.server()).serve_with_incoming(incoming).await.unwrap();
         });
         let address = bound.await.unwrap().to_string();
-        Server { address, handler, runtime: Some(runtime) }
+        Server { address, handler, permits, runtime: Some(runtime) }
     }
 
     /// Closes all sockets without a graceful shutdown, like a killed process.

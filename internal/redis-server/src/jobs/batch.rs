@@ -15,7 +15,7 @@ use super::job::too_late;
 use super::limits::{BATCH_CONFLICTS, DIVISIBLE, JOB_TIME, is_divided, is_starving, protection};
 use super::local::{commit_succeeded, is_outdated, panicked, too_contended};
 use super::storage::{Form, commit_of};
-use super::{Host, Reservation, from_abort};
+use super::{Host, Job, Reservation, from_abort};
 use crate::Redis;
 use crate::store::Snapshot;
 use rdb_request::context::RequestContext;
@@ -28,6 +28,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
 use rdb_request::claims::{Claim, Scope};
+use rdb_request::read_budget::try_within_budget;
 use rdb_request::retry::timed_out;
 use rdb_request::shard::ShardRef;
 
@@ -38,6 +39,30 @@ use rdb_types::{Mode, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+
+/// A batch with more arguments, or with more bytes in them, is evaluated on a blocking thread.
+const SHORT_ARGUMENTS: usize = 256;
+const SHORT_BYTES: usize = 64 << 10;
+
+/// Calls `read` on this task if it is short, and otherwise on a thread that does not wait for other clients' large reads.
+async fn read_snapshot<T: Send + 'static>(
+    mut snapshot: Box<dyn Snapshot>,
+    is_short: bool,
+    read: impl Fn(&mut Box<dyn Snapshot>) -> T + Send + 'static,
+) -> Result<T, Error> {
+    if is_short && let Some(result) = try_within_budget(&mut snapshot, &read) {
+        return Ok(result);
+    }
+    tasks::blocking(move || read(&mut snapshot)).during(Phase::Execution).await.map_err(panicked)
+}
+
+/// Whether these jobs probably take less time than a switch of threads.
+fn is_short<'a>(mut jobs: impl Iterator<Item = &'a Job> + Clone) -> bool {
+    let arguments = jobs.clone().flat_map(|job| &job.commands).flat_map(|(_, args)| args.iter());
+    arguments.clone().nth(SHORT_ARGUMENTS).is_none()
+        && arguments.map(|it| it.len()).sum::<usize>() <= SHORT_BYTES
+        && !jobs.any(Job::may_be_slow)
+}
 
 pub(super) struct Batch {
     redis: Arc<Redis>,
@@ -200,29 +225,27 @@ impl Batch {
             false => None,
         };
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
-        let mut changes = Changes::default();
         let is_eager = self.jobs.len() == 1 && self.redis.store.settings().divides_eagerly;
-        changes.may_divide = (is_alone || is_eager)
+        let may_divide = (is_alone || is_eager)
             && self.mode == Mode::Eventual
             && self.jobs.iter().all(|it| it.work.job.only(DIVISIBLE).is_some());
-        if self.is_starving {
+        let horizon_ms = self.is_starving.then(|| {
             let left = deadline.saturating_duration_since(Instant::now());
-            changes.horizon_ms =
-                self.redis.store.unix_ms().unsigned_abs() + left.as_millis() as u64;
-        }
-        let evaluation = Evaluation {
-            host: Host { redis: self.redis.clone(), script_timeout },
-            snapshot,
-            reservation: self.reservation.clone(),
-            changes,
-            is_alone,
-            has_conflicted: self.conflicts > 0,
-        };
+            self.redis.store.unix_ms().unsigned_abs() + left.as_millis() as u64
+        });
         let works: Vec<_> = self.jobs.iter().map(|queued| queued.work.clone()).collect();
-        tasks::blocking(move || evaluation.run(&works))
-            .during(Phase::Execution)
-            .await
-            .map_err(panicked)
+        let is_short = !is_alone && is_short(works.iter().map(|work| &*work.job));
+        let (host, reservation) =
+            (Host { redis: self.redis.clone(), script_timeout }, self.reservation.clone());
+        let has_conflicted = self.conflicts > 0;
+        let evaluate = move |snapshot: &mut Box<dyn Snapshot>| {
+            let mut changes = Changes::default();
+            (changes.may_divide, changes.horizon_ms) = (may_divide, horizon_ms.unwrap_or(0));
+            let (host, snapshot, reservation) = (&host, &mut **snapshot, &*reservation);
+            Evaluation { host, snapshot, reservation, changes, is_alone, has_conflicted }
+                .run(&works)
+        };
+        read_snapshot(snapshot, is_short, evaluate).await
     }
 
     /// Commits the changes or confirms the reads. Returns false if the jobs must run again.
@@ -239,7 +262,8 @@ impl Batch {
                 return Ok(true);
             }
             let now = self.redis.store.leader_snapshot(shard, true, deadline).await?;
-            return tasks::blocking(move || reads_hold(&changes, &*now)).await.map_err(panicked)?;
+            let is_short = changes.reads.len() <= SHORT_ARGUMENTS;
+            return read_snapshot(now, is_short, move |now| reads_hold(&changes, &**now)).await?;
         }
         if Instant::now() >= deadline {
             return Err(too_late());

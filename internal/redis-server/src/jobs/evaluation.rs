@@ -32,18 +32,18 @@ pub(super) enum Verdict {
     Failed(Error),
 }
 
-/// One pass over the jobs of a batch. It blocks on disk I/O and on scripts.
-pub(super) struct Evaluation {
-    pub(super) host: Host,
-    pub(super) snapshot: Box<dyn Snapshot>,
-    pub(super) reservation: Arc<Reservation>,
+/// One pass over the jobs of a batch. Only its result has an effect, so it can be repeated.
+pub(super) struct Evaluation<'a> {
+    pub(super) host: &'a Host,
+    pub(super) snapshot: &'a mut dyn Snapshot,
+    pub(super) reservation: &'a Reservation,
     pub(super) changes: Changes,
     pub(super) is_alone: bool,
     /// The conflict may have been another attempt of one of the jobs.
     pub(super) has_conflicted: bool,
 }
 
-impl Evaluation {
+impl Evaluation<'_> {
     /// Returns a verdict for the first job, and for as many more as fit.
     pub(super) fn run(mut self, works: &[Arc<Work>]) -> (Vec<Verdict>, Changes) {
         let (started, mut verdicts, mut result_bytes) = (Instant::now(), Vec::new(), 0);
@@ -129,10 +129,10 @@ impl Evaluation {
         let until = (!self.is_alone).then(|| Instant::now() + JOB_TIME);
         let setting = Setting {
             redis: &self.host.redis,
-            server: &self.host,
+            server: self.host,
             snapshot: &*self.snapshot,
             budget: &TimeBudget {
-                memory: JobBudget(&self.reservation, self.snapshot.as_ref()),
+                memory: JobBudget(self.reservation, (*self.snapshot).as_ref()),
                 until,
             },
             deadline: work.deadline,

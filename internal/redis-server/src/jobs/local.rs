@@ -85,7 +85,7 @@ impl KeyLocks {
 
 impl Job {
     /// Whether it can be slow without reading much.
-    fn may_be_slow(&self) -> bool {
+    pub(super) fn may_be_slow(&self) -> bool {
         let arguments: usize = self.commands.iter().map(|(_, args)| args.len()).sum();
         let computes = |(command, args): &(&Command, Args)| match command.name {
             "hscan" | "sscan" | "zscan" => {

@@ -28,6 +28,9 @@ pub(super) const ENTRY_BUDGET: usize = 4096;
 /// The budget of one removed collection or discarded range. A larger collection is not read at all.
 const AT_ONCE: usize = 256;
 
+/// With this many rows in a write, one seek may replace their lookups. It has no effect on what is stored.
+const MIN_ROWS_PER_SEEK: usize = 64;
+
 /// A transaction's writes of collections, by key.
 pub(super) type Collections = BTreeMap<Bytes, CollectionWrite>;
 
@@ -160,6 +163,8 @@ impl Applier<'_> {
             self.remove_rows(sweep, threshold(AT_ONCE), timestamp.unix_ms())?;
         }
         let row = Record { kind: Kind::Row, timestamp, revision, epoch, ..Record::default() };
+        let vacant = self.vacant_rows(global.namespace(), &written);
+        let outer = std::mem::replace(&mut self.vacant, vacant);
         for write in written.rows {
             let new = write.value.filter(|_| is_header).map(|value| Record {
                 value,
@@ -168,7 +173,18 @@ impl Applier<'_> {
             });
             self.write_row(global.namespace(), (&written.key, &write.subkey), new)?;
         }
+        self.vacant = outer;
         Ok(())
+    }
+
+    /// The range that many written rows span, if the view has none in it, as in a new collection or at the end of a list.
+    fn vacant_rows(&self, namespace: NamespaceId, written: &CollectionWrite) -> Option<KeyRange> {
+        let [first, .., last] = &written.rows[..] else { return None };
+        if written.rows.len() < threshold(MIN_ROWS_PER_SEEK) || last.value.is_none() {
+            return None;
+        }
+        let global = |subkey| GlobalKey::new(namespace, &row_key(&written.key, subkey));
+        self.if_vacant(global(&first.subkey), &global(&last.subkey))
     }
 
     /// Applies a client's write of a row.

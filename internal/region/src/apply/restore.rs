@@ -80,9 +80,12 @@ impl Applier<'_> {
             return None;
         }
         let namespace = NamespaceId(first.namespace_id);
-        let start = GlobalKey::new(namespace, &first.key).into_bytes();
-        let end = layout::eventual::key_after(GlobalKey::new(namespace, &last.key).as_bytes());
-        let range = KeyRange::new(start, end);
+        self.if_vacant(GlobalKey::new(namespace, &first.key), &GlobalKey::new(namespace, &last.key))
+    }
+
+    /// The range from `first` through `last`, if the view has no record in it.
+    pub(super) fn if_vacant(&self, first: GlobalKey, last: &GlobalKey) -> Option<KeyRange> {
+        let range = KeyRange::new(first.into_bytes(), layout::eventual::key_after(last.as_bytes()));
         let is_vacant =
             !range.is_empty() && self.view.scan(Family::Data, &range, false).next().is_none();
         is_vacant.then_some(range)

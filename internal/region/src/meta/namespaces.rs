@@ -7,7 +7,7 @@ use rdb_types::{NamespaceId, NamespaceName, Reason};
 
 impl MetaState {
     /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
-    /// fails unless its settings match. A request that does not name the atomics policy matches either value.
+    /// fails unless its settings match. A request that does not name the policy of atomics or reads matches either value.
     pub fn create_namespace(
         &mut self,
         command: &raft::CreateNamespaceCommand,
@@ -25,12 +25,15 @@ impl MetaState {
         };
         let atomics = convert::atomics(command.policies.as_ref());
         let names_atomics = command.policies.as_ref().is_some_and(|it| !it.atomics.is_empty());
+        let reads = convert::reads(command.policies.as_ref());
+        let names_reads = command.policies.as_ref().is_some_and(|it| !it.reads.is_empty());
         match known {
             Some(row) if !row.deleted => {
                 if command.from_default
                     || row.mode == convert::mode_to_wire(mode)
                         && same_policies(row.policies.as_ref(), command.policies.as_ref())
                         && (!names_atomics || row.atomics() == atomics)
+                        && (!names_reads || row.reads() == reads)
                         && command.replicas.is_none_or(|replicas| replicas == row.replicas)
                         && (!command.sharded || row.shard.is_some())
                 {
@@ -69,6 +72,7 @@ impl MetaState {
             target: convert::mode_to_wire(mode),
             policies: command.policies.clone().map(|policies| raft::Policies {
                 atomics: convert::atomics_to_row(atomics),
+                reads: convert::reads_to_row(reads),
                 ..policies
             }),
             from_default: convert::mode(command.mode).is_none(),
@@ -123,6 +127,7 @@ impl MetaState {
         let policies = Some(updated_policies(&known, command)?);
         if same_policies(known.policies.as_ref(), policies.as_ref())
             && known.atomics() == convert::atomics(policies.as_ref())
+            && known.reads() == convert::reads(policies.as_ref())
         {
             return Ok((known, Rows::new()));
         }
@@ -245,7 +250,7 @@ pub fn updated_policies(
     })
 }
 
-/// Whether two sets of policies are equivalent, apart from atomics. `None` means the defaults.
+/// Whether two sets of policies are equivalent, apart from atomics and reads. `None` means the defaults.
 fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
     match (convert::policies(a), convert::policies(b)) {
         (Ok(a), Ok(b)) => a == b,

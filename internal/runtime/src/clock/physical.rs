@@ -1,6 +1,7 @@
 //! The machine's wall time and uptime.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use rustix::time::{ClockId, clock_gettime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 /// Time since the machine booted. Process restarts and wall clock changes do not affect it.
@@ -21,6 +22,10 @@ pub trait PhysicalClock: Send + Sync + 'static {
     fn unix_ms(&self) -> u64;
     /// The current wall time, in milliseconds since the Unix epoch. May step in either direction.
     fn wall_unix_ms(&self) -> u64;
+    /// Monotonic time that also passes while the machine is suspended. Without it, a leader takes no lease.
+    fn lease_time(&self) -> Option<Duration> {
+        None
+    }
 }
 
 /// Monotonic time plus the wall clock's offset at startup. Later wall clock steps do not affect it.
@@ -66,5 +71,13 @@ impl PhysicalClock for SystemClock {
 
     fn wall_unix_ms(&self) -> u64 {
         wall_unix_ms()
+    }
+
+    fn lease_time(&self) -> Option<Duration> {
+        #[cfg(target_os = "linux")]
+        let clock = Some(ClockId::Boottime);
+        #[cfg(not(target_os = "linux"))]
+        let clock = cfg!(target_os = "macos").then_some(ClockId::Monotonic);
+        clock_gettime(clock?).try_into().ok()
     }
 }

@@ -468,6 +468,7 @@ impl Job<'_> {
         let (expired, _) = run.load(client, records).await?;
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
+        client.set_reads(&run.name, convert::reads(namespace.policies.as_ref())).await?;
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
             add_libraries(client, &run.name, &namespace.libraries).await?;

@@ -1,6 +1,7 @@
 //! Chooses the announced primary. No I/O.
 //!
-//! Invariant: a primary is replaced only by a better store, because every change disconnects clients.
+//! Invariant: a primary is replaced only by a better store, because every change disconnects clients. With lease reads,
+//! a stable leader of database 0 is better than its equals.
 
 use rdb_proto::raft::fitness_reply::Fitness;
 use rdb_types::StoreId;
@@ -9,6 +10,9 @@ use std::time::Duration;
 
 /// A shorter problem, such as a reconnect, does not move the primary.
 const GRACE: Duration = Duration::from_millis(400);
+
+/// How long a store must have led database 0, and been fit, before the primary follows it.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A store with a Sentinel or Cluster port.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +25,8 @@ pub(super) struct Candidate {
     pub(super) ports: usize,
     /// Whether it leads database 0, which saves each write a hop.
     pub(super) is_leader: bool,
+    /// How long it has been the one store that reads database 0 from a lease. Zero for the others.
+    pub(super) lease_age: Duration,
 }
 
 impl Candidate {
@@ -49,6 +55,9 @@ pub(super) fn replacement(all: &[Candidate], primary: Option<StoreId>) -> Option
     let is_steady = all.iter().any(|it| it.rank() == best.rank() && it.age >= GRACE);
     let is_due = match all.iter().find(|it| Some(it.store) == primary) {
         Some(it) if it.fitness == Fitness::Stopping => true,
+        Some(_) if best.lease_age.min(best.age) >= STABLE_AFTER && best.fitness == Fitness::Fit => {
+            all.iter().all(|it| Some(it.store) != primary || it.age >= GRACE)
+        }
         Some(it) => is_steady && it.rank() < best.rank() && it.age >= GRACE,
         None => is_steady,
     };
@@ -76,6 +85,7 @@ mod tests {
             age: GRACE,
             ports: 2,
             is_leader: id == 3,
+            lease_age: Duration::ZERO,
         };
         (1..).zip(fitness).map(store).collect()
     }
@@ -101,6 +111,21 @@ mod tests {
         (all[0].ports, all[2].ports) = (1, 1);
         assert_eq!(replacement(&all, StoreId::new(1)), StoreId::new(2));
         assert!(successor(&all, StoreId::new(2)).is_none(), "a manual failover would be undone");
+    }
+
+    #[test]
+    fn with_lease_reads_the_primary_follows_a_stable_and_fit_leader() {
+        for (fitness, ports, lease_age, primary, next) in [
+            (Fit, 2, STABLE_AFTER, 1, 3),
+            (Fit, 2, STABLE_AFTER, 3, 0),
+            (Fit, 2, STABLE_AFTER / 2, 1, 0),
+            (Fit, 1, STABLE_AFTER, 1, 0),
+            (Degraded, 2, STABLE_AFTER, 1, 0),
+        ] {
+            let mut all = stores([Fit, Fit, fitness]);
+            (all[2].age, all[2].ports, all[2].lease_age) = (STABLE_AFTER, ports, lease_age);
+            assert_eq!(replacement(&all, StoreId::new(primary)), StoreId::new(next));
+        }
     }
 
     #[test]

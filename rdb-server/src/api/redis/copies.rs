@@ -201,12 +201,12 @@ struct Count<'a> {
 
 impl Count<'_> {
     async fn next(&mut self) -> Option<(Copies, usize)> {
-        // After a split or a merge, other regions have the writes. If they do not answer, the next call asks again.
+        // After a split or a merge, other regions have the writes. Until they answer, no copy counts.
         let layout = self.store.layout(self.ranges);
         if layout != self.layout
             && let Ok(written) = self.store.written(&self.context, self.ranges).await
         {
-            (self.layout, self.written) = (layout, written);
+            (self.layout, self.written) = (layout.clone(), written);
         }
         // Replicas can be added or given up during the wait.
         for written in &self.written {
@@ -221,7 +221,8 @@ impl Count<'_> {
         if let Some(regions) = regions {
             *latest = regions;
         }
-        Some((self.copies(), self.polled.len() - self.reports.len()))
+        let copies = if layout == self.layout { self.copies() } else { Copies::default() };
+        Some((copies, self.polled.len() - self.reports.len()))
     }
 
     fn copies(&mut self) -> Copies {
@@ -333,7 +334,7 @@ impl RedisStore {
     fn poll_reports(&self, store: StoreId) -> BoxStream<'_, (StoreId, Option<Vec<RegionReport>>)> {
         Box::pin(stream::unfold(Duration::ZERO, move |pause| async move {
             sleep(pause).await;
-            let regions = self.stores.status(store).await.ok().map(|status| status.regions);
+            let regions = self.stores.awaited_status(store).await.ok().map(|status| status.regions);
             Some(((store, regions), (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE)))
         }))
     }

@@ -29,7 +29,7 @@ fn normalize(field: &str, value: &mut Value) {
             return fields.iter_mut().for_each(|(name, value)| normalize(name, value));
         }
         Value::Array(items) => return items.iter_mut().for_each(|item| normalize("", item)),
-        Value::String(word) if matches!(field, "mode" | "durability" | "atomics") => {
+        Value::String(word) if matches!(field, "mode" | "durability" | "atomics" | "reads") => {
             return word.make_ascii_lowercase();
         }
         Value::String(text) if field.ends_with("_ms") && !field.ends_with("_at_ms") => {

@@ -35,6 +35,10 @@ impl StrongCore {
         };
         match written {
             Ok(response) => {
+                // Followers act on commands.
+                if matches!(batch[..], [QueuedWork { work: Work::Command { .. }, .. }]) {
+                    self.raft.announce_commit(None);
+                }
                 respond(batch, response.0.outcome);
                 Attempt { to_retry: Vec::new(), pause: false }
             }

@@ -213,7 +213,13 @@ fn encode_counters(
     process: &Process,
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
-    let rows: [(&str, &str, u64); 9] = [
+    let rows: [(&str, &str, u64); 11] = [
+        (
+            "peer_requests",
+            "Requests made of other stores",
+            manager.context().contacts.sent_requests(),
+        ),
+        ("task_polls", "Polls of the store's asynchronous tasks", rdb_runtime::tasks::polls()),
         (
             "log_dropped_lines",
             "Log lines dropped because standard error was not read",

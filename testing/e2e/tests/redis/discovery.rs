@@ -3,6 +3,7 @@
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::{DISCOVERY_FLAGS, Resp, add_ports_as};
 use rdb_e2e::wait::eventually;
+use rdb_testkit::cluster::DATA;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
 use std::time::Duration;
@@ -129,6 +130,23 @@ async fn a_failover_is_published_moves_the_clients_and_is_not_undone() {
         slow.skip(500_011).await;
         assert_eq!(slow.reply().await, format!(":{count}"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_lease_reads_the_primary_and_the_leader_stay_together() {
+    let stores = Stores::start(&[]).await;
+    let [leader, _] = others(stores.primary(&[0, 1, 2]).await);
+    connect(&stores.data[0]).await.expect(&[("SET k v", "+OK")]).await;
+    stores.cluster.client().set_reads("default", rdb_types::Reads::Lease).await.unwrap();
+    stores.cluster.move_leader(DATA, leader).await;
+    replies(&stores.sentinels[0], ASK, &stores.data[leader].addr().port().to_string()).await;
+
+    replies(&stores.sentinels[leader], "SENTINEL FAILOVER mymaster", "+OK").await;
+    let successor = stores.primary(&others(leader)).await;
+    eventually(START, "leadership follows a manual failover", async || {
+        ensure(stores.cluster.leader_of(DATA).await == successor, "another store leads")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -215,6 +215,10 @@ pub enum Bug {
     AnswerToWrongCall,
     /// A caller of `rdb-client` retries a write with an unknown outcome without a request id.
     RepeatedWithoutId,
+    /// A leader's read counts a follower's confirmation without asking for it.
+    ConfirmationAssumed,
+    /// A leader's lease outlasts the promises of its followers.
+    LeaseOutlastsPromise,
 }
 
 impl Bug {

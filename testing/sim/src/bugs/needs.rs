@@ -30,6 +30,8 @@ impl Bug {
             RetryAtOtherReplica | FollowerNeverWakes => &[Keys, Placement],
             _ if self <= FollowerNeverWakes => &[Keys, Moves],
             _ if self.is_about_placement() => &[Keys, Shards],
+            ConfirmationAssumed => &[Registers],
+            LeaseOutlastsPromise => &[Registers, Leases],
             _ => &[Registers, Grpc],
         };
         let stores = match self {

@@ -59,6 +59,13 @@ impl Forger {
 }
 
 impl Tap for Forger {
+    fn intercept(&self, envelope: &Envelope) -> Option<Answer> {
+        let only_confirms =
+            matches!(&envelope.body, peer_request::Body::Append(it) if it.only_confirms);
+        (self.bug == Bug::ConfirmationAssumed && only_confirms)
+            .then(|| Ok(peer_response::Body::Append(raft::AppendReply::default())))
+    }
+
     fn request(&self, envelope: &mut Envelope) -> Option<Answer> {
         if matches!(self.bug, Bug::FenceSkipped | Bug::PromiseNotBinding) {
             return self.promises.request(self.bug, envelope);
@@ -139,6 +146,9 @@ impl Tap for Forger {
                 let replica = (envelope.region, envelope.from);
                 let earlier = self.read_indexes.lock().insert(replica, reply.index);
                 reply.index = earlier.unwrap_or(reply.index);
+            }
+            (Bug::LeaseOutlastsPromise, Ok(peer_response::Body::Append(reply))) => {
+                reply.lease_ms *= 8;
             }
             (Bug::VotesCountedTwice, answer) => self.votes.answer(envelope, answer),
             (Bug::FenceSkipped | Bug::PromiseNotBinding, answer) => {

@@ -1,4 +1,4 @@
-//! Byte streams over the simulated network, for gRPC.
+//! Byte streams over the simulated network, for gRPC and frames.
 //!
 //! As with TCP, a partition holds the bytes back until it heals, and a host that loses its power closes nothing.
 //! The trace omits the traffic, which contains real dates.
@@ -104,7 +104,7 @@ impl Sockets {
         Port(accepted)
     }
 
-    async fn connect(self, address: String) -> io::Result<DuplexStream> {
+    async fn dial_to(self, address: String) -> io::Result<DuplexStream> {
         let (Sockets { network, owner }, refused) = (self, io::ErrorKind::ConnectionRefused);
         let listener = || network.0.state.lock().listeners.get(&address).cloned().ok_or(refused);
         let node = listener().map_or(owner.node, |(it, _)| it.node);
@@ -144,14 +144,24 @@ impl grpc::Dial for Sockets {
         let sockets = self.clone();
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            sockets.clone().connect(address).map(|stream| stream.map(TokioIo::new))
+            sockets.clone().dial_to(address).map(|stream| stream.map(TokioIo::new))
         }))
+    }
+
+    fn connect(
+        &self,
+        _: (StoreId, Option<u32>),
+        address: String,
+        timeout: Duration,
+    ) -> grpc::Connecting {
+        let connecting = tokio::time::timeout(timeout, self.clone().dial_to(address));
+        async move { Ok(Box::new(connecting.await??) as _) }.boxed()
     }
 }
 
 impl rdb_client::Dial for Sockets {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn rdb_client::Io>>> {
-        let connecting = self.clone().connect(address.to_owned());
+        let connecting = self.clone().dial_to(address.to_owned());
         async move { Ok(Box::new(connecting.await?) as Box<dyn rdb_client::Io>) }.boxed()
     }
 }

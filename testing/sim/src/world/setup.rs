@@ -178,6 +178,9 @@ pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
         eventually(limit, || commands::Policies::draw(options.seed, name).set(operator, name))
             .await?;
     }
+    for namespace in namespaces(options).iter().filter(|_| options.has(Feature::Leases)) {
+        eventually(limit, || operator.use_leases(namespace.name)).await?;
+    }
     if options.has(Feature::Tokens) {
         let grants = WORK.map(|it| [format!("write:{it}/b"), format!("read:{it}")]).concat();
         eventually(limit, || operator.enable_auth(NARROW_SECRET, &grants)).await?;

@@ -114,6 +114,24 @@ pub enum Rule {
     ReaderHasLeadersVote,
     /// It also does so only if the two are a quorum.
     ReaderCompletesQuorum,
+    /// A follower's response confirms only the reads that arrived before the request was sent.
+    ConfirmedAfterArrival,
+    /// A leader checks its own vote after the read has arrived.
+    LeaderChecksOwnVote,
+    /// A read index covers the commit index that was sent to a follower, even if the leader has not recorded it yet.
+    IndexCoversAnnounced,
+    /// A voter saves no other candidate's vote before its promise has ended.
+    VoteAwaitsPromise,
+    /// A restarted voter assumes that it has just made a promise.
+    RestartAssumesPromise,
+    /// A lease counts from the request, and not from the response.
+    LeaseFromRequest,
+    /// The leader's clock runs while it is suspended.
+    ClockRunsInSuspend,
+    /// A transfer ends the lease first.
+    TransferEndsLease,
+    /// A lease needs a quorum of the current voters.
+    LeaseOfCurrentVoters,
 }
 
 /// The enabled rules: all, or all but one.

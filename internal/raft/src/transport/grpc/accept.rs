@@ -9,19 +9,22 @@
 //!   backlog.
 //! - A connection is closed unless it sends the preface within [`HANDSHAKE_TIMEOUT`]. One on
 //!   probation must also identify itself as a store by then, or keep making administrative calls.
+//! - A connection that starts like a [framed](super::frames) one leaves with its permit, for the peer service.
 //! - A connection that starts with anything else receives a plain-text explanation and is closed.
 //! - Connection and accept errors never stop the listener.
 
-use super::HANDSHAKE_TIMEOUT;
+use super::{HANDSHAKE_TIMEOUT, PeerService, frames};
 use bytes::{Buf, BytesMut};
 use futures::Stream;
 use parking_lot::Mutex;
 use rdb_runtime::permits::{Kind, Permit, Permits};
+use rdb_runtime::tasks::Tasks;
 use rdb_tls::{Protocol, Tls};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -79,11 +82,15 @@ impl Listen for TcpListener {
 pub struct Incoming<L = TcpListener> {
     listener: L,
     tls: Option<Arc<Tls>>,
+    frames: Option<FrameServer>,
     permits: Arc<Permits>,
     accept_backoff: Option<Pin<Box<Sleep>>>,
     last_limit_warning: Option<Instant>,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
+
+/// The service for framed connections, and the store whose tasks run it.
+type FrameServer = (Arc<PeerService>, Tasks);
 
 /// Rate-limits a log message: returns whether it is due, and if so records the time.
 fn is_due(last_logged: &mut Option<Instant>) -> bool {
@@ -100,6 +107,7 @@ impl<L: Listen> Incoming<L> {
         Incoming {
             listener,
             tls: None,
+            frames: None,
             permits,
             accept_backoff: None,
             last_limit_warning: None,
@@ -111,6 +119,13 @@ impl<L: Listen> Incoming<L> {
     #[must_use]
     pub fn with_tls(self, tls: Option<Arc<Tls>>) -> Incoming<L> {
         Incoming { tls, ..self }
+    }
+
+    /// Lets `service` offer framed connections, and serves them in `tasks`.
+    #[must_use]
+    pub fn with_frames(self, service: &Arc<PeerService>, tasks: &Tasks) -> Incoming<L> {
+        service.accepts_frames.store(true, Relaxed);
+        Incoming { frames: Some((service.clone(), tasks.clone())), ..self }
     }
 
     /// Logs a rate-limited warning that the client limit is reached.
@@ -162,6 +177,8 @@ impl<L: Listen> Stream for Incoming<L> {
                 held_output: BytesMut::new(),
                 handshake_timer: Some(Box::pin(sleep(HANDSHAKE_TIMEOUT))),
                 permit,
+                frames: self.frames.clone(),
+                has_left: false,
                 last_protocol_warning: self.last_protocol_warning.clone(),
             })));
         }
@@ -180,6 +197,10 @@ pub struct Accepted<I = TcpStream> {
     /// Closes the connection when it fires. `None` once the connection may stay.
     handshake_timer: Option<Pin<Box<Sleep>>>,
     permit: Arc<Permit>,
+    /// Taken when the first bytes arrive.
+    frames: Option<FrameServer>,
+    /// Whether it has become a framed connection.
+    has_left: bool,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -205,9 +226,17 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
-    /// Checks `bytes` against the rest of the preface.
+impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Accepted<I> {
+    /// Checks `bytes` against the rest of the preface. An error ends the connection for HTTP/2.
     fn check_preface(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> io::Result<()> {
+        if let Some((service, tasks)) = self.frames.take()
+            && bytes.first() == frames::PREFACE.first()
+        {
+            let io = Box::new(self.stream.detach());
+            tasks.spawn(service.serve_frames(io, bytes.into(), self.permit.clone()));
+            self.has_left = true;
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         let wanted = &PREFACE[self.preface_bytes..];
         let compared = bytes.len().min(wanted.len());
         if bytes[..compared] == wanted[..compared] {
@@ -242,7 +271,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
 impl<I> Drop for Accepted<I> {
     fn drop(&mut self) {
         // Running requests may still reference the permit, but it is released with the connection.
-        self.permit.give_back();
+        if !self.has_left {
+            self.permit.give_back();
+        }
     }
 }
 
@@ -254,7 +285,7 @@ impl<I> Connected for Accepted<I> {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
+impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Accepted<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -2,7 +2,7 @@
 //! failure.
 //!
 //! A call enters [`Calls`] under a lock, which fixes its order, and wakes the stream's outbound
-//! half. That half takes requests only when HTTP/2 has capacity, so only taken requests may have
+//! half. That half takes requests only when the connection has capacity, so only taken requests may have
 //! been sent.
 //!
 //! One task per stream connects through the shared [`Link`], performs the handshake and routes
@@ -15,9 +15,12 @@
 //! - No request is taken before the phase is `Open`.
 //! - Calls and the task exist only in the `Opening` and `Open` phases.
 
+mod framed;
+
 use super::MAX_WAIT;
 use super::calls::{CallResult, Calls, Waiting};
-use super::link::{Link, NoStream, explain};
+use super::frames::Frames;
+use super::link::{Link, NoStream, Opened, explain};
 use crate::transport::{Lane, TransportError};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -35,6 +38,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
+use tonic::Streaming;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -44,6 +48,10 @@ pub(super) struct LaneClient {
     lane: Lane,
     link: Arc<Link>,
     state: Mutex<State>,
+    /// The open framed connection and its attempt. Locked before `state`.
+    frames: Mutex<Option<(u64, Frames)>>,
+    /// A lane that connects as soon as this one has a framed connection.
+    companion: Option<Arc<LaneClient>>,
 }
 
 struct State {
@@ -74,7 +82,11 @@ enum Phase {
 }
 
 impl LaneClient {
-    pub(super) fn new(lane: Lane, link: Arc<Link>) -> Arc<LaneClient> {
+    pub(super) fn new(
+        lane: Lane,
+        link: Arc<Link>,
+        companion: Option<Arc<LaneClient>>,
+    ) -> Arc<LaneClient> {
         let state = State {
             phase: Phase::Idle,
             attempt: 0,
@@ -84,7 +96,8 @@ impl LaneClient {
             outbound: None,
             task: None,
         };
-        Arc::new(LaneClient { lane, link, state: Mutex::new(state) })
+        let (state, frames) = (Mutex::new(state), Mutex::new(None));
+        Arc::new(LaneClient { lane, link, state, frames, companion })
     }
 
     /// See [`crate::transport::Transport::call`].
@@ -149,36 +162,53 @@ impl LaneClient {
             )));
         }
         let enqueued = state.calls.enqueue(request, deadline);
+        if state.phase != Phase::Open {
+            self.connect(&mut state);
+            return Ok(enqueued);
+        }
+        drop(state);
+        // While other calls are in flight, the task collects several requests for each write.
+        if !(in_flight == 0 && self.send_directly(size_bytes)) {
+            let outbound = self.state.lock().outbound.take();
+            outbound.into_iter().for_each(Waker::wake);
+        }
+        Ok(enqueued)
+    }
+
+    /// Starts to open a stream, unless there is one.
+    fn connect(self: &Arc<LaneClient>, state: &mut State) {
         if matches!(state.phase, Phase::Idle | Phase::Backoff { .. }) {
             state.attempt += 1;
             state.phase = Phase::Opening;
             state.task = Some(tasks::spawn(Arc::clone(self).run(state.attempt)).abort_handle());
-        } else if state.phase == Phase::Open {
-            let outbound = state.outbound.take();
-            drop(state);
-            if let Some(waker) = outbound {
-                waker.wake();
-            }
         }
-        Ok(enqueued)
     }
 
     /// Runs one stream until it ends.
     async fn run(self: Arc<LaneClient>, attempt: u64) {
         let outbound = Outbound { client: Arc::clone(&self), attempt };
-        let mut responses = match self.link.open(outbound).await {
-            Ok(responses) => responses,
+        let prefers_frames = matches!(self.lane, Lane::Control | Lane::Append);
+        let why = match self.link.open(prefers_frames, outbound).await {
+            Ok(Opened::Grpc(responses)) => self.run_grpc(attempt, responses).await,
+            Ok(Opened::Frames(frames)) => {
+                self.companion.iter().for_each(|it| it.connect(&mut it.state.lock()));
+                self.run_frames(attempt, frames).await
+            }
             Err(why) => return self.on_stream_ended(attempt, &why),
         };
+        self.on_stream_ended(attempt, &NoStream::Broken(why));
+    }
+
+    /// Returns why the stream has ended.
+    async fn run_grpc(&self, attempt: u64, mut responses: Box<Streaming<PeerResponse>>) -> String {
         self.on_opened(attempt);
-        let why = loop {
+        loop {
             match responses.message().await {
                 Ok(Some(response)) => self.on_response(attempt, response),
-                Ok(None) => break "it closed the stream".to_owned(),
-                Err(status) => break format!("the stream broke: {}", explain(&status)),
+                Ok(None) => return "it closed the stream".to_owned(),
+                Err(status) => return format!("the stream broke: {}", explain(&status)),
             }
-        };
-        self.on_stream_ended(attempt, &NoStream::Broken(why));
+        }
     }
 
     /// Starts sending requests after the handshake.
@@ -192,7 +222,8 @@ impl LaneClient {
             state.failures = 0;
             state.outbound.take()
         };
-        tracing::debug!(store = %self.link.to, lane = ?self.lane, "connected");
+        let is_framed = self.frames.lock().is_some();
+        tracing::debug!(store = %self.link.to, lane = ?self.lane, is_framed, "connected");
         if let Some(waker) = outbound {
             waker.wake();
         }

@@ -1,21 +1,32 @@
-//! The HTTP/2 connection that all lanes to one store share, and the client side of each stream's
-//! handshake.
+//! The HTTP/2 connection that the lanes to one store share, and the client side of each stream's handshake.
+//!
+//! A lane tries frames only after a handshake over gRPC has offered them. If they fail, as behind a proxy that parses HTTP/2
+//! or after a downgrade, it uses gRPC until it next connects.
 
+use super::frames::Frames;
 use super::{
     CONNECTION_WINDOW_BYTES, Dial, GrpcOptions, HANDSHAKE_TIMEOUT, MESSAGE_SLACK_BYTES,
     STREAM_WINDOW_BYTES,
 };
 use crate::transport::Handshake;
+use bytes::BytesMut;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use rdb_proto::raft::peer_client::PeerClient;
-use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
+use rdb_proto::raft::{Hello, HelloReply, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::Error;
 use rdb_types::StoreId;
+use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::sync::Arc;
-use tokio::time::timeout;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
+
+/// How long frames are not tried after they got no answer. Each such attempt delays a lane by a timeout.
+const FRAMES_RETRY: Duration = Duration::from_secs(600);
 
 /// Why there is no stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +57,12 @@ impl NoStream {
     }
 }
 
+/// A stream whose handshake has succeeded.
+pub(super) enum Opened {
+    Grpc(Box<Streaming<PeerResponse>>),
+    Frames(Frames),
+}
+
 /// State shared by all lanes to one store.
 pub(super) struct Link {
     pub(super) to: StoreId,
@@ -54,6 +71,9 @@ pub(super) struct Link {
     dial: Arc<dyn Dial>,
     /// The connection and its address.
     channel: Mutex<Option<(String, Channel)>>,
+    accepts_frames: AtomicBool,
+    /// When frames last got no answer although gRPC did.
+    frames_ignored_at: Mutex<Option<Instant>>,
 }
 
 impl Link {
@@ -63,23 +83,19 @@ impl Link {
         options: GrpcOptions,
         dial: Arc<dyn Dial>,
     ) -> Arc<Link> {
-        Arc::new(Link { to, options, handshake, dial, channel: Mutex::new(None) })
+        let (channel, accepts_frames, frames_ignored_at) = Default::default();
+        Arc::new(Link { to, options, handshake, dial, channel, accepts_frames, frames_ignored_at })
     }
 
-    /// Connects if necessary, sends `Hello` and verifies the reply, within the sum of both timeouts. `requests` follow
-    /// `Hello` on the stream.
+    /// Connects if necessary, sends `Hello` and verifies the reply. If the result is a gRPC stream, `requests` follow
+    /// `Hello` on it.
     pub(super) async fn open(
         &self,
+        prefers_frames: bool,
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
-    ) -> Result<Streaming<PeerResponse>, NoStream> {
-        let limit = self.options.connect_timeout + HANDSHAKE_TIMEOUT;
+    ) -> Result<Opened, NoStream> {
         let address = self.handshake.address_of(self.to);
-        let opened = match timeout(limit, self.handshake(requests)).await {
-            Ok(opened) => opened,
-            Err(_elapsed) => {
-                Err(NoStream::Broken(format!("no handshake within {} ms", limit.as_millis())))
-            }
-        };
+        let opened = self.negotiate(prefers_frames, requests).await;
         if let (Err(NoStream::Broken(_) | NoStream::Refused(_)), Some(address)) = (&opened, address)
         {
             self.handshake.dial_failed(self.to, &address);
@@ -87,28 +103,108 @@ impl Link {
         opened
     }
 
-    async fn handshake(
+    async fn negotiate(
+        &self,
+        prefers_frames: bool,
+        requests: impl Stream<Item = PeerRequest> + Send + 'static,
+    ) -> Result<Opened, NoStream> {
+        if prefers_frames && let Some(frames) = self.open_frames().await? {
+            return Ok(Opened::Frames(frames));
+        }
+        let (requests, handle) = futures::stream::abortable(requests);
+        let responses = self.in_time(self.open_grpc(requests)).await?;
+        let is_ignored =
+            self.frames_ignored_at.lock().is_some_and(|at| at.elapsed() < FRAMES_RETRY);
+        if is_ignored {
+            self.accepts_frames.store(false, Relaxed);
+        } else if prefers_frames {
+            match self.open_frames().await {
+                Ok(Some(frames)) => {
+                    handle.abort();
+                    return Ok(Opened::Frames(frames));
+                }
+                Ok(None) => {}
+                Err(_) => *self.frames_ignored_at.lock() = Some(Instant::now()),
+            }
+        }
+        Ok(Opened::Grpc(Box::new(responses)))
+    }
+
+    async fn in_time<T>(
+        &self,
+        handshake: impl Future<Output = Result<T, NoStream>>,
+    ) -> Result<T, NoStream> {
+        let limit = self.options.connect_timeout + HANDSHAKE_TIMEOUT;
+        let late = |_| NoStream::Broken(format!("no handshake within {} ms", limit.as_millis()));
+        timeout(limit, Box::pin(handshake)).await.map_err(late)?
+    }
+
+    /// `None` if gRPC should be tried.
+    async fn open_frames(&self) -> Result<Option<Frames>, NoStream> {
+        let address = self.handshake.address_of(self.to);
+        let Some(address) = address.filter(|_| self.accepts_frames.load(Relaxed)) else {
+            return Ok(None);
+        };
+        let store = (self.to, self.handshake.inherited_certificate(self.to));
+        let exchange = async {
+            let io =
+                self.dial.connect(store, address.clone(), self.options.connect_timeout).await?;
+            let mut frames = Frames::open(io, BytesMut::new(), Some(&self.hello(address))).await?;
+            let first: PeerResponse = poll_fn(|context| frames.poll_message(context)).await?;
+            Ok::<_, std::io::Error>((frames, first))
+        };
+        match self.in_time(async { Ok(exchange.await) }).await {
+            Ok(Ok((mut frames, first))) => {
+                self.check(Some(first))?;
+                frames.limit(self.max_bytes());
+                Ok(Some(frames))
+            }
+            // gRPC would fail in the same way.
+            Ok(Err(error))
+                if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::TimedOut) =>
+            {
+                Err(NoStream::Broken(format!("tcp connect error: {error}")))
+            }
+            failed => {
+                self.accepts_frames.store(false, Relaxed);
+                failed.map(|_| None)
+            }
+        }
+    }
+
+    async fn open_grpc(
         &self,
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
     ) -> Result<Streaming<PeerResponse>, NoStream> {
         let (mut client, dialed) = self.client().map_err(NoStream::Broken)?;
-        let hello = Hello { dialed, ..self.handshake.hello(self.to) };
-        let hello = PeerRequest {
-            timeout_ms: HANDSHAKE_TIMEOUT.as_millis() as u64,
-            body: Some(peer_request::Body::Hello(hello)),
-            ..PeerRequest::default()
-        };
-        let outbound = futures::stream::iter([hello]).chain(requests);
+        let outbound = futures::stream::iter([self.hello(dialed)]).chain(requests);
         let mut responses = client
             .exchange(outbound)
             .await
             .map_err(|status| NoStream::status(&status))?
             .into_inner();
         let first = responses.message().await.map_err(|status| NoStream::status(&status))?;
+        self.accepts_frames.store(self.check(first)?.accepts_frames, Relaxed);
+        Ok(responses)
+    }
+
+    fn hello(&self, dialed: String) -> PeerRequest {
+        PeerRequest {
+            timeout_ms: HANDSHAKE_TIMEOUT.as_millis() as u64,
+            body: Some(peer_request::Body::Hello(Hello {
+                dialed,
+                ..self.handshake.hello(self.to)
+            })),
+            ..PeerRequest::default()
+        }
+    }
+
+    /// Verifies the response to `Hello`.
+    fn check(&self, first: Option<PeerResponse>) -> Result<HelloReply, NoStream> {
         match first.and_then(|first| first.body) {
             Some(peer_response::Body::Hello(reply)) => {
                 match self.handshake.check_reply(self.to, &reply) {
-                    Ok(()) => Ok(responses),
+                    Ok(()) => Ok(reply),
                     Err(error) => {
                         Err(NoStream::from_error("this store rejected its handshake", &error))
                     }
@@ -120,6 +216,10 @@ impl Link {
             Some(_) => Err(NoStream::Broken("it sent an unexpected response to Hello".to_owned())),
             None => Err(NoStream::Broken("it closed the stream during the handshake".to_owned())),
         }
+    }
+
+    fn max_bytes(&self) -> usize {
+        self.options.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES)
     }
 
     /// Returns a client for the store's current address, with a new channel if the address changed. The channel
@@ -137,7 +237,7 @@ impl Link {
                 channel
             }
         };
-        let max_bytes = self.options.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES);
+        let max_bytes = self.max_bytes();
         let client = PeerClient::new(channel)
             .max_decoding_message_size(max_bytes)
             .max_encoding_message_size(max_bytes);

@@ -8,8 +8,10 @@
 //!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
 //!   closes after that reply.
 //! - A stream has at most `max_in_flight` requests in flight. Reading pauses at that limit, or
-//!   while the caller does not read responses, and HTTP/2 flow control then applies backpressure.
+//!   while the caller does not read responses, and flow control then applies backpressure.
 //! - An unrecognized request fails with `INVALID_ARGUMENT` and the stream stays open.
+
+mod framed;
 
 use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES};
 use crate::transport::{Greeting, Handshake, PeerHandler};
@@ -25,6 +27,7 @@ use rdb_tls::Identity;
 use rdb_types::{RegionId, StoreId};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -38,6 +41,8 @@ pub struct PeerService {
     max_in_flight: usize,
     max_message_bytes: usize,
     require_certificate: bool,
+    /// Whether the port passes framed connections to this service.
+    pub(super) accepts_frames: AtomicBool,
     closed: CancellationToken,
 }
 
@@ -54,13 +59,14 @@ impl PeerService {
             max_in_flight: options.max_in_flight.max(1),
             max_message_bytes: options.max_message_bytes,
             require_certificate: options.require_certificate,
+            accepts_frames: false.into(),
             closed: CancellationToken::new(),
         })
     }
 
     /// The tonic service, with message size limits set.
     pub fn server(self: &Arc<PeerService>) -> PeerServer<PeerService> {
-        let max_bytes = self.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES);
+        let max_bytes = self.max_bytes();
         PeerServer::from_arc(Arc::clone(self))
             .max_decoding_message_size(max_bytes)
             .max_encoding_message_size(max_bytes)
@@ -70,6 +76,52 @@ impl PeerService {
     /// own.
     pub fn close(&self) {
         self.closed.cancel();
+    }
+
+    fn max_bytes(&self) -> usize {
+        self.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES)
+    }
+
+    /// The store that the caller's certificate names, if it names one.
+    fn certificate_of(&self, permit: Option<&Permit>) -> Result<Option<u16>, Error> {
+        match permit.and_then(|permit| permit.origin()?.identity()) {
+            Some(Identity::Store(rdb_tls::ANY_STORE)) => Ok(None),
+            Some(Identity::Store(id)) => Ok(Some(*id)),
+            _ if self.require_certificate => {
+                Err(Error::permission_denied("the peer service requires a store's certificate"))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Answers the first message of a stream, and returns the server of the others if it was accepted. `None` if it is
+    /// no `Hello`.
+    async fn greet(
+        &self,
+        first: PeerRequest,
+        certificate_store_id: Option<u16>,
+        permit: Option<&Permit>,
+    ) -> Option<(PeerResponse, Option<Requests>)> {
+        let Some(peer_request::Body::Hello(hello)) = &first.body else { return None };
+        let (accepted, body) = match self.accept(hello, certificate_store_id).await {
+            Ok((from, Greeting { mut reply, served })) => {
+                reply.accepts_frames = self.accepts_frames.load(Relaxed);
+                (served.then_some(from), peer_response::Body::Hello(reply))
+            }
+            Err(error) => (None, peer_response::Body::Error(error.to_wire())),
+        };
+        // The connection no longer counts as a client. It has no permit if it bypassed `Incoming`.
+        if let (Some(_), Some(permit)) = (accepted, permit) {
+            permit.mark_as_store();
+        }
+        let requests = accepted.map(|from| Requests {
+            from,
+            handler: Arc::clone(&self.handler),
+            max_in_flight: self.max_in_flight,
+            max_message_bytes: self.max_message_bytes,
+            running: FuturesUnordered::new(),
+        });
+        Some((PeerResponse { id: first.id, body: Some(body) }, requests))
     }
 
     /// Verifies the caller's `Hello` and certificate.
@@ -108,17 +160,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let permit = request.extensions().get::<Arc<Permit>>().cloned();
         let certificate_store_id =
-            match permit.as_ref().and_then(|permit| permit.origin()?.identity()) {
-                Some(Identity::Store(rdb_tls::ANY_STORE)) => None,
-                Some(Identity::Store(id)) => Some(*id),
-                _ if self.require_certificate => {
-                    return Err(Error::permission_denied(
-                        "the peer service requires a store's certificate",
-                    )
-                    .to_status(false));
-                }
-                _ => None,
-            };
+            self.certificate_of(permit.as_deref()).map_err(|error| error.to_status(false))?;
         let mut requests = request.into_inner();
         let first = tokio::select! {
             biased;
@@ -131,33 +173,19 @@ impl Peer for PeerService {
                 HANDSHAKE_TIMEOUT.as_millis()
             ))
         })??;
-        let Some(PeerRequest { id, body: Some(peer_request::Body::Hello(hello)), .. }) = first
-        else {
+        let greeted =
+            self.greet(first.unwrap_or_default(), certificate_store_id, permit.as_deref());
+        let Some((first, served)) = greeted.await else {
             return Err(Status::invalid_argument(
                 "the first message of a stream between stores must be Hello",
             ));
         };
-        let (accepted, body) = match self.accept(&hello, certificate_store_id).await {
-            Ok((from, Greeting { reply, served })) => {
-                (served.then_some(from), peer_response::Body::Hello(reply))
-            }
-            Err(error) => (None, peer_response::Body::Error(error.to_wire())),
-        };
-        let first = PeerResponse { id, body: Some(body) };
-        let Some(from) = accepted else {
+        let Some(served) = served else {
             return Ok(Response::new(futures::stream::iter([Ok(first)]).boxed()));
         };
-        // The connection no longer counts as a client. It has no permit if it bypassed `Incoming`.
-        if let Some(permit) = permit {
-            permit.mark_as_store();
-        }
         let serving = InboundStream {
-            from,
             requests,
-            handler: Arc::clone(&self.handler),
-            max_in_flight: self.max_in_flight,
-            max_message_bytes: self.max_message_bytes,
-            running: FuturesUnordered::new(),
+            served,
             first: Some(first),
             end: None,
             closed: Box::pin(self.closed.clone().cancelled_owned()),
@@ -166,16 +194,21 @@ impl Peer for PeerService {
     }
 }
 
-/// The response stream of one accepted stream. Polling it also reads requests.
-struct InboundStream {
+/// The requests of one accepted stream that are being served.
+struct Requests {
     from: StoreId,
-    requests: Streaming<PeerRequest>,
     handler: Arc<dyn PeerHandler>,
     max_in_flight: usize,
     max_message_bytes: usize,
     /// A future yields `None` on timeout. The caller then treats the outcome as unknown, and an error that arrived just
     /// before its own timeout would contradict that.
     running: FuturesUnordered<BoxFuture<'static, Option<PeerResponse>>>,
+}
+
+/// The response stream of one accepted gRPC stream. Polling it also reads requests.
+struct InboundStream {
+    requests: Streaming<PeerRequest>,
+    served: Requests,
     /// The reply to `Hello`, until it is sent.
     first: Option<PeerResponse>,
     /// Set when the caller stops sending. The stream ends with it once all requests are answered.
@@ -196,15 +229,15 @@ impl Stream for InboundStream {
             return Poll::Ready(Some(Err(shutting_down())));
         }
         loop {
-            while this.end.is_none() && this.running.len() < this.max_in_flight {
+            while this.end.is_none() && !this.served.is_full() {
                 match this.requests.poll_next_unpin(context) {
-                    Poll::Ready(Some(Ok(request))) => this.start(request),
+                    Poll::Ready(Some(Ok(request))) => this.served.start(request),
                     Poll::Ready(Some(Err(status))) => this.end = Some(Err(status)),
                     Poll::Ready(None) => this.end = Some(Ok(())),
                     Poll::Pending => break,
                 }
             }
-            return match ready!(this.running.poll_next_unpin(context)) {
+            return match ready!(this.served.running.poll_next_unpin(context)) {
                 Some(Some(answer)) => Poll::Ready(Some(Ok(answer))),
                 Some(None) => continue, // a slot was freed
                 None => match &mut this.end {
@@ -216,7 +249,11 @@ impl Stream for InboundStream {
     }
 }
 
-impl InboundStream {
+impl Requests {
+    fn is_full(&self) -> bool {
+        self.running.len() >= self.max_in_flight
+    }
+
     /// Passes a request to the handler in stream order, and tracks its response future.
     fn start(&mut self, request: PeerRequest) {
         let PeerRequest { id, region_id, timeout_ms, body } = request;
