@@ -1,5 +1,6 @@
-// Adds and completes BullMQ jobs in a closed loop. Usage: node bullmq.js URL SECONDS JOBS_AT_ONCE VALUE_BYTES
-// Prints [jobs, jobs per second, p50, p99, max], with the microseconds from adding a job to its completion.
+// Adds and completes BullMQ jobs in a closed loop. Usage: node bullmq.js URL SECONDS JOBS_AT_ONCE VALUE_BYTES QUEUED_JOBS
+// Prints [jobs, jobs per second, p50, p99, max], with the microseconds from adding a job to its completion. The count
+// includes the first jobs, whose CPU time the caller measures too.
 "use strict";
 
 const { performance } = require("node:perf_hooks");
@@ -8,7 +9,7 @@ const { URL } = require("node:url");
 const { Queue, Worker } = require("bullmq");
 
 const { hostname, port } = new URL(process.argv[2]);
-const [seconds, concurrency, bytes] = process.argv.slice(3).map(Number);
+const [seconds, concurrency, bytes, queued] = process.argv.slice(3).map(Number);
 
 function fail(error) {
   console.error(String(error));
@@ -33,7 +34,7 @@ async function main() {
   }
 
   // The first jobs connect and load the scripts.
-  const callers = [...Array(concurrency).keys()];
+  const callers = [...Array(queued).keys()];
   await Promise.all(callers.map(runJob));
   const latencies = [];
   const began = performance.now();
@@ -44,7 +45,7 @@ async function main() {
   const rate = (latencies.length * 1e3) / (performance.now() - began);
   latencies.sort((a, b) => a - b);
   const quantiles = [0.5, 0.99, 1].map((share) => latencies[Math.ceil(share * latencies.length) - 1]);
-  process.stdout.write(JSON.stringify([latencies.length, rate, ...quantiles]), () => process.exit(0));
+  process.stdout.write(JSON.stringify([queued + latencies.length, rate, ...quantiles]), () => process.exit(0));
 }
 
 setTimeout(fail, (seconds + 30) * 1e3, "the jobs do not complete");

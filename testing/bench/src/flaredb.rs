@@ -38,6 +38,10 @@ impl Server {
         find_server(self.rdb_server.as_deref())
     }
 
+    pub(crate) fn with_program(self, program: PathBuf) -> Server {
+        Server { rdb_server: Some(program), ..self }
+    }
+
     pub(crate) fn with_arg(mut self, arg: String) -> Server {
         self.server_arg.push(arg);
         self
@@ -167,7 +171,7 @@ impl FlareDb {
     /// The metrics of all stores.
     pub(crate) async fn metrics(&self) -> Result<Vec<Sample>, Error> {
         let mut samples = Vec::new();
-        for store in NODES {
+        for store in 0..self.cluster.len() {
             let page = scrape(self.cluster.http_addr(store)).await;
             samples.extend(page.map_err(|error| Error::because("cannot read metrics", error))?);
         }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::fs::read_to_string;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The unit of CPU time in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
@@ -92,6 +93,30 @@ fn sent_by_pid(sockets: &str) -> BTreeMap<u32, u64> {
         }
     }
     sent
+}
+
+/// Counts the system calls of some processes, with `perf`.
+pub(crate) struct SystemCalls(tokio::process::Child);
+
+impl SystemCalls {
+    /// `None` without `perf`, or without the permission to trace.
+    pub(crate) async fn start(pids: &[u32]) -> Option<SystemCalls> {
+        let pids = Vec::from_iter(pids.iter().map(u32::to_string)).join(",");
+        let mut command = tokio::process::Command::new("perf");
+        // It counts while `cat` runs, so an echo shows that it has begun.
+        command.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", &pids, "--", "cat"]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut perf = command.kill_on_drop(true).spawn().ok()?;
+        perf.stdin.as_mut()?.write_u8(b'\n').await.ok()?;
+        let echo = tokio::time::timeout(Duration::from_secs(10), perf.stdout.as_mut()?.read_u8());
+        echo.await.ok()?.ok().map(|_| SystemCalls(perf))
+    }
+
+    pub(crate) async fn finish(mut self) -> Option<u64> {
+        drop(self.0.stdin.take());
+        let report = String::from_utf8(self.0.wait_with_output().await.ok()?.stderr).ok()?;
+        report.lines().find_map(|line| line.split(',').next()?.parse().ok())
+    }
 }
 
 /// The highest resident memory of a process so far (VmHWM).

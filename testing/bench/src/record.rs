@@ -99,6 +99,8 @@ pub(crate) struct Record {
     pub(crate) samples: Vec<Sample>,
     pub(crate) servers: Vec<Servers>,
     pub(crate) floors: Vec<Floor>,
+    /// Further results, a line each.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Record {

@@ -24,6 +24,7 @@ pub(crate) fn publish(
     let method = format!("Medians of {} rounds of {} s, {data}", rounds.rounds, rounds.seconds);
     println!("\n{}\n\n{method}.\n{LEGEND}\nMachine: {machine}.", table(&lines));
     record.servers.iter().for_each(|it| println!("{}", describe(it)));
+    record.notes.iter().for_each(|it| println!("{it}"));
     record.floors.iter().for_each(|it| println!("{it}"));
     let json = json!({
         "method": method,
@@ -31,6 +32,7 @@ pub(crate) fn publish(
         "servers": record.servers,
         "lines": lines,
         "floors": record.floors,
+        "notes": record.notes,
         "samples": record.samples,
     });
     let write = || {

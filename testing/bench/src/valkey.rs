@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server and its configuration.
 pub(crate) struct Flavor {
-    name: &'static str,
+    pub(crate) name: &'static str,
     program: &'static str,
     replicas: usize,
     durability: &'static str,

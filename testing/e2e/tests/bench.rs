@@ -149,6 +149,22 @@ fn pipelines_and_large_commands_are_compared_with_their_floors() {
 }
 
 #[test]
+fn one_callers_commands_are_counted() {
+    let Some(driver) = find_tool("valkey-benchmark") else { return };
+    // Nothing else is on the path, so BullMQ is left out.
+    let path = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(driver, path.path().join("valkey-benchmark")).unwrap();
+    let flags = "--sections=types --parts=caller,rows --elements=1000 --target=flaredb";
+    let (out, json, _) = short_run(flags, path.path().as_os_str());
+    assert_eq!((rows(&json).len(), json["floors"].as_array().unwrap().len()), (14, 1), "{out}");
+    let counts = out.lines().find(|it| it.starts_with("one caller's SET, 3 stores, FlareDB:"));
+    assert!(
+        counts.is_some_and(|it| it.contains("requests between") && it.contains("polls")),
+        "{out}"
+    );
+}
+
+#[test]
 fn the_merging_part_compares_each_write_with_set() {
     if find_tool("valkey-benchmark").is_none() {
         return;

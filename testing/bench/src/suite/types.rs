@@ -5,6 +5,7 @@
 mod bulk;
 mod bullmq;
 mod cache;
+mod caller;
 mod cold;
 mod commands;
 mod connections;
@@ -12,9 +13,11 @@ mod costs;
 mod data;
 mod merging;
 mod removal;
+mod rows;
 
 use super::Suite;
 use crate::flaredb::{FlareDb, Setup};
+use crate::floor::{Bound, Floor, quotient};
 use crate::host;
 use crate::record::{Record, Servers};
 use crate::resp::Driver;
@@ -22,6 +25,7 @@ use crate::valkey::{KVROCKS, Primary, SINGLE_KVROCKS, SMALL_KVROCKS, SYNCED_VALK
 use clap::{ValueEnum, value_parser};
 use rdb_testkit::Error;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// The flags of the section.
@@ -36,6 +40,9 @@ pub(super) struct Flags {
     /// Number of blocked, and of subscribed, connections in the types section
     #[arg(long, value_name = "N", default_value_t = 5000, value_parser = value_parser!(u32).range(1..=100_000))]
     waiters: u32,
+    /// Another rdb-server to measure beside this one in the types section, such as an earlier release (repeatable)
+    #[arg(long, value_name = "FILE")]
+    baseline: Vec<PathBuf>,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +73,10 @@ enum Part {
     Bulk,
     /// The CPU time of commands on one store, against one Valkey and one Kvrocks
     Cpu,
+    /// One caller that waits for each reply, on one store and on three, against Valkey; counts messages, polls and system calls
+    Caller,
+    /// The CPU time of small collections and of bulk rows on one store, against Valkey and Kvrocks
+    Rows,
     /// Reads, writes and a pipeline with 20 ms between the stores
     Distance,
     /// GET and SET on one store with ten times more data than cache, against one Valkey and one Kvrocks
@@ -80,7 +91,9 @@ struct Testbed<'a> {
     driver: Driver,
     stores: FlareDb,
     ours: System,
+    /// The baselines come first.
     peers: Vec<System>,
+    baselines: Vec<FlareDb>,
     _primaries: Vec<Primary>,
 }
 
@@ -129,10 +142,11 @@ async fn measure_part(
             part,
             Part::Hot | Part::Size | Part::Queue | Part::Delete | Part::Memory | Part::Distance
         );
-    let testbed = Testbed::start(suite, driver.clone(), peers, part).await?;
+    let is_alone = matches!(part, Part::Cpu | Part::Cold | Part::Caller | Part::Rows);
+    let testbed = Testbed::start(suite, driver.clone(), peers, part, is_alone).await?;
     match part {
         Part::Commands => commands::against_peers(&testbed, record).await,
-        Part::Bullmq => bullmq::measure(&testbed, record).await,
+        Part::Bullmq => bullmq::measure(&testbed, record, bullmq::Queue::Short).await.map(drop),
         Part::Pubsub => connections::fan_out(&testbed, record).await,
         Part::Hot => commands::hot(&testbed, record).await,
         Part::Size => commands::by_size(&testbed, record).await,
@@ -143,6 +157,12 @@ async fn measure_part(
         Part::Ranks => costs::ranks(&testbed, record).await,
         Part::Bulk => bulk::measure(&testbed, record).await,
         Part::Cpu => costs::one_store(&testbed, record).await,
+        Part::Caller => {
+            caller::measure(&testbed, record).await?;
+            drop(testbed);
+            caller::measure(&Testbed::start(suite, driver, peers, part, false).await?, record).await
+        }
+        Part::Rows => rows::measure(&testbed, record).await,
         Part::Distance => costs::distance(&testbed, record).await,
         Part::Cold => cold::measure(&testbed, record).await,
         Part::Cache => cache::measure(&testbed, record).await,
@@ -150,8 +170,11 @@ async fn measure_part(
             connections::blocked(&testbed, record).await?;
             // New processes, because an allocator would reuse the memory of the closed connections.
             drop(testbed);
-            connections::subscribed(&Testbed::start(suite, driver, false, part).await?, record)
-                .await
+            connections::subscribed(
+                &Testbed::start(suite, driver, false, part, false).await?,
+                record,
+            )
+            .await
         }
     }
 }
@@ -162,32 +185,54 @@ impl<'a> Testbed<'a> {
         driver: Driver,
         peers: bool,
         part: Part,
+        is_alone: bool,
     ) -> Result<Testbed<'a>, Error> {
         let max_connections = Some(suite.types.waiters + 2 * driver.connections as u32 + 100);
-        let (is_alone, database_0) = (
-            matches!(part, Part::Cpu | Part::Cold),
-            (part == Part::Merging).then_some(merging::NAMESPACE),
-        );
+        let database_0 = (part == Part::Merging).then_some(merging::NAMESPACE);
         let apart = if part == Part::Distance { costs::APART } else { Duration::ZERO };
-        let setup =
-            Setup { resp: true, database_0, is_alone, apart, max_connections, ..Setup::default() };
+        let setup = || Setup {
+            resp: true,
+            database_0,
+            is_alone,
+            apart,
+            max_connections,
+            ..Setup::default()
+        };
         let server = suite.server.clone();
         let (server, kvrocks) = match part {
             Part::Cold => {
                 (server.with_arg(format!("--memory={}MiB", cold::MEMORY_MIB)), SMALL_KVROCKS)
             }
-            Part::Cpu => (server, SINGLE_KVROCKS),
+            Part::Cpu | Part::Rows => (server, SINGLE_KVROCKS),
             _ => (server, KVROCKS),
         };
-        let stores = FlareDb::start_with(&server, setup).await?;
+        let stores = FlareDb::start_with(&server, setup()).await?;
         let ours = System { servers: stores.servers("FlareDB"), addrs: stores.resp_addrs().await? };
+        let (mut baselines, mut others) = (Vec::new(), Vec::new());
+        for (number, program) in (1..).zip(&suite.types.baseline) {
+            let it =
+                FlareDb::start_with(&server.clone().with_program(program.clone()), setup()).await?;
+            let servers = it.servers(&format!("baseline {number}"));
+            others.push(System { servers, addrs: it.resp_addrs().await? });
+            baselines.push(it);
+        }
         let mut primaries = Vec::new();
-        for flavor in [SYNCED_VALKEY, kvrocks].iter().filter(|_| peers) {
+        let flavors =
+            [SYNCED_VALKEY, kvrocks].into_iter().take(if part == Part::Caller { 1 } else { 2 });
+        for flavor in flavors.filter(|_| peers) {
             primaries.extend(flavor.start().await?);
         }
         let system = |it: &Primary| System { servers: it.servers.clone(), addrs: vec![it.addr()] };
-        let peers = primaries.iter().map(system).collect();
-        Ok(Testbed { suite, driver, stores, ours, peers, _primaries: primaries })
+        others.extend(primaries.iter().map(system));
+        Ok(Testbed { suite, driver, stores, ours, peers: others, baselines, _primaries: primaries })
+    }
+
+    /// Compares the CPU time of FlareDB's workload with a peer's.
+    fn limit_cpu(&self, record: &mut Record, workload: &str, peer: &str, most: f64) {
+        let lines = [(workload, &*self.ours.servers.name), (workload, peer)];
+        let ratio = quotient(&record.samples, lines, |it| it.cpu_us_per_op);
+        let name = format!("CPU of {workload}, over {peer}");
+        record.floors.extend(ratio.map(|it| Floor::new(name, it, "x", Bound::AtMost(most))));
     }
 
     fn systems(&self) -> impl Iterator<Item = &System> {

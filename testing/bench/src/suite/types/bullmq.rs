@@ -9,14 +9,32 @@ use std::net::SocketAddr;
 use std::path::Path;
 use tokio::process::Command;
 
-pub(super) async fn measure(testbed: &Testbed<'_>, record: &mut Record) -> Result<(), Error> {
+/// How many jobs wait in the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queue {
+    /// No more than the worker runs at once, so it mostly fetches them one by one.
+    Short,
+    /// Sixteen times as many.
+    Backlog,
+}
+
+/// Returns the name of the workload, unless BullMQ is missing.
+pub(super) async fn measure(
+    testbed: &Testbed<'_>,
+    record: &mut Record,
+    queue: Queue,
+) -> Result<Option<String>, Error> {
     let Some(node) = host::find_or_report("node-ioredis") else {
-        return Ok(());
+        return Ok(None);
     };
-    let workload = format!("BullMQ jobs, {} at once", testbed.driver.connections);
+    let (stores, at_once) = (testbed.stores.cluster.len(), testbed.driver.connections);
+    let (queued, workload) = match queue {
+        Queue::Short => (at_once, format!("BullMQ jobs, {at_once} at once")),
+        Queue::Backlog => (16 * at_once, format!("BullMQ jobs with a backlog, {stores} store")),
+    };
     for round in testbed.suite.rounds.each() {
         for (index, System { servers, addrs }) in testbed.systems().enumerate() {
-            let measuring = run(testbed, &node, addrs[0]);
+            let measuring = run(testbed, &node, addrs[0], queued);
             match record.sample(round, &workload, &servers.name, servers, measuring).await {
                 // A peer may lack a command that BullMQ uses.
                 Err(error) if index > 0 => println!("skipped: {error}"),
@@ -24,10 +42,15 @@ pub(super) async fn measure(testbed: &Testbed<'_>, record: &mut Record) -> Resul
             }
         }
     }
-    Ok(())
+    Ok(Some(workload))
 }
 
-async fn run(testbed: &Testbed<'_>, node: &Path, addr: SocketAddr) -> Result<Measurement, Error> {
+async fn run(
+    testbed: &Testbed<'_>,
+    node: &Path,
+    addr: SocketAddr,
+    queued: usize,
+) -> Result<Measurement, Error> {
     let (driver, seconds) = (&testbed.driver, testbed.suite.rounds.seconds);
     let mut command = Command::new(node);
     command.args([
@@ -40,6 +63,7 @@ async fn run(testbed: &Testbed<'_>, node: &Path, addr: SocketAddr) -> Result<Mea
         seconds.to_string(),
         driver.connections.to_string(),
         driver.value_bytes.to_string(),
+        queued.to_string(),
     ]);
     let output = command.kill_on_drop(true).output().await;
     let output = output.map_err(|error| Error::because("cannot run Node.js", error))?;

@@ -8,6 +8,8 @@ use crate::host;
 use crate::record::{Record, SETTLE_AFTER_PRELOAD};
 use crate::resp::Driver;
 use crate::summary::Line;
+use crate::valkey::SINGLE_KVROCKS;
+use rdb_load::Measurement;
 use rdb_proto::placement::EnablePlacementRequest;
 use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
@@ -17,13 +19,13 @@ use std::time::Duration;
 pub(super) const APART: Duration = Duration::from_millis(20);
 const SHARDED: &str = "sharded";
 
-const CPU: (&str, Median) = ("CPU", |it| it.cpu_us_per_op);
+pub(super) const CPU: (&str, Median) = ("CPU", |it| it.cpu_us_per_op);
 const TIME: (&str, Median) = ("time", |it| it.p50_us);
 type Median = fn(&Line) -> Option<f64>;
 
 impl Testbed<'_> {
     /// Samples a pipeline on one connection to each system.
-    async fn repeat(
+    pub(super) async fn repeat(
         &self,
         record: &mut Record,
         workload: &str,
@@ -40,7 +42,7 @@ impl Testbed<'_> {
     }
 
     /// Compares two of FlareDB's workloads.
-    fn compare(
+    pub(super) fn compare(
         &self,
         record: &mut Record,
         (what, median): (&str, Median),
@@ -166,14 +168,7 @@ pub(super) async fn one_store(testbed: &Testbed<'_>, record: &mut Record) -> Res
                     .await?;
             }
         }
-        let ratio = quotient(
-            &record.samples,
-            [(&workload, &testbed.ours.servers.name), (&workload, "Kvrocks, 1 node")],
-            CPU.1,
-        );
-        record.floors.extend(ratio.map(|it| {
-            Floor::new(format!("CPU of {workload} over Kvrocks"), it, "x", Bound::AtMost(most))
-        }));
+        testbed.limit_cpu(record, &workload, SINGLE_KVROCKS.name, most);
     }
     let names = ["a script on 20000 similar strings", "a script on 20000 distinct strings"];
     // Lua 5.1 by itself hashes the last byte of these strings, and every seventh before it.
@@ -198,6 +193,7 @@ pub(super) async fn distance(testbed: &Testbed<'_>, record: &mut Record) -> Resu
         ("distant GET at a busy follower", busy, 1, "-- GET key"),
         ("distant SET", busy, 0, "-r 100000 -- SET key:__rand_int__ __data__"),
         ("distant HSET", busy, 0, "-r 100000 -- HSET hash:__rand_int__ field __data__"),
+        ("distant HSET of one key", busy, 0, "-r 100000 -- HSET hash __rand_int__ __data__"),
     ];
     for round in testbed.suite.rounds.each() {
         for (name, driver, store, args) in workloads {
@@ -208,5 +204,25 @@ pub(super) async fn distance(testbed: &Testbed<'_>, record: &mut Record) -> Resu
     }
     testbed.compare(record, TIME, [workloads[1].0, workloads[0].0], 1.5);
     testbed.compare(record, TIME, [workloads[3].0, workloads[2].0], 1.15);
+    testbed.compare(record, TIME, [workloads[4].0, workloads[3].0], 1.25);
+    let (shared, load) =
+        ("distant SET on a shared connection", Loader::connect(addrs[0], 1).await?);
+    for round in testbed.suite.rounds.each() {
+        // The callers start at different times, so they do not form one pipeline.
+        let caller = async |number: u32| {
+            tokio::time::sleep(APART * number / 8).await;
+            load.repeat(&[format!("SET shared:{number} v")], testbed.suite.rounds.duration()).await
+        };
+        let measuring = async {
+            let all = futures::future::try_join_all((0..8).map(caller)).await?;
+            let (operations, per_second) = (
+                all.iter().map(|it| it.operations).sum(),
+                all.iter().map(|it| it.per_second).sum(),
+            );
+            Ok(Measurement { operations, per_second, ..all[0].clone() })
+        };
+        record.sample(round, shared, &servers.name, servers, measuring).await?;
+    }
+    testbed.compare(record, TIME, [shared, workloads[2].0], 1.25);
     testbed.repeat(record, "distant pipeline of 100 INCR and EXPIRE", &mixed_pipeline()).await
 }

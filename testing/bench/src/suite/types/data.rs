@@ -73,6 +73,15 @@ impl Loader {
         Ok(Measurement { operations, per_second, p50_us, p99_us, max_us, ..Measurement::default() })
     }
 
+    /// Sends commands one after another. Each counts as one operation, and the times are those of the last.
+    pub(super) async fn each_once(&self, lines: &[String]) -> Result<Measurement, Error> {
+        let mut last = Measurement::default();
+        for line in lines {
+            last = self.repeat(&[line], Duration::ZERO).await?;
+        }
+        Ok(Measurement { operations: lines.len() as u64, ..last })
+    }
+
     /// Runs a command on the members with these numbers, a thousand at a time.
     pub(super) async fn call_each(
         &self,
