@@ -371,12 +371,13 @@ async fn an_oversized_message_breaks_only_the_current_stream() {
     )
     .await;
     let transport = dialler(&server.address);
-    let large = transport
-        .call(store(2), Lane::Control, RegionId(1), request(vec![b'x'; 1 << 20]), LONG_TIMEOUT)
-        .await;
-    match large {
-        Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains("limit"), "{why}"),
-        other => panic!("{other:?}"),
+    // Only gRPC can tell the caller why. A framed connection is closed.
+    for (lane, reason) in [(Lane::Forward, "limit"), (Lane::Control, "the stream broke")] {
+        let large = request(vec![b'x'; 1 << 20]);
+        match transport.call(store(2), lane, RegionId(1), large, LONG_TIMEOUT).await {
+            Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains(reason), "{why}"),
+            other => panic!("{other:?}"),
+        }
     }
     assert_eq!(ask_until_answered(&*transport, store(2), "echo after").await, "echo after");
     assert_eq!(server.seen(), ["echo after"]);

@@ -93,8 +93,8 @@ async fn the_policy_survives_other_updates_both_switches_and_a_backup() {
     let file = cluster.dir().join("shop.backup").display().to_string();
     for line in [
         "-n shop put k v",
-        "ns set-mode shop eventual --yes",
-        "ns set-mode shop strong --yes",
+        "ns set-mode shop eventual",
+        "ns set-mode shop strong",
         &format!("backup create {file}"),
         &format!("backup restore {file} -n shop --as copy"),
     ] {
