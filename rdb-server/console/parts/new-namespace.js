@@ -10,6 +10,7 @@ export function newNamespaceDialog() {
   const ttl = h("input", { placeholder: "none", spellcheck: "false", autocapitalize: "off" });
   const durability = choice([["sync", "Sync: wait for the disk"], ["relaxed", "Relaxed: may lose writes"]]);
   const atomics = choice([["reject", "Reject them"], ["local", "Local: on one store only"]]);
+  const reads = choice([["", "Quorum: ask another store"], ["lease", "Lease: no round trip"]]);
   const replicas = h("input", { placeholder: "the cluster's default", pattern: "all|[1-9][0-9]{0,2}", title: "all, or a number", spellcheck: "false", autocapitalize: "off" });
   const regions = choice([["", "One"], ["sharded", "Sharded by key range"]]);
   const fields = [
@@ -17,11 +18,12 @@ export function newNamespaceDialog() {
     field("Mode", mode, "Strong is linearizable and needs a quorum. Eventual accepts writes on any store, even one that is cut off. You can switch later."),
     field("Replicas", replicas, "`all`, or the number of stores that hold it. A number needs placement. Only with `all` does every store serve an eventual namespace when it is cut off."),
     field("Regions", regions, "A sharded namespace can outgrow a store, and needs placement. Its transactions and scripts must stay in one key group, such as `{user1}`."),
+    field("Reads while strong", reads, "A lease is faster, but assumes that the stores' clocks run at the same rate, within 10%."),
     field("Default time to live", ttl, "For keys that are written without one, such as `90s` or `7d`."),
     h("div", { class: "columns narrow" }, field("Durability while eventual", durability), field("Atomics while eventual", atomics)),
   ];
   formDialog("New namespace", fields, "Create", async () => {
-    const policies = { ttl_ms: parseTtl(ttl.value), durability: durability.value, atomics: atomics.value };
+    const policies = { ttl_ms: parseTtl(ttl.value), durability: durability.value, atomics: atomics.value, reads: reads.value || undefined };
     // Creating also succeeds for an equal namespace, whose keys the user would not expect.
     const existing = await request(`/v1/namespaces/${name.value}`, { allow: "NAMESPACE_NOT_FOUND" });
     if (existing.ok) throw new Error(`The namespace ${name.value} already exists. Choose another name.`);

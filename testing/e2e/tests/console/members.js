@@ -53,10 +53,11 @@ run(async (open) => {
   await inspect(page, "new-namespace");
   await dialog.getByLabel("Mode").selectOption("eventual");
   await dialog.getByLabel("Atomics").selectOption("local");
+  await dialog.getByLabel("Reads while strong").selectOption("lease");
   await create("sessions", "90s");
   await page.waitForURL("**/namespaces/sessions");
   const { mode, policies } = JSON.parse((await api(1, "GET", "/v1/namespaces/sessions")).text);
-  assert.deepEqual([mode, policies.ttl_ms, policies.atomics], ["eventual", "90000", "local"]);
+  assert.deepEqual([mode, policies.ttl_ms, policies.atomics, policies.reads], ["eventual", "90000", "local", "lease"]);
   await link(page, "Overview").click();
   await sees(namespaces, /sessions\s+eventual/);
 

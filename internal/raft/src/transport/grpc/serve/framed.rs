@@ -40,7 +40,7 @@ impl PeerService {
             let served = async {
                 let opened = self.open_frames(io, input, &admitted.0);
                 match timeout(2 * HANDSHAKE_TIMEOUT, opened).await?? {
-                    (frames, Some(requests)) => serve(frames, requests).await,
+                    (frames, Some(requests)) => serve(frames, requests).await.inspect_err(report),
                     (_, None) => Ok(()),
                 }
             };
@@ -70,6 +70,13 @@ impl PeerService {
         poll_fn(|context| frames.poll_flush(context)).await?;
         frames.limit(self.max_bytes());
         Ok((frames, requests))
+    }
+}
+
+/// Logs why a store's message was rejected, because that store only sees its connection close.
+fn report(error: &io::Error) {
+    if error.kind() == io::ErrorKind::InvalidData {
+        tracing::warn!(%error, "rejected a message from a store: check that all stores have the same max_request");
     }
 }
 
