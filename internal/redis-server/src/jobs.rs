@@ -16,6 +16,7 @@
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
 //! | [`executor`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`layers`] | the leader | shows a batch the writes of the commits in flight |
 //! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
 //!
@@ -35,6 +36,7 @@ mod forward;
 mod groups;
 mod holds;
 mod job;
+mod layers;
 mod limits;
 mod load;
 mod local;
@@ -51,6 +53,7 @@ mod usage;
 pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub use load::kind_of;
 pub(crate) use local::is_contended;
+pub(crate) use overlap::{MAX_BATCHES, spacing};
 pub use reservation::Reservation;
 pub use storage::{from_abort, to_abort, write_of};
 
@@ -72,6 +75,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
 const THREADS: usize = 8;
@@ -122,9 +126,27 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
     pub(crate) reservation: Arc<Reservation>,
+    /// Set for a job that [is linked](Job::is_linked).
+    pub(crate) link: Option<Link>,
+}
+
+/// The place of a job among those that its connection has in flight.
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(crate) id: Bytes,
+    /// The id of the previous job, or empty.
+    pub(crate) follows: Bytes,
+    /// Cancelled once all previous jobs have ended. Until then, this one runs only where `follows` is checked.
+    pub(crate) turn: CancellationToken,
 }
 
 impl Client {
+    async fn await_turn(&self) {
+        if let Some(link) = &self.link {
+            link.turn.cancelled().await;
+        }
+    }
+
     /// Compiles and caches a script, and returns its digest. Running an invalid one gives its error.
     fn load_script(&self, source: &Bytes) -> Option<String> {
         let scripts = self.server.scripts();
@@ -184,6 +206,7 @@ impl Redis {
             id: 0,
             server: Arc::new(Host { redis: self.clone(), script_timeout: Duration::MAX }),
             reservation: Arc::new(Reservation::open(&self.buffers)),
+            link: None,
         }
     }
 
@@ -230,7 +253,10 @@ impl Redis {
     async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Arc<Job>) -> Result<Done, Error> {
         match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await,
-            None => self.run_alone(client, job, None).await,
+            None => {
+                client.await_turn().await;
+                self.run_alone(client, job, None).await
+            }
         }
     }
 

@@ -292,6 +292,9 @@ pub trait Routing {
         interval: Duration,
     ) -> Option<BoxFuture<'_, Error>>;
 
+    /// Estimates the network delay of a strong write from this store. Returns `None` without a replica.
+    fn commit_round_trip(&self, shard: &ShardRef) -> Option<Duration>;
+
     /// Fails, with a hint for the sender, unless this store leads the namespace's region.
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error>;
 

@@ -1,5 +1,6 @@
 //! Runs the whole Redis server on a map.
 
+mod ahead;
 mod map;
 mod store;
 

@@ -144,24 +144,41 @@ impl IdTable {
         Ok(None)
     }
 
-    /// Whether a request with this id was applied, in the current batch or earlier.
+    /// Whether [`IdTable::find`] finds a row.
     ///
     /// # Errors
-    /// Reading failed.
+    /// Reading failed, or the data is corrupt.
     pub fn contains(
+        &self,
+        view: &dyn View,
+        batch_ids: &FreshIds,
+        table: (RegionId, NamespaceId),
+        id: &[u8],
+    ) -> Result<bool, StorageError> {
+        self.find(view, batch_ids, table, id).map(|row| row.is_some())
+    }
+
+    /// The row of a request that was applied, in the current batch or earlier.
+    ///
+    /// # Errors
+    /// Reading failed, or the data is corrupt.
+    pub fn find(
         &self,
         view: &dyn View,
         batch_ids: &FreshIds,
         (region, namespace): (RegionId, NamespaceId),
         id: &[u8],
-    ) -> Result<bool, StorageError> {
+    ) -> Result<Option<raft::RequestIdRow>, StorageError> {
         for generation in self.retained_generations() {
             let key = layout::request_id(region, generation, namespace, id);
-            if batch_ids.contains_key(&key) || view.get(Family::RequestIds, &key)?.is_some() {
-                return Ok(true);
+            if let Some(row) = batch_ids.get(&key) {
+                return Ok(Some(row.clone()));
+            }
+            if let Some(stored) = view.get(Family::RequestIds, &key)? {
+                return row(region, stored).map(Some);
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Looks up an id, first in the current batch and then on disk.

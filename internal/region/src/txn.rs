@@ -116,10 +116,20 @@ pub fn overlay<'a, E: 'a>(
     stored: Entries<'a, E>,
     newer: impl Iterator<Item = (Bytes, Option<Record>)> + 'a,
 ) -> Entries<'a, E> {
+    overlay_in_order(stored, newer, false)
+}
+
+/// Like [`overlay`], in either direction.
+pub fn overlay_in_order<'a, E: 'a>(
+    stored: Entries<'a, E>,
+    newer: impl Iterator<Item = (Bytes, Option<Record>)> + 'a,
+    is_reverse: bool,
+) -> Entries<'a, E> {
     let (mut stored, mut newer) = (stored.peekable(), newer.peekable());
     Box::new(std::iter::from_fn(move || {
         loop {
             let order = match (stored.peek(), newer.peek()) {
+                (Some(Ok((old, _))), Some((new, _))) if is_reverse => new.cmp(old),
                 (Some(Ok((old, _))), Some((new, _))) => old.cmp(new),
                 (None, Some(_)) => Ordering::Greater,
                 _ => Ordering::Less,

@@ -75,6 +75,11 @@ impl Region {
         matches!(self.peer.quorum().route(), Route::Lead)
     }
 
+    /// Estimates the network delay of a write from this store.
+    pub(crate) fn commit_round_trip(&self) -> Duration {
+        self.peer.quorum().commit_round_trip()
+    }
+
     /// Returns the error for a request to `leader`, once waiting for it is useless.
     pub(crate) async fn until_replaced(
         &self,

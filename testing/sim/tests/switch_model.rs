@@ -14,6 +14,7 @@
 //! | `closing.rs` | the model of a shard that closes for a merge |
 //! | `reads.rs` | the model of a follower's linearizable read |
 //! | `leases.rs` | the model of a leader's linearizable read, by a round or from a lease |
+//! | `ahead.rs` | the model of batches of jobs that are evaluated before their predecessors have committed |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
@@ -35,6 +36,7 @@
 
 #![allow(unreachable_pub, reason = "the modules of a test are seen by the test alone")]
 
+mod ahead;
 mod closing;
 mod gc;
 mod joins;

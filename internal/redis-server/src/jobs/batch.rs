@@ -4,6 +4,9 @@
 //! batch fences those keys against other writes and starts over. In an eventual namespace, the writes that other stores
 //! push are among those.
 //!
+//! The first attempt also reads the [layers](super::layers) of the commits in flight. If it depends on one and fails, its
+//! jobs return to the queue.
+//!
 //! # Invariants
 //!
 //! - A job that fails in company is rolled back and moved, so it affects no other job, and no other job causes its error.
@@ -12,6 +15,7 @@
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
+use super::layers::{Layer, LayerSlot, Layers};
 use super::limits::{BATCH_CONFLICTS, DIVISIBLE, JOB_TIME, is_divided, is_starving, protection};
 use super::local::{commit_succeeded, is_outdated, panicked, too_contended};
 use super::storage::{Form, commit_of};
@@ -64,11 +68,20 @@ fn is_short<'a>(mut jobs: impl Iterator<Item = &'a Job> + Clone) -> bool {
         && !jobs.any(Job::may_be_slow)
 }
 
+/// What an attempt needs in order to overlap with other batches.
+struct Overlap {
+    layers: Arc<Layers>,
+    slot: Option<LayerSlot>,
+    has_default_ttl: bool,
+}
+
 pub(super) struct Batch {
     redis: Arc<Redis>,
     jobs: Vec<Queued>,
-    /// The jobs that did not fit, in order.
+    /// The jobs that return to the queue, in order.
     unreached: Vec<Queued>,
+    /// Taken by the first attempt: the layers of other batches, and the place for its own.
+    among: Option<(Vec<Arc<Layer>>, LayerSlot)>,
     /// Held by a job that runs alone.
     claim: Option<Claim>,
     fence: Option<Claim>,
@@ -96,6 +109,7 @@ impl Batch {
             redis: redis.clone(),
             jobs,
             unreached: Vec::new(),
+            among: None,
             claim,
             fence: None,
             turn: None,
@@ -108,6 +122,11 @@ impl Batch {
             mode: Mode::Strong,
             epoch: 0,
         }
+    }
+
+    /// Lets the batch read the layers of others, and offer its own.
+    pub(super) fn among(self, layers: Vec<Arc<Layer>>, slot: LayerSlot) -> Batch {
+        Batch { among: Some((layers, slot)), ..self }
     }
 
     /// Answers the jobs, except for those that it returns.
@@ -161,7 +180,11 @@ impl Batch {
         let misplaced = self.jobs.extract_if(.., |queued| queued.work.mode != mode);
         misplaced.for_each(|queued| queued.answer(failed(&has_switched())));
         self.enter(Phase::Execution);
-        let evaluated = self.evaluate(snapshot, deadline).await;
+        let (layers, slot) = self.among.take().filter(|_| is_strong).unzip();
+        let layers = Layers::new(layers.unwrap_or_default(), self.epoch);
+        let overlap =
+            Overlap { layers, slot, has_default_ttl: snapshot.default_ttl_ms().is_some() };
+        let evaluated = self.evaluate(snapshot, overlap.layers.clone(), deadline).await;
         self.enter(Phase::Other);
         let (verdicts, mut changes) = evaluated?;
         redis.pin_fields(&mut changes, is_strong, self.conflicts, self.last_attempt);
@@ -195,7 +218,7 @@ impl Batch {
         }
         let turn = timeout_at(deadline, redis.jobs.commit_order.turn(shard, &results));
         self.turn = turn.await.map_err(|_| too_late())?;
-        let is_valid = self.validate(shard, changes, &mut results, deadline).await;
+        let is_valid = self.validate(shard, (changes, overlap), &mut results, deadline).await;
         let _turn = self.turn.take();
         if is_valid? {
             redis.send_in_order(shard, &mut results);
@@ -214,6 +237,7 @@ impl Batch {
     async fn evaluate(
         &self,
         snapshot: Box<dyn Snapshot>,
+        layers: Arc<Layers>,
         deadline: Instant,
     ) -> Result<(Vec<Verdict>, Changes), Error> {
         let is_alone = self.claim.is_some();
@@ -237,12 +261,13 @@ impl Batch {
         let is_short = !is_alone && is_short(works.iter().map(|work| &*work.job));
         let (host, reservation) =
             (Host { redis: self.redis.clone(), script_timeout }, self.reservation.clone());
-        let has_conflicted = self.conflicts > 0;
+        let (has_conflicted, snapshot) = (self.conflicts > 0, layers.over(snapshot));
         let evaluate = move |snapshot: &mut Box<dyn Snapshot>| {
             let mut changes = Changes::default();
             (changes.may_divide, changes.horizon_ms) = (may_divide, horizon_ms.unwrap_or(0));
             let (host, snapshot, reservation) = (&host, &mut **snapshot, &*reservation);
-            Evaluation { host, snapshot, reservation, changes, is_alone, has_conflicted }
+            let layers = &*layers;
+            Evaluation { host, snapshot, layers, reservation, changes, is_alone, has_conflicted }
                 .run(&works)
         };
         read_snapshot(snapshot, is_short, evaluate).await
@@ -252,11 +277,28 @@ impl Batch {
     async fn validate(
         &mut self,
         shard: &ShardRef,
-        changes: Changes,
+        (mut changes, overlap): (Changes, Overlap),
         results: &mut [JobResult],
         deadline: Instant,
     ) -> Result<bool, Error> {
-        let records = self.records(results);
+        let commit = (self.epoch, self.redis.store.new_request_id());
+        let mut records = self.records(results);
+        let Overlap { layers, slot, has_default_ttl } = overlap;
+        let slot = slot.filter(|_| self.unreached.is_empty() && self.redis.has_layers(shard));
+        let layer = slot
+            .as_ref()
+            .and_then(|_| layers.add(&changes, &records, commit.clone(), has_default_ttl));
+        let predecessors =
+            layers.predecessors(&mut changes, self.jobs.iter().map(|it| &it.work.follows));
+        let is_ahead = !predecessors.is_empty();
+        if is_ahead && layers.has_listed() {
+            self.return_to_queue(shard);
+            return Ok(false);
+        }
+        // Only a commit can confirm what was read from a layer.
+        if is_ahead && records.is_empty() {
+            records.push(record_of(&self.jobs[0], &results[0]));
+        }
         if records.is_empty() {
             if std::mem::replace(&mut self.needs_barrier, true) {
                 return Ok(true);
@@ -280,11 +322,8 @@ impl Batch {
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
         let is_divided = changes.may_divide
             && (is_divided(&changes) || self.redis.store.settings().divides_eagerly);
-        let write = commit_of(
-            changes,
-            if self.mode == Mode::Strong { Form::Strong } else { Form::Merging },
-        );
-        let commit = (self.epoch, self.redis.store.new_request_id());
+        let form = if self.mode == Mode::Strong { Form::Strong } else { Form::Merging };
+        let write = commit_of(changes, form, predecessors);
         let context = RequestContext::forwarded(deadline).with_positions(Arc::default());
         let committed = match is_divided {
             true => {
@@ -296,7 +335,14 @@ impl Batch {
                 };
                 self.redis.tasks.spawn(steps).await.unwrap_or_else(|_| Err(timed_out()))
             }
-            false => self.redis.store.commit_jobs(&context, shard, write, records, commit).await,
+            false => {
+                let committing =
+                    self.redis.store.commit_jobs(&context, shard, write, records, commit);
+                match slot.zip(layer) {
+                    Some((slot, layer)) => layer.offer(&slot, committing).await,
+                    None => committing.await,
+                }
+            }
         };
         self.fence = None;
         let was_outdated = committed.as_ref().is_err_and(is_outdated);
@@ -307,6 +353,10 @@ impl Batch {
                 .for_each(|it| it.positions = context.positions());
             return Ok(true);
         }
+        if is_ahead {
+            self.return_to_queue(shard);
+            return Ok(false);
+        }
         if was_outdated {
             self.needs_barrier = true;
             return Ok(false);
@@ -314,6 +364,13 @@ impl Batch {
         self.turn = None;
         self.is_starving |= self.claim.is_some() && is_starving(self.conflicts + 1, used_keys);
         self.protect(shard, keys, deadline).await.map(|()| false)
+    }
+
+    /// Gives up an attempt that has read a layer. Its successors fail too, and would conflict if each tried again by itself.
+    fn return_to_queue(&mut self, shard: &ShardRef) {
+        self.redis.jobs.executor.note_conflict(shard);
+        self.enter(Phase::Queue);
+        self.unreached.splice(..0, self.jobs.drain(..));
     }
 
     /// The records that the commit carries. There are none if no commit is needed.
@@ -324,13 +381,11 @@ impl Batch {
             );
         }
         // A job that was sent again is recorded even without writes, so that its earlier attempt cannot apply later.
-        let jobs = self.jobs.iter().map(|queued| &queued.work).zip(results);
-        jobs.filter(|(work, result)| result.has_written || work.is_resent)
-            .map(|(work, result)| JobRecord {
-                id: work.id.clone(),
-                result: result.encode_to_vec().into(),
-            })
-            .collect()
+        let is_recorded = |(Queued { work, .. }, result): &(&Queued, &JobResult)| {
+            result.has_written || work.is_resent || work.job.is_linked
+        };
+        let recorded = self.jobs.iter().zip(results).filter(is_recorded);
+        recorded.map(|(queued, result)| record_of(queued, result)).collect()
     }
 
     /// Keeps other writers away from the keys of a batch that has had a conflict.
@@ -366,6 +421,10 @@ impl Batch {
         redis.store.flush_writes(shard, &first, self.mode == Mode::Strong, deadline).await;
         Ok(())
     }
+}
+
+fn record_of(queued: &Queued, result: &JobResult) -> JobRecord {
+    JobRecord { id: queued.work.id.clone(), result: result.encode_to_vec().into() }
 }
 
 /// Makes a job's store send it to the place for the new mode.

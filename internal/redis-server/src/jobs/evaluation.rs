@@ -2,6 +2,7 @@
 
 use super::executor::{Work, failed, moved, outgrown};
 use super::job::{self, Setting, too_late};
+use super::layers::Layers;
 use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
@@ -14,9 +15,10 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::{Changes, Read};
 use rdb_redis::reply::{Abort, Reply};
 use rdb_redis::storage::{Budget, MAX_BYTES};
-use rdb_runtime::error::{Error, Kind as ErrorKind};
+use rdb_runtime::error::{Error, Kind as ErrorKind, Outcome};
 use rdb_types::Reason;
 use rdb_types::collection::{Header, Kind};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -36,6 +38,8 @@ pub(super) enum Verdict {
 pub(super) struct Evaluation<'a> {
     pub(super) host: &'a Host,
     pub(super) snapshot: &'a mut dyn Snapshot,
+    /// The snapshot shows them.
+    pub(super) layers: &'a Layers,
     pub(super) reservation: &'a Reservation,
     pub(super) changes: Changes,
     pub(super) is_alone: bool,
@@ -47,8 +51,9 @@ impl Evaluation<'_> {
     /// Returns a verdict for the first job, and for as many more as fit.
     pub(super) fn run(mut self, works: &[Arc<Work>]) -> (Vec<Verdict>, Changes) {
         let (started, mut verdicts, mut result_bytes) = (Instant::now(), Vec::new(), 0);
+        let mut linked = BTreeSet::new();
         for work in works {
-            let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
+            let verdict = self.verdict(work, &linked).unwrap_or_else(|error| match self.is_alone {
                 _ if error.is_unknown()
                     || matches!(
                         error.kind,
@@ -76,6 +81,9 @@ impl Evaluation<'_> {
             if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
                 result_bytes += result.encoded_len();
             }
+            if work.job.is_linked && matches!(verdict, Verdict::Tentative(_)) {
+                linked.insert(&work.id);
+            }
             verdicts.push(verdict);
             let keys = self.changes.reads.len() + self.changes.writes.len();
             if is_full(self.changes.written_bytes() + result_bytes, keys, started.elapsed()) {
@@ -85,12 +93,22 @@ impl Evaluation<'_> {
         (verdicts, self.changes)
     }
 
-    fn verdict(&mut self, work: &Work) -> Result<Verdict, Error> {
+    /// `linked` has the ids of the earlier linked jobs in this commit.
+    fn verdict(&mut self, work: &Work, linked: &BTreeSet<&Bytes>) -> Result<Verdict, Error> {
         if (work.is_resent || self.has_conflicted)
             && self.snapshot.is_strong()
             && let Some(result) = job::recorded(&*self.snapshot, &work.id)?
         {
             return Ok(Verdict::Final(Answer::Result(result)));
+        }
+        let is_in_order = work.follows.is_empty()
+            || linked.contains(&work.follows)
+            || self.layers.has_job(&work.follows)
+            || self.snapshot.job_result(&work.follows)?.is_some();
+        if !is_in_order {
+            let error =
+                Error::new(Reason::Refused, "the connection's previous job has not arrived");
+            return Ok(Verdict::Final(failed(&error.outcome(Outcome::NotApplied))));
         }
         let mut by_digest = work.job.commands.iter().filter(|it| it.0.name.starts_with("evalsha"));
         if by_digest.any(|(_, args)| self.host.redis.jobs.scripts.find(&args[1]).is_none()) {

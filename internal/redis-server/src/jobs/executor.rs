@@ -5,14 +5,15 @@
 //! # Invariants
 //!
 //! - A job in a shared message never waits for a claim or for a turn, because the message has one reply.
-//! - The jobs that name a key run in order, in one batch at a time.
+//! - The jobs that name a key are evaluated in order, in one batch at a time.
 
 use super::Job;
 use super::batch::Batch;
 use super::forward::LeaderForm;
+use super::layers::{Layer, LayerSlot};
 use super::limits::BATCH_JOBS;
 use super::local::too_contended;
-use super::overlap::{self, BusyKeys};
+use super::overlap::{self, Busy, Needs};
 use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
@@ -33,7 +34,6 @@ use rdb_request::context::MAX_TIMEOUT;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, StoreId};
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,10 +50,21 @@ pub(super) struct Executor {
 }
 
 struct Queue {
+    /// In the order of their numbers.
     jobs: VecDeque<Queued>,
+    last_number: u64,
     /// The earliest time for a batch to start beside others.
     overlaps_from: Instant,
 }
+
+/// A batch that has started.
+struct Running {
+    works: Vec<Arc<Work>>,
+    layer: LayerSlot,
+}
+
+/// The jobs that may start, the layers that they may read, and the time to ask again.
+type Next = (Vec<Queued>, Vec<Arc<Layer>>, Instant);
 
 impl Default for Executor {
     fn default() -> Executor {
@@ -71,6 +82,8 @@ pub(super) struct Work {
     pub(super) id: Bytes,
     pub(super) caller: Principal,
     pub(super) is_resent: bool,
+    /// Unless it is empty, the id of a job that must be applied first.
+    pub(super) follows: Bytes,
     /// The store that sent it.
     pub(super) from: StoreId,
     pub(super) placement: Placement,
@@ -80,6 +93,8 @@ pub(super) struct Work {
 pub(super) struct Queued {
     pub(super) work: Arc<Work>,
     answer: Responder<Answer>,
+    /// Its position among all jobs of its queue.
+    number: u64,
 }
 
 impl Queued {
@@ -121,6 +136,14 @@ fn outcome_of((answer, phases): (Answer, Phases)) -> JobOutcome {
 }
 
 impl Work {
+    fn needs(&self) -> Needs<'_> {
+        let job = &self.job;
+        // These depend on more than the values of their keys.
+        let must_wait =
+            self.is_resent || job.may_block || job.is_tracked || !job.watched.is_empty();
+        Needs { keys: job.keys(), id: &self.id, follows: &self.follows, may_run_ahead: !must_wait }
+    }
+
     fn decode(from: StoreId, shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
         let placement = sent.placement();
         let job = Job {
@@ -132,6 +155,7 @@ impl Work {
             writer: sent.writer,
             waiter: sent.waiter,
             is_transaction: !sent.is_single,
+            is_linked: sent.is_linked,
             ..Job::parse(sent.commands.into_iter().map(|it| it.arguments).collect())?
         };
         Ok(Work {
@@ -141,6 +165,7 @@ impl Work {
             id: sent.id,
             caller: sent.caller.map_or(Principal::Unrestricted, Principal::of),
             is_resent: sent.is_resent,
+            follows: sent.follows,
             from,
             placement,
             deadline: Instant::now() + Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT),
@@ -194,6 +219,7 @@ impl Redis {
             id: form.job.id.clone(),
             caller: form.caller.clone(),
             is_resent: form.job.is_resent,
+            follows: form.job.follows.clone(),
             from: self.store_id,
             placement: form.job.placement(),
             deadline: Instant::now() + Duration::from_millis(form.job.timeout_ms),
@@ -247,7 +273,7 @@ impl Redis {
             }
         }
         let work = Arc::new(work);
-        let queued = Queued { work: work.clone(), answer };
+        let queued = Queued { work: work.clone(), answer, number: 0 };
         if is_alone {
             self.tasks.enter(Box::pin(Batch::new(self, vec![queued], Some(claim)).run())).await;
         } else if waiter == 0 {
@@ -270,62 +296,71 @@ impl Redis {
 
     pub(super) fn enqueue(self: &Arc<Self>, queued: Queued) {
         let mut queues = self.jobs.executor.queues.lock();
-        match queues.entry(queued.work.shard.clone()) {
-            Entry::Occupied(queue) => queue.into_mut().jobs.push_back(queued),
-            Entry::Vacant(queue) => {
-                self.tasks.spawn(self.clone().run_batches(queue.key().clone()));
-                queue.insert(Queue { jobs: [queued].into(), overlaps_from: Instant::now() });
-            }
-        }
+        let queue = queues.entry(queued.work.shard.clone()).or_insert_with_key(|shard| {
+            self.tasks.spawn(self.clone().run_batches(shard.clone()));
+            Queue { jobs: VecDeque::new(), last_number: 0, overlaps_from: Instant::now() }
+        });
+        queue.last_number += 1;
+        queue.jobs.push_back(Queued { number: queue.last_number, ..queued });
     }
 
     async fn run_batches(self: Arc<Self>, shard: ShardRef) {
-        let (mut batches, mut running, mut unreached) =
+        let (mut batches, mut running, mut returned) =
             (FuturesUnordered::new(), BTreeMap::new(), Vec::new());
         for number in 0_u64.. {
             // A commit costs as much as many jobs. Let those that have already arrived join this one.
             tokio::task::yield_now().await;
-            let Some((jobs, next_at)) =
-                self.jobs.executor.next_batch(&shard, std::mem::take(&mut unreached), &running)
+            let Some((jobs, layers, next_at)) =
+                self.jobs.executor.next_batch(&shard, std::mem::take(&mut returned), &running)
             else {
                 return;
             };
             if !jobs.is_empty() {
-                running.insert(number, Vec::from_iter(jobs.iter().map(|it| it.work.clone())));
-                batches.push(Batch::new(&self, jobs, None).run().map(move |rest| (number, rest)));
+                let works = jobs.iter().map(|it| it.work.clone()).collect();
+                let layer = LayerSlot::default();
+                let batch = Batch::new(&self, jobs, None).among(layers, layer.clone());
+                running.insert(number, Running { works, layer });
+                batches.push(batch.run().map(move |rest| (number, rest)));
             }
             if let Ok(Some((number, rest))) = timeout_at(next_at, batches.next()).await {
                 running.remove(&number);
-                unreached = rest;
+                returned = rest;
             }
         }
     }
 }
 
 impl Executor {
-    /// Takes the jobs that may start beside the running ones, and says when to ask again. Removes the queue if it is idle.
+    /// Takes back the jobs that a batch has returned, and takes those that may start. Removes the queue if it is idle.
     fn next_batch(
         &self,
         shard: &ShardRef,
-        unreached: Vec<Queued>,
-        running: &BTreeMap<u64, Vec<Arc<Work>>>,
-    ) -> Option<(Vec<Queued>, Instant)> {
+        returned: Vec<Queued>,
+        running: &BTreeMap<u64, Running>,
+    ) -> Option<Next> {
         let (mut queues, now) = (self.queues.lock(), Instant::now());
         let queue = queues.get_mut(shard)?;
-        unreached.into_iter().rev().for_each(|queued| queue.jobs.push_front(queued));
+        for queued in returned.into_iter().rev() {
+            queue.jobs.insert(queue.jobs.partition_point(|it| it.number < queued.number), queued);
+        }
         if queue.jobs.is_empty() && running.is_empty() {
             queues.remove(shard);
             return None;
         }
         if !running.is_empty() && now < queue.overlaps_from {
-            return Some((Vec::new(), queue.overlaps_from));
+            return Some((Vec::new(), Vec::new(), queue.overlaps_from));
         }
-        queue.overlaps_from = queue.overlaps_from.max(now + overlap::SPACING);
+        queue.overlaps_from = queue.overlaps_from.max(now + overlap::spacing());
         if queue.jobs.is_empty() || running.len() >= overlap::MAX_BATCHES {
-            return Some((Vec::new(), queue.overlaps_from));
+            return Some((Vec::new(), Vec::new(), queue.overlaps_from));
         }
-        let (mut busy, mut ids) = (BusyKeys::default(), BTreeSet::new());
-        running.values().flatten().for_each(|work| busy.add(work.job.keys()));
+        let (mut busy, mut layers, mut ids) = (Busy::default(), Vec::new(), BTreeSet::new());
+        for batch in running.values() {
+            let layer = batch.layer.lock().clone();
+            batch.works.iter().for_each(|work| busy.add(work.needs(), layer.is_some()));
+            busy.add_keys(layer.iter().flat_map(|it| it.unknown_keys()));
+            layers.extend(layer);
+        }
         // Two attempts of one job must not share a commit.
         let count = queue
             .jobs
@@ -336,9 +371,9 @@ impl Executor {
         let (jobs, passed): (Vec<_>, Vec<_>) = queue
             .jobs
             .drain(..count)
-            .partition(|it| running.is_empty() || busy.admit(it.work.job.keys()));
+            .partition(|it| running.is_empty() || busy.admit(it.work.needs()));
         passed.into_iter().rev().for_each(|queued| queue.jobs.push_front(queued));
-        Some((jobs, queue.overlaps_from))
+        Some((jobs, layers, queue.overlaps_from))
     }
 
     pub(super) fn note_conflict(&self, shard: &ShardRef) {

@@ -11,7 +11,7 @@ use super::{Client, Done, Job};
 use crate::Redis;
 use crate::store::Support;
 use bytes::Bytes;
-use rdb_diagnostics::timeline::{self, Phase};
+use rdb_diagnostics::timeline::{self, Phase, Timing};
 use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
@@ -159,6 +159,7 @@ impl LeaderForm {
             database: self.parsed.database,
             writer: self.parsed.writer,
             is_single: !self.parsed.is_transaction,
+            is_linked: self.parsed.is_linked,
             caller: self.caller.to_wire(),
             ..self.job.clone()
         }
@@ -186,7 +187,7 @@ impl Redis {
     /// Returns `None` if the job runs by itself on this store.
     pub(super) fn leader_form(&self, client: &Client, job: &Arc<Job>) -> Option<LeaderForm> {
         let commands = || job.commands.iter().map(|(command, _)| *command);
-        if !commands().any(|command| command.writes) || !commands().all(is_portable) {
+        if !(job.may_write() || job.is_linked) || !commands().all(is_portable) {
             return None;
         }
         let row = self.store.namespace(&client.shard)?;
@@ -203,7 +204,10 @@ impl Redis {
         job: Arc<Job>,
         mut form: LeaderForm,
     ) -> Result<Done, Error> {
-        form.job.id = self.store.new_request_id();
+        (form.job.id, form.job.follows) = match &client.link {
+            Some(link) => (link.id.clone(), link.follows.clone()),
+            None => (self.store.new_request_id(), Bytes::new()),
+        };
         if client.context.caller == Caller::Resp && form.bytes() > MAX_JOB_BYTES {
             form.extra_time = (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
         }
@@ -216,6 +220,7 @@ impl Redis {
                 result
             }
             None => {
+                client.await_turn().await;
                 let mut client = client.clone();
                 let deadline = client.context.deadline.filter(|_| job.waiter == 0);
                 client.context.deadline = deadline.map(|it| it + form.extra_time);
@@ -254,8 +259,10 @@ impl Redis {
             let timeout = (deadline + grace).saturating_duration_since(Instant::now());
             let is_eventual = self.store.is_eventual(shard);
             let answer = match is_eventual {
-                // A batch here would neither find an earlier attempt nor take a turn.
-                true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
+                // A batch here would neither find an earlier attempt or job, nor take a turn.
+                true if form.job.is_resent || form.job.waiter != 0 || client.link.is_some() => {
+                    return Ok(None);
+                }
                 true => self.run_eventual_job(shard, form, timeout).await,
                 false => self.send_job(shard, form, timeout).await,
             };
@@ -284,6 +291,15 @@ impl Redis {
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };
+            // Only the first attempt runs ahead. The job's own time starts with its turn.
+            if !std::mem::take(&mut form.job.follows).is_empty() {
+                form.job.is_resent |= error.is_unknown();
+                client.await_turn().during(Phase::Queue).await;
+                deadline = deadline.max(self.default_deadline());
+                backoff = Backoff::until(deadline);
+                self.access.recheck(context, Operation::UseNamespace, &caller)?;
+                continue;
+            }
             // The namespace was deleted, so it reads as empty.
             if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
                 return Ok(None);

@@ -73,6 +73,7 @@ impl Redis {
         client: &Client,
         job: &Job,
     ) -> Result<Option<Done>, Error> {
+        client.await_turn().await;
         if job.only(&["randomkey"]).is_some() {
             return self.random_key(client, job).await.map(Some);
         }

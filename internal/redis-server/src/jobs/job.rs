@@ -41,6 +41,8 @@ pub(crate) struct Job {
     pub(crate) is_optional: bool,
     /// Whether it is a `MULTI`.
     pub(crate) is_transaction: bool,
+    /// Whether its connection may start the next job before this one has ended. It then commits even without writes.
+    pub(crate) is_linked: bool,
     /// Whether the caller waits if its only command blocks.
     pub(crate) may_block: bool,
     /// Whether its store has a client in `MONITOR`.
@@ -147,7 +149,7 @@ impl Job {
         db.is_selected = &is_selected;
         db.monitored_bytes = self.is_monitored.then_some(0);
         db.cursors.earlier = Some(&earlier);
-        db.is_read_only = !self.may_write();
+        db.is_read_only = !self.may_write() && !self.is_linked;
         db.channels = Some(&channels);
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;

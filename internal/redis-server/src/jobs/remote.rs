@@ -169,6 +169,7 @@ impl Redis {
         Box::pin(async move {
             let sent = request.job.unwrap_or_default();
             let mut job = Job {
+                is_linked: false,
                 turn_in: None,
                 commands: Vec::with_capacity(sent.commands.len()),
                 watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),

@@ -7,7 +7,9 @@ use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, Notice, TxnOp, TxnRequest};
-use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, Listing, collection_write};
+use rdb_proto::raft::{
+    CollectionWrite, CollectionWrites, Edit, Listing, Predecessor, collection_write,
+};
 use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
@@ -130,15 +132,15 @@ pub(super) fn writes_of(changes: Changes, form: Form) -> Vec<Write> {
     if form == Form::Separate || changes.writes.is_empty() {
         return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
     }
-    vec![commit_of(changes, form)]
+    vec![commit_of(changes, form, Vec::new())]
 }
 
 /// One transaction with all reads and writes.
-pub(super) fn commit_of(changes: Changes, form: Form) -> Write {
-    in_place(changes.written_bytes() > INLINE_BYTES, || build_commit(changes, form))
+pub(super) fn commit_of(changes: Changes, form: Form, predecessors: Vec<Predecessor>) -> Write {
+    in_place(changes.written_bytes() > INLINE_BYTES, || build_commit(changes, form, predecessors))
 }
 
-fn build_commit(mut changes: Changes, form: Form) -> Write {
+fn build_commit(mut changes: Changes, form: Form, predecessors: Vec<Predecessor>) -> Write {
     let (compares, notices) = (compares_of(&changes), notices_of(&changes));
     let listings = Vec::from_iter(std::mem::take(&mut changes.listings).into_iter().map(
         |((start, end), it)| Listing {
@@ -176,6 +178,7 @@ fn build_commit(mut changes: Changes, form: Form) -> Write {
         pin_ms: changes.pin_ms,
         timed_keys: changes.timed_keys.into_iter().take_while(|_| changes.pin_ms > 0).collect(),
         later_step: None,
+        predecessors,
     };
     match collections == CollectionWrites::default() && form == Form::Strong {
         true => Write::Txn(txn),

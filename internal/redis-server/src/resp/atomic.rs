@@ -47,12 +47,13 @@ pub(super) fn client(session: &Session) -> Client {
         id: session.id,
         server: session.shared.clone(),
         reservation: session.reservation.clone(),
+        link: None,
     }
 }
 
 /// The keys that a job may write.
 #[derive(Default)]
-struct Writes {
+pub(super) struct Writes {
     keys: Vec<Bytes>,
     is_any: bool,
     /// The time of the connection's tracker when the job started.
@@ -92,7 +93,8 @@ pub(super) async fn submit_all(
     results
 }
 
-async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
+/// Completes a job that is about to start.
+pub(super) async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
     // A namespace without a number is shown as database 0.
     let is_numbered =
         || session.database != 0 || session.shared.redis.is_database_of(b"0", &session.namespace);
@@ -128,7 +130,8 @@ async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
     writes
 }
 
-fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
+/// Notes the effects of a job that has ended.
+pub(super) fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
     if done.as_ref().is_ok_and(|done| done.has_written) {
         writes.keys.iter().for_each(|key| {
             session.shared.redis.invalidate_early(&session.namespace, key, session.writer())

@@ -11,6 +11,7 @@
 use super::failure::Failure;
 use super::intake::{Intake, LARGE_COMMAND_BYTES};
 use super::session::Session;
+use super::session::flights::MAX_FLIGHT_BYTES;
 use crate::clients::Gauges;
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
@@ -73,10 +74,11 @@ pub(super) async fn serve(
             connection.session.refill();
         }
         let mut is_busy = false;
-        if blocked.is_none() && sender.has_capacity(must_log_in) && !stop.is_cancelled() {
+        let may_run = !stop.is_cancelled() || !connection.session.flights.is_empty();
+        if blocked.is_none() && sender.has_capacity(must_log_in) && may_run {
             // Input without a turn can fill the budget that its own commands wait for.
             let may_pause = !matches!(connection.intake, Intake::Slow);
-            let mut step = std::pin::pin!(connection.step());
+            let mut step = std::pin::pin!(connection.step(&mut reader, &stop));
             is_busy = loop {
                 if sender.is_flushed {
                     let _pause = may_pause.then(|| account.pause());
@@ -249,42 +251,111 @@ struct Connection {
 
 impl Connection {
     /// Runs the next command or batch. Returns false if there is none.
-    async fn step(&mut self) -> bool {
-        let session = &mut self.session;
-        if self.commands.is_empty() && self.invalid.is_none() && !self.input.is_empty() {
-            // A login changes the size limit, so nothing is parsed beyond one.
-            let mut free = if session.is_logged_in() { READ_AHEAD_BYTES } else { 1 };
-            let max_bytes = session.max_command_bytes();
-            let unparsed = self.input.len();
-            while free > 0 {
-                match self.parser.next(&mut self.input, max_bytes) {
-                    Ok(Some(args)) => {
-                        free = free.saturating_sub(parse::size(&args));
-                        session.receive(&args);
-                        self.commands.push_back(args);
-                    }
-                    Ok(None) => break,
-                    Err(invalid) => (self.invalid, free) = (Some(invalid), 0),
-                }
-            }
-            // A buffer that has grown for a large argument would double the memory of its command.
-            if unparsed - self.input.len() >= LARGE_COMMAND_BYTES.max(self.input.len()) {
-                self.input = BytesMut::from(&self.input[..]);
-            }
-        }
-        if session.is_closing {
+    async fn step(
+        &mut self,
+        reader: &mut (impl AsyncRead + Unpin),
+        stop: &CancellationToken,
+    ) -> bool {
+        self.parse();
+        if self.session.is_closing {
             return false;
         }
         if !self.commands.is_empty() {
-            session.run(&mut self.commands).await;
-            if session.transaction_bytes().is_none() {
+            if self.session.flights.is_shared {
+                Box::pin(self.run_ahead(reader, stop)).await;
+            }
+            self.session.run(&mut self.commands).await;
+            if self.session.transaction_bytes().is_none() {
                 self.intake = Intake::Small;
             }
+            if self.commands.is_empty() && self.session.was_slow() {
+                let has_more =
+                    !self.input.is_empty() || self.read(reader).now_or_never() == Some(true);
+                self.session.flights.is_shared = has_more;
+            }
         } else if let Some(invalid) = self.invalid.take() {
-            session.reject(invalid);
+            self.session.reject(invalid);
         } else {
             return false;
         }
         true
     }
+
+    /// Parses more commands, once all earlier ones have started.
+    fn parse(&mut self) {
+        let session = &mut self.session;
+        if self.commands.len() > session.flights.commands()
+            || self.invalid.is_some()
+            || self.input.is_empty()
+        {
+            return;
+        }
+        // A login changes the size limit, so nothing is parsed beyond one.
+        let mut free = if session.is_logged_in() { READ_AHEAD_BYTES } else { 1 };
+        let max_bytes = session.max_command_bytes();
+        let unparsed = self.input.len();
+        while free > 0 {
+            match self.parser.next(&mut self.input, max_bytes) {
+                Ok(Some(args)) => {
+                    free = free.saturating_sub(parse::size(&args));
+                    session.receive(&args);
+                    self.commands.push_back(args);
+                }
+                Ok(None) => break,
+                Err(invalid) => (self.invalid, free) = (Some(invalid), 0),
+            }
+        }
+        // A buffer that has grown for a large argument would double the memory of its command.
+        if unparsed - self.input.len() >= LARGE_COMMAND_BYTES.max(self.input.len()) {
+            self.input = BytesMut::from(&self.input[..]);
+        }
+    }
+
+    /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.
+    async fn read(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> bool {
+        self.has_input_space()
+            && read_into(&mut self.input, reader, self.session.listing.gauges()).await
+    }
+
+    /// A larger command needs a turn, which only [`serve`] requests.
+    fn has_input_space(&self) -> bool {
+        self.input.len() + self.parser.buffered_bytes() < MAX_FLIGHT_BYTES
+    }
+
+    /// Starts the commands that arrive as [flights](super::session::flights), until the first of those has ended.
+    async fn run_ahead(&mut self, reader: &mut (impl AsyncRead + Unpin), stop: &CancellationToken) {
+        let (listing, mut has_input) = (self.session.listing.clone(), true);
+        let mut may_start = true;
+        loop {
+            may_start &= !stop.is_cancelled();
+            let (flights, now) = (&self.session.flights, Instant::now());
+            let is_due = flights.is_empty() || flights.next_start().is_some_and(|at| at <= now);
+            if may_start && is_due {
+                self.parse();
+                if self.commands.len() > self.session.flights.commands() {
+                    may_start = self.session.start_flight(&self.commands).await;
+                }
+            }
+            let next_start = self.session.flights.next_start().filter(|at| may_start && *at > now);
+            let may_read = has_input && may_start && self.has_input_space();
+            tokio::select! {
+                biased;
+                () = self.session.flights.first_ended() => return,
+                () = listing.aborted() => return,
+                Some(()) = OptionFuture::from(next_start.map(sleep_until)) => {}
+                has_more = read_into(&mut self.input, reader, listing.gauges()), if may_read => has_input = has_more,
+            }
+        }
+    }
+}
+
+async fn read_into(
+    input: &mut BytesMut,
+    reader: &mut (impl AsyncRead + Unpin),
+    gauges: &Gauges,
+) -> bool {
+    input.reserve(READ_BYTES);
+    let count = reader.read_buf(input).await.unwrap_or(0);
+    gauges.received_bytes.add(count);
+    count > 0
 }

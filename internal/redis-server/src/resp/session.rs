@@ -1,6 +1,7 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
 mod calls;
+pub(super) mod flights;
 mod multi;
 mod pipeline;
 mod shedding;
@@ -51,6 +52,7 @@ pub(super) struct Session {
     pub(super) monitor: Option<super::monitor::Monitor>,
     pub(super) tracking: Option<Box<super::tracking::Tracking>>,
     pub(super) calls: calls::Calls,
+    pub(super) flights: flights::Flights,
     pub(super) is_resp3: bool,
     pub(super) replies: Replies,
     /// Whether a Cluster client has sent `READONLY`.
@@ -127,6 +129,7 @@ impl Session {
             monitor: None,
             tracking: None,
             calls: calls::Calls::default(),
+            flights: flights::Flights::default(),
             is_described: false,
             is_resp3: false,
             replies: Replies::ON,
@@ -172,7 +175,10 @@ impl Session {
 
     pub(super) fn buffered_bytes(&self) -> usize {
         let merged: usize = self.merged.iter().flatten().map(Reply::size).sum();
-        self.queued_bytes + merged + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
+        self.queued_bytes
+            + merged
+            + self.flights.bytes()
+            + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
     }
 
     /// The size of the open transaction, if there is one.
@@ -186,7 +192,7 @@ impl Session {
 
     /// Whether some commands have run whose replies must wait for those of earlier ones.
     pub(super) fn holds_replies(&self) -> bool {
-        !self.merged.is_empty()
+        !self.merged.is_empty() || !self.flights.is_empty()
     }
 
     pub(super) fn record_write(&mut self, key: &Bytes) {
@@ -241,8 +247,9 @@ impl Session {
         let (now, pending) = (Instant::now(), commands.len());
         let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);
         // A blocked command waits outside this function, so its wait is not timed.
-        let mut timeline = Timeline::start(now);
-        self.calls.begin_batch(now);
+        let (started, mut timeline) =
+            self.flights.take_timeline().unwrap_or((now, Timeline::start(now)));
+        self.calls.begin_batch(started);
         self.take_messages(usize::MAX);
         if !self.is_closing {
             let listing = self.listing.clone();

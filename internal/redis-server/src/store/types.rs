@@ -66,6 +66,8 @@ pub enum Support {
     MessageIds,
     /// A commit can stop the time of the fields that it has read.
     Pins,
+    /// A commit can depend on earlier ones, and a job on the job before it.
+    Predecessors,
 }
 
 /// The stores that have synced a client's writes.

@@ -3,8 +3,8 @@
 use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResponse};
-use rdb_proto::raft::JobRecord;
 use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{JobRecord, Predecessor};
 use rdb_redis::changes::Needs;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Records, Storage, Value};
@@ -24,6 +24,8 @@ use std::ops::Range;
 pub(super) struct Map {
     pub(super) keys: BTreeMap<Bytes, Record>,
     pub(super) commits: u64,
+    /// The versions of the commits of jobs, by request id.
+    pub(super) versions: BTreeMap<Bytes, u64>,
     /// By key and subkey.
     rows: BTreeMap<(Vec<u8>, Bytes), Record>,
     jobs: BTreeMap<Bytes, Bytes>,
@@ -39,6 +41,14 @@ impl Map {
         write: Write,
         jobs: Vec<JobRecord>,
     ) -> Result<TxnResponse, Error> {
+        let holds = |it: &Predecessor| {
+            self.versions.get(&it.request_id).is_some_and(|version| {
+                it.keys.iter().all(|key| self.mark(key).is_some_and(|it| it.version == *version))
+            })
+        };
+        if matches!(&write, Write::Collections(_, it) if !it.predecessors.iter().all(holds)) {
+            return Ok(TxnResponse::default());
+        }
         let (request, collections) = match write {
             Write::Put(key, value, _) => {
                 (TxnRequest::of([TxnOp::put(key, value, None)]), Vec::new())
@@ -75,7 +85,7 @@ impl Map {
                 };
             }
         }
-        Ok(response)
+        Ok(TxnResponse { version: timestamp.0, ..response })
     }
 }
 

@@ -25,7 +25,7 @@ use rdb_request::operation::{Call, Operation};
 use rdb_request::retry::no_answer;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::Kind;
 use rdb_types::{Atomics, Reason, Record};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,10 @@ pub(super) struct MapStore {
     pub(super) map: watch::Sender<Map>,
     /// Applied just before the next commit of jobs.
     pub(super) before_commit: Mutex<Option<Write>>,
+    /// How long a commit of jobs takes to reach the map.
+    pub(super) commit_delay: Mutex<Duration>,
+    /// A commit of jobs that writes this value is rejected.
+    pub(super) forbidden: Mutex<Option<Bytes>>,
     /// Whether the leader's next reply is lost.
     pub(super) loses_reply: AtomicBool,
     /// The number of watches that have started without a position.
@@ -134,12 +138,14 @@ impl Keys for MapStore {
         _: &'a str,
         writes: Vec<Write>,
     ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
-        ready(
-            writes
-                .into_iter()
-                .map(|write| Ok(self.apply(write, Vec::new())?.results.remove(0)))
-                .collect(),
-        )
+        let delay = *self.commit_delay.lock();
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            let apply = |write| Ok(self.apply(write, Vec::new())?.results.remove(0));
+            writes.into_iter().map(apply).collect()
+        })
     }
     fn list_keys<'a>(
         &'a self,
@@ -218,12 +224,26 @@ impl Replica for MapStore {
         _: &'a ShardRef,
         write: Write,
         jobs: Vec<JobRecord>,
-        _: (u64, Bytes),
+        (_, id): (u64, Bytes),
     ) -> Pending<'a, TxnResponse> {
-        if let Some(rival) = self.before_commit.lock().take() {
-            self.apply(rival, Vec::new()).unwrap();
-        }
-        ready(self.apply(write, jobs))
+        let delay = *self.commit_delay.lock();
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            if let Some(rival) = self.before_commit.lock().take() {
+                self.apply(rival, Vec::new()).unwrap();
+            }
+            let is_forbidden = |it: &Bytes| format!("{write:?}").contains(&format!("{it:?}"));
+            if self.forbidden.lock().as_ref().is_some_and(is_forbidden) {
+                return Err(Error::invalid("value", "forbidden").outcome(Outcome::NotApplied));
+            }
+            let response = self.apply(write, jobs)?;
+            if response.succeeded {
+                self.map.send_modify(|map| map.versions.extend([(id, response.version)]));
+            }
+            Ok(response)
+        })
     }
     fn commit_in_steps<'a>(
         &'a self,
@@ -274,10 +294,13 @@ impl Routing for MapStore {
         false
     }
     fn support(&self) -> Support {
-        Support::MessageIds
+        Support::Predecessors
     }
     fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
         if self.loses_reply.load(Relaxed) { None } else { Some(Box::pin(std::future::pending())) }
+    }
+    fn commit_round_trip(&self, _: &ShardRef) -> Option<Duration> {
+        Some(*self.commit_delay.lock())
     }
     fn check_leader(&self, _: &ShardRef) -> Result<(), Error> {
         Ok(())

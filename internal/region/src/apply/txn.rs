@@ -35,12 +35,12 @@ impl Current<'_> {
     fn evaluate(
         &self,
         request: &TxnRequest,
-        (collections, listings, is_late): (&Collections, &[Listing], bool),
+        (collections, listings, is_void): (&Collections, &[Listing], bool),
         commit: Commit,
     ) -> Result<(TxnResponse, Writes), Failure> {
         let mut uploaded = collections.values().filter(|it| it.uploaded_chunks > 0);
         if uploaded.any(|it| self.applier.upload_of(self.namespace, it).is_none())
-            || is_late
+            || is_void
             || !txn::listings_hold(self, listings)?
         {
             return Ok(Default::default());
@@ -100,6 +100,7 @@ impl Applier<'_> {
             valid_before_ms,
             pin_ms,
             timed_keys,
+            predecessors,
             ..
         } = op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
@@ -123,9 +124,10 @@ impl Applier<'_> {
         };
         let is_late = valid_before_ms != 0
             && valid_before_ms <= self.field_time_ms(namespace, &timed_keys, time.unix_ms());
+        let is_void = is_late || !self.predecessors_hold(namespace, &predecessors)?;
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) =
-            match current.evaluate(&request, (&collections, &listings, is_late), commit) {
+            match current.evaluate(&request, (&collections, &listings, is_void), commit) {
                 Ok(evaluated) => evaluated,
                 Err(Failure::Rejected(error)) => return Ok(Err(error)),
                 Err(Failure::Storage(error)) => return Err(error),

@@ -6,7 +6,9 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::{peer_request, peer_response};
-use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY, WIRE_MINOR_PINS};
+use rdb_proto::{
+    WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY, WIRE_MINOR_PINS, WIRE_MINOR_PREDECESSORS,
+};
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::shard::ShardRef;
@@ -41,6 +43,7 @@ impl Routing for RedisStore {
         let has = |wire_minor| tables.require_wire_minor(wire_minor, "").is_ok();
         match &tables.cluster {
             Some(it) if it.regions.len() > 2 && has(WIRE_MINOR_COLLECTIONS) => Support::Waiters,
+            Some(_) if has(WIRE_MINOR_PREDECESSORS) => Support::Predecessors,
             Some(_) if has(WIRE_MINOR_PINS) => Support::Pins,
             Some(_) if has(WIRE_MINOR_DISCOVERY) => Support::MessageIds,
             Some(_) if has(WIRE_MINOR_COLLECTIONS) => Support::Batches,
@@ -58,6 +61,10 @@ impl Routing for RedisStore {
         Some(Box::pin(
             async move { region.until_replaced(self.store_id, deadline, interval).await },
         ))
+    }
+
+    fn commit_round_trip(&self, shard: &ShardRef) -> Option<Duration> {
+        Some(self.job_region(shard).ok()?.commit_round_trip())
     }
 
     fn check_leader(&self, shard: &ShardRef) -> Result<(), Error> {

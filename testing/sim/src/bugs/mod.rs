@@ -123,6 +123,10 @@ pub enum Bug {
     JobRunTwice,
     /// The forwarded commit of a Redis job loses its compares.
     JobComparesDropped,
+    /// A job of a shared connection does not wait for the one before it.
+    LinkIgnored,
+    /// The forwarded commit of a batch that has run ahead loses its predecessors.
+    PredecessorIgnored,
     /// A new collection's `cleared_at` does not hide the rows of the one that it replaces.
     OldRowsVisible,
     /// A sweep also removes rows that are newer than its cutoff.

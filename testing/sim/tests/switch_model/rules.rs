@@ -132,6 +132,14 @@ pub enum Rule {
     TransferEndsLease,
     /// A lease needs a quorum of the current voters.
     LeaseOfCurrentVoters,
+    /// A batch that has run ahead commits only if its predecessor has.
+    PredecessorHasSucceeded,
+    /// It also requires that the keys which it has read from the predecessor still have that version.
+    KeyHasItsVersion,
+    /// Pending rows are laid only over a snapshot that has the version which they change.
+    SnapshotCoversBase,
+    /// A linked job runs only if the job before it is pending or recorded.
+    LinkAwaitsRecord,
 }
 
 /// The enabled rules: all, or all but one.

@@ -48,6 +48,10 @@ impl Calls {
     pub(super) fn begin_batch(&mut self, now: Instant) {
         self.started = Some(now);
     }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.elapsed
+    }
 }
 
 impl Session {

@@ -19,7 +19,7 @@ use rdb_request::shard::ShardRef;
 use rdb_types::group;
 use std::collections::{BTreeMap, VecDeque};
 
-const MAX_COMMANDS: usize = 512;
+pub(super) const MAX_COMMANDS: usize = 512;
 /// The most bytes of arguments, unless the last command exceeds it.
 const MAX_BYTES: usize = 256 << 10;
 /// This many plain reads or writes in a row are worth a batch of their own, which is cheaper and cannot conflict.
@@ -31,6 +31,12 @@ impl Session {
     /// Runs some commands together, and returns the replies that are next in order. Any later ones go to
     /// [`Session::merged`]. Returns none if the first command must run by itself.
     pub(super) async fn run_together(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        if !self.flights.is_empty() {
+            let replies = Box::pin(self.end_flight(commands)).await;
+            if !replies.is_empty() {
+                return replies;
+            }
+        }
         if !self.merged.is_empty() {
             let ready = self.merged.iter().take_while(|it| it.is_some()).count();
             commands.drain(..ready);
@@ -79,18 +85,10 @@ impl Session {
         // A rate quota counts each plain command, but a job only once.
         let merges_direct = namespace.is_some_and(|it| it.quota.max_rate == 0)
             && store.support() >= Support::Batches;
-        let mut bytes = 0;
-        let found = commands.iter().take(MAX_COMMANDS).map_while(|args| {
-            let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;
-            bytes += parse::size(args);
-            let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
-            (is_data
-                && !pubsub::has(command)
-                && !may_name_database(command, args)
-                && (merges_direct || direct::batch_of(args, now_ms).is_none()))
-            .then(|| (command, args.clone()))
+        let found = mergeable(commands.iter(), |args| {
+            merges_direct || direct::batch_of(args, now_ms).is_none()
         });
-        Some(Vec::from_iter(found)).filter(|it| it.len() > direct_run).unwrap_or_default()
+        Some(found).filter(|it| it.len() > direct_run).unwrap_or_default()
     }
 
     async fn run_merged(&mut self, jobs: Vec<Part>, commands: &mut VecDeque<Args>) -> Vec<Reply> {
@@ -122,6 +120,22 @@ impl Session {
         commands.drain(..ready);
         all.into_iter().flatten().collect()
     }
+}
+
+/// The leading commands that can be one job, while `accepts` takes them.
+pub(super) fn mergeable<'a>(
+    commands: impl Iterator<Item = &'a Args>,
+    accepts: impl Fn(&Args) -> bool,
+) -> Commands {
+    let mut bytes = 0;
+    let found = commands.take(MAX_COMMANDS).map_while(|args| {
+        let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;
+        bytes += parse::size(args);
+        let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
+        (is_data && !pubsub::has(command) && !may_name_database(command, args) && accepts(args))
+            .then(|| (command, args.clone()))
+    });
+    found.collect()
 }
 
 /// The commands of one job, with their positions in the pipeline, and its shard if its keys may be in several groups.

@@ -226,3 +226,26 @@ fn job_takes_effect_once_and_only_a_successful_commit_records_it() {
     let asked = crate::request_ids::job_write(NamespaceId::DEFAULT, &"a".into());
     assert_eq!(region.write(2, asked).unwrap().txn, "2");
 }
+
+#[test]
+fn a_commit_needs_its_predecessors_and_their_versions() {
+    let mut region = Region::new();
+    let behind = |region: &mut Region, id: &'static str, keys: &[&'static str]| {
+        let keys = keys.iter().map(|it| Bytes::from(*it)).collect();
+        let predecessors = vec![raft::Predecessor { request_id: id.into(), keys }];
+        let writes = raft::CollectionWrites { predecessors, ..Default::default() };
+        let op = op(&TxnRequest::of([put("next", "1")]), "");
+        let value = [&op.value[..], &writes.encode_to_vec()].concat().into();
+        let op = WriteOp { kind: Kind::Collections.into(), value, ..op };
+        response(region.write(T0 + 5, op)).unwrap().succeeded
+    };
+    assert!(!behind(&mut region, "first", &[]), "it has not arrived");
+    let failing = TxnRequest::when([Compare::exists("a", true)], [put("a", "0")]);
+    region.write(T0, op(&failing, "failed")).unwrap();
+    assert!(!behind(&mut region, "failed", &[]));
+    region.write(T0 + 1, op(&TxnRequest::of([put("a", "1"), put("b", "1")]), "first")).unwrap();
+    assert!(behind(&mut region, "first", &["a", "b"]));
+    region.txn(T0 + 6, [put("a", "1")]).unwrap();
+    assert!(!behind(&mut region, "first", &["a", "b"]), "another write is in between");
+    assert!(behind(&mut region, "first", &["b"]));
+}

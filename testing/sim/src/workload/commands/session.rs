@@ -25,6 +25,8 @@ pub(super) struct Session<'a> {
     store: StoreId,
     /// `None` once it has failed.
     connection: Option<Connection>,
+    /// Whether the next pipeline trickles in, like the commands of many callers.
+    is_shared: bool,
     pub(super) generator: Generator,
     pub(super) calls: Vec<Call>,
     pub(super) rejections: Vec<Error>,
@@ -69,6 +71,7 @@ impl<'a> Session<'a> {
             number,
             store,
             connection,
+            is_shared: false,
             generator,
             calls: Vec::new(),
             rejections: Vec::new(),
@@ -83,11 +86,22 @@ impl<'a> Session<'a> {
     async fn exchange(&mut self, requests: &[Args], hang_up_ms: Option<u64>) -> Option<Vec<Frame>> {
         let (mut connection, bytes, count) =
             (self.connection.take()?, encode(requests), requests.len());
-        let first_bytes = self.generator.rng.random_range(0..4 * bytes.len()).min(bytes.len());
+        let rng = &mut self.generator.rng;
+        let first_bytes = rng.random_range(0..4 * bytes.len()).min(bytes.len());
+        // The pause before each piece, in milliseconds.
+        let pieces = match std::mem::take(&mut self.is_shared) {
+            true => {
+                Vec::from_iter(requests.chunks(1).map(|it| (rng.random_range(0..5), encode(it))))
+            }
+            false => vec![(0, bytes[..first_bytes].to_vec()), (1, bytes[first_bytes..].to_vec())],
+        };
         let exchange = async move {
-            connection.send(&bytes[..first_bytes]).await?;
-            sleep(Duration::from_millis(1)).await;
-            connection.send(&bytes[first_bytes..]).await?;
+            for (pause_ms, piece) in pieces {
+                if pause_ms > 0 {
+                    sleep(Duration::from_millis(pause_ms)).await;
+                }
+                connection.send(&piece).await?;
+            }
             let mut replies = Vec::new();
             if let Some(ms) = hang_up_ms {
                 sleep(Duration::from_millis(ms)).await;
@@ -176,7 +190,11 @@ impl<'a> Session<'a> {
             25..45 if self.generator.is_contended => self.generator.parse(INCREMENT),
             0 => return self.replace_large_set().await,
             1..45 => self.some_ops(1),
-            45..65 => self.some_ops(4),
+            45..57 => self.some_ops(4),
+            57..65 => {
+                self.is_shared = true;
+                [self.some_ops(3), self.some_ops(3), self.some_ops(3)].concat()
+            }
             65..76 => vec![transaction(self.some_ops(3))],
             76..80 => vec![local_transaction(self.some_ops(2))],
             80..88 => return self.watch().await,
