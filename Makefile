@@ -1,8 +1,9 @@
-# Each target wraps cargo or a script. There are three kinds of build:
+# Each target wraps cargo or a script. There are four kinds of build:
 #
 #   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
 #   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
-#   release     what users run: install, deb, deb-test, dist, image, cluster, bench, bench-failover
+#   release     what users run: install, cluster, bench, bench-failover
+#   tuned       release, with LTO and PGO for rdb-server (scripts/tune.sh): deb, deb-test, dist, image
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
@@ -10,7 +11,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down cluster demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-bugs sim-coverage sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
-.PHONY: dist image image-test chart-test scale-test bench-failover
+.PHONY: tuned dist image image-test chart-test scale-test bench-failover
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -23,6 +24,7 @@ export PATH := $(PATH):$(cache)/tools/bin
 target := $(or $(CARGO_TARGET_DIR),target)
 bin := $(or $(BUILT),$(target)/debug)
 release_bin := $(or $(BUILT),$(target)/release)
+tuned_bin := $(or $(BUILT),$(target)/tuned)
 dist := $(or $(DIST),$(target)/dist)
 optimized := --config .cargo/optimized.toml
 release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
@@ -43,6 +45,9 @@ build: ## build unoptimized rdb-server and flaredb in target/debug
 
 release: ## build optimized rdb-server and flaredb in target/release
 	$(call build,$(release_flags) --bin rdb-server --bin flaredb)
+
+tuned: ## like release, with LTO and PGO, in target/tuned (FLAREDB_TUNE=0 skips them)
+	$(if $(BUILT),,scripts/tune.sh)
 
 install: release ## install both in PREFIX/bin (default ~/.local/bin; honors DESTDIR)
 	mkdir -p "$(bindir)"
@@ -154,8 +159,8 @@ deb: ## build the Debian package (needs dpkg-dev)
 deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE skips the build)
 	BUILT="$(BUILT)" scripts/test-deb.sh $(PACKAGE)
 
-dist: release ## build a tarball and its checksum in target/dist (or DIST)
-	scripts/dist.sh "$(release_bin)" "$(dist)"
+dist: tuned ## build a tarball and its checksum in target/dist (or DIST)
+	scripts/dist.sh "$(tuned_bin)" "$(dist)"
 
 image: dist ## build the container image flaredb:VERSION (BASE=IMAGE; ENGINE=docker, podman or buildah)
 	ENGINE="$(ENGINE)" BASE="$(BASE)" scripts/image.sh "$(dist)/flaredb" $(ARGS)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the Debian package from the release binaries, or from those in $BUILT (`make deb`), and prints its path.
+# Builds the Debian package from the binaries of `make tuned`, or from those in $BUILT (`make deb`), and prints its path.
 #
 #   scripts/deb.sh [DIRECTORY [OPTION...]]     default target/debian; options go to dpkg-deb
 #
@@ -15,7 +15,7 @@ fail() {
 
 command -v dpkg-gencontrol >/dev/null || fail "dpkg-dev is not installed (sudo apt install dpkg-dev)"
 
-[[ -n ${BUILT:-} ]] || make --no-print-directory release
+[[ -n ${BUILT:-} ]] || make --no-print-directory tuned
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 output=$(realpath -m "${1:-$target/debian}")
@@ -26,7 +26,7 @@ rm -rf "$work"
 mkdir -p "$output" "$bin" "$doc" "$root"/{DEBIAN,etc/flaredb,usr/lib/systemd/system} \
   "$share"/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 
-install -s "${BUILT:-$target/release}"/{rdb-server,flaredb} "$bin/"
+install -s "${BUILT:-$target/tuned}"/{rdb-server,flaredb} "$bin/"
 cp deploy/systemd/flaredb{.service,-backup.*} "$root/usr/lib/systemd/system/"
 "$bin/flaredb" completion bash >"$share/bash-completion/completions/flaredb"
 "$bin/flaredb" completion zsh >"$share/zsh/vendor-completions/_flaredb"

@@ -7,6 +7,7 @@ mod combining;
 mod costly;
 mod differential;
 mod discovery;
+mod distance;
 mod fields;
 mod functions;
 mod indexes;
