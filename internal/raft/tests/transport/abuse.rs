@@ -371,11 +371,11 @@ async fn an_oversized_message_breaks_only_the_current_stream() {
     )
     .await;
     let transport = dialler(&server.address);
-    // Only gRPC can tell the caller why. A framed connection is closed.
-    for (lane, reason) in [(Lane::Forward, "limit"), (Lane::Control, "the stream broke")] {
+    // The first lane uses gRPC, and the second uses frames.
+    for lane in [Lane::Forward, Lane::Control] {
         let large = request(vec![b'x'; 1 << 20]);
         match transport.call(store(2), lane, RegionId(1), large, LONG_TIMEOUT).await {
-            Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains(reason), "{why}"),
+            Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains("limit"), "{why}"),
             other => panic!("{other:?}"),
         }
     }

@@ -4,7 +4,8 @@
 //! preface, from each side | length: 4 bytes, big-endian | protobuf message | length | ...
 //! ```
 //!
-//! The messages are those of the gRPC stream, starting with `Hello`. An empty frame is a keepalive.
+//! The messages are those of the gRPC stream, starting with `Hello`. An empty frame is a keepalive. An error with
+//! the id [`CLOSING_ID`] tells the caller why the connection ends.
 //!
 //! # Invariants
 //!
@@ -18,10 +19,12 @@ use prost::Message;
 use std::io;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio_util::codec::{Framed, FramedParts, LengthDelimitedCodec};
+use tokio_util::codec::{Framed, FramedParts, LengthDelimitedCodec, LengthDelimitedCodecError};
 
 /// The first byte starts no other protocol on the port. The empty line makes a proxy that expects HTTP respond.
 pub const PREFACE: &[u8] = b"\xf1FlareDB frames 1\r\n\r\n";
+/// No call has this id.
+pub const CLOSING_ID: u64 = 0;
 /// The limit of `Hello` and its reply, which are read before the other side is known. Larger ones travel by gRPC.
 const MAX_HELLO_BYTES: usize = 1 << 20;
 /// Messages are written once they have this size together.
@@ -108,7 +111,7 @@ impl Frames {
             let buffered = self.framed.read_buffer().len();
             let polled = self.framed.poll_next_unpin(context);
             self.has_received |= polled.is_ready() || self.framed.read_buffer().len() != buffered;
-            let frame = ready!(polled).ok_or_else(closed)??;
+            let frame = ready!(polled).ok_or_else(closed)?.map_err(|error| self.explain(error))?;
             if frame.len() > LARGE_BYTES {
                 let mut input = BytesMut::with_capacity(BUFFER_BYTES);
                 input.extend_from_slice(self.framed.read_buffer());
@@ -118,6 +121,22 @@ impl Frames {
                 return Poll::Ready(M::decode(frame.freeze()).map_err(invalid));
             }
         }
+    }
+
+    fn explain(&self, error: io::Error) -> io::Error {
+        if !error.get_ref().is_some_and(|cause| cause.is::<LengthDelimitedCodecError>()) {
+            return error;
+        }
+        let limit = self.framed.codec().max_frame_length();
+        invalid(format!("a message exceeds the limit of {limit} bytes"))
+    }
+
+    /// Sends `last`, and discards the input until the other side closes. Unread input would reset the connection, and
+    /// the other side could lose `last`.
+    pub(super) async fn close_with(mut self, last: &impl Message) -> io::Result<()> {
+        self.queue(last);
+        SinkExt::<Bytes>::close(&mut self.framed).await?;
+        tokio::io::copy(&mut self.framed.into_inner(), &mut tokio::io::sink()).await.map(drop)
     }
 
     /// Whether any bytes have arrived since the last call, even of an incomplete message.

@@ -4,7 +4,10 @@
 //!
 //! Invariant: a request is taken and queued under the connection's lock, so the order of the calls is kept.
 
+use super::super::frames::CLOSING_ID;
 use super::{Frames, LaneClient, Phase};
+use rdb_proto::raft::{PeerResponse, peer_response::Body};
+use rdb_runtime::error::Error;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -34,7 +37,13 @@ impl LaneClient {
         let ended: io::Result<()> = poll_fn(|context| {
             let Some((_, frames)) = &mut *self.frames.lock() else { return Poll::Ready(Ok(())) };
             while let Poll::Ready(response) = frames.poll_message(context) {
-                self.on_response(attempt, response?);
+                match response? {
+                    PeerResponse { id: CLOSING_ID, body: Some(Body::Error(reason)) } => {
+                        let why = Error::from_wire(reason).to_string();
+                        return Poll::Ready(Err(io::Error::other(why)));
+                    }
+                    response => self.on_response(attempt, response),
+                }
             }
             if frames.take_received() {
                 has_pinged = false;

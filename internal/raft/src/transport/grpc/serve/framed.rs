@@ -1,10 +1,12 @@
 //! Serves a [framed](super::super::frames) connection in one task, under the rules of a gRPC stream.
 
-use super::super::frames::{Frames, Io};
+use super::super::frames::{CLOSING_ID, Frames, Io};
 use super::super::{HANDSHAKE_TIMEOUT, SERVER_KEEP_ALIVE};
 use super::{PeerService, Requests};
 use bytes::BytesMut;
 use futures::StreamExt;
+use rdb_proto::raft::{PeerResponse, peer_response::Body};
+use rdb_runtime::error::Error;
 use rdb_runtime::permits::Permit;
 use std::future::poll_fn;
 use std::io;
@@ -40,7 +42,7 @@ impl PeerService {
             let served = async {
                 let opened = self.open_frames(io, input, &admitted.0);
                 match timeout(2 * HANDSHAKE_TIMEOUT, opened).await?? {
-                    (frames, Some(requests)) => serve(frames, requests).await.inspect_err(report),
+                    (frames, Some(requests)) => serve(frames, requests).await,
                     (_, None) => Ok(()),
                 }
             };
@@ -73,14 +75,20 @@ impl PeerService {
     }
 }
 
-/// Logs why a store's message was rejected, because that store only sees its connection close.
-fn report(error: &io::Error) {
-    if error.kind() == io::ErrorKind::InvalidData {
-        tracing::warn!(%error, "rejected a message from a store: check that all stores have the same max_request");
+/// Serves an accepted connection. If it rejects a message, it tells the caller why.
+async fn serve(mut frames: Frames, requests: Requests) -> io::Result<()> {
+    match exchange(&mut frames, requests).await {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!(%error, "rejected a message from a store: check that all stores have the same max_request");
+            let reason = Error::invalid("request", error.to_string()).to_wire();
+            let last = PeerResponse { id: CLOSING_ID, body: Some(Body::Error(reason)) };
+            timeout(HANDSHAKE_TIMEOUT, frames.close_with(&last)).await?
+        }
+        ended => ended,
     }
 }
 
-async fn serve(mut frames: Frames, mut requests: Requests) -> io::Result<()> {
+async fn exchange(frames: &mut Frames, mut requests: Requests) -> io::Result<()> {
     let (mut silence, mut sent_at) = (pin!(sleep(2 * SERVER_KEEP_ALIVE)), Instant::now());
     poll_fn(|context| {
         loop {
