@@ -17,7 +17,7 @@ mod shard_bounds;
 mod shard_outages;
 mod shard_restores;
 mod shard_switches;
-mod shards;
+pub(crate) mod shards;
 mod sleep;
 mod wait;
 

@@ -25,7 +25,7 @@ pub(super) async fn create(client: &Client, name: &str, mode: Mode, replicas: u3
 }
 
 /// Returns the region that begins at the key.
-pub(super) async fn split(client: &Client, name: &str, key: &str) -> u64 {
+pub(crate) async fn split(client: &Client, name: &str, key: &str) -> u64 {
     eventually(SETTLE, &format!("{name} is split at {key}"), async || {
         let split =
             client.split_namespace(name, key.to_owned()).await.map_err(|it| it.to_string())?;
