@@ -9,8 +9,11 @@ use rdb_runtime::permits::Permits;
 use rdb_storage::MAX_OPEN_FILES;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A generous allowance for files other than tables and HTTP connections: logs, snapshots and peer connections.
+/// A generous allowance for logs and snapshots, and for the connections of stores that the configuration does not name.
 const OTHER_FILES: u64 = 128;
+
+/// One gRPC connection and two framed ones, in each direction.
+const FILES_PER_STORE: u64 = 6;
 
 /// Client connections that are allowed however low the file limit is.
 const MIN_CONNECTIONS: u64 = 16;
@@ -26,35 +29,64 @@ pub fn fit(config: &mut Config) -> Option<String> {
         Err(_) => limit.current,
     }?;
     let wanted = config.limits.max_connections;
-    let fitting = connections(files, wanted);
+    let reserved = reserved_files(config);
+    let fitting = connections(files, reserved, wanted);
     config.limits.max_connections = fitting;
     (fitting < wanted).then(|| {
         format!(
             "this process may open {files} files, and with limits.max_connections = {wanted} it needs {}: {fitting} client connections are allowed. Raise the limit (ulimit -Hn, LimitNOFILE), or lower limits.max_connections",
-            wanted + reserved_files()
+            wanted + reserved
         )
     })
 }
 
-fn reserved_files() -> u64 {
-    u64::from(MAX_OPEN_FILES) + (HTTP_CONNECTIONS + Permits::ADMIN) as u64 + OTHER_FILES
+fn reserved_files(config: &Config) -> u64 {
+    let connections = (HTTP_CONNECTIONS + Permits::ADMIN) as u64;
+    u64::from(MAX_OPEN_FILES) + connections + OTHER_FILES + FILES_PER_STORE * other_stores(config)
+}
+
+/// The number of other stores, as far as the configuration tells. `join` may include this one.
+fn other_stores(config: &Config) -> u64 {
+    let cluster = &config.cluster;
+    let peers = cluster.peers.keys().filter(|id| **id != config.store.id).count();
+    let expected = usize::from(cluster.bootstrap_expect.unwrap_or(0).saturating_sub(1));
+    peers.max(cluster.join.len()).max(expected) as u64
 }
 
 /// The number of client connections that fit in `files`, at most `wanted`.
-fn connections(files: u64, wanted: u64) -> u64 {
-    wanted.min(files.saturating_sub(reserved_files()).max(MIN_CONNECTIONS))
+fn connections(files: u64, reserved: u64, wanted: u64) -> u64 {
+    wanted.min(files.saturating_sub(reserved).max(MIN_CONNECTIONS))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ClusterConfig;
 
     #[test]
     fn connections_are_capped_by_the_file_limit() {
-        assert_eq!(connections(1 << 20, 1024), 1024);
-        assert_eq!(connections(reserved_files() + 100, 1024), 100);
-        assert_eq!(connections(reserved_files() + 100, 20), 20);
-        assert_eq!(connections(64, 1024), MIN_CONNECTIONS);
-        assert_eq!(connections(64, 1), 1);
+        assert_eq!(connections(1 << 20, 900, 1024), 1024);
+        assert_eq!(connections(1000, 900, 1024), 100);
+        assert_eq!(connections(1000, 900, 20), 20);
+        assert_eq!(connections(64, 900, 1024), MIN_CONNECTIONS);
+        assert_eq!(connections(64, 900, 1), 1);
+    }
+
+    #[test]
+    fn each_other_store_reserves_its_connections() {
+        let added_by = |change: fn(&mut ClusterConfig)| {
+            let mut config = Config::default();
+            config.store.id = 1;
+            let alone = reserved_files(&config);
+            change(&mut config.cluster);
+            reserved_files(&config) - alone
+        };
+        assert_eq!(added_by(|it| it.peers.extend((1..=50).map(|id| (id, String::new())))), 49 * 6);
+        assert_eq!(added_by(|it| it.peers.extend((2..=50).map(|id| (id, String::new())))), 49 * 6);
+        assert_eq!(added_by(|it| it.join = vec![String::new(); 3]), 3 * 6);
+        assert_eq!(
+            added_by(|it| (it.join, it.bootstrap_expect) = (vec![String::new()], Some(9))),
+            8 * 6
+        );
     }
 }
