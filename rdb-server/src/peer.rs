@@ -65,7 +65,7 @@ use rdb_runtime::error::{Ending, Error};
 use rdb_runtime::tasks::{self, Tasks};
 use rdb_storage::{Committer, Engine, IoWatch, Reserve, View};
 use rdb_types::{ClusterTag, Mode, NamespaceId, Reason, RegionId, StoreId};
-use reads::{ReadCore, Reads};
+use reads::{ReadBarrier, ReadCore};
 use snapshot_server::ServedSnapshot;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -161,7 +161,7 @@ pub struct Peer {
     queue: StrongQueue,
     held_writes: admission::AdmissionLimiter,
     fences: claims::Claims,
-    reads: Reads,
+    reads: ReadBarrier,
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
     disk_levels: Arc<DiskLevels>,
@@ -237,7 +237,7 @@ impl Peer {
                 request_id_retention: context.request_id_retention,
             },
         });
-        let reads = Reads::start(ReadCore {
+        let reads = ReadBarrier::start(ReadCore {
             me: context.me,
             region,
             raft: raft.clone(),

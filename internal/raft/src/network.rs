@@ -34,7 +34,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
-use piggyback::{Demand, Piggyback};
+use piggyback::{Piggyback, Urgency};
 use rdb_proto::raft::{AppendRequest, append_reply, peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
 use std::cell::Cell;
@@ -178,7 +178,7 @@ pub(crate) struct Outbound {
     /// The highest commit index that was sent. A follower can apply it before this replica has recorded it.
     pub(crate) announced: AtomicU64,
     pub(crate) lease: Mutex<Lease>,
-    demands: Mutex<BTreeMap<StoreId, Arc<Demand>>>,
+    urgencies: Mutex<BTreeMap<StoreId, Arc<Urgency>>>,
 }
 
 /// Called when data read for another replica is corrupt.
@@ -203,7 +203,7 @@ impl RegionNetwork {
             sleep,
             announced: AtomicU64::new(0),
             lease: Mutex::default(),
-            demands: Mutex::default(),
+            urgencies: Mutex::default(),
         };
         RegionNetwork { outbound: Arc::new(outbound), log: None }
     }
@@ -247,9 +247,9 @@ impl RegionNetwork {
 
     /// Sends the commit index to one follower, or to all, without waiting for further entries.
     pub(crate) fn announce_commit(&self, only: Option<StoreId>) {
-        let demands = self.outbound.demands.lock();
-        let wanted = demands.iter().filter(|(store, _)| only.is_none_or(|only| only == **store));
-        wanted.for_each(|(_, demand)| demand.hurry());
+        let urgencies = self.outbound.urgencies.lock();
+        let wanted = urgencies.iter().filter(|(store, _)| only.is_none_or(|only| only == **store));
+        wanted.for_each(|(_, urgency)| urgency.hurry());
     }
 
     fn client(&self, target: u64, heartbeats: Option<Heartbeats>) -> PeerClient {
@@ -326,8 +326,8 @@ impl Outbound {
         self.transport.call(to, lane, self.region, request, timeout)
     }
 
-    fn demand(&self, of: StoreId) -> Arc<Demand> {
-        self.demands.lock().entry(of).or_default().clone()
+    fn urgency(&self, of: StoreId) -> Arc<Urgency> {
+        self.urgencies.lock().entry(of).or_default().clone()
     }
 
     /// Queues an append before it returns. The future yields the response.
@@ -341,13 +341,13 @@ impl Outbound {
     ) -> BoxFuture<'static, Result<AppendResult<TypeConfig>, RpcError>> {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
         self.announced.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::SeqCst);
-        let demand = self.demand(to);
+        let urgency = self.urgency(to);
         let message =
             AppendRequest { prev_checksum, ..wire::append_to_wire(request, &self.quorum) };
         let response = self.call(to, lane, peer_request::Body::Append(message), timeout);
         let decode = move |response| match response {
             Ok(peer_response::Body::Append(reply)) => {
-                demand.set_can_wait(reply.commits_can_wait);
+                urgency.set_can_wait(reply.commits_can_wait);
                 wire::append_reply(&reply, prev, last).map_err(wire_error)
             }
             Ok(other) => Err(unexpected("append", &other)),
@@ -398,7 +398,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 outbound.append(to, Lane::Append, &request, checksum, window_timeout)
             };
             let timeouts = Timeouts::new(to, self.outbound.clone());
-            let requests = Piggyback::new(input, outbound.demand(to));
+            let requests = Piggyback::new(input, outbound.urgency(to));
             AppendStream::new(requests, window, Some(timeouts), send).boxed()
         });
         futures::future::ready(opened).boxed()

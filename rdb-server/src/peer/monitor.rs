@@ -31,12 +31,12 @@ const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(60);
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
 
 /// When a replica last served a client.
-struct Demand {
+struct ClientActivity {
     requests: u64,
     at: Option<Instant>,
 }
 
-impl Demand {
+impl ClientActivity {
     /// Whether nobody would notice if the replica applied entries a little later.
     fn can_wait(&mut self, peer: &Peer) -> bool {
         let requests = peer.requests.load(Relaxed);
@@ -176,7 +176,7 @@ pub(super) async fn monitor_replica(
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
-    let (mut is_ticking, mut demand) = (true, Demand { requests: 0, at: None });
+    let (mut is_ticking, mut activity) = (true, ClientActivity { requests: 0, at: None });
     loop {
         let was_asleep = pacer.was_asleep();
         tokio::select! {
@@ -187,7 +187,7 @@ pub(super) async fn monitor_replica(
         let Some(peer) = peer.upgrade() else { return };
         let region = peer.id().0;
         peer.quorum.refresh_view();
-        peer.inbound.let_commits_wait(demand.can_wait(&peer));
+        peer.inbound.let_commits_wait(activity.can_wait(&peer));
         if peer.raft.sleep().needs_ticks(peer.position().term) != is_ticking {
             is_ticking = !is_ticking;
             peer.raft.set_ticks(is_ticking).await;

@@ -47,7 +47,8 @@ impl Router {
                 Ok(started) => started,
                 Err(error) => return vec![Err(error); reads.len()],
             };
-        let reads = Reads { router: self, reads, policy, is_limited, bytes: AtomicUsize::new(0) };
+        let reads =
+            PointReads { router: self, reads, policy, is_limited, bytes: AtomicUsize::new(0) };
         self.call(shard, &row, &reads, policy).await
     }
 
@@ -103,7 +104,7 @@ impl Router {
     }
 }
 
-struct Reads<'a> {
+struct PointReads<'a> {
     router: &'a Router,
     reads: &'a [Read],
     policy: Policy,
@@ -112,7 +113,7 @@ struct Reads<'a> {
     bytes: AtomicUsize,
 }
 
-impl Reads<'_> {
+impl PointReads<'_> {
     fn check_size(&self) -> Result<(), Error> {
         if !self.is_limited || self.bytes.load(Ordering::Relaxed) < MAX_RESPONSE_VALUE_BYTES {
             return Ok(());
@@ -131,7 +132,7 @@ impl Reads<'_> {
     }
 }
 
-impl Operation for Reads<'_> {
+impl Operation for PointReads<'_> {
     type Output = Found;
 
     fn count(&self) -> usize {

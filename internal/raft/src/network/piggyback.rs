@@ -30,14 +30,14 @@ const STREAK: u32 = 16;
 
 /// How soon one follower needs the commit index.
 #[derive(Default)]
-pub(super) struct Demand {
+pub(super) struct Urgency {
     can_wait: AtomicBool,
     /// The notification that is held, or else the next one, must be sent at once.
     is_urgent: AtomicBool,
     stream: AtomicWaker,
 }
 
-impl Demand {
+impl Urgency {
     pub(super) fn set_can_wait(&self, can_wait: bool) {
         self.can_wait.store(can_wait, SeqCst);
     }
@@ -50,7 +50,7 @@ impl Demand {
 
 /// See the [module](self).
 pub(super) struct Piggyback<S> {
-    demand: Arc<Demand>,
+    urgency: Arc<Urgency>,
     requests: futures::stream::Fuse<S>,
     held_notification: Option<Request>,
     timer: Pin<Box<Sleep>>,
@@ -61,9 +61,9 @@ pub(super) struct Piggyback<S> {
 }
 
 impl<S: Stream> Piggyback<S> {
-    pub(super) fn new(requests: S, demand: Arc<Demand>) -> Piggyback<S> {
+    pub(super) fn new(requests: S, urgency: Arc<Urgency>) -> Piggyback<S> {
         Piggyback {
-            demand,
+            urgency,
             requests: requests.fuse(),
             held_notification: None,
             timer: Box::pin(sleep(HOLD)),
@@ -92,7 +92,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
             }
             let notified_at = *self.notified_at.get_or_insert(now);
             // The first request of a stream may be a probe, whose response openraft awaits.
-            let hold = match self.demand.can_wait.load(SeqCst) && self.has_sent_entries {
+            let hold = match self.urgency.can_wait.load(SeqCst) && self.has_sent_entries {
                 true => IDLE_HOLD,
                 false if self.streak >= STREAK => HOLD,
                 false => {
@@ -106,8 +106,8 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
         if self.held_notification.is_none() {
             return Poll::Pending;
         }
-        self.demand.stream.register(context.waker());
-        if !self.demand.is_urgent.swap(false, SeqCst) {
+        self.urgency.stream.register(context.waker());
+        if !self.urgency.is_urgent.swap(false, SeqCst) {
             ready!(self.timer.as_mut().poll(context));
             self.streak = 0;
         }
@@ -181,7 +181,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_follower_without_readers_waits_for_the_next_entries_unless_it_is_hurried() {
         let mut leader = Leader::new();
-        leader.1.demand.set_can_wait(true);
+        leader.1.urgency.set_can_wait(true);
         assert!(leader.sends(0, 0), "a probe");
         for index in 0..100 {
             assert!(leader.sends(1, index) && !leader.sends(0, index + 1));
@@ -192,10 +192,10 @@ mod tests {
         assert_eq!(began.elapsed(), IDLE_HOLD / 2);
 
         assert!(leader.sends(1, 100) && !leader.sends(0, 101));
-        leader.1.demand.hurry();
+        leader.1.urgency.hurry();
         assert!(leader.1.next().now_or_never().is_some());
         // The request for a read index can overtake the notification.
-        leader.1.demand.hurry();
+        leader.1.urgency.hurry();
         assert!(leader.sends(1, 101) && leader.sends(0, 102));
         assert!(leader.sends(1, 102) && !leader.sends(0, 103));
     }

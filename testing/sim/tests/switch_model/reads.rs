@@ -13,7 +13,7 @@ const LAST_TERM: u8 = 3;
 const READER: usize = 0;
 
 #[derive(Clone, Copy)]
-struct Reads {
+struct ReadModel {
     /// With fewer voters than replicas, the reader is a learner.
     replicas: usize,
     voters: usize,
@@ -52,14 +52,14 @@ impl ModelState for State {
     }
 }
 
-impl Reads {
+impl ReadModel {
     fn is_quorum(&self, replicas: impl IntoIterator<Item = usize>) -> bool {
         let voters = (self.replicas - self.voters..self.replicas).map(|it| it as u64).collect();
         is_quorum(&replicas.into_iter().map(|it| it as u64).collect(), &[voters])
     }
 }
 
-impl Model for Reads {
+impl Model for ReadModel {
     type State = State;
     type Action = Action;
 
@@ -127,9 +127,9 @@ impl Model for Reads {
     }
 }
 
-const THREE: Reads = Reads { replicas: 3, voters: 3, without: None };
-const OTHERS: [Reads; 2] =
-    [Reads { replicas: 4, ..THREE }, Reads { replicas: 5, voters: 5, ..THREE }];
+const THREE: ReadModel = ReadModel { replicas: 3, voters: 3, without: None };
+const OTHERS: [ReadModel; 2] =
+    [ReadModel { replicas: 4, ..THREE }, ReadModel { replicas: 5, voters: 5, ..THREE }];
 
 #[test]
 fn a_followers_vote_confirms_the_leader_only_if_the_two_are_a_quorum() {
@@ -140,8 +140,8 @@ fn a_followers_vote_confirms_the_leader_only_if_the_two_are_a_quorum() {
 #[test]
 fn each_rule_of_a_followers_read_is_necessary() {
     for rule in [Rule::ReaderHasLeadersVote, Rule::VoteReadAfterArrival] {
-        caught(rule, Reads { without: Some(rule), ..THREE });
+        caught(rule, ReadModel { without: Some(rule), ..THREE });
     }
     let rule = Rule::ReaderCompletesQuorum;
-    caught(rule, Reads { without: Some(rule), ..OTHERS[1] });
+    caught(rule, ReadModel { without: Some(rule), ..OTHERS[1] });
 }
