@@ -21,6 +21,8 @@
 //!
 //! # Invariants
 //!
+//! - Batches reach the base one at a time, in the order of their records. A snapshot therefore sees a prefix of them, and a
+//!   replay gives the same state. Only the last record can be cancelled, so the next one waits for its batch.
 //! - The base flushes all families and the position atomically, so its files hold a prefix of the records.
 //! - That prefix is durable in the journal, because every flush syncs the journal first. Otherwise a power loss could keep
 //!   a batch's data and lose its log rows.

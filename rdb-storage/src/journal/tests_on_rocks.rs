@@ -111,3 +111,45 @@ fn readers_see_log_rows_and_data_at_one_instant_during_spills_and_flushes() {
     });
     assert_eq!(check(&engine), 2000);
 }
+
+/// Fails if batches reach the base in another order than the journal. A flush could then skip a record, and a replay could
+/// pick another winner.
+#[test]
+fn concurrent_writers_recover_the_state_that_readers_saw() {
+    let (directory, disk, mut rng) = (tempfile::tempdir().unwrap(), Disk::default(), Rng::new(2));
+    let rows = |engine: &JournalEngine| {
+        let all = |family| engine.scan(family, &KeyRange::all(), false).map(Result::unwrap);
+        Vec::from_iter([Family::Data, Family::Region, Family::RaftLog].into_iter().flat_map(all))
+    };
+    let (tickets, mut engine) = (AtomicU64::new(0), open(directory.path(), &disk));
+    for round in 0..8 {
+        let write = || {
+            for _ in 0..200 {
+                let (ticket, mut batch) = (tickets.fetch_add(1, Relaxed), WriteBatch::new());
+                // Neighbours compete for this key.
+                batch.put(Family::Data, (ticket / 4).to_be_bytes(), ticket.to_be_bytes());
+                batch.put(Family::Region, ticket.to_be_bytes(), "");
+                batch.put(Family::RaftLog, ticket.to_be_bytes(), "");
+                engine.write(&batch).unwrap();
+                match ticket % 1600 {
+                    300 => engine.flush().unwrap(),
+                    900 => engine.tables.base.flush_all(true).unwrap(),
+                    _ => {}
+                }
+            }
+        };
+        std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(write)));
+        engine.sync().unwrap();
+        let seen = rows(&engine);
+        drop(engine);
+        disk.lose_power(&mut rng);
+        engine = open(directory.path(), &disk);
+        let recovered = rows(&engine);
+        assert_eq!(recovered.len(), 1800 * (round + 1), "round {round}");
+        assert_eq!(
+            seen.iter().zip(&recovered).find(|(old, new)| old != new),
+            None,
+            "round {round}"
+        );
+    }
+}
