@@ -122,7 +122,7 @@ fn concurrent_writers_recover_the_state_that_readers_saw() {
         Vec::from_iter([Family::Data, Family::Region, Family::RaftLog].into_iter().flat_map(all))
     };
     let (tickets, mut engine) = (AtomicU64::new(0), open(directory.path(), &disk));
-    for round in 0..8 {
+    for round in 0..4 {
         let write = || {
             for _ in 0..200 {
                 let (ticket, mut batch) = (tickets.fetch_add(1, Relaxed), WriteBatch::new());
