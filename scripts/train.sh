@@ -64,7 +64,7 @@ catalog() {
 # http METHOD BODY
 http() (
   exec 3<>"/dev/tcp/127.0.0.1/$((first + 3))"
-  printf '%s /v1/namespaces/default/keys/web HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n%s' "$1" ${#2} "$2" >&3
+  printf '%s /v1/kv/default/web HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n%s' "$1" ${#2} "$2" >&3
   grep -q '^HTTP/1.. 2' <&3
 )
 
@@ -79,5 +79,5 @@ for mode in strong eventual; do
   catalog
   for _ in $(seq 100); do http PUT value && http GET '' || exit 1; done
   for workload in d e f; do flaredb bench --mode $mode --workload $workload --callers 20 --keys 3000 --value-size 300B --duration 3s; done
-  [[ $mode == eventual ]] || { flaredb ns update default --atomics local && flaredb ns set-mode default eventual --yes; }
+  [[ $mode == eventual ]] || { flaredb ns update default --atomics local && flaredb ns set-mode default eventual; }
 done

@@ -65,7 +65,7 @@ fn encoding(db: &Db, of: &Collection) -> Result<&'static str, Abort> {
         list_bytes <= MAX_PACKED_LIST_BYTES
     };
     Ok(match of.kind {
-        Kind::Hash if of.deadlines().count == 0 && all(MAX_PACKED_FIELDS, is_short)? => "listpack",
+        Kind::Hash if db.next_deadline(of)?.is_none() && all(MAX_PACKED_FIELDS, is_short)? => "listpack",
         Kind::Set if all(MAX_INTSET_MEMBERS, &mut |it, _| parse_integer(it).is_some())? => "intset",
         Kind::Set | Kind::SortedSet if all(MAX_PACKED_MEMBERS, is_short)? => "listpack",
         Kind::List if all(MAX_PACKED_LIST_BYTES as u64, fits_list)? => "listpack",
