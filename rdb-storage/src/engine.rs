@@ -58,6 +58,20 @@ impl KeyRange {
 /// An ordered iterator over keys and values. It ends after an error.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + Send + 'a>;
 
+/// Borrows a key and its value, and returns whether the scan should continue.
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
+
+/// Passes the rows of a scan to a visitor.
+pub(crate) fn visit_scan(scan: Scan<'_>, visit: Visitor<'_>) -> Result<(), StorageError> {
+    for row in scan {
+        let (key, value) = row?;
+        if !visit(&key, &value) {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Read access to an engine (latest state) or a snapshot (frozen state).
 pub trait View: Send + Sync {
     /// The value of `key`.
@@ -73,6 +87,19 @@ pub trait View: Send + Sync {
     /// Like [`View::scan`], for bulk reads: a snapshot adds no blocks to the engine's cache.
     fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
         self.scan(family, range, reverse)
+    }
+
+    /// Like an ascending [`View::scan`], for a reader that only borrows the rows. A snapshot then need not copy them.
+    ///
+    /// # Errors
+    /// The read failed, or the data is corrupt.
+    fn visit(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        visit: Visitor<'_>,
+    ) -> Result<(), StorageError> {
+        visit_scan(self.scan(family, range, false), visit)
     }
 }
 

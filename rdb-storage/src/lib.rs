@@ -48,7 +48,7 @@ pub use batch::{Op, WriteBatch};
 pub use commit_queue::{CommitQueue, Done, Durability, Group, Submission, WrittenGroup};
 pub use committer::{CommitDriver, Committer, CommitterStats, OnFatal};
 pub use datadir::{CandidateDir, DataDir, DataDirError, ReadOnlyDatabase, SideFile, StoreIdentity};
-pub use engine::{Engine, EngineStats, KeyRange, Scan, View};
+pub use engine::{Engine, EngineStats, KeyRange, Scan, View, Visitor};
 pub use error::StorageError;
 pub use family::Family;
 pub use io_watch::IoWatch;

@@ -108,6 +108,19 @@ impl Record {
 
     /// Decodes a stored record. The value is a slice of `bytes`, not a copy.
     pub fn decode(mut bytes: Bytes) -> Result<Record, RecordError> {
+        let (mut record, state, value) = Record::decode_borrowed(&bytes)?;
+        let (state_bytes, value_bytes) = (state.len(), value.len());
+        bytes.advance(bytes.len() - state_bytes - value_bytes);
+        if state_bytes > 0 {
+            record.merge_state = bytes.split_to(state_bytes);
+        }
+        record.value = bytes;
+        Ok(record)
+    }
+
+    /// Decodes a stored record without its merge state and its value, which are returned beside it in that order.
+    #[inline]
+    pub fn decode_borrowed(mut bytes: &[u8]) -> Result<(Record, &[u8], &[u8]), RecordError> {
         let length = bytes.len();
         if let Some(&format) = bytes.first().filter(|format| **format != FORMAT) {
             return Err(RecordError::Format(format));
@@ -135,15 +148,13 @@ impl Record {
             }
             record.expires_at_ms = bytes.get_u64();
         }
-        if flags & HAS_MERGE_STATE != 0 {
-            let state_bytes = bytes.try_get_u32().map_or(usize::MAX, |it| it as usize);
-            if state_bytes > bytes.len() {
-                return Err(RecordError::Short(length));
-            }
-            record.merge_state = bytes.split_to(state_bytes);
-        }
-        record.value = bytes;
-        Ok(record)
+        let state_bytes = match flags & HAS_MERGE_STATE {
+            0 => 0,
+            _ => bytes.try_get_u32().map_or(usize::MAX, |it| it as usize),
+        };
+        let (state, value) =
+            bytes.split_at_checked(state_bytes).ok_or(RecordError::Short(length))?;
+        Ok((record, state, value))
     }
 
     /// Whether the record has expired at `now`, the highest applied timestamp. The wall clock is never used, so an

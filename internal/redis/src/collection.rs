@@ -10,7 +10,7 @@ use crate::storage::Value;
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind, MEMBER_AT, member_subkey};
 use rdb_types::key_set::KeySet;
-use rdb_types::{Expiry, Timestamp};
+use rdb_types::{Expiry, Record, Timestamp};
 use std::cmp::Ordering;
 use std::ops::Range;
 
@@ -187,6 +187,13 @@ impl Db<'_> {
         Some(subkeys)
     }
 
+    /// Tells whether a stored row belongs to the collection's present value, and is not due.
+    fn visibility(&self, of: &Collection) -> impl Fn(&Record) -> bool + use<> {
+        let time_ms = if of.deadlines().count > 0 { self.storage.time_ms(&of.key) } else { 0 };
+        let cleared_at = of.cleared_at;
+        move |row| row.timestamp > cleared_at && !row.is_expired_at(time_ms)
+    }
+
     /// Reads a range lazily, without the fields that are due. Deleted rows slow it down until the store has an index, so the range should be tight. A caller
     /// that keeps the rows counts them with [`Db::check_size`].
     pub(crate) fn rows(
@@ -198,16 +205,12 @@ impl Db<'_> {
         if subkeys.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let (changed, cleared_at) = (self.changes.rows.get(&of.key), of.cleared_at);
+        let (changed, is_visible) = (self.changes.rows.get(&of.key), self.visibility(of));
         let is_stored = changed.is_none_or(|rows| !rows.is_new);
         let stored = is_stored.then(|| self.storage.rows(&of.key, &subkeys, is_reverse));
         let stored = stored.into_iter().flatten();
-        let time_ms = if of.deadlines().count > 0 { self.storage.time_ms(&of.key) } else { 0 };
         let mut stored = stored
-            .filter(move |row| {
-                !row.as_ref()
-                    .is_ok_and(|(_, row)| row.timestamp <= cleared_at || row.is_expired_at(time_ms))
-            })
+            .filter(move |row| !row.as_ref().is_ok_and(|(_, row)| !is_visible(row)))
             .peekable();
         let mut written = changed.map(|rows| rows.writes.range(subkeys)).unwrap_or_default();
         let mut written =
@@ -237,7 +240,48 @@ impl Db<'_> {
         }))
     }
 
-    /// Reads up to `limit` rows of a range, within the memory limit.
+    /// Lends the subkeys and values of up to `limit` rows of a range. It is faster than [`Db::rows`].
+    pub(crate) fn visit_rows(
+        &self,
+        of: &Collection,
+        subkeys: Range<Bytes>,
+        is_reverse: bool,
+        limit: usize,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Abort>,
+    ) -> Result<(), Abort> {
+        if is_reverse || limit == 0 || subkeys.is_empty() || self.changes.rows.contains_key(&of.key)
+        {
+            let mut rows = self.rows(of, subkeys, is_reverse).take(limit);
+            return rows.try_for_each(|row| row.and_then(|(subkey, value)| visit(&subkey, &value)));
+        }
+        let (is_visible, mut left, mut outcome) = (self.visibility(of), limit, Ok(()));
+        self.storage.visit_rows(&of.key, &subkeys, &mut |subkey, row, value| {
+            if is_visible(row) {
+                (outcome, left) = (visit(subkey, value), left - 1);
+            }
+            outcome.is_ok() && left > 0
+        })?;
+        outcome
+    }
+
+    /// Reads up to `limit` rows of a range, within the memory limit. `copy` takes what it needs of a subkey and a value.
+    pub(crate) fn collect_with<T>(
+        &self,
+        of: &Collection,
+        subkeys: Range<Bytes>,
+        is_reverse: bool,
+        limit: usize,
+        copy: impl Fn(&[u8], &[u8]) -> T,
+    ) -> Result<Vec<T>, Abort> {
+        let (mut rows, mut bytes) = (Vec::with_capacity(limit.min(16)), 0);
+        self.visit_rows(of, subkeys, is_reverse, limit, |subkey, value| {
+            bytes += subkey.len() + value.len() + size_of::<Bytes>();
+            self.check_size(bytes).map(|()| rows.push(copy(subkey, value)))
+        })?;
+        Ok(rows)
+    }
+
+    /// Like [`Db::collect_with`], for whole subkeys and values.
     pub(crate) fn collect_rows(
         &self,
         of: &Collection,
@@ -245,13 +289,9 @@ impl Db<'_> {
         is_reverse: bool,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, Abort> {
-        let mut bytes = 0;
-        let rows = self.rows(of, subkeys, is_reverse).take(limit).map(|row| {
-            let (subkey, value) = row?;
-            bytes += subkey.len() + value.len() + size_of::<Bytes>();
-            self.check_size(bytes).map(|()| (subkey, value))
-        });
-        rows.collect()
+        self.collect_with(of, subkeys, is_reverse, limit, |subkey, value| {
+            (Bytes::copy_from_slice(subkey), Bytes::copy_from_slice(value))
+        })
     }
 
     /// Fails if a field, member or item is over the size limit of a value.

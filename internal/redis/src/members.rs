@@ -23,6 +23,8 @@ const SMALL: u64 = 128;
 /// A random choice is made among this many neighbours, which evens out the gaps between hashes.
 const NEIGHBOURS: usize = 8;
 const MAX_SCAN_COUNT: i64 = 10_000;
+/// A large reply checks its size whenever it has grown by this much, because a check takes a lock.
+const UNCHECKED_BYTES: usize = 4 << 10;
 
 /// A member and the value of its row.
 pub(crate) type Member = (Bytes, Bytes);
@@ -35,10 +37,16 @@ pub(crate) fn member_of((subkey, value): (Bytes, Bytes)) -> Member {
     (subkey.slice(MEMBER_AT.min(subkey.len())..), value)
 }
 
+fn name_of(subkey: &[u8]) -> &[u8] {
+    subkey.get(MEMBER_AT..).unwrap_or_default()
+}
+
 /// Every member, in byte order.
 pub(crate) fn all(db: &Db, of: &Collection, tag: u8) -> Result<Vec<Member>, Abort> {
-    let rows = db.collect_rows(of, tag::all(tag), false, of.count as usize)?;
-    let mut members: Vec<Member> = rows.into_iter().map(member_of).collect();
+    let mut members =
+        db.collect_with(of, tag::all(tag), false, of.count as usize, |subkey, value| {
+            (Bytes::copy_from_slice(name_of(subkey)), Bytes::copy_from_slice(value))
+        })?;
     members.sort_unstable();
     Ok(members)
 }
@@ -50,30 +58,61 @@ pub(crate) fn reply_with_all(
     shape: Shape,
     parts: Range<usize>,
 ) -> Result<Reply, Abort> {
-    // Each member has the offsets of its name, its value and its end.
-    let (mut data, mut members) = (Vec::new(), Vec::<[u32; 3]>::new());
+    let (mut data, mut members) = (Vec::new(), Vec::<Copied>::new());
     let (count, framing) = (of.count as usize, parts.len() * "$1\r\n\r\n".len());
     db.check_size(count.saturating_mul(framing))?;
-    for row in db.rows(of, tag::all(tag), false).take(count) {
-        let ((name, value), start) = (member_of(row?), data.len());
-        data.extend_from_slice(&name);
-        data.extend_from_slice(if parts.contains(&1) { &value } else { &[] });
-        members.push([start, start + name.len(), data.len()].map(|at| at as u32));
-        db.check_size(data.len() + count * framing)?;
+    let mut checked_bytes = 0;
+    db.visit_rows(of, tag::all(tag), false, count, |subkey, value| {
+        let (name, start) = (name_of(subkey), data.len());
+        data.extend_from_slice(name);
+        data.extend_from_slice(if parts.contains(&1) { value } else { &[] });
+        let offsets = [start, start + name.len(), data.len()].map(|at| at as u32);
+        members.push(Copied { sort_key: 0, offsets });
+        if data.len() > checked_bytes + UNCHECKED_BYTES {
+            checked_bytes = data.len();
+            db.check_size(data.len() + count * framing)?;
+        }
         // The reply is a second copy. Reserving it early saves work that would have to be repeated.
         if members.len().is_multiple_of(256) {
-            db.budget.reserve(
-                count * (2 * data.len() / members.len() + framing + size_of::<[u32; 3]>()),
-            )?;
+            let each = 2 * data.len() / members.len() + framing + size_of::<Copied>();
+            db.budget.reserve(count * each)?;
         }
+        Ok(())
+    })?;
+    db.check_size(data.len() + count * framing)?;
+    sort(&mut members, &data);
+    let data = &data;
+    let strings = members.iter().flat_map(|it| parts.clone().map(move |at| it.part(data, at)));
+    Ok(Strings::reply(shape, strings))
+}
+
+/// A member in the buffer of [`reply_with_all`].
+struct Copied {
+    /// The first bytes of its name after those that all names share. They decide most comparisons.
+    sort_key: u64,
+    /// The offsets of its name, its value and its end.
+    offsets: [u32; 3],
+}
+
+impl Copied {
+    fn part<'a>(&self, data: &'a [u8], at: usize) -> &'a [u8] {
+        &data[self.offsets[at] as usize..self.offsets[at + 1] as usize]
     }
-    let part =
-        |offsets: &[u32; 3], at: usize| &data[offsets[at] as usize..offsets[at + 1] as usize];
-    members.sort_unstable_by_key(|offsets| part(offsets, 0));
-    Ok(Strings::reply(
-        shape,
-        members.iter().flat_map(|offsets| parts.clone().map(move |at| part(offsets, at))),
-    ))
+}
+
+/// Sorts members by name.
+fn sort(members: &mut [Copied], data: &[u8]) {
+    let first = members.first().map_or(&[][..], |it| it.part(data, 0));
+    let shared = members.iter().fold(first.len(), |shared, member| {
+        first[..shared].iter().zip(member.part(data, 0)).take_while(|(a, b)| a == b).count()
+    });
+    for member in members.iter_mut() {
+        let bytes = member.part(data, 0)[shared..].iter().chain(&[0; 8]).take(8);
+        member.sort_key = bytes.fold(0, |key, byte| key << 8 | u64::from(*byte));
+    }
+    members.sort_unstable_by(|a, b| {
+        a.sort_key.cmp(&b.sort_key).then_with(|| a.part(data, 0).cmp(b.part(data, 0)))
+    });
 }
 
 /// `count` random members, which are distinct unless `may_repeat`.
@@ -179,5 +218,28 @@ impl Scan {
 
     pub(crate) fn reply(cursor: u64, items: impl IntoIterator<Item = Bytes>) -> Reply {
         Reply::Array(vec![Reply::text(cursor), Reply::bulks(items)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copied_members_sort_like_their_names() {
+        let tails = ["b", "", "\0", "\0\0", "12345678b", "12345678", "12345678a", "\u{ff}", "a"];
+        for (prefix, count) in [("", 9), ("shared:prefix:", 9), ("only", 1), ("none", 0)] {
+            let mut names = Vec::from_iter(tails[..count].iter().map(|it| [prefix, it].concat()));
+            let (data, mut end) = (names.concat().into_bytes(), 0);
+            let mut members = Vec::from_iter(names.iter().map(|name| {
+                end += name.len() as u32;
+                Copied { sort_key: 0, offsets: [end - name.len() as u32, end, end] }
+            }));
+            sort(&mut members, &data);
+            names.sort();
+            assert!(
+                members.iter().map(|it| it.part(&data, 0)).eq(names.iter().map(String::as_bytes))
+            );
+        }
     }
 }

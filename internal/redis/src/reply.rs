@@ -4,7 +4,7 @@ pub(crate) mod strings;
 
 use crate::float;
 use crate::output::Output;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use std::fmt::{Display, Write};
 use std::sync::Arc;
 
@@ -234,15 +234,17 @@ impl Reply {
 
     /// Appends the reply to `output`.
     pub fn encode(self, is_resp3: bool, output: &mut Output) {
-        let reply =
-            if matches!(self, Reply::Strings(_)) { self } else { self.for_protocol(is_resp3) };
+        let reply = match self {
+            Reply::Bulk(_) | Reply::Strings(_) => self,
+            _ => self.for_protocol(is_resp3),
+        };
         match reply {
             Reply::Strings(strings) => strings.encode(is_resp3, output),
             Reply::Status(text) => line(output, '+', one_line(text)),
             Reply::Error(text) => line(output, '-', one_line(text)),
             Reply::Integer(number) => line(output, ':', number),
-            Reply::Bulk(value) => blob(output, '$', value),
-            Reply::Verbatim(text) => blob(output, '=', format!("txt:{text}").into()),
+            Reply::Bulk(value) => blob(output, b'$', value),
+            Reply::Verbatim(text) => blob(output, b'=', format!("txt:{text}").into()),
             Reply::Double(number) => line(output, ',', float::format(number)),
             Reply::Boolean(is_true) => line(output, '#', if is_true { 't' } else { 'f' }),
             Reply::BigNumber(digits) => line(output, '(', one_line(digits)),
@@ -288,8 +290,20 @@ fn line(output: &mut Output, prefix: char, text: impl Display) {
     let _ = write!(output.tail(), "{prefix}{text}\r\n"); // the buffer grows
 }
 
-fn blob(output: &mut Output, prefix: char, value: Bytes) {
-    line(output, prefix, value.len());
+/// Like [`line()`], for a length. Formatting it would take longer than copying a short string.
+fn length_line(buffer: &mut BytesMut, prefix: u8, mut length: usize) {
+    let (mut text, mut start) = ([b'\n'; 24], 22);
+    text[start] = b'\r';
+    while start == 22 || length > 0 {
+        start -= 1;
+        (text[start], length) = (b'0' + (length % 10) as u8, length / 10);
+    }
+    text[start - 1] = prefix;
+    buffer.extend_from_slice(&text[start - 1..]);
+}
+
+fn blob(output: &mut Output, prefix: u8, value: Bytes) {
+    length_line(output.tail(), prefix, value.len());
     match value.len() {
         ..SHARED_BYTES => output.tail().extend_from_slice(&value),
         _ => output.push(value),

@@ -24,6 +24,23 @@ pub const MAX_COMMIT_BYTES: usize = 15 << 20;
 /// Records in key order.
 pub type Records<'a> = Box<dyn Iterator<Item = Result<(Bytes, Record), Abort>> + 'a>;
 
+/// Borrows a row's subkey, its record and its value, which the record may lack. Returns whether to continue.
+pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &Record, &[u8]) -> bool;
+
+/// Passes rows to a visitor, until it stops or one is an error.
+pub fn visit_each<E>(
+    rows: impl Iterator<Item = Result<(Bytes, Record), E>>,
+    visit: RowVisitor<'_>,
+) -> Result<(), E> {
+    for row in rows {
+        let (subkey, row) = row?;
+        if !visit(&subkey, &row, &row.value) {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
@@ -91,6 +108,15 @@ pub trait Storage {
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort>;
     /// Like [`Storage::row`], for a range of subkeys that is not empty. It yields subkeys.
     fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_>;
+    /// Like an ascending [`Storage::rows`], for a caller that only borrows the rows.
+    fn visit_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Abort> {
+        visit_each(self.rows(owner, subkeys, false), visit)
+    }
     /// The subkeys of a collection's visible rows with a tag, if the store has an index of them.
     fn subkeys(&self, _owner: &[u8], _tag: u8) -> Option<KeySet> {
         None

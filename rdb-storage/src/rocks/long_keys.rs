@@ -300,7 +300,12 @@ mod tests {
                     };
                     let read = |view: &dyn View| {
                         let rows = view.scan(Family::Data, &range, choice % 2 == 0);
-                        (view.get(Family::Data, key).unwrap(), Vec::from_iter(rows.map(Result::unwrap)))
+                        let mut lent = Vec::new();
+                        view.visit(Family::Data, &range, &mut |key, value| {
+                            lent.push([key, value].concat());
+                            lent.len() < usize::from(*choice)
+                        }).unwrap();
+                        (view.get(Family::Data, key).unwrap(), Vec::from_iter(rows.map(Result::unwrap)), lent)
                     };
                     prop_assert!(read(&engine) == read(&model));
                     prop_assert!(read(&*before.0) == read(&*before.1));

@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - No read waits for a file, and no scan runs long, while it is a worker of a multi-threaded runtime.
-//! - Results are copies, so a value never pins a cache block.
+//! - Results are copies, or are only lent to a visitor, so a value never pins a cache block.
 //! - A snapshot keeps its database open and is released before the database closes.
 
 use std::collections::VecDeque;
@@ -24,8 +24,10 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Database, RecordCache, long_keys::Unfolding};
-use crate::{Family, KeyRange, StorageError, View, engine::Scan};
+use super::long_keys::{HEAD_BYTES, Unfolding};
+use super::{Database, RecordCache};
+use crate::engine::{Scan, Visitor, visit_scan};
+use crate::{Family, KeyRange, StorageError, View};
 
 /// The number of calls for which [`Database::has_missed_lately`] remembers a cache miss.
 const MISS_MEMORY: u64 = 256;
@@ -178,7 +180,20 @@ impl Database {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        Box::new(Unfolding::new(range, |range| RocksScan {
+        let stored = |range| self.scan_stored(family, range, reverse, snapshot, fills_cache);
+        Box::new(Unfolding::new(range, stored))
+    }
+
+    /// Like [`Database::scan`], but long keys stay folded. The range must not be empty.
+    fn scan_stored<'a>(
+        &'a self,
+        family: Family,
+        range: KeyRange,
+        reverse: bool,
+        snapshot: Option<&'a Snapshot<'a>>,
+        fills_cache: bool,
+    ) -> RocksScan<'a> {
+        RocksScan {
             database: self,
             iterator: None,
             moment: snapshot
@@ -192,7 +207,7 @@ impl Database {
             ahead: VecDeque::new(),
             returned: 0,
             read_bytes: 0,
-        }))
+        }
     }
 }
 
@@ -295,20 +310,28 @@ impl<'a> RocksScan<'a> {
         Ok(iterator)
     }
 
-    /// Reads the next row. Changes the phase if there is none.
-    fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+    /// Moves to the next row. Changes the phase if there is none.
+    fn advance(&mut self) -> Result<Option<(&[u8], &[u8])>, StorageError> {
         let (database, phase) = (self.database, self.phase);
-        if phase == Phase::Cached {
-            return self.step();
+        match phase {
+            Phase::Cached => self.step()?,
+            _ => database.read_files(|| {
+                self.phase = phase;
+                self.step()
+            })?,
         }
-        database.read_files(|| {
-            self.phase = phase;
-            self.step()
-        })
+        let value = self.iterator.as_ref().and_then(DBRawIterator::value);
+        self.read_bytes += value.map_or(0, <[u8]>::len);
+        Ok(self.last.as_deref().zip(value))
     }
 
-    /// One attempt of [`RocksScan::advance`]. An error leaves no iterator.
-    fn step(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+    fn copy_next(&mut self) -> Option<Row> {
+        let copy = |(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        self.advance().map(|row| row.map(copy)).transpose()
+    }
+
+    /// One attempt of [`RocksScan::advance`]. It leaves an iterator only if that is at a row.
+    fn step(&mut self) -> Result<(), StorageError> {
         let before = skipped_on_thread();
         match &mut self.iterator {
             Some(iterator) if self.reverse => iterator.prev(),
@@ -316,17 +339,16 @@ impl<'a> RocksScan<'a> {
             None => self.iterator = Some(self.seek().inspect_err(|_| self.phase = Phase::Done)?),
         }
         let skipped = skipped_on_thread().saturating_sub(before);
-        let item = self.iterator.as_ref().and_then(DBRawIterator::item);
-        let row =
-            item.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        if row.is_none() {
+        if let Some(key) = self.iterator.as_ref().and_then(DBRawIterator::key) {
+            key.clone_into(self.last.get_or_insert_default());
+        } else {
             // An error also invalidates the iterator, and must not be mistaken for the end.
             match self.iterator.take().map(|iterator| iterator.status()) {
                 Some(Err(error))
                     if self.phase == Phase::Cached && error.kind() == ErrorKind::Incomplete =>
                 {
                     self.phase = Phase::Blocking;
-                    return Ok(None);
+                    return Ok(());
                 }
                 status => {
                     self.phase = Phase::Done;
@@ -334,22 +356,18 @@ impl<'a> RocksScan<'a> {
                 }
             }
         }
-        if let Some((key, value)) = &row {
-            key[..].clone_into(self.last.get_or_insert_default());
-            self.read_bytes += value.len();
-        }
         if skipped > 0 {
-            self.report_tombstones(skipped, row.as_ref().map(|(key, _)| key));
+            self.report_tombstones(skipped);
         }
-        Ok(row)
+        Ok(())
     }
 
-    fn report_tombstones(&self, skipped: u64, before: Option<&Bytes>) {
+    fn report_tombstones(&self, skipped: u64) {
         let total = &self.database.skipped_tombstones;
         total.fetch_add(skipped, Ordering::Relaxed);
         if skipped >= TOMBSTONE_RUN {
             let mut visited = self.range.clone();
-            match before.cloned() {
+            match self.iterator.as_ref().and_then(DBRawIterator::key).map(Bytes::copy_from_slice) {
                 Some(key) if self.reverse => visited.start = key,
                 Some(key) => visited.end = Some(key),
                 None => {}
@@ -362,11 +380,46 @@ impl<'a> RocksScan<'a> {
     fn read_ahead(&mut self) {
         let (rows, mut bytes) = (self.returned.clamp(READ_AHEAD_ROWS.0, READ_AHEAD_ROWS.1), 0);
         while self.phase != Phase::Done && self.ahead.len() < rows && bytes < READ_AHEAD_BYTES {
-            let row = self.advance().transpose();
+            let row = self.copy_next();
             bytes +=
                 row.iter().flatten().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             self.ahead.extend(row);
         }
+    }
+
+    /// Counts a row, and returns whether it may be read without leaving the runtime.
+    fn may_step_here(&mut self) -> bool {
+        self.returned += 1;
+        let is_long = self.returned > MAX_ROWS_ON_RUNTIME || self.read_bytes > MAX_BYTES_ON_RUNTIME;
+        self.phase == Phase::Direct || (self.phase == Phase::Cached && !is_long)
+    }
+
+    fn leave_runtime<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let has_missed = self.phase == Phase::Blocking;
+        self.database.blocking_reads.fetch_add(has_missed.into(), Ordering::Relaxed);
+        block_in_place(|| read(self))
+    }
+
+    /// Lends the rows to a visitor. It leaves the runtime at most once, for all remaining rows.
+    fn lend(&mut self, mut visit: impl FnMut(&[u8], &[u8]) -> bool) -> Result<(), StorageError> {
+        let mut step = |scan: &mut Self| {
+            if scan.advance()?.is_some_and(|(key, value)| !visit(key, value)) {
+                scan.phase = Phase::Done;
+            }
+            Ok(())
+        };
+        while self.may_step_here() {
+            step(self)?;
+        }
+        if self.phase == Phase::Done {
+            return Ok(());
+        }
+        self.leave_runtime(|scan| {
+            while scan.phase != Phase::Done {
+                step(scan)?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -374,17 +427,13 @@ impl Iterator for RocksScan<'_> {
     type Item = Row;
 
     fn next(&mut self) -> Option<Row> {
-        self.returned += 1;
-        let is_long = self.returned > MAX_ROWS_ON_RUNTIME || self.read_bytes > MAX_BYTES_ON_RUNTIME;
-        if (self.phase == Phase::Direct || (self.phase == Phase::Cached && !is_long))
-            && let Some(row) = self.advance().transpose()
+        if self.may_step_here()
+            && let Some(row) = self.copy_next()
         {
             return Some(row);
         }
         if self.phase != Phase::Done && self.ahead.is_empty() {
-            let has_missed = self.phase == Phase::Blocking;
-            self.database.blocking_reads.fetch_add(has_missed.into(), Ordering::Relaxed);
-            block_in_place(|| self.read_ahead());
+            self.leave_runtime(Self::read_ahead);
         }
         self.ahead.pop_front()
     }
@@ -446,5 +495,30 @@ impl View for RocksSnapshot {
 
     fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
         self.database.scan(family, range, reverse, Some(&self.snapshot), false)
+    }
+
+    fn visit(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        visit: Visitor<'_>,
+    ) -> Result<(), StorageError> {
+        let is_long = |key: &[u8]| key.len() > HEAD_BYTES;
+        if range.is_empty() || is_long(&range.start) || range.end.as_deref().is_some_and(is_long) {
+            return visit_scan(self.scan(family, range, false), visit);
+        }
+        // Long keys must be unfolded and sorted, so an ordinary scan takes over at the first.
+        let mut rest = None;
+        let snapshot = Some(&self.snapshot);
+        self.database.scan_stored(family, range.clone(), false, snapshot, true).lend(
+            |key, value| {
+                if is_long(key) {
+                    let start = [&key[..HEAD_BYTES], &[0]].concat().into();
+                    rest = Some(KeyRange { start, end: range.end.clone() });
+                }
+                rest.is_none() && visit(key, value)
+            },
+        )?;
+        rest.map_or(Ok(()), |rest| visit_scan(self.scan(family, &rest, false), visit))
     }
 }

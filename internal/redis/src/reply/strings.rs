@@ -1,9 +1,8 @@
 //! A long list of bulk strings, kept as it is sent. As separate replies, short strings take several times their size.
 
-use super::{Reply, line};
+use super::{Reply, length_line, line};
 use crate::output::Output;
 use bytes::{Buf, Bytes, BytesMut};
-use std::fmt::Write;
 
 /// A reply with more strings than this is worth keeping as [`Strings`].
 pub(crate) const MANY: u64 = 8192;
@@ -37,7 +36,7 @@ impl Strings {
         for string in strings {
             let string = string.as_ref();
             piece.reserve(string.len() + FRAME_BYTES);
-            let _ = write!(piece, "${}\r\n", string.len()); // the buffer grows
+            length_line(&mut piece, b'$', string.len());
             piece.extend_from_slice(string);
             piece.extend_from_slice(b"\r\n");
             count += 1;

@@ -2,6 +2,7 @@
 
 use super::Snapshot;
 use bytes::Bytes;
+use rdb_redis::storage::{RowVisitor, visit_each};
 use rdb_region::row_index::{RowIndexes, Target};
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::Error;
@@ -48,8 +49,7 @@ impl Snapshot {
         let scan = || {
             self.rows(owner, &KeyRange::new(subkeys.start.clone(), subkeys.end.clone()), is_reverse)
         };
-        let has_one_tag = |tag: &u8| subkeys.end[..] <= [tag.saturating_add(1)][..];
-        let Some(tag) = subkeys.start.first().copied().filter(has_one_tag) else {
+        let Some(tag) = only_tag(subkeys) else {
             return scan();
         };
         let (index, owner) = (self.subkeys(owner, tag), Bytes::copy_from_slice(owner));
@@ -84,10 +84,36 @@ impl Snapshot {
         }))
     }
 
+    /// Like an ascending [`Snapshot::visible_rows`], for a caller that only borrows the rows.
+    pub(crate) fn visit_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Error> {
+        let is_scanned =
+            |tag: &u8| self.deferred(owner).is_none() && self.subkeys(owner, *tag).is_none();
+        let Some(tag) = only_tag(subkeys).filter(is_scanned) else {
+            return visit_each(self.visible_rows(owner, subkeys, false), visit);
+        };
+        let (before, mut returned) = (self.deleted_rows(), 0);
+        let outcome = self.visit_stored_rows(owner, subkeys, &mut |subkey, row, value| {
+            returned += 1;
+            visit(subkey, row, value)
+        });
+        self.report_passed(owner, tag, self.deleted_rows().saturating_sub(before), returned);
+        outcome
+    }
+
     /// A running total of the deleted rows that scans on this thread have passed.
     fn deleted_rows(&self) -> u64 {
         rdb_storage::rocks::skipped_on_thread().wrapping_add(self.dead_records.load(Relaxed))
     }
+}
+
+/// The tag of a range whose subkeys all have the same one.
+fn only_tag(subkeys: &Range<Bytes>) -> Option<u8> {
+    subkeys.start.first().copied().filter(|tag| subkeys.end[..] <= [tag.saturating_add(1)][..])
 }
 
 /// A scan that reports the deleted rows that it has passed, when it is dropped.

@@ -2,15 +2,19 @@
 
 use super::Snapshot;
 use crate::peer::corruption::ReadKind;
+use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::collection_write::Row;
+use rdb_redis::storage::RowVisitor;
 use rdb_region::deferred::{self, Deferred};
 use rdb_region::txn::Entries;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
+use rdb_storage::{Family, KeyRange};
 use rdb_types::Record;
 use rdb_types::collection::row_key;
 use rdb_types::key::prefix_end;
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The cost of looking for one deferred row, in bytes of the read budget.
 const LOOKUP_BYTES: usize = 4 << 10;
@@ -35,6 +39,37 @@ impl Snapshot {
             }
         }
         self.get_stored(&row_key(owner, subkey))
+    }
+
+    /// Lends the live stored rows of a range in ascending order. It ignores deferred rows.
+    pub(super) fn visit_stored_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Error> {
+        let (prefix, part) = self.part(&row_key(owner, &[]));
+        let prefix = &prefix.as_bytes()[..];
+        let [start, end] = [&subkeys.start, &subkeys.end].map(|it| [prefix, it].concat());
+        let mut lend = |key: &[u8], stored: &[u8]| {
+            self.budget.spend(key.len() + stored.len())?;
+            let (row, _, value) = Record::decode_borrowed(stored)
+                .map_err(|error| part.peer.corruption().record(ReadKind::Scan, &error))?;
+            if !part.is_live(&row) {
+                self.dead_records.fetch_add(1, Relaxed);
+                return Ok(true);
+            }
+            Ok(visit(&key[prefix.len()..], &row, value))
+        };
+        self.budget.spend(0)?;
+        let mut outcome = Ok(());
+        let read = self.view.visit(Family::Data, &KeyRange::new(start, end), &mut |key, stored| {
+            lend(key, stored).unwrap_or_else(|error| {
+                outcome = Err(error);
+                false
+            })
+        });
+        part.peer.corruption().check(ReadKind::Scan, read).and(outcome)
     }
 
     /// Like [`Snapshot::row`], for a range. It yields subkeys.

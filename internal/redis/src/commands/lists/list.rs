@@ -86,12 +86,10 @@ impl List {
         if len == 1 {
             return Ok(vec![self.get(db, range.start)?]);
         }
-        let rows =
-            db.collect_rows(&self.collection, self.subkeys(range), from == End::Back, len)?;
-        match rows.len() == len {
-            true => Ok(rows.into_iter().map(|(_, item)| item).collect()),
-            false => Err(corrupt("list")),
-        }
+        let (subkeys, is_reverse) = (self.subkeys(range), from == End::Back);
+        let copy = |_: &[u8], item: &[u8]| Bytes::copy_from_slice(item);
+        let items = db.collect_with(&self.collection, subkeys, is_reverse, len, copy)?;
+        if items.len() == len { Ok(items) } else { Err(corrupt("list")) }
     }
 
     /// Lazily finds the positions of an item among the `within` items nearest to an end.

@@ -5,7 +5,7 @@ use crate::region::KeyMark;
 use bytes::Bytes;
 use rdb_redis::changes::Needs;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Records, Storage, Value};
+use rdb_redis::storage::{Records, RowVisitor, Storage, Value};
 use rdb_redis_server::{store, to_abort, write_of};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
@@ -141,6 +141,16 @@ impl Storage for Snapshot {
 
     fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
         Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
+    }
+
+    fn visit_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Abort> {
+        let records = self.records.as_ref();
+        records.map_or(Ok(()), |it| it.visit_rows(owner, subkeys, visit)).map_err(to_abort)
     }
 
     fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {
