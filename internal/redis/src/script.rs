@@ -11,6 +11,7 @@
 //! | [`bit`], [`json_decode`], [`json_encode`], [`msgpack`], [`structs`] | their Rust parts |
 //! | [`functions`], `functions.lua` | libraries of functions, which run as scripts |
 //! | [`convert`] | replies as Lua values, and back |
+//! | [`stack`] | the arguments and results of `redis.call` and `cmsgpack`, on Lua's stack |
 
 mod bit;
 mod convert;
@@ -23,6 +24,7 @@ mod msgpack;
 mod pattern;
 mod sandbox;
 mod shebang;
+mod stack;
 mod state;
 mod structs;
 #[cfg(test)]

@@ -3,11 +3,12 @@
 //! `is_resp3` is the script's own choice, made with `redis.setresp`. The caller's protocol matters only when the reply is encoded.
 
 use super::limits::{Limits, MAX_MEMORY_BYTES, raise};
+use super::stack::{Item, Token, Values};
 use crate::float;
 use crate::reply::Reply;
 use crate::storage::Budget;
 use bytes::Bytes;
-use mlua::{IntoLua, Lua, Table, Value};
+use mlua::{Table, Value};
 
 const MAX_DEPTH: usize = 64;
 const FEW_ITEMS: usize = 8;
@@ -21,59 +22,68 @@ pub(super) fn number(value: &Value) -> Option<f64> {
     }
 }
 
+/// The number as an integer, if it is exactly one. -0 is not.
+pub(super) fn whole(number: f64) -> Option<i64> {
+    let integer = number as i64;
+    (integer != i64::MAX && (integer as f64).to_bits() == number.to_bits()).then_some(integer)
+}
+
 /// A string or a number as a command's argument.
-pub(super) fn argument(value: &Value) -> Option<Bytes> {
-    match value {
-        Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(number) if number.unsigned_abs() <= 1 << 62 => {
-            Some(number.to_string().into())
-        }
-        // Adding zero turns -0 into 0.
-        _ => number(value).map(|number| float::format(number + 0.0).into()),
+pub(super) fn argument(item: Item<'_>) -> Option<Bytes> {
+    match item {
+        Item::String(text) => Some(Bytes::copy_from_slice(text)),
+        Item::Number(number) => Some(match whole(number) {
+            Some(integer) if integer.unsigned_abs() <= 1 << 62 => integer.to_string().into(),
+            // Adding zero turns -0 into 0.
+            _ => float::format(number + 0.0).into(),
+        }),
+        _ => None,
     }
 }
 
-pub(super) fn to_lua(lua: &Lua, reply: Reply, is_resp3: bool) -> mlua::Result<Value> {
-    let convert = |reply| to_lua(lua, reply, is_resp3);
+/// Adds a command's reply to `values`.
+pub(super) fn to_lua(reply: Reply, is_resp3: bool, values: &mut Values) {
     match reply.for_protocol(is_resp3) {
         Reply::Strings(_) => unreachable!("no protocol has this type"),
-        Reply::Status(text) => tagged(lua, "ok", text),
-        Reply::Error(text) => tagged(lua, "err", text),
-        Reply::Integer(number) => Ok(Value::Number(number as f64)),
-        Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
-        Reply::Nil | Reply::NilArray if is_resp3 => Ok(Value::Nil),
-        Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
-        Reply::Boolean(is_true) => Ok(Value::Boolean(is_true)),
-        Reply::Double(number) => tagged(lua, "double", number),
-        Reply::BigNumber(digits) => tagged(lua, "big_number", digits),
+        Reply::Status(text) => tagged(values, "ok").string(text),
+        Reply::Error(text) => tagged(values, "err").string(text),
+        Reply::Integer(number) => values.add(Token::Number(number as f64)),
+        Reply::Bulk(bytes) => values.string(bytes),
+        Reply::Nil | Reply::NilArray if is_resp3 => values.add(Token::Nil),
+        Reply::Nil | Reply::NilArray => values.add(Token::Boolean(false)),
+        Reply::Boolean(is_true) => values.add(Token::Boolean(is_true)),
+        Reply::Double(number) => tagged(values, "double").add(Token::Number(number)),
+        Reply::BigNumber(digits) => tagged(values, "big_number").string(digits),
         Reply::Verbatim(text) => {
-            let fields = lua.create_table_from([("string", &*text), ("format", "txt")])?;
-            tagged(lua, "verbatim_string", fields)
+            tagged(values, "verbatim_string").add(Token::Map(2));
+            ["string", &text, "format", "txt"].into_iter().for_each(|it| values.string(it));
         }
         Reply::Array(items) | Reply::Push(items) => {
-            let table = lua.create_table_with_capacity(items.len(), 0)?;
-            for (at, item) in items.into_iter().enumerate() {
-                table.raw_seti(at + 1, convert(item)?)?;
-            }
-            Ok(Value::Table(table))
+            values.add(Token::Array(items.len()));
+            items.into_iter().for_each(|item| to_lua(item, is_resp3, values));
         }
         Reply::Set(members) => {
-            let table = lua.create_table()?;
-            members.into_iter().try_for_each(|member| table.raw_set(convert(member)?, true))?;
-            tagged(lua, "set", table)
+            tagged(values, "set").add(Token::Map(members.len()));
+            for member in members {
+                to_lua(member, is_resp3, values);
+                values.add(Token::Boolean(true));
+            }
         }
         Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
-            let table = lua.create_table()?;
+            tagged(values, "map").add(Token::Map(pairs.len()));
             for (key, value) in pairs {
-                table.raw_set(convert(key)?, convert(value)?)?;
+                to_lua(key, is_resp3, values);
+                to_lua(value, is_resp3, values);
             }
-            tagged(lua, "map", table)
         }
     }
 }
 
-fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
-    lua.create_table_from([(tag, value)]).map(Value::Table)
+/// Starts a table with one field, whose value must follow.
+fn tagged<'a>(values: &'a mut Values, tag: &str) -> &'a mut Values {
+    values.add(Token::Map(1));
+    values.string(tag);
+    values
 }
 
 pub(super) fn to_reply(
@@ -111,7 +121,7 @@ impl Walk<'_> {
             Value::Boolean(true) => Reply::Integer(1),
             Value::Integer(number) => Reply::Integer(*number),
             Value::Number(number) => Reply::Integer(*number as i64),
-            Value::String(_) => argument(value).into(),
+            Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
             Value::Table(table) => self.table(table, depth)?,
             _ => Reply::Nil,
         })
@@ -172,14 +182,4 @@ impl Walk<'_> {
         }
         Ok(None)
     }
-}
-
-/// The number of a table's entries and its largest key, if all keys are positive integers.
-pub(super) fn array_shape(table: &Table) -> mlua::Result<Option<(u64, u64)>> {
-    let (mut count, mut largest) = (0, 0);
-    for pair in table.pairs::<Value, Value>() {
-        let Value::Integer(key @ 1..) = pair?.0 else { return Ok(None) };
-        (count, largest) = (count + 1, largest.max(key.unsigned_abs()));
-    }
-    Ok(Some((count, largest)))
 }

@@ -2,10 +2,14 @@
 
 use super::limits::{Limits, root_cause};
 use super::pattern::{self, Search};
-use super::{bit, json_decode, json_encode, msgpack, structs};
+use super::{bit, json_decode, json_encode, msgpack, stack, structs};
 use crate::script_cache::sha1_hex;
 use mlua::{FromLuaMulti, IntoLuaMulti, Lua, LuaString, Table, Value};
 use std::rc::Rc;
+
+/// The numbers of the functions that read [`stack::Arguments`].
+pub(super) const COMMAND: u8 = 0;
+pub(super) const MSGPACK_PACK: u8 = 1;
 
 struct Host<'a> {
     lua: &'a Lua,
@@ -37,11 +41,12 @@ pub(super) fn functions(lua: &Lua, limits: &Rc<Limits>) -> mlua::Result<Table> {
     host.add("sha1hex", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
     host.add("json_encode", json_encode::encode)?;
     host.add("json_decode", json_decode::decode)?;
-    host.add("msgpack_pack", msgpack::pack)?;
     host.add("msgpack_unpack", msgpack::unpack)?;
     host.add("struct_pack", structs::pack)?;
     host.add("struct_unpack", structs::unpack)?;
     host.add("struct_size", structs::size)?;
+    host.table.set("command", stack::function::<COMMAND>(lua)?)?;
+    host.table.set("msgpack_pack", stack::function::<MSGPACK_PACK>(lua)?)?;
     host.table.set("bit", bit::library(lua)?)?;
     host.table.set("null", Value::NULL)?;
     Ok(host.table)

@@ -1,6 +1,6 @@
 //! `cjson.encode`. Strings are bytes, and need not be UTF-8.
 
-use super::convert::{array_shape, number};
+use super::convert::number;
 use super::limits::{Limits, MAX_NESTING, raise};
 use mlua::{Lua, LuaString, Table, Value};
 
@@ -155,4 +155,14 @@ fn general(number: f64, precision: usize) -> String {
         Some(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")),
         _ => format!("{}e{exponent:+03}", trimmed(mantissa)),
     }
+}
+
+/// The number of a table's entries and its largest key, if all keys are positive integers.
+fn array_shape(table: &Table) -> mlua::Result<Option<(u64, u64)>> {
+    let (mut count, mut largest) = (0, 0);
+    for pair in table.pairs::<Value, Value>() {
+        let Value::Integer(key @ 1..) = pair?.0 else { return Ok(None) };
+        (count, largest) = (count + 1, largest.max(key.unsigned_abs()));
+    }
+    Ok(Some((count, largest)))
 }

@@ -1,20 +1,21 @@
 //! The library `cmsgpack`: MessagePack without its binary and extension types, as in Valkey.
 
-use super::convert::{array_shape, number};
+use super::convert::whole;
 use super::limits::{Limits, MAX_NESTING, MAX_RESULTS, raise};
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
+use super::stack::{Arguments, Item, MAX_READ_DEPTH, Table, Token, Values};
+use mlua::{Lua, LuaString, MultiValue, Value};
 
 /// A table at this depth is packed as nil, which ends cycles.
 const MAX_PACKED_DEPTH: usize = 16;
+const _: () = assert!(MAX_PACKED_DEPTH <= MAX_READ_DEPTH);
 const NIL: u8 = 0xc0;
 
-pub(super) fn pack(lua: &Lua, limits: &Limits, values: MultiValue) -> mlua::Result<LuaString> {
-    if values.is_empty() {
+pub(super) fn pack(limits: &Limits, mut arguments: Arguments<'_>) -> mlua::Result<Vec<u8>> {
+    if arguments.len() == 0 {
         return raise("MessagePack pack needs input.");
     }
     let mut packer = Packer { limits, output: Vec::new() };
-    values.into_iter().try_for_each(|value| packer.value(&value, 0))?;
-    lua.create_string(packer.output)
+    arguments.try_for_each(|item| packer.value(item, 0)).map(|()| packer.output)
 }
 
 struct Packer<'a> {
@@ -38,17 +39,19 @@ impl Packer<'_> {
         }
     }
 
-    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        match (value, number(value)) {
-            (Value::Integer(integer), _) => self.integer(*integer),
-            (_, Some(0.0)) => self.integer(0),
-            (_, Some(number)) if f64::from(number as f32) == number => {
-                self.put(0xca, (number as f32).to_bits().into(), 4);
-            }
-            (_, Some(number)) => self.put(0xcb, number.to_bits(), 8),
-            (Value::Boolean(is_true), _) => self.output.push(0xc2 + u8::from(*is_true)),
-            (Value::String(text), _) => self.string(&text.as_bytes())?,
-            (Value::Table(table), _) if depth < MAX_PACKED_DEPTH => self.table(table, depth + 1)?,
+    fn value(&mut self, item: Item<'_>, depth: usize) -> mlua::Result<()> {
+        match item {
+            // Adding zero turns -0 into 0.
+            Item::Number(number) => match whole(number + 0.0) {
+                Some(integer) => self.integer(integer),
+                None if f64::from(number as f32) == number => {
+                    self.put(0xca, (number as f32).to_bits().into(), 4);
+                }
+                None => self.put(0xcb, number.to_bits(), 8),
+            },
+            Item::Boolean(is_true) => self.output.push(0xc2 + u8::from(is_true)),
+            Item::String(text) => self.string(text)?,
+            Item::Table(table) if depth < MAX_PACKED_DEPTH => self.table(table, depth + 1)?,
             _ => self.output.push(NIL),
         }
         self.limits.check_size(self.output.len())
@@ -80,18 +83,21 @@ impl Packer<'_> {
         Ok(())
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+    fn table(&mut self, table: Table<'_>, depth: usize) -> mlua::Result<()> {
         self.limits.check()?;
-        if let Some((count, _)) = array_shape(table)?.filter(|(count, largest)| count == largest) {
-            self.length(count, 0x90, 0xdc);
-            return (1..=count).try_for_each(|index| self.value(&table.raw_get(index)?, depth));
+        // It is an array if its keys are positive integers, of which the largest is their number.
+        let (mut count, mut largest) = (0, 0);
+        table.for_each(|key, _| {
+            let index = if let Item::Number(key @ 1.0..) = key { whole(key) } else { None };
+            (count, largest) = (count + 1, largest.max(index.unwrap_or(i64::MAX)));
+            Ok(())
+        })?;
+        if i64::from(count) == largest {
+            self.length(count as u64, 0x90, 0xdc);
+            return table.for_each_item(count, |item| self.value(item, depth));
         }
-        self.length(table.pairs::<Value, Value>().count() as u64, 0x80, 0xde);
-        table.pairs().try_for_each(|pair| {
-            let (key, value) = pair?;
-            self.value(&key, depth)?;
-            self.value(&value, depth)
-        })
+        self.length(count as u64, 0x80, 0xde);
+        table.for_each(|key, value| self.value(key, depth).and_then(|()| self.value(value, depth)))
     }
 }
 
@@ -115,15 +121,17 @@ pub(super) fn unpack(
         ));
     };
     let is_whole = limit == 0 && offset == 0;
-    let (mut unpacker, mut values) = (Unpacker { lua, limits, rest }, MultiValue::new());
-    while !unpacker.rest.is_empty() && (is_whole || values.len() < limit) {
-        if values.len() == MAX_RESULTS {
+    let (mut unpacker, mut count) = (Unpacker { limits, rest, values: Values::default() }, 0);
+    while !unpacker.rest.is_empty() && (is_whole || count < limit) {
+        if count == MAX_RESULTS {
             return raise(
                 "too many return values at once; use unpack_one or unpack_limit instead.",
             );
         }
-        values.push_back(unpacker.value(0)?);
+        unpacker.value(0)?;
+        count += 1;
     }
+    let mut values: MultiValue = unpacker.values.create(lua)?;
     if !is_whole {
         let left = unpacker.rest.len();
         values.push_front(Value::Integer(if left == 0 { -1 } else { (input.len() - left) as i64 }));
@@ -132,9 +140,9 @@ pub(super) fn unpack(
 }
 
 struct Unpacker<'a> {
-    lua: &'a Lua,
     limits: &'a Limits,
     rest: &'a [u8],
+    values: Values,
 }
 
 impl<'a> Unpacker<'a> {
@@ -147,12 +155,13 @@ impl<'a> Unpacker<'a> {
         Ok(self.take(width)?.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)))
     }
 
-    fn value(&mut self, depth: usize) -> mlua::Result<Value> {
+    /// Adds the next value to `values`, and returns whether it can be a table's key.
+    fn value(&mut self, depth: usize) -> mlua::Result<bool> {
         let marker = self.unsigned(1)?;
         let number = match marker {
             ..0x80 | 0xe0.. => f64::from(marker as i8),
-            0xc0 => return Ok(Value::Nil),
-            0xc2 | 0xc3 => return Ok(Value::Boolean(marker == 0xc3)),
+            0xc0 => return self.add(Token::Nil).map(|()| false),
+            0xc2 | 0xc3 => return self.add(Token::Boolean(marker == 0xc3)).map(|()| true),
             0xca => f32::from_bits(self.unsigned(4)? as u32).into(),
             0xcb => f64::from_bits(self.unsigned(8)?),
             // Valkey reads the largest unsigned integers as negative too.
@@ -173,28 +182,37 @@ impl<'a> Unpacker<'a> {
             }
             _ => return raise("Bad data format in input."),
         };
-        Ok(Value::Number(number))
+        self.add(Token::Number(number)).map(|()| !number.is_nan())
     }
 
-    fn string(&mut self, length: u64) -> mlua::Result<Value> {
-        self.lua.create_string(self.take(length)?).map(Value::String)
+    fn add(&mut self, token: Token) -> mlua::Result<()> {
+        self.limits.check_size(self.values.slot_bytes()).map(|()| self.values.add(token))
     }
 
-    fn table(&mut self, count: u64, is_map: bool, depth: usize) -> mlua::Result<Value> {
+    fn string(&mut self, length: u64) -> mlua::Result<bool> {
+        let text = self.take(length)?;
+        self.values.string(text);
+        self.limits.check_size(self.values.slot_bytes()).map(|()| true)
+    }
+
+    fn table(&mut self, count: u64, is_map: bool, depth: usize) -> mlua::Result<bool> {
         if depth > MAX_NESTING {
             return raise("Too many nested data structures in input.");
         }
-        let table = self.lua.create_table()?;
+        self.add(if is_map {
+            Token::Map(count as usize)
+        } else {
+            Token::GrownArray(count as usize)
+        })?;
         for index in 0..count {
             if index.is_multiple_of(1024) {
                 self.limits.check()?;
             }
-            let key = if is_map { self.value(depth)? } else { Value::Number((index + 1) as f64) };
-            if key.is_nil() || number(&key).is_some_and(f64::is_nan) {
+            if is_map && !self.value(depth)? {
                 return raise("table index is nil or NaN");
             }
-            table.raw_set(key, self.value(depth)?)?;
+            self.value(depth)?;
         }
-        Ok(Value::Table(table))
+        Ok(true)
     }
 }

@@ -3,6 +3,7 @@
 -- Scripts of different callers share this state. They see each shared table through an empty proxy with a protected
 -- metatable. No function returns the table behind a proxy, and those that bypass metatables refuse to write to a proxy.
 local host = ...
+local command = host.command
 local error, next, pairs, rawget, rawset, setmetatable = error, next, pairs, rawget, rawset, setmetatable
 local insert, tostring, type = table.insert, tostring, type
 
@@ -62,7 +63,7 @@ setmetatable(globals, {
 })
 
 -- Returns the script's result, and whether it has chosen RESP3.
-function host.run(script, command, keys, arguments, seed, is_library)
+function host.run(script, keys, arguments, seed, is_library)
   host.reset(command, seed)
   redis.register_function = nil
   if is_library then

@@ -9,15 +9,17 @@
 //! - A state in which a limit was exceeded is not used again.
 
 use super::convert::{argument, to_lua, to_reply};
+use super::host::MSGPACK_PACK;
 use super::limits::{MAX_MEMORY_BYTES, root_cause};
-use super::shebang;
+use super::stack::{self, Arguments, Item, Token, Values};
 use super::state::State;
+use super::{msgpack, shebang};
 use crate::command::{Command, not_from_script};
 use crate::db::Db;
 use crate::reply::{Abort, Failure, Outcome, Reply, err};
 use crate::storage::MAX_BYTES;
 use bytes::Bytes;
-use mlua::{LuaString, MultiValue, Value};
+use mlua::Value;
 use rand::RngExt;
 
 /// The memory limit of a script's first run.
@@ -90,37 +92,56 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
     let script = state.function(call.digest, call.body)?;
     // Compiling does not count, or a short limit would never let a large script into the cache.
     limits.start_clock(db.server.script_clock(), db.server.script_timeout());
-    let list = |values: &[Bytes]| lua.create_sequence_from(values.iter().map(LuaString::wrap));
-    let (keys, arguments) = (list(call.keys)?, list(call.arguments)?);
+    let mut lists = Values::default();
+    for list in [call.keys, call.arguments] {
+        lists.add(Token::Array(list.len()));
+        list.iter().for_each(|item| lists.string(item));
+    }
+    let (keys, arguments): (Value, Value) = lists.create(lua)?;
+    drop(lists);
     let seed = db.rng.random::<u64>() >> 16;
-    let (result, is_resp3): (Value, bool) = lua.scope(|scope| {
-        // `protocol` is 2 or 3 to run the command, or nil to check the caller's grants for it.
-        let command =
-            scope.create_function_mut(|lua, (protocol, args): (Option<u8>, MultiValue)| {
-                limits.check()?;
-                let outcome = command_of(db, args).and_then(|args| match protocol {
-                    Some(_) => run_command(db, call, &args),
-                    None => is_allowed(db, (call.find)(&args)?, &args),
-                });
-                let reply = match outcome {
-                    Err(Failure::Abort(abort)) => return limits.fail(abort),
-                    outcome => Reply::from(outcome),
-                };
-                let is_error = matches!(reply, Reply::Error(_));
-                Ok((to_lua(lua, reply, protocol != Some(2))?, is_error))
-            })?;
-        state.run.call((script, command, keys, arguments, seed, call.is_library))
-    })?;
+    let mut handler = |function, args: Arguments<'_>, results: &mut Values| {
+        limits.check()?;
+        match function {
+            MSGPACK_PACK => msgpack::pack(limits, args).map(|packed| results.string(packed)),
+            _ => answer_command(db, call, args, results).or_else(|abort| limits.fail(abort)),
+        }
+    };
+    let run = || state.run.call((script, keys, arguments, seed, call.is_library));
+    let (result, is_resp3): (Value, bool) = stack::serve(&mut handler, run)?;
     to_reply(&result, is_resp3, limits, db.budget)
 }
 
-fn command_of(db: &Db, args: MultiValue) -> Outcome<Vec<Bytes>> {
-    if args.is_empty() {
+/// The first argument is the protocol, 2 or 3, to run the command, or nil to check the caller's grants for it. The results
+/// are the reply, and whether it is an error.
+fn answer_command(
+    db: &mut Db,
+    call: &Call,
+    mut args: Arguments<'_>,
+    results: &mut Values,
+) -> Result<(), Abort> {
+    let protocol = args.next();
+    let outcome = command_of(db, args).and_then(|args| match protocol {
+        Some(Item::Number(_)) => run_command(db, call, &args),
+        _ => is_allowed(db, (call.find)(&args)?, &args),
+    });
+    let reply = match outcome {
+        Err(Failure::Abort(abort)) => return Err(abort),
+        outcome => Reply::from(outcome),
+    };
+    let is_error = matches!(reply, Reply::Error(_));
+    to_lua(reply, !matches!(protocol, Some(Item::Number(2.0))), results);
+    results.add(Token::Boolean(is_error));
+    Ok(())
+}
+
+fn command_of(db: &Db, args: Arguments<'_>) -> Outcome<Vec<Bytes>> {
+    if args.len() == 0 {
         return err("Please specify at least one argument for this call");
     }
     let (mut command, mut bytes) = (Vec::with_capacity(args.len()), 0);
     for value in args {
-        let Some(arg) = argument(&value) else {
+        let Some(arg) = argument(value) else {
             return err("Command arguments must be strings or integers");
         };
         bytes += arg.len();
