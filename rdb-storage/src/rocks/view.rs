@@ -212,6 +212,7 @@ impl Database {
 }
 
 type Row = Result<(Bytes, Bytes), StorageError>;
+type LentRow<'a> = (&'a [u8], &'a [u8]);
 
 /// The snapshot that a scan reads. It stays the same when the scan replaces its iterator.
 enum ScanSnapshot<'a> {
@@ -311,7 +312,7 @@ impl<'a> RocksScan<'a> {
     }
 
     /// Moves to the next row. Changes the phase if there is none.
-    fn advance(&mut self) -> Result<Option<(&[u8], &[u8])>, StorageError> {
+    fn advance(&mut self) -> Result<Option<LentRow<'_>>, StorageError> {
         let (database, phase) = (self.database, self.phase);
         match phase {
             Phase::Cached => self.step()?,
