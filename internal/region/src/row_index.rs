@@ -19,6 +19,7 @@
 //! - A header identifies one version. A batch that changes the rows under an unchanged header drops the index.
 //! - A snapshot uses only indexes that were complete when it was taken.
 
+pub mod small;
 mod versions;
 
 use bytes::Bytes;
@@ -28,6 +29,7 @@ use rdb_types::collection::{PREFIX, row_key};
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::key_set::KeySet;
 use rdb_types::{GlobalKey, NamespaceId};
+use small::SmallCollections;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
@@ -44,6 +46,8 @@ const INDEX_OVERHEAD_BYTES: usize = 512;
 
 /// The indexes of one store.
 pub struct RowIndexes {
+    /// Collections that are too small to need an index. They have a quarter as much memory again.
+    pub small: SmallCollections,
     budget_bytes: usize,
     /// By [`Target::prefix`].
     indexes: RwLock<BTreeMap<Bytes, Index>>,
@@ -109,6 +113,7 @@ impl RowIndexes {
 
     fn within(budget_bytes: usize) -> RowIndexes {
         RowIndexes {
+            small: SmallCollections::within(budget_bytes / 4),
             budget_bytes,
             indexes: RwLock::default(),
             is_in_use: AtomicBool::new(false),
@@ -275,14 +280,18 @@ impl RowIndexes {
         drop(removed);
     }
 
-    /// The approximate memory of all indexes.
+    /// The approximate memory of all indexes and small collections.
     pub fn bytes(&self) -> usize {
+        self.index_bytes() + self.small.bytes()
+    }
+
+    fn index_bytes(&self) -> usize {
         self.indexes.read().values().map(Index::bytes).sum()
     }
 
     fn enforce_budget(&self) {
         self.unchecked_rows.store(0, Relaxed);
-        let Some(mut excess) = self.bytes().checked_sub(self.budget_bytes) else { return };
+        let Some(mut excess) = self.index_bytes().checked_sub(self.budget_bytes) else { return };
         let usage = |(prefix, index): (&Bytes, &Index)| {
             (index.used_at.load(Relaxed), index.bytes(), prefix.clone())
         };

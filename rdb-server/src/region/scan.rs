@@ -147,7 +147,7 @@ pub(crate) struct Part {
     /// The keys that a command was writing in steps, just before or just after the snapshot.
     pub(super) busy_keys: Vec<Bytes>,
     /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
-    installs: u64,
+    pub(super) installs: u64,
     /// The region's time. Records that have expired by then are hidden.
     pub(super) now: Timestamp,
     /// The region's revision in the snapshot; 0 in an eventual namespace.

@@ -3,6 +3,7 @@
 use super::Snapshot;
 use bytes::Bytes;
 use rdb_redis::storage::{RowVisitor, visit_each};
+use rdb_region::row_index::small::Version;
 use rdb_region::row_index::{RowIndexes, Target};
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::Error;
@@ -91,11 +92,36 @@ impl Snapshot {
         subkeys: &Range<Bytes>,
         visit: RowVisitor<'_>,
     ) -> Result<(), Error> {
-        let is_scanned =
-            |tag: &u8| self.deferred(owner).is_none() && self.subkeys(owner, *tag).is_none();
-        let Some(tag) = only_tag(subkeys).filter(is_scanned) else {
+        let Some(tag) = only_tag(subkeys).filter(|_| self.deferred(owner).is_none()) else {
             return visit_each(self.visible_rows(owner, subkeys, false), visit);
         };
+        let read = |visit: RowVisitor<'_>| self.visit_uncached(owner, tag, subkeys, visit);
+        let Some(version) = self.small_version(owner, subkeys) else { return read(visit) };
+        match self.indexes().small.get(version) {
+            Some(rows) => self.budget.spend(rows.bytes()).map(|()| rows.visit(visit)),
+            None => self.indexes().small.read_through(version, visit, read),
+        }
+    }
+
+    /// The key of a range in the cache of small collections, if it may be there.
+    fn small_version(&self, owner: &[u8], subkeys: &Range<Bytes>) -> Option<Version> {
+        let (key, part) = self.is_strong().then(|| self.part(owner))?;
+        let header = self.view.get(Family::Data, key.as_bytes()).ok()??;
+        // An eventual period or an installed snapshot may have changed the rows under this header.
+        let [epoch, installs] = [part.receipt.epoch, part.installs].map(u64::to_le_bytes);
+        Version::of(&header, &[key.as_bytes(), &epoch, &installs, &subkeys.start, &subkeys.end])
+    }
+
+    fn visit_uncached(
+        &self,
+        owner: &[u8],
+        tag: u8,
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Error> {
+        if self.subkeys(owner, tag).is_some() {
+            return visit_each(self.visible_rows(owner, subkeys, false), visit);
+        }
         let (before, mut returned) = (self.deleted_rows(), 0);
         let outcome = self.visit_stored_rows(owner, subkeys, &mut |subkey, row, value| {
             returned += 1;
