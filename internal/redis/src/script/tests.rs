@@ -272,3 +272,82 @@ fn the_memory_limit_applies_to_each_run() {
     assert_eq!(eval(large), format!("Ok(Integer({}))", 5 << 20));
     assert!(setting.eval(large).unwrap_err().to_string().contains("bytes of memory"));
 }
+
+#[test]
+fn the_memory_limit_stops_a_script_halfway_through_a_result() {
+    let mut setting = Setting { reserved_bytes: 0, ..Setting::default() };
+    for number in 0..60 {
+        let item = format!("{number}{}", "x".repeat(100_000));
+        setting.memory.execute(&["RPUSH".into(), "list".into(), item.into()]);
+    }
+    for script in [
+        "redis.call('lrange', 'list', 0, -1)",
+        "pcall(redis.call, 'lrange', 'list', 0, -1) return 'survived'",
+        "xpcall(function() redis.pcall('lrange', 'list', 0, -1) end, tostring) return 'survived'",
+        // Each of these arrays holds empty tables.
+        "pcall(cmsgpack.unpack, '\\221\\0\\2\\0\\0' .. ('\\144'):rep(2^17)) return 'survived'",
+        "pcall(cmsgpack.unpack, '\\221\\0\\8\\0\\0' .. ('\\144'):rep(2^19)) return 'survived'",
+    ] {
+        let outcome = setting.eval(script).map_err(|abort| abort.to_string());
+        assert!(
+            outcome.as_ref().is_err_and(|it| it.contains("bytes of memory")),
+            "{script}: {outcome:?}"
+        );
+        let fits = setting.eval("return #redis.call('lrange', 'list', 0, 9)");
+        assert_eq!(fits.unwrap(), Reply::Integer(10));
+    }
+}
+
+#[test]
+fn messagepack_follows_tables_to_its_limits() {
+    let depth =
+        "local function depth(t) return type(t) == 'table' and 1 + depth(t[1] or t.k) or 0 end";
+    for (script, expected) in [
+        ("local t = {} t[1] = t return depth(cmsgpack.unpack(cmsgpack.pack(t)))", 16),
+        ("local t = {} t.k = t return depth(cmsgpack.unpack(cmsgpack.pack(t)))", 16),
+        ("return depth(cmsgpack.unpack(('\\129\\161k'):rep(200) .. '\\1'))", 200),
+        // The deepest value is created on top of the most values.
+        (
+            "return select('#', cmsgpack.unpack(('\\1'):rep(7499) .. ('\\129\\161k'):rep(200) .. '\\1'))",
+            7500,
+        ),
+    ] {
+        assert_eq!(
+            eval(&format!("{depth} {script}")),
+            format!("Ok(Integer({expected}))"),
+            "{script}"
+        );
+    }
+    assert!(eval("cmsgpack.unpack(('\\129\\161k'):rep(201) .. '\\1')").contains("Too many nested"));
+    for key in ["\\192", "\\202\\127\\192\\0\\0"] {
+        assert!(eval(&format!("cmsgpack.unpack('\\129{key}\\1')")).contains("nil or NaN"));
+    }
+}
+
+#[test]
+fn arguments_are_read_without_their_metatables() {
+    let script = "local trap = function() error('called') end
+        local meta = {__index = trap, __len = trap, __tostring = trap, __call = trap}
+        assert(cmsgpack.pack(setmetatable({1, 2}, meta)) == '\\146\\1\\2')
+        assert(cmsgpack.pack(setmetatable({[2] = 1}, meta)) == '\\129\\2\\1')
+        assert(cmsgpack.pack(redis, trap, cjson.null) == '\\144\\192\\192')
+        return redis.pcall('get', setmetatable({}, meta))";
+    assert!(eval(script).contains("must be strings or integers"), "{}", eval(script));
+}
+
+#[test]
+fn a_panic_in_a_function_reaches_the_caller_although_the_script_catches_errors() {
+    let (lua, mut calls) = (mlua::Lua::new(), 0);
+    let function = super::stack::function::<0>(&lua).unwrap();
+    let run = || lua.load("local f = ... pcall(f) pcall(f)").call::<()>(&function);
+    let serve = std::panic::AssertUnwindSafe(|| {
+        let mut handler = |_, _: super::stack::Arguments<'_>, _: &mut _| {
+            calls += 1;
+            panic!("a bug")
+        };
+        super::stack::serve(&mut handler, run)
+    });
+    let panic = std::panic::catch_unwind(serve).unwrap_err();
+    assert_eq!((panic.downcast_ref(), calls), (Some(&"a bug"), 1));
+    assert!(function.call::<()>(()).unwrap_err().to_string().contains("no script is running"));
+}
