@@ -207,7 +207,14 @@ fn scans_both_ways_within_bounds(subject: &mut dyn Subject) {
     for view in [&*engine as &dyn View, &*snapshot] {
         let check = |range: KeyRange, expected: &str| {
             assert_eq!(scan(view, &range, false), expected, "{range:?}");
+            let mut lent = Vec::new();
+            let visited = view.visit(Family::Data, &range, &mut |key, value| {
+                lent.push(format!("{}={}", key.escape_ascii(), value.escape_ascii()));
+                lent.len() < 4
+            });
+            visited.expect("scanning does not fail");
             let mut reversed: Vec<_> = expected.split(' ').collect();
+            assert_eq!(lent.join(" "), reversed[..reversed.len().min(4)].join(" "), "{range:?}");
             reversed.reverse();
             assert_eq!(scan(view, &range, true), reversed.join(" "), "{range:?}");
         };

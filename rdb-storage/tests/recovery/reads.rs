@@ -95,6 +95,23 @@ async fn scan_keeps_its_position_and_snapshot_across_a_miss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_visitor_gets_each_row_once_across_a_miss() {
+    let (engine, _guard) = cold();
+    let snapshot = engine.snapshot();
+    // The rows of each visit are cached for the next. The last has left the runtime for its length before it misses.
+    for (wanted, misses) in [(500, 1), (400, 0), (2000, 1), (1500, 0), (ROWS + 1, 0)] {
+        let (mut found, before) = (Vec::new(), engine.stats().blocking_reads);
+        let mut visit = |key: &[u8], value: &[u8]| {
+            found.push((Bytes::copy_from_slice(key), value.len()));
+            found.len() < wanted as usize
+        };
+        snapshot.visit(Family::Data, &KeyRange::all(), &mut visit).unwrap();
+        assert!(found.into_iter().eq((0..wanted.min(ROWS)).map(|number| (key(number), 100))));
+        assert_eq!(engine.stats().blocking_reads - before, misses, "{wanted}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn scan_leaves_the_runtime_at_a_long_run_of_tombstones() {
     let directory = tempfile::tempdir().unwrap();
     let engine = open(directory.path()).unwrap();
