@@ -280,18 +280,14 @@ impl RowIndexes {
         drop(removed);
     }
 
-    /// The approximate memory of all indexes and small collections.
+    /// The approximate memory of all indexes.
     pub fn bytes(&self) -> usize {
-        self.index_bytes() + self.small.bytes()
-    }
-
-    fn index_bytes(&self) -> usize {
         self.indexes.read().values().map(Index::bytes).sum()
     }
 
     fn enforce_budget(&self) {
         self.unchecked_rows.store(0, Relaxed);
-        let Some(mut excess) = self.index_bytes().checked_sub(self.budget_bytes) else { return };
+        let Some(mut excess) = self.bytes().checked_sub(self.budget_bytes) else { return };
         let usage = |(prefix, index): (&Bytes, &Index)| {
             (index.used_at.load(Relaxed), index.bytes(), prefix.clone())
         };

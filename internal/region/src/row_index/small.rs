@@ -112,7 +112,8 @@ impl SmallCollections {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    /// The approximate memory of all entries.
+    pub fn bytes(&self) -> usize {
         self.entries.weight() as usize
     }
 

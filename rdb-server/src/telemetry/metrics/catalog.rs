@@ -117,6 +117,7 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_storage_cache_bytes", Gauge, &[]),
     metric("flaredb_storage_record_cache_bytes", Gauge, &[]),
     metric("flaredb_storage_collection_index_bytes", Gauge, &[]),
+    metric("flaredb_storage_collection_cache_bytes", Gauge, &[]),
     metric("flaredb_storage_table_reader_bytes", Gauge, &[]),
     metric("flaredb_storage_queued_bytes", Gauge, &[]),
     metric("flaredb_storage_pending_compaction_bytes", Gauge, &[]),

@@ -165,6 +165,11 @@ fn encode_sizes(
             Some(manager.context().row_indexes.bytes() as u64),
         ),
         (
+            "storage_collection_cache_bytes",
+            "Bytes of the cache of small collections",
+            Some(manager.context().row_indexes.small.bytes() as u64),
+        ),
+        (
             "storage_table_reader_bytes",
             "Bytes of indexes and filters held outside the block cache",
             Some(engine.table_reader_bytes),

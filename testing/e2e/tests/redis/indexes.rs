@@ -86,3 +86,22 @@ async fn a_read_stops_passing_the_fields_that_have_come_and_gone() {
     let skipped = redis.metric(0, SKIPPED).await - before;
     assert!(skipped < 3000.0, "{skipped}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cached_small_collection_follows_every_write() {
+    let redis = Redis::start(1, &[]).await;
+    let mut resp = redis.connect(0).await;
+    for (write, read, reply) in [
+        (("HSET h a 1", ":1"), "HGETALL h", r#"["a", "1"]"#),
+        (("HSET h a 2", ":0"), "HGETALL h", r#"["a", "2"]"#),
+        (("HSET other a 3", ":1"), "HGETALL h", r#"["a", "2"]"#),
+        (("RENAME other h", "+OK"), "HGETALL h", r#"["a", "3"]"#),
+        (("RPUSH l a b c", ":3"), "LRANGE l 0 -1", r#"["a", "b", "c"]"#),
+        (("LSET l 1 x", "+OK"), "LRANGE l 0 -1", r#"["a", "x", "c"]"#),
+        (("LLEN l", ":3"), "LRANGE l 1 2", r#"["x", "c"]"#),
+    ] {
+        resp.expect(&[write]).await;
+        resp.expect(&[(read, reply); 4]).await;
+    }
+    assert!(redis.metric(0, "flaredb_storage_collection_cache_bytes").await > 0.0);
+}

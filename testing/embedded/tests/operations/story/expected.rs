@@ -18,6 +18,7 @@ pub(super) const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_storage_skipped_tombstones_total", &[]),
     // redis/indexes.rs covers large collections.
     ("flaredb_storage_collection_index_bytes", &["0"]),
+    ("flaredb_storage_collection_cache_bytes", &[]),
     // tampered.rs covers diverged replicas.
     ("flaredb_replica_repairs_total", &["0"]),
     ("flaredb_connections_refused_total", &["0"]),
