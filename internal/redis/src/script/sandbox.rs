@@ -94,6 +94,7 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
     limits.start_clock(db.server.script_clock(), db.server.script_timeout());
     let mut lists = Values::default();
     for list in [call.keys, call.arguments] {
+        limits.check_size(list.iter().map(Bytes::len).sum())?;
         lists.add(Token::Array(list.len()));
         list.iter().for_each(|item| lists.string(item));
     }
