@@ -101,10 +101,12 @@ impl Layer {
 }
 
 impl Redis {
-    /// Whether the batches of a strong namespace have layers. A size quota would count their new keys more than once.
+    /// Whether the batches of a strong namespace have layers. Between nearby stores, they would only make the batches smaller.
+    /// A size quota would count their new keys more than once.
     pub(crate) fn has_layers(&self, shard: &ShardRef) -> bool {
-        let root = self.store.namespace(&ShardRef::whole(shard.name()));
-        root.is_some_and(|it| it.quota.max_keys == 0 && it.quota.max_bytes == 0)
+        let root = || self.store.namespace(&ShardRef::whole(shard.name()));
+        self.store.commit_round_trip(shard) >= Some(super::spacing())
+            && root().is_some_and(|it| it.quota.max_keys == 0 && it.quota.max_bytes == 0)
             && self.store.support() >= Support::Predecessors
     }
 }

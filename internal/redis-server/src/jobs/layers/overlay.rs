@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rdb_proto::raft::job::Mark;
 use rdb_redis::changes::Needs;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Records, Storage, Value};
+use rdb_redis::storage::{Records, RowVisitor, Storage, Value, visit_each};
 use rdb_region::txn::overlay_in_order;
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
@@ -90,6 +90,18 @@ impl Storage for Overlay {
             Some((subkey.clone(), row_of(value)))
         });
         overlay_in_order(Box::new(stored.into_iter().flatten()), written, is_reverse)
+    }
+
+    fn visit_rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Abort> {
+        match self.pending(owner) {
+            Some(_) => visit_each(self.rows(owner, subkeys, false), visit),
+            None => self.stored.visit_rows(owner, subkeys, visit),
+        }
     }
 
     fn subkeys(&self, owner: &[u8], tag: u8) -> Option<KeySet> {

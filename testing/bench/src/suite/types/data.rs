@@ -32,7 +32,11 @@ impl Loader {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(TIMEOUT))
             .set_response_timeout(Some(TIMEOUT));
-        let client = redis::Client::open(format!("redis://{addr}")).map_err(failed)?;
+        // Without it, the kernel holds a command back until the reply to the previous one.
+        let no_delay = redis::io::tcp::TcpSettings::default().set_nodelay(true);
+        let info = redis::IntoConnectionInfo::into_connection_info(format!("redis://{addr}"));
+        let info = info.map_err(failed)?.set_tcp_settings(no_delay);
+        let client = redis::Client::open(info).map_err(failed)?;
         let connecting = client.get_multiplexed_async_connection_with_config(&config);
         let connection = connecting.await.map_err(failed)?;
         Ok(Loader { connection, value: vec![b'x'; value_bytes as usize] })
