@@ -120,7 +120,7 @@ fn encode_sizes(
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
-    let rows: [Row; 20] = [
+    let rows: [Row; 21] = [
         ("storage_disk_bytes", "Bytes of the database on disk", Some(engine.disk_bytes)),
         (
             "storage_free_bytes",
