@@ -178,6 +178,18 @@ impl<V: View + ?Sized> View for PackedIds<V> {
         let scan = |range: &KeyRange| self.inner.scan_uncached(family, range, reverse);
         self.scan_with(family, range, reverse, scan)
     }
+
+    fn visit(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        visit: crate::Visitor<'_>,
+    ) -> Result<(), StorageError> {
+        match family {
+            IDS => crate::engine::visit_scan(self.scan(family, range, false), visit),
+            _ => self.inner.visit(family, range, visit),
+        }
+    }
 }
 
 impl Base for PackedIds<dyn Base> {
