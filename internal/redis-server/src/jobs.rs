@@ -53,7 +53,7 @@ mod usage;
 pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub use load::kind_of;
 pub(crate) use local::is_contended;
-pub(crate) use overlap::{MAX_BATCHES, spacing};
+pub(crate) use overlap::{MAX_BATCHES, PAUSE, spacing};
 pub use reservation::Reservation;
 pub use storage::{from_abort, to_abort, write_of};
 
@@ -73,7 +73,7 @@ use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -138,6 +138,9 @@ pub(crate) struct Link {
     pub(crate) follows: Bytes,
     /// Cancelled once all previous jobs have ended. Until then, this one runs only where `follows` is checked.
     pub(crate) turn: CancellationToken,
+    /// Notified when this job is sent again, and the same for the previous one.
+    pub(crate) resends: Arc<Notify>,
+    pub(crate) previous_resends: Arc<Notify>,
 }
 
 impl Client {

@@ -3,7 +3,7 @@
 use super::executor::{Work, failed, moved, outgrown};
 use super::job::{self, Setting, too_late};
 use super::layers::Layers;
-use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
+use super::limits::{JOB_TIME, LINKED_RESULT_BYTES, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
 use crate::store::{Snapshot, Support};
@@ -32,6 +32,11 @@ pub(super) enum Verdict {
     Final(Answer),
     /// The job runs alone, and failed.
     Failed(Error),
+}
+
+/// Makes the connection of a linked job run its commands in the usual way.
+fn unlinked(why: &str) -> Verdict {
+    Verdict::Final(failed(&Error::new(Reason::Refused, why).outcome(Outcome::NotApplied)))
 }
 
 /// One pass over the jobs of a batch. Only its result has an effect, so it can be repeated.
@@ -106,9 +111,7 @@ impl Evaluation<'_> {
             || self.layers.has_job(&work.follows)
             || self.snapshot.job_result(&work.follows)?.is_some();
         if !is_in_order {
-            let error =
-                Error::new(Reason::Refused, "the connection's previous job has not arrived");
-            return Ok(Verdict::Final(failed(&error.outcome(Outcome::NotApplied))));
+            return Ok(unlinked("the connection's previous command has not been applied"));
         }
         let mut by_digest = work.job.commands.iter().filter(|it| it.0.name.starts_with("evalsha"));
         if by_digest.any(|(_, args)| self.host.redis.jobs.scripts.find(&args[1]).is_none()) {
@@ -129,6 +132,12 @@ impl Evaluation<'_> {
         }
         let written = self.changes.written_bytes().saturating_sub(written_before);
         let mut result_bytes: usize = done.replies.iter().flatten().map(Reply::size).sum();
+        // A resent job must be recorded, so that its earlier attempt cannot apply later.
+        let most_linked = LINKED_RESULT_BYTES + work.job.commands.len() * size_of::<Reply>();
+        if work.job.is_linked && !work.is_resent && result_bytes > most_linked {
+            self.changes.roll_back();
+            return Ok(unlinked("the replies are too large for a linked job"));
+        }
         // Encoding copies the replies, which the reservation does not cover if they are too large to travel.
         if result_bytes <= MAX_JOB_BYTES {
             let result = done.into_wire();

@@ -258,6 +258,9 @@ impl Redis {
             // An earlier attempt may have used some of the grace.
             let timeout = (deadline + grace).saturating_duration_since(Instant::now());
             let is_eventual = self.store.is_eventual(shard);
+            if let Some(link) = client.link.as_ref().filter(|_| form.job.is_resent) {
+                link.resends.notify_one();
+            }
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt or job, nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 || client.link.is_some() => {
@@ -291,13 +294,21 @@ impl Redis {
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };
-            // Only the first attempt runs ahead. The job's own time starts with its turn.
-            if !std::mem::take(&mut form.job.follows).is_empty() {
+            if let Some(link) = client.link.as_ref().filter(|_| !form.job.follows.is_empty()) {
                 form.job.is_resent |= error.is_unknown();
-                client.await_turn().during(Phase::Queue).await;
-                deadline = deadline.max(self.default_deadline());
-                backoff = Backoff::until(deadline);
-                self.access.recheck(context, Operation::UseNamespace, &caller)?;
+                // Its connection then runs these commands together with the later ones.
+                if !form.job.is_resent {
+                    return Err(error);
+                }
+                // Following the previous job at once saves a round trip for each job in flight.
+                tokio::select! {
+                    biased;
+                    () = link.turn.cancelled().during(Phase::Queue) => form.job.follows.clear(),
+                    () = link.previous_resends.notified() => {}
+                }
+                if Instant::now() >= self.last_start(deadline) {
+                    return Err(error);
+                }
                 continue;
             }
             // The namespace was deleted, so it reads as empty.

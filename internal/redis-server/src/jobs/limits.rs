@@ -17,6 +17,9 @@ pub(super) const MAX_JOB_BYTES: usize = 13 << 20;
 /// A commit of any size can record a result of this size.
 const SMALL_RESULT_BYTES: usize = 1 << 10;
 
+/// The largest result of a linked job. It is replicated and stored, although it may be that of a read.
+pub(super) const LINKED_RESULT_BYTES: usize = 8 << 10;
+
 pub(super) const BATCH_JOBS: usize = 1024;
 /// A batch ends once its writes and results have this size. A job with more of its own runs alone.
 const BATCH_BYTES: usize = 1 << 20;

@@ -1,6 +1,6 @@
 //! Combines the jobs that a store sends to the leader into messages.
 //!
-//! The queues are bounded by the number of clients, because each has one job at a time.
+//! The queues are bounded by the number of clients, because each has one job at a time, or a few linked ones.
 
 use super::forward::LeaderForm;
 use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within, recheck_interval};

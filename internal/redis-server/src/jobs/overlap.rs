@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A shard runs one batch at a time for this long after a conflict. Scripts can share keys that they do not name.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const MAX_BATCHES: usize = 32;
 
 /// A batch that overlaps starts at least this long after the last. Batches would otherwise be small, and cost more for each job.

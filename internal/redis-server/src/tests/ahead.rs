@@ -176,3 +176,41 @@ async fn a_later_command_does_not_pass_one_that_has_a_conflict() {
     let map = server.store.map.borrow();
     assert!(map.keys[&b"a"[..]].timestamp <= map.keys[&b"b"[..]].timestamp);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_reply_is_not_recorded_and_delays_the_connection_only_briefly() {
+    let (server, value) = (distant().await, "x".repeat(20_000));
+    server.staggered(&[&format!("SET large {value}")]).await;
+    let commands = [&["SET a 1", "GET large"][..], &["SET a 2"; 300]].concat();
+    let (replies, waits) = server.shared(&commands).await;
+    assert_eq!(replies[1], value);
+    assert!(waits.iter().all(|it| *it <= 4) && waits[250..] == [1; 52], "{waits:?}");
+    assert!(server.store.map.borrow().jobs.values().all(|result| result.len() < value.len()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_whose_replies_are_lost_are_sent_again_together_and_applied_once() {
+    let server = distant().await;
+    let outage = async {
+        sleep(2 * COMMIT + GAP / 2).await;
+        server.store.loses_all_replies.store(true, Relaxed);
+        sleep(3 * COMMIT).await;
+        server.store.loses_all_replies.store(false, Relaxed);
+    };
+    let (replies, waits) = join(server.shared(&["INCR n"; 40]), outage).await.0;
+    assert_eq!(replies, Vec::from_iter((1..=40).map(|it| format!(":{it}"))));
+    assert!(waits.iter().all(|it| *it <= 8), "{waits:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_timeouts_of_jobs_in_flight_do_not_add_up() {
+    let server = distant().await;
+    let hang = async {
+        sleep(COMMIT + GAP / 2).await;
+        server.store.loses_all_replies.store(true, Relaxed);
+    };
+    let (replies, waits) = join(server.shared(&["INCR n"; 8]), hang).await.0;
+    assert!(replies[1..].iter().all(|it| it.starts_with('-')), "{replies:?}");
+    let timeout = crate::store::Environment::settings(&*server.store).request_timeout;
+    assert!(waits.iter().all(|it| *it < 2 * timeout.as_millis() / COMMIT.as_millis()), "{waits:?}");
+}

@@ -28,7 +28,7 @@ pub(super) struct Map {
     pub(super) versions: BTreeMap<Bytes, u64>,
     /// By key and subkey.
     rows: BTreeMap<(Vec<u8>, Bytes), Record>,
-    jobs: BTreeMap<Bytes, Bytes>,
+    pub(super) jobs: BTreeMap<Bytes, Bytes>,
 }
 
 impl Map {

@@ -45,6 +45,8 @@ pub(super) struct MapStore {
     pub(super) forbidden: Mutex<Option<Bytes>>,
     /// Whether the leader's next reply is lost.
     pub(super) loses_reply: AtomicBool,
+    /// The same for every reply, until it is unset.
+    pub(super) loses_all_replies: AtomicBool,
     /// The number of watches that have started without a position.
     pub(super) new_watches: watch::Sender<u32>,
     last_id: AtomicU64,
@@ -297,7 +299,8 @@ impl Routing for MapStore {
         Support::Predecessors
     }
     fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
-        if self.loses_reply.load(Relaxed) { None } else { Some(Box::pin(std::future::pending())) }
+        let is_remote = self.loses_reply.load(Relaxed) || self.loses_all_replies.load(Relaxed);
+        if is_remote { None } else { Some(Box::pin(std::future::pending())) }
     }
     fn commit_round_trip(&self, _: &ShardRef) -> Option<Duration> {
         Some(*self.commit_delay.lock())
@@ -314,8 +317,9 @@ impl Routing for MapStore {
         here: &'a Handler<'a>,
     ) -> Pending<'a, peer_response::Body> {
         Box::pin(async move {
+            let is_lost = self.loses_all_replies.load(Relaxed);
             let reply = here(request).await;
-            if self.loses_reply.swap(false, Relaxed) { Err(no_answer()) } else { reply }
+            if is_lost || self.loses_reply.swap(false, Relaxed) { Err(no_answer()) } else { reply }
         })
     }
     fn forward<'a>(

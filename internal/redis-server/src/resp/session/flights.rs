@@ -11,7 +11,7 @@
 use super::super::atomic::{self, Writes};
 use super::pipeline::{MAX_COMMANDS, mergeable};
 use super::{Failure, Job, Reply, Session};
-use crate::jobs::{Client, Done, Link, MAX_BATCHES, Reservation, spacing};
+use crate::jobs::{Client, Done, Link, MAX_BATCHES, PAUSE, Reservation, spacing};
 use futures::future::{MaybeDone, maybe_done};
 use rdb_diagnostics::timeline::{Timeline, Timing};
 use rdb_redis::parse::{self, Args};
@@ -39,6 +39,8 @@ pub(in crate::resp) struct Flights {
     queue: VecDeque<Flight>,
     /// Whether input has arrived during the last slow batch, so that the client does not wait for replies.
     pub(in crate::resp) is_shared: bool,
+    /// Set when a job is not applied. The next would probably fail in the same way.
+    paused_until: Option<Instant>,
 }
 
 struct Flight {
@@ -97,6 +99,7 @@ impl Session {
     fn may_link(&self) -> bool {
         let (redis, whole) = (&self.shared.redis, ShardRef::whole(&self.namespace));
         self.multi.is_none()
+            && self.flights.paused_until.is_none_or(|until| until <= Instant::now())
             && self.tracking.is_none()
             && self.merged.is_empty()
             && self.unmerged == 0
@@ -129,10 +132,15 @@ impl Session {
         let mut job = Job { is_optional: true, is_linked: true, ..Job::of(next) };
         let writes = atomic::prepare(self, &mut job).await;
         let (redis, started) = (self.shared.redis.clone(), Instant::now());
+        let previous =
+            self.flights.queue.back().map(|it| (it.link.id.clone(), it.link.resends.clone()));
+        let (follows, previous_resends) = previous.unwrap_or_default();
         let link = Link {
             id: redis.store.new_request_id(),
-            follows: self.flights.queue.back().map(|it| it.link.id.clone()).unwrap_or_default(),
+            follows,
             turn: CancellationToken::new(),
+            resends: Arc::default(),
+            previous_resends,
         };
         if self.flights.is_empty() {
             link.turn.cancel();
@@ -166,7 +174,8 @@ impl Session {
             Ok(done) => done.replies.unwrap_or_default(),
             Err(error) if error.is_unknown() => vec![Failure::Api(error).into(); flight.commands],
             Err(_) => {
-                (self.flights, self.unmerged) = (Flights::default(), flight.commands);
+                let paused_until = Some(Instant::now() + PAUSE);
+                self.flights = Flights { paused_until, ..Flights::default() };
                 return Vec::new();
             }
         };
