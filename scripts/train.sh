@@ -9,6 +9,10 @@ set -euo pipefail
 server=$(realpath "$1") cli=$(realpath "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
+me=train
+# shellcheck source=scripts/tools.sh
+. scripts/tools.sh
+
 first=${FIRST_PORT:-24100}
 work=$(mktemp -d)
 # The settings of the user's own stores and clients must not apply.
@@ -17,7 +21,7 @@ BUILT=$(dirname "$server") CLUSTER_DIR=$work FIRST_PORT=$first scripts/cluster.s
 cluster=$!
 # The stores write their counters when they exit.
 trap 'kill $cluster 2>/dev/null; wait $cluster || true; rm -rf "$work"' EXIT
-until grep -q 'stores are ready' "$work/output"; do
+until grep -qs 'stores are ready' "$work/output"; do
   kill -0 $cluster
   sleep 0.2
 done
@@ -69,7 +73,7 @@ http() (
 )
 
 for mode in strong eventual; do
-  echo "train: $mode"
+  echo "$me: $mode"
   for load in '600 1 1' '3000 24 1' '3000 4 6'; do
     # shellcheck disable=SC2086 # three numbers
     shop $load

@@ -181,7 +181,7 @@ async fn a_later_command_does_not_pass_one_that_has_a_conflict() {
 async fn a_large_reply_is_not_recorded_and_delays_the_connection_only_briefly() {
     let (server, value) = (distant().await, "x".repeat(20_000));
     server.staggered(&[&format!("SET large {value}")]).await;
-    let commands = [&["SET a 1", "GET large"][..], &["SET a 2"; 300]].concat();
+    let commands = [&["SET a 1", "GET large", "PING"][..], &["SET a 2"; 299]].concat();
     let (replies, waits) = server.shared(&commands).await;
     assert_eq!(replies[1], value);
     assert!(waits.iter().all(|it| *it <= 4) && waits[250..] == [1; 52], "{waits:?}");

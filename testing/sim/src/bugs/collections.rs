@@ -75,9 +75,6 @@ impl Tap for Forger {
             (Bug::LinkIgnored, peer_request::Body::RunJobs(request)) => {
                 request.jobs.iter_mut().for_each(|job| job.follows.clear());
             }
-            (Bug::PredecessorIgnored, peer_request::Body::Write(write)) => {
-                write.ops.iter_mut().for_each(drop_predecessors);
-            }
             (bug, peer_request::Body::Forward(forward)) => match (bug, &mut forward.request) {
                 (Bug::FeedResumesFromNow, Some(Request::Watch(watch))) => watch.session.clear(),
                 (Bug::ReadNotTracked, Some(Request::LocalJob(local))) => {
@@ -103,14 +100,5 @@ fn drop_compares(op: &mut WriteOp) {
             CollectionWrites { writes, ..Default::default() }.encode_to_vec(),
         ];
         op.value = parts.concat().into();
-    }
-}
-
-fn drop_predecessors(op: &mut WriteOp) {
-    if let Some((txn, writes)) = op.txn().zip(op.collection_writes())
-        && !writes.predecessors.is_empty()
-    {
-        let writes = CollectionWrites { predecessors: Vec::new(), ..writes };
-        op.value = [txn.encode_to_vec(), writes.encode_to_vec()].concat().into();
     }
 }

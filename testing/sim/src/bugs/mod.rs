@@ -125,8 +125,6 @@ pub enum Bug {
     JobComparesDropped,
     /// A job of a shared connection does not wait for the one before it.
     LinkIgnored,
-    /// The forwarded commit of a batch that has run ahead loses its predecessors.
-    PredecessorIgnored,
     /// A new collection's `cleared_at` does not hide the rows of the one that it replaces.
     OldRowsVisible,
     /// A sweep also removes rows that are newer than its cutoff.

@@ -15,7 +15,7 @@ impl Bug {
             _ if self <= LeftOutUnasked => &[Switched, AcceptMissing],
             _ if self <= TxnAppliedTwice => &[Bank],
             FeedResumesFromNow | ReadNotTracked => &[Feeds, Placement],
-            LinkIgnored | PredecessorIgnored => &[Commands, Thresholds],
+            LinkIgnored => &[Commands, Thresholds],
             _ if self.is_about_collections() => &[Commands],
             EvictionSentAsDelete => &[Caches, Switches],
             FieldsNeverRemoved => &[Fields],
