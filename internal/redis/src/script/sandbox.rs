@@ -92,14 +92,7 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
     let script = state.function(call.digest, call.body)?;
     // Compiling does not count, or a short limit would never let a large script into the cache.
     limits.start_clock(db.server.script_clock(), db.server.script_timeout());
-    let mut lists = Values::default();
-    for list in [call.keys, call.arguments] {
-        limits.check_size(list.iter().map(Bytes::len).sum())?;
-        lists.add(Token::Array(list.len()));
-        list.iter().for_each(|item| lists.string(item));
-    }
-    let (keys, arguments): (Value, Value) = lists.create(lua)?;
-    drop(lists);
+    let (keys, arguments): (Value, Value) = stack::arrays(lua, &[call.keys, call.arguments])?;
     let seed = db.rng.random::<u64>() >> 16;
     let mut handler = |function, args: Arguments<'_>, results: &mut Values| {
         limits.check()?;

@@ -15,6 +15,7 @@
 #![expect(unsafe_code, reason = "mlua's safe interface makes a protected call for each value")]
 
 use super::limits::raise;
+use bytes::Bytes;
 use mlua::{FromLuaMulti, Function, Lua, ffi, lua_State};
 use std::any::Any;
 use std::cell::Cell;
@@ -225,6 +226,23 @@ impl Table<'_> {
     }
 }
 
+/// Creates an array of each list's strings, in one protected call. Lua stores equal strings once.
+pub(super) fn arrays<R: FromLuaMulti>(lua: &Lua, lists: &[&[Bytes]; 2]) -> mlua::Result<R> {
+    // SAFETY: the call has `LUA_MINSTACK` free slots, and uses three. The closure holds only references, and does not panic.
+    unsafe {
+        lua.exec_raw((), |state| {
+            for list in lists {
+                let count = c_int::try_from(list.len()).unwrap_or(c_int::MAX);
+                ffi::lua_createtable(state, count, 0);
+                for (key, item) in (1..=count).zip(*list) {
+                    ffi::lua_pushlstring_(state, item.as_ptr().cast(), item.len());
+                    ffi::lua_rawseti_(state, -2, key);
+                }
+            }
+        })
+    }
+}
+
 /// One value of [`Values`]. The contents of a table follow it.
 #[derive(Clone, Copy)]
 pub(super) enum Token {
@@ -293,7 +311,7 @@ impl Values {
 /// # Safety
 /// The state must be in a protected call, and the frames since then must have no destructors.
 unsafe fn push(state: *mut lua_State, tokens: &mut &[Token], strings: &mut &[u8]) {
-    // SAFETY: each call first makes room for its one value. Nothing here has a destructor or panics.
+    // SAFETY: each call first reserves a slot for its one value. Nothing here has a destructor or panics.
     unsafe {
         if ffi::lua_checkstack(state, 1) == 0 {
             // No caller has as many values as Lua allows, so the stack is full and could not grow. The top slot is reused

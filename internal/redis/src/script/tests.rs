@@ -81,7 +81,12 @@ impl Budget for Setting {
 
 impl Setting {
     fn eval(&self, script: &str) -> Result<Reply, Abort> {
-        let args = ["EVAL", script, "0"].map(|arg| Bytes::copy_from_slice(arg.as_bytes()));
+        self.eval_with(script, Vec::new())
+    }
+
+    fn eval_with(&self, script: &str, arguments: Vec<Bytes>) -> Result<Reply, Abort> {
+        let head = ["EVAL", script, "0"].map(|arg| Bytes::copy_from_slice(arg.as_bytes()));
+        let args = Vec::from_iter(head.into_iter().chain(arguments));
         let mut changes = Changes::default();
         table::find(&args).unwrap().run(&mut Db::new(self, &self.memory, self, &mut changes), &args)
     }
@@ -195,6 +200,15 @@ fn excessive_input_is_an_error() {
         let reply = eval(&format!("{SPARSE}; {script}"));
         assert!(reply.contains(part), "{script}: {reply}");
     }
+}
+
+#[test]
+fn equal_arguments_count_once_towards_the_memory_limit() {
+    let count = |arguments| Setting::default().eval_with("return #ARGV", arguments);
+    let megabyte = |byte| Bytes::from(vec![byte; 1 << 20]);
+    assert!(matches!(count(vec![megabyte(0); 40]), Ok(Reply::Integer(40))));
+    let distinct = format!("{:?}", count((0..40).map(megabyte).collect()));
+    assert!(distinct.contains("memory limit"), "{distinct}");
 }
 
 /// The table of advisories in `docs/reference/security.md` relies on this.
