@@ -23,10 +23,16 @@ pub struct Contacts {
     started: Instant,
     /// Milliseconds since `started`, plus one; 0: never.
     last_contact_ms: Vec<AtomicU64>,
-    round_trips: Mutex<BTreeMap<StoreId, VecDeque<Duration>>>,
+    round_trips: Mutex<BTreeMap<StoreId, Probes>>,
     /// The last failed probe of each store that had been in contact before.
     interrupted_at: Mutex<BTreeMap<StoreId, Instant>>,
     sent_requests: AtomicU64,
+}
+
+#[derive(Default)]
+struct Probes {
+    recent: VecDeque<Duration>,
+    median: Duration,
 }
 
 impl Contacts {
@@ -56,9 +62,12 @@ impl Contacts {
             }
             return;
         };
-        let recent = round_trips.entry(store).or_default();
+        let Probes { recent, median } = round_trips.entry(store).or_default();
         recent.push_front(round_trip);
         recent.truncate(PROBES);
+        let mut sorted = Vec::from(recent.clone());
+        sorted.sort();
+        *median = sorted[(sorted.len() - 1) / 2];
     }
 
     /// Whether no probe of `store` has failed lately. Failures before its first answer, as when a cluster starts, do not count.
@@ -68,12 +77,12 @@ impl Contacts {
 
     /// The median round-trip time to each store whose last probe succeeded.
     pub fn round_trips(&self) -> BTreeMap<StoreId, Duration> {
-        let median = |(store, recent): (&StoreId, &VecDeque<Duration>)| {
-            let mut sorted = Vec::from(recent.clone());
-            sorted.sort();
-            (*store, sorted[(sorted.len() - 1) / 2])
-        };
-        self.round_trips.lock().iter().map(median).collect()
+        self.round_trips.lock().iter().map(|(store, probes)| (*store, probes.median)).collect()
+    }
+
+    /// The median round-trip time to `store`, if its last probe succeeded.
+    pub fn round_trip(&self, store: StoreId) -> Option<Duration> {
+        Some(self.round_trips.lock().get(&store)?.median)
     }
 
     /// Records a request or a response from `store`.

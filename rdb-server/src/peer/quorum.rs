@@ -130,9 +130,10 @@ impl QuorumWatch {
     /// Estimates the network delay of a write from this store: the round trips to the leader and to the nearest quorum.
     /// A follower uses its own distances to the voters in place of the leader's.
     pub(crate) fn commit_round_trip(&self) -> Duration {
-        let mut round_trips = self.contacts.round_trips();
-        round_trips.insert(self.me, Duration::ZERO);
-        let to = |store: StoreId| round_trips.get(&store).copied();
+        let to = |store: StoreId| match store == self.me {
+            true => Some(Duration::ZERO),
+            false => self.contacts.round_trip(store),
+        };
         let voters = self.voters();
         let majority = voters.len() / 2 + 1;
         let mut to_voters: Vec<Duration> = voters.into_iter().filter_map(to).collect();
