@@ -127,7 +127,11 @@ impl LeaderForm {
         Attempt {
             // Only a strong commit records the job's id.
             effect: Effect { writes: true, is_single_use: is_eventual, is_for_one_epoch: false },
-            source: if self.job.waiter == 0 { Source::Batch } else { Source::Turn },
+            source: match self.job.waiter {
+                0 if self.job.follows.is_empty() => Source::Batch,
+                0 => Source::Linked,
+                _ => Source::Turn,
+            },
             earlier: self.earlier(),
             // After a split, the keys of a merged pipeline may be in several shards.
             follows_key: !self.is_bound_to_shard,
@@ -294,25 +298,9 @@ impl Redis {
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };
-            if let Some(link) = client.link.as_ref().filter(|_| !form.job.follows.is_empty()) {
-                form.job.is_resent |= error.is_unknown();
-                // Its connection then runs these commands together with the later ones.
-                if !form.job.is_resent {
-                    return Err(error);
-                }
-                // Following the previous job at once saves a round trip for each job in flight.
-                tokio::select! {
-                    biased;
-                    () = link.turn.cancelled().during(Phase::Queue) => form.job.follows.clear(),
-                    () = link.previous_resends.notified() => {}
-                }
-                if Instant::now() >= self.last_start(deadline) {
-                    return Err(error);
-                }
-                continue;
-            }
+            let link = client.link.as_ref().filter(|_| !form.job.follows.is_empty());
             // The namespace was deleted, so it reads as empty.
-            if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
+            if error.reason == Reason::NamespaceNotFound && !error.is_unknown() && link.is_none() {
                 return Ok(None);
             }
             let pause = attribute_wait(&error, is_eventual);
@@ -320,23 +308,34 @@ impl Redis {
             let step =
                 next_step(policy, form.attempt(is_eventual), &error, &backoff, Instant::now());
             form.job.is_resent |= error.is_unknown();
-            match step {
-                Step::Return => return Err(error),
-                Step::FollowSplit => {
+            match (step, link) {
+                (Step::Return, _) => return Err(error),
+                (Step::FollowSplit, _) => {
                     self.store.map().follow_split(shard, error.clone(), deadline).await?;
                     // A blocked client first takes its place in the child's queue.
                     if form.job.waiter != 0 && !form.job.is_resent {
                         return Err(error);
                     }
                 }
-                Step::Hold => {
+                (Step::Hold, _) => {
                     // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
                     drop(self.store.leader_snapshot(shard, true, deadline).await);
                     if self.store.is_eventual(shard) == is_eventual {
                         backoff.wait_as(Phase::Switch).await;
                     }
                 }
-                Step::Repeat | Step::Wait | Step::ChangeReplica => {
+                (Step::Wait, Some(link)) => {
+                    // Following the previous job at once saves a round trip for each job in flight.
+                    tokio::select! {
+                        biased;
+                        () = link.turn.cancelled().during(Phase::Queue) => form.job.follows.clear(),
+                        () = link.previous_resends.notified() => {}
+                    }
+                    if Instant::now() >= policy.deadline {
+                        return Err(error);
+                    }
+                }
+                (Step::Repeat | Step::Wait | Step::ChangeReplica, _) => {
                     if form.job.waiter != 0 && form.job.is_resent {
                         self.access.recheck(context, Operation::UseNamespace, &caller)?;
                         deadline = self.default_deadline();

@@ -74,6 +74,8 @@ pub enum Source {
     Batch,
     /// The same for a blocked client's turn.
     Turn,
+    /// The same for a job that follows an earlier one of its connection.
+    Linked,
 }
 
 /// The circumstances of an error.
@@ -110,6 +112,11 @@ pub fn next_step(
         return Step::Return;
     }
     let concluded = earlier.conclude(error.clone());
+    if source == Source::Linked {
+        // If it was not applied, its connection runs its commands together with the later ones.
+        let is_in_doubt = error.is_unknown() || earlier != Earlier::NotApplied;
+        return if is_in_doubt && now < policy.deadline { Step::Wait } else { Step::Return };
+    }
     if is_out_of_range(error) {
         // A client that retries by itself must learn of the doubt, because its rule depends on the shard's mode.
         let may_follow = follows_key && (policy.is_persistent || !concluded.is_unknown());

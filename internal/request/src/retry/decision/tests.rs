@@ -148,3 +148,17 @@ fn a_job_follows_a_switch_and_only_a_turn_in_doubt_outlasts_its_deadline() {
         );
     }
 }
+
+#[test]
+fn a_linked_job_is_sent_again_only_while_it_is_in_doubt() {
+    let linked = write(Source::Linked);
+    let resent = Attempt { earlier: Earlier::Unanswered, ..linked };
+    for error in [rejected(NotLeader), rejected(ModeChanged), rejected(InvalidArgument), split()] {
+        assert_eq!(steps(linked, &error), [Return; 2]);
+        assert_eq!(steps(resent, &error), [Wait; 2]);
+        assert_eq!(steps(linked, &unknown(error.clone())), [Wait; 2]);
+        let now = Instant::now();
+        let late = next_step(Policy::persistent(now), resent, &error, &Backoff::until(now), now);
+        assert_eq!(late, Return);
+    }
+}
