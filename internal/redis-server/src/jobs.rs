@@ -97,11 +97,14 @@ pub(super) struct Jobs {
     requests: Arc<()>,
     /// Limits the jobs on blocking threads.
     threads: Semaphore,
+    /// The commits of batches that did not wait for an earlier one.
+    pub(crate) commits_ahead: std::sync::atomic::AtomicU64,
 }
 
 impl Default for Jobs {
     fn default() -> Jobs {
         Jobs {
+            commits_ahead: Default::default(),
             locks: Default::default(),
             holds: Default::default(),
             outbox: Default::default(),

@@ -12,34 +12,27 @@
 //! - A job that fails in company is rolled back and moved, so it affects no other job, and no other job causes its error.
 //! - A result is sent only after the commit, or after a snapshot behind a read barrier has confirmed the reads.
 
+mod validation;
+
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
 use super::layers::{Layer, LayerSlot, Layers};
-use super::limits::{BATCH_CONFLICTS, DIVISIBLE, JOB_TIME, is_divided, is_starving, protection};
-use super::local::{commit_succeeded, is_outdated, panicked, too_contended};
-use super::storage::{Form, commit_of};
-use super::{Host, Job, Reservation, from_abort};
+use super::limits::{DIVISIBLE, JOB_TIME};
+use super::local::{panicked, too_contended};
+use super::{Host, Job, Reservation};
 use crate::Redis;
 use crate::store::Snapshot;
-use rdb_request::context::RequestContext;
-
-use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
-
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
-use rdb_proto::raft::{JobRecord, JobResult};
-use rdb_redis::changes::{Changes, Read};
-use rdb_request::claims::{Claim, Scope};
+use rdb_redis::changes::Changes;
+use rdb_request::claims::Claim;
 use rdb_request::read_budget::try_within_budget;
-use rdb_request::retry::timed_out;
 use rdb_request::shard::ShardRef;
-
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason};
-
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -272,175 +265,10 @@ impl Batch {
         };
         read_snapshot(snapshot, is_short, evaluate).await
     }
-
-    /// Commits the changes or confirms the reads. Returns false if the jobs must run again.
-    async fn validate(
-        &mut self,
-        shard: &ShardRef,
-        (mut changes, overlap): (Changes, Overlap),
-        results: &mut [JobResult],
-        deadline: Instant,
-    ) -> Result<bool, Error> {
-        let commit = (self.epoch, self.redis.store.new_request_id());
-        let mut records = self.records(results);
-        let Overlap { layers, slot, has_default_ttl } = overlap;
-        let slot = slot.filter(|_| self.unreached.is_empty() && self.redis.has_layers(shard));
-        let layer = slot
-            .as_ref()
-            .and_then(|_| layers.add(&changes, &records, commit.clone(), has_default_ttl));
-        let predecessors =
-            layers.predecessors(&mut changes, self.jobs.iter().map(|it| &it.work.follows));
-        let is_ahead = !predecessors.is_empty();
-        if is_ahead && layers.has_listed() {
-            self.return_to_queue(shard);
-            return Ok(false);
-        }
-        // Only a commit can confirm what was read from a layer.
-        if is_ahead && records.is_empty() {
-            records.push(record_of(&self.jobs[0], &results[0]));
-        }
-        if records.is_empty() {
-            if std::mem::replace(&mut self.needs_barrier, true) {
-                return Ok(true);
-            }
-            let now = self.redis.store.leader_snapshot(shard, true, deadline).await?;
-            let is_short = changes.reads.len() <= SHORT_ARGUMENTS;
-            return read_snapshot(now, is_short, move |now| reads_hold(&changes, &**now)).await?;
-        }
-        if Instant::now() >= deadline {
-            return Err(too_late());
-        }
-        let bytes =
-            changes.written_bytes() + records.iter().map(|it| it.result.len()).sum::<usize>();
-        let _charge = self.reservation.account.charge(bytes);
-        let keys = Scope {
-            keys: changes.reads.keys().cloned().collect(),
-            prefixes: changes.prefixes.iter().cloned().collect(),
-            max_delay: protection(self.last_attempt),
-        };
-        let used_keys = changes.reads.len()
-            + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
-        let is_divided = changes.may_divide
-            && (is_divided(&changes) || self.redis.store.settings().divides_eagerly);
-        let form = if self.mode == Mode::Strong { Form::Strong } else { Form::Merging };
-        let write = commit_of(changes, form, predecessors);
-        let context = RequestContext::forwarded(deadline).with_positions(Arc::default());
-        let committed = match is_divided {
-            true => {
-                // The task finishes the steps even if the client has gone or timed out.
-                let (store, shard, epoch) = (self.redis.store.clone(), shard.clone(), self.epoch);
-                let (context, fence) = (context.clone(), self.fence.take());
-                let steps = async move {
-                    store.commit_in_steps(&context, &shard, write, epoch, fence).await
-                };
-                self.redis.tasks.spawn(steps).await.unwrap_or_else(|_| Err(timed_out()))
-            }
-            false => {
-                let committing =
-                    self.redis.store.commit_jobs(&context, shard, write, records, commit);
-                match slot.zip(layer) {
-                    Some((slot, layer)) => layer.offer(&slot, committing).await,
-                    None => committing.await,
-                }
-            }
-        };
-        self.fence = None;
-        let was_outdated = committed.as_ref().is_err_and(is_outdated);
-        if commit_succeeded(vec![committed])? {
-            results
-                .iter_mut()
-                .filter(|it| it.has_written)
-                .for_each(|it| it.positions = context.positions());
-            return Ok(true);
-        }
-        if is_ahead {
-            self.return_to_queue(shard);
-            return Ok(false);
-        }
-        if was_outdated {
-            self.needs_barrier = true;
-            return Ok(false);
-        }
-        self.turn = None;
-        self.is_starving |= self.claim.is_some() && is_starving(self.conflicts + 1, used_keys);
-        self.protect(shard, keys, deadline).await.map(|()| false)
-    }
-
-    /// Gives up an attempt that has read a layer. Its successors fail too, and would conflict if each tried again by itself.
-    fn return_to_queue(&mut self, shard: &ShardRef) {
-        self.redis.jobs.executor.note_conflict(shard);
-        self.enter(Phase::Queue);
-        self.unreached.splice(..0, self.jobs.drain(..));
-    }
-
-    /// The records that the commit carries. There are none if no commit is needed.
-    fn records(&self, results: &[JobResult]) -> Vec<JobRecord> {
-        if self.mode == Mode::Eventual {
-            return Vec::from_iter(
-                results.iter().any(|it| it.has_written).then(JobRecord::default),
-            );
-        }
-        // A job that was sent again is recorded even without writes, so that its earlier attempt cannot apply later.
-        let is_recorded = |(Queued { work, .. }, result): &(&Queued, &JobResult)| {
-            result.has_written || work.is_resent || work.job.is_linked
-        };
-        let recorded = self.jobs.iter().zip(results).filter(is_recorded);
-        recorded.map(|(queued, result)| record_of(queued, result)).collect()
-    }
-
-    /// Keeps other writers away from the keys of a batch that has had a conflict.
-    async fn protect(
-        &mut self,
-        shard: &ShardRef,
-        mut keys: Scope,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let (redis, id) = (&self.redis, self.redis.namespace_id(shard));
-        (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
-        redis.jobs.executor.note_conflict(shard);
-        if self.is_starving {
-            keys.max_delay = deadline.saturating_duration_since(Instant::now());
-        }
-        let last_start = redis.last_start(deadline);
-        if Instant::now() >= last_start
-            || (self.claim.is_none() && self.conflicts >= BATCH_CONFLICTS)
-        {
-            return Err(too_contended());
-        }
-        if let Some(claim) = &mut self.claim {
-            // A script may have read keys that it did not name.
-            *claim = redis.jobs.executor.claims.add(id, keys.clone(), true);
-            timeout_at(last_start, claim.granted()).await.map_err(|_| too_contended())?;
-        }
-        // Only a listing of an unsharded namespace reads no key.
-        let any = (!keys.prefixes.is_empty()).then(|| "*".into());
-        let Some(first) = keys.keys.first().cloned().or(any) else {
-            return Ok(());
-        };
-        self.fence = Some(redis.store.fence(shard, id, keys)?);
-        redis.store.flush_writes(shard, &first, self.mode == Mode::Strong, deadline).await;
-        Ok(())
-    }
-}
-
-fn record_of(queued: &Queued, result: &JobResult) -> JobRecord {
-    JobRecord { id: queued.work.id.clone(), result: result.encode_to_vec().into() }
 }
 
 /// Makes a job's store send it to the place for the new mode.
 fn has_switched() -> Error {
     Error::new(Reason::ModeChanged, "the namespace has switched its mode")
         .outcome(Outcome::NotApplied)
-}
-
-fn reads_hold(changes: &Changes, now: &dyn Snapshot) -> Result<bool, Error> {
-    for (key, read) in &changes.reads {
-        let version = now.get(key).map_err(from_abort)?.map(|record| record.timestamp.0);
-        match *read {
-            Read::Version(seen) if seen == version.unwrap_or(0) => {}
-            Read::Exists(existed) if existed == version.is_some() => {}
-            _ => return Ok(false),
-        }
-    }
-    Ok(changes.prefixes.is_empty() && now.exists() && now.is_strong())
 }

@@ -13,7 +13,7 @@ use super::forward::LeaderForm;
 use super::layers::{Layer, LayerSlot};
 use super::limits::BATCH_JOBS;
 use super::local::too_contended;
-use super::overlap::{self, Busy, Needs};
+use super::overlap::{self, Busy, Dependencies};
 use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
@@ -136,12 +136,17 @@ fn outcome_of((answer, phases): (Answer, Phases)) -> JobOutcome {
 }
 
 impl Work {
-    fn needs(&self) -> Needs<'_> {
+    fn dependencies(&self) -> Dependencies<'_> {
         let job = &self.job;
         // These depend on more than the values of their keys.
         let must_wait =
             self.is_resent || job.may_block || job.is_tracked || !job.watched.is_empty();
-        Needs { keys: job.keys(), id: &self.id, follows: &self.follows, may_run_ahead: !must_wait }
+        Dependencies {
+            keys: job.keys(),
+            id: &self.id,
+            follows: &self.follows,
+            may_run_ahead: !must_wait,
+        }
     }
 
     fn decode(from: StoreId, shard: &ShardRef, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
@@ -357,7 +362,7 @@ impl Executor {
         let (mut busy, mut layers, mut ids) = (Busy::default(), Vec::new(), BTreeSet::new());
         for batch in running.values() {
             let layer = batch.layer.lock().clone();
-            batch.works.iter().for_each(|work| busy.add(work.needs(), layer.is_some()));
+            batch.works.iter().for_each(|work| busy.add(work.dependencies(), layer.is_some()));
             busy.add_keys(layer.iter().flat_map(|it| it.unknown_keys()));
             layers.extend(layer);
         }
@@ -371,7 +376,7 @@ impl Executor {
         let (jobs, passed): (Vec<_>, Vec<_>) = queue
             .jobs
             .drain(..count)
-            .partition(|it| running.is_empty() || busy.admit(it.work.needs()));
+            .partition(|it| running.is_empty() || busy.admit(it.work.dependencies()));
         passed.into_iter().rev().for_each(|queued| queue.jobs.push_front(queued));
         Some((jobs, layers, queue.overlaps_from))
     }

@@ -17,7 +17,7 @@ pub(crate) fn spacing() -> Duration {
 }
 
 /// What a job may have to wait for.
-pub(super) struct Needs<'a> {
+pub(super) struct Dependencies<'a> {
     /// The keys that it names. Without any, it may use all.
     pub(super) keys: BTreeSet<Bytes>,
     pub(super) id: &'a Bytes,
@@ -39,7 +39,7 @@ pub(super) struct Busy {
 }
 
 impl Busy {
-    pub(super) fn add(&mut self, job: Needs<'_>, has_layer: bool) {
+    pub(super) fn add(&mut self, job: Dependencies<'_>, has_layer: bool) {
         self.is_all |= job.keys.is_empty();
         if has_layer {
             self.layered.extend(job.keys);
@@ -55,7 +55,7 @@ impl Busy {
     }
 
     /// Whether the next job in the queue may start. If not, later jobs wait for it too.
-    pub(super) fn admit(&mut self, job: Needs<'_>) -> bool {
+    pub(super) fn admit(&mut self, job: Dependencies<'_>) -> bool {
         let is_free = !self.is_all
             && !job.keys.is_empty()
             && self.keys.is_disjoint(&job.keys)
@@ -75,9 +75,9 @@ mod tests {
     static NONE: Bytes = Bytes::new();
     static ID: Bytes = Bytes::from_static(b"id");
 
-    fn on(names: &'static str) -> Needs<'static> {
+    fn on(names: &'static str) -> Dependencies<'static> {
         let keys = names.split_whitespace().map(Bytes::from).collect();
-        Needs { keys, id: &ID, follows: &NONE, may_run_ahead: true }
+        Dependencies { keys, id: &ID, follows: &NONE, may_run_ahead: true }
     }
 
     #[test]
@@ -92,9 +92,14 @@ mod tests {
     fn a_layer_holds_back_only_the_jobs_that_cannot_read_it() {
         let mut busy = Busy::default();
         busy.add(on("a"), true);
-        let follower = || Needs { follows: &ID, ..on("b") };
-        let jobs =
-            [on("a"), follower(), Needs { may_run_ahead: false, ..on("a") }, on("a"), follower()];
+        let follower = || Dependencies { follows: &ID, ..on("b") };
+        let jobs = [
+            on("a"),
+            follower(),
+            Dependencies { may_run_ahead: false, ..on("a") },
+            on("a"),
+            follower(),
+        ];
         assert_eq!(jobs.map(|job| busy.admit(job)), [true, true, false, false, false]);
     }
 }

@@ -156,6 +156,7 @@ fn for_monitors(shared: &Shared) -> Sections {
         keyspace_hits: hits,
         keyspace_misses: misses,
         total_error_replies: errors.iter().map(|(_, count)| count).sum::<u64>(),
+        flaredb_commits_ahead: redis.jobs.commits_ahead.load(std::sync::atomic::Ordering::Relaxed),
     };
     let cpu = host::cpu_seconds().map(|[user, system]| {
         lines! { used_cpu_sys: format!("{system:.6}"), used_cpu_user: format!("{user:.6}") }

@@ -68,4 +68,9 @@ async fn shared_connections_on_a_hot_key_stay_in_order_through_leader_changes() 
     }
     sums.sort();
     assert_eq!(sums, Vec::from_iter(1..=3 * COMMANDS.div_ceil(3)));
+    let mut ahead = 0;
+    for store in 0..3 {
+        ahead += stores.connect(store).await.info("flaredb_commits_ahead:").await;
+    }
+    assert!(ahead > 0, "every commit waited for the previous one");
 }

@@ -68,7 +68,7 @@ impl Flights {
         self.queue.iter().map(|it| it.bytes).sum()
     }
 
-    /// The earliest time for another job, if there is room for one.
+    /// The earliest time for another job, unless too many are in flight.
     pub(in crate::resp) fn next_start(&self) -> Option<Instant> {
         let last = self.queue.back().filter(|_| self.queue.len() < MAX_BATCHES)?;
         Some(last.started + spacing())
