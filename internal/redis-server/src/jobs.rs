@@ -252,6 +252,10 @@ impl Redis {
             .kinds(&done)
             .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
         self.store.count_usage(&client.context, client.shard.name(), &mut { kinds });
+        // Linked jobs that were sent again end in any order.
+        if !done.published.is_empty() {
+            client.await_turn().await;
+        }
         self.send_published(client.shard.name(), &done).await;
         Ok(done)
     }

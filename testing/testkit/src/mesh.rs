@@ -6,6 +6,7 @@ use crate::ports::Port;
 use crate::proxy::{self, Link};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ pub struct Mesh {
     links: BTreeMap<(usize, usize), watch::Sender<bool>>,
     ports: Vec<Port>,
     tasks: JoinSet<()>,
+    reset: Arc<tokio::sync::Notify>,
 }
 
 impl Mesh {
@@ -32,7 +34,9 @@ impl Mesh {
                     .await
                     .map_err(|error| Error::because("cannot start a proxy", error))?;
                 let (control, blocked) = watch::channel(false);
-                mesh.tasks.spawn(proxy::serve(listener, addrs[to], Link { delay, blocked }));
+                mesh.serve(listener, addrs[to], move |_| {
+                    Some(Link { delay, blocked: blocked.clone() })
+                });
                 peers[to] = port.addr();
                 mesh.links.insert((from, to), control);
                 mesh.ports.push(port);
@@ -59,10 +63,27 @@ impl Mesh {
                     .map_err(|error| Error::because("cannot start a proxy", error))?;
                 let links = links.clone();
                 let link_from = move |source| links.get(&source).cloned();
-                mesh.tasks.spawn(proxy::serve_by_source(listener, target, link_from));
+                mesh.serve(listener, target, link_from);
             }
         }
         Ok(mesh)
+    }
+
+    fn serve(
+        &mut self,
+        listener: TcpListener,
+        target: std::net::SocketAddr,
+        link_from: impl Fn(IpAddr) -> Option<Link> + Send + 'static,
+    ) {
+        let reset = self.reset.clone();
+        self.tasks.spawn(async move {
+            proxy::serve_by_source(listener, target, link_from, &reset).await
+        });
+    }
+
+    /// Closes the open connections between all stores, and loses what they have in flight.
+    pub fn reset(&self) {
+        self.reset.notify_waiters();
     }
 
     /// A node's own loopback address in [`Mesh::by_source`].

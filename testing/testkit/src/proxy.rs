@@ -6,11 +6,12 @@
 
 use bytes::{Bytes, BytesMut};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// The read buffer size.
@@ -29,22 +30,28 @@ pub struct Link {
 
 /// Forwards every connection on `listener` to `target`, until cancelled.
 pub async fn serve(listener: TcpListener, target: SocketAddr, link: Link) {
-    serve_by_source(listener, target, |_| Some(link.clone())).await;
+    serve_by_source(listener, target, |_| Some(link.clone()), &Arc::default()).await;
 }
 
-/// Like [`serve`], with a link for each source address. A connection without a link is closed.
+/// Like [`serve`], with a link for each source address. A connection without a link is closed, and so are all that
+/// are open when `reset` is notified.
 pub(crate) async fn serve_by_source(
     listener: TcpListener,
     target: SocketAddr,
     link_from: impl Fn(IpAddr) -> Option<Link>,
+    reset: &Arc<Notify>,
 ) {
     while let Ok((inbound, source)) = listener.accept().await {
         let Some(link) = link_from(source.ip()) else {
             continue;
         };
+        let reset = reset.clone().notified_owned();
         tokio::spawn(async move {
-            // An error just ends the connection, as it would without the proxy.
-            let _ = forward(inbound, target, link).await;
+            tokio::select! {
+                () = reset => {}
+                // An error just ends the connection, as it would without the proxy.
+                _ = forward(inbound, target, link) => {}
+            }
         });
     }
 }

@@ -74,3 +74,29 @@ async fn shared_connections_on_a_hot_key_stay_in_order_through_leader_changes() 
     }
     assert!(ahead > 0, "every commit waited for the previous one");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_messages_of_linked_jobs_stay_in_order_when_they_are_sent_again() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.add_mesh(Duration::from_millis(10)).await;
+    cluster.start_all().await.unwrap();
+    let stores = &Redis { cluster, ports };
+    let mut subscriber = stores.connect(1).await;
+    subscriber.expect(&[("SET n 0", "+OK"), ("SUBSCRIBE news", "[")]).await;
+    stores.cluster.move_leader(DATA, 0).await;
+    let script = |_| "EVAL redis.call('publish','news',redis.call('incr',KEYS[1])) 1 n".to_owned();
+    let listening = async {
+        let mut numbers = Vec::new();
+        while numbers.last() != Some(&COMMANDS) {
+            let message = subscriber.reply().await;
+            numbers.push(message.rsplit('"').nth(1).unwrap().parse().unwrap());
+            if numbers.len() % 50 == 0 && numbers.len() < COMMANDS - 100 {
+                stores.cluster.mesh().reset();
+            }
+        }
+        numbers
+    };
+    let numbers = join(trickle(stores, 1, script), listening).await.1;
+    assert!(numbers.is_sorted(), "{numbers:?}");
+}
