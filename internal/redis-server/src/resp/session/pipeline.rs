@@ -10,6 +10,7 @@
 
 use super::super::atomic;
 use super::{Failure, Job, Reply, Session, direct, is_blocking, may_name_database};
+use crate::jobs::is_contended;
 use crate::store::{Namespace, Support};
 use bytes::Bytes;
 use rdb_redis::command::{Command, Handler};
@@ -24,6 +25,8 @@ pub(super) const MAX_COMMANDS: usize = 512;
 const MAX_BYTES: usize = 256 << 10;
 /// This many plain reads or writes in a row are worth a batch of their own, which is cheaper and cannot conflict.
 const LONG_DIRECT_RUN: usize = 128;
+/// After a failure that may pass, this many commands run one by one before the others are merged again.
+const SINGLY_AFTER_CONFLICT: usize = 16;
 
 type Commands = Vec<(&'static Command, Args)>;
 
@@ -100,14 +103,19 @@ impl Session {
             (positions, (shard, Job { is_optional: true, ..Job::of(commands) }))
         };
         let (positions, jobs): (Vec<_>, Vec<_>) = jobs.into_iter().map(split).unzip();
-        let mut all = vec![None; count];
+        let (mut all, mut most_unmerged) = (vec![None; count], usize::MAX);
         for (positions, result) in positions.into_iter().zip(atomic::submit_all(self, jobs).await) {
             let replies = match result {
                 Ok(done) => done.replies.unwrap_or_default(),
                 Err(error) if error.is_unknown() => {
                     vec![Failure::Api(error).into(); positions.len()]
                 }
-                Err(_) => Vec::new(),
+                Err(error) => {
+                    if is_contended(&error) || error.is_transient() {
+                        most_unmerged = SINGLY_AFTER_CONFLICT;
+                    }
+                    Vec::new()
+                }
             };
             positions.into_iter().zip(replies).for_each(|(at, reply)| all[at] = Some(reply));
         }
@@ -115,7 +123,7 @@ impl Session {
         let later = all.split_off(ready);
         match later.iter().any(Option::is_some) {
             true => self.merged = later.into(),
-            false => self.unmerged = later.len(),
+            false => self.unmerged = later.len().min(most_unmerged),
         }
         commands.drain(..ready);
         all.into_iter().flatten().collect()
