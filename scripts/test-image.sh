@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the tarball, the image and the Compose file (`make image-test`), by running the examples of docs/start/containers.md.
+# Tests the tarball, the images and the Compose file (`make image-test`), by running the examples of docs/start/containers.md.
 #
 #   scripts/test-image.sh BINARIES     the directory with rdb-server and flaredb
 #
@@ -33,7 +33,7 @@ outside() {
   want_conda docker-compose=5.5.1 docker-compose
   want_conda valkey-server=9.1.0 valkey-server redis-cli
   install_wanted
-  for program in podman runc iptables ip curl openssl docker-compose valkey-server redis-cli; do
+  for program in podman runc iptables ip curl openssl setpriv docker-compose valkey-server redis-cli; do
     have "$program" || skip "$program is not installed"
   done
   has_helper netavark && has_helper aardvark-dns || skip "netavark or aardvark-dns is not installed"
@@ -86,12 +86,14 @@ network_config_dir = "$work/networks"
 END
 }
 
-# Imports the image localhost/base, with the programs that the Dockerfile, flaredb-secrets and the checks use.
+# Imports the image localhost/base, with the programs that the Dockerfile, the images' scripts and the checks use.
 assemble_base() {
   local root=$work/base program
   mkdir -p "$root"/{bin,etc}
   mkdir -m 1777 "$root/tmp"
-  for program in sh base64 cat chown head id mkdir mv openssl rm sync; do cp "$(type -P "$program")" "$root/bin/"; done
+  for program in sh base64 cat chmod chown find head id ln mkdir mv openssl redis-cli rm setpriv sync true; do
+    cp "$(type -P "$program")" "$root/bin/"
+  done
   ldd "$root"/bin/* "$binaries"/{rdb-server,flaredb} | grep -oP '/\S+(?= \(0x)' | sort -u | xargs cp --parents -t "$root"
   echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
   tar --create --directory "$root" . | podman import --quiet --change ENV=PATH=/usr/local/bin:/bin - localhost/base >/dev/null
@@ -224,7 +226,8 @@ check_artifacts() {
   [[ $PWD == */flaredb-$version-linux-$(uname -m) && -s share/man/man1/flaredb.1 && -s LICENSE-MIT ]]
   zgrep -q '^==== librocksdb-sys ' third-party-licences.gz
   prints "$(bin/rdb-server --version)" podman run --rm --network none "flaredb:$version" --version
-  ok "the tarball matches its checksum, and the image runs"
+  prints "$(bin/rdb-server --version)" podman run --rm --network none "flaredb:$version-redis" --version
+  ok "the tarball matches its checksum, and the images run"
 }
 
 check_one_store() {
@@ -236,6 +239,101 @@ check_one_store() {
   prints 0 podman inspect --format '{{.State.ExitCode}}' flaredb
   podman rm flaredb >/dev/null
   ok "one store runs without root, is healthy without TLS, and stops cleanly"
+}
+
+# redis_services VOLUME...: writes a Compose file with the usual services of Redis and Valkey. The first four get these volumes.
+redis_services() {
+  printf '%s\n' 'port 6390' 'dir ./' 'protected-mode yes' >valkey.conf
+  chmod 644 valkey.conf
+  cat >compose.yaml <<END
+x-service: &service
+  image: flaredb:redis
+  pull_policy: never
+  healthcheck: {test: [CMD, redis-cli, ping], interval: 1s, start_period: 60s}
+services:
+  redis:
+    <<: *service
+    command: redis-server --appendonly yes
+    volumes: ["$1:/data"]
+  plain:
+    <<: *service
+    volumes: ["$2:/data"]
+  file:
+    <<: *service
+    command: valkey-server /usr/local/etc/valkey/valkey.conf
+    volumes: ["$3:/data", "./valkey.conf:/usr/local/etc/valkey/valkey.conf:ro"]
+    healthcheck: {test: [CMD, valkey-cli, -p, "6390", ping], interval: 1s, start_period: 60s}
+  shell:
+    <<: *service
+    command: sh -c 'redis-server --port 6391 --requirepass "\$\$PASS"'
+    environment: {PASS: two words}
+    volumes: ["$4:/data"]
+    healthcheck: {test: 'redis-cli -p 6391 -a "\$\$PASS" ping', interval: 1s, start_period: 60s}
+    # The shell does not pass SIGTERM on.
+    stop_signal: SIGKILL
+  flags:
+    <<: *service
+    command: --requirepass x --save 60 1
+    environment: {VALKEY_EXTRA_FLAGS: --timeout 300}
+    user: "1234:1234"
+    read_only: true
+    cap_drop: [ALL]
+    volumes: ["own:/data"]
+volumes: {first: {}, second: {}, own: {}}
+END
+}
+
+# remote SERVICE ARGUMENT...: runs redis-cli outside the container, where protected mode applies
+remote() {
+  local host
+  host=$(podman inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "services-$1-1")
+  timeout 20 redis-cli --no-auth-warning -h "$host" "${@:2}"
+}
+in_service() { podman exec "services-$1-1" "${@:2}"; }
+
+check_redis_image() {
+  local service
+  mkdir -p "$work"/services/{old,new}
+  pushd "$work/services" >/dev/null
+  # Valkey leaves `old` behind, with dump.rdb and append-only files. `new` belongs to root, as a new bind mount does.
+  valkey-server --port 0 --unixsocket "$PWD/socket" --dir old --appendonly yes >/dev/null &
+  eventually "Valkey starts" redis-cli -e -s socket SET greeting from-valkey
+  redis-cli -s socket SHUTDOWN SAVE
+  wait $!
+  chown -R 999:999 old
+  cp old/dump.rdb original.rdb
+
+  redis_services ./old ./new first second
+  [[ $(docker compose run --rm redis 2>&1 || true) == *'append-only files'* ]]
+  example "Keeping the data"
+  prints from-valkey remote redis GET greeting
+  cmp old/dump.rdb original.rdb
+  prints OK remote redis SET greeting from-redis
+  prints OK remote plain SET greeting from-plain
+  prints OK in_service file valkey-cli -p 6390 SET greeting from-file
+  prints OK remote shell -p 6391 -a 'two words' SET greeting from-shell
+  prints OK remote flags -a x SET greeting from-flags
+  prints $'timeout\n300' remote flags -a x CONFIG GET timeout
+  [[ $(remote file -p 6390 GET greeting 2>&1) == *DENIED* ]]
+  [[ $(remote shell -p 6391 GET greeting) == NOAUTH* && $(remote flags GET greeting) == NOAUTH* ]]
+  for service in redis plain file shell; do prints 999 in_service "$service" find /data/flaredb-data -printf '%U\n' -quit; done
+  ok "services of Redis and Valkey run on flaredb:redis without root, and load the old dump.rdb"
+
+  # podman gives a container from Compose no time to stop by default.
+  podman stop --time 10 services-plain-1 >/dev/null
+  prints 0 podman inspect --format '{{.State.ExitCode}}' services-plain-1
+  docker compose down
+  redis_services second first ./new ./old
+  docker compose up --wait
+  # A store keeps its password when the command no longer gives one.
+  prints from-shell remote redis -a 'two words' GET greeting
+  prints from-file remote plain GET greeting
+  prints from-plain in_service file redis-cli -p 6390 GET greeting
+  prints from-redis remote shell -p 6391 -a 'two words' GET greeting
+  prints from-flags remote flags -a x GET greeting
+  docker compose down --volumes
+  popd >/dev/null
+  ok "their volumes keep the data when the command and the port change"
 }
 
 check_first_start() {
@@ -344,6 +442,7 @@ inside() {
   check_artifacts
   check_one_store
   run_health_checks >/dev/null 2>&1 &
+  check_redis_image
   check_first_start
   check_discovery_from_host
   check_lost_volume
