@@ -26,6 +26,8 @@ pub struct Credentials {
     server_name: Option<String>,
     /// A malformed secret is reported when a client is created.
     token: Option<Result<Token, &'static str>>,
+    /// Whether `token` is a password, which may be sent without TLS.
+    is_password: bool,
 }
 
 impl Credentials {
@@ -57,7 +59,15 @@ impl Credentials {
     #[must_use]
     pub fn with_token(self, secret: impl Into<String>) -> Credentials {
         let token = Some(Token::fixed(&secret.into()));
-        Credentials { token, ..self }
+        Credentials { token, is_password: false, ..self }
+    }
+
+    /// Logs in as a Redis user, such as `default`, or as a token with its secret. Unlike a token, the password is sent
+    /// **even without TLS**, as Redis clients do.
+    #[must_use]
+    pub fn with_password(self, user: &str, password: impl AsRef<[u8]>) -> Credentials {
+        let token = Some(Token::password(user, password.as_ref()));
+        Credentials { token, is_password: true, ..self }
     }
 
     /// Like [`Credentials::with_token`], with the secret in a file that may be rotated.
@@ -72,7 +82,7 @@ impl Credentials {
     pub fn with_token_file(self, path: impl Into<PathBuf>) -> Result<Credentials, ClientError> {
         let token = Token::from_file(path.into());
         let token = Some(Ok(token.map_err(|text| ClientError::usage("connecting", text))?));
-        Ok(Credentials { token, ..self })
+        Ok(Credentials { token, is_password: false, ..self })
     }
 
     /// Whether a CA is configured.
@@ -100,7 +110,7 @@ impl Credentials {
         });
         let verify_as = verify_as.transpose()?;
         let Some(ca) = self.ca.clone() else {
-            return match self.identity.is_some() || self.token.is_some() {
+            return match self.identity.is_some() || (self.token.is_some() && !self.is_password) {
                 true => Err(usage("tokens and client certificates are sent only over TLS: give the CA too (--tls-ca)".to_owned())),
                 false => Ok(Arc::new(Tcp)),
             };

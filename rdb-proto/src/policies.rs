@@ -25,7 +25,7 @@ pub static POLICIES: &[Policy] = &[
     row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
     row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
     row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
-    row("evict",              "none",   None,           Some(WIRE_MINOR_EVICTION), InQuota(|it| Word(it.evict().as_str().to_owned()))),
+    row("evict",              "none",   None,           Some(WIRE_MINOR_EVICTION), InQuota(|it| Word(it.policy().to_owned()))),
     row("keyspace_events",    "none",   None,           Some(WIRE_MINOR_NOTICES),  Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
 ];
 

@@ -1,6 +1,39 @@
 //! Quotas and the names of eviction policies.
 
-use crate::raft::{Eviction, NamespaceRow, Quota};
+use crate::raft::{Eviction, EvictionOrder, NamespaceRow, Quota, SetQuota};
+
+/// The name of every eviction policy, in flags and JSON.
+pub const EVICTION_POLICIES: [&str; 8] = [
+    "none",
+    "allkeys-lru",
+    "volatile-lru",
+    "volatile-ttl",
+    "allkeys-lfu",
+    "volatile-lfu",
+    "allkeys-random",
+    "volatile-random",
+];
+
+/// The two fields of each of those.
+const FIELDS: [(Eviction, EvictionOrder); 8] = [
+    (Eviction::None, EvictionOrder::Recency),
+    (Eviction::AllkeysLru, EvictionOrder::Recency),
+    (Eviction::VolatileLru, EvictionOrder::Recency),
+    (Eviction::VolatileTtl, EvictionOrder::Recency),
+    (Eviction::AllkeysLru, EvictionOrder::Frequency),
+    (Eviction::VolatileLru, EvictionOrder::Frequency),
+    (Eviction::AllkeysLru, EvictionOrder::Random),
+    (Eviction::VolatileLru, EvictionOrder::Random),
+];
+
+impl SetQuota {
+    /// Also sets one of [`EVICTION_POLICIES`], in any case. Returns `None` for another name.
+    pub fn with_policy(self, name: &str) -> Option<SetQuota> {
+        let at = EVICTION_POLICIES.iter().position(|it| it.eq_ignore_ascii_case(name))?;
+        let (evict, order) = FIELDS[at];
+        Some(SetQuota { evict: Some(evict.into()), evict_order: order.into(), ..self })
+    }
+}
 
 impl Eviction {
     /// The name of each policy, by its number.
@@ -19,6 +52,12 @@ impl Eviction {
 }
 
 impl Quota {
+    /// The name of its eviction policy.
+    pub fn policy(&self) -> &'static str {
+        let at = FIELDS.iter().position(|it| *it == (self.evict(), self.evict_order()));
+        at.map_or(self.evict().as_str(), |at| EVICTION_POLICIES[at])
+    }
+
     /// Whether the namespace is a cache: it has an eviction policy, and a size for that to keep.
     pub fn evicts(&self) -> bool {
         self.evict() != Eviction::None && (self.max_keys > 0 || self.max_bytes > 0)

@@ -23,7 +23,8 @@
 //! | [`events`] | list the cluster's events |
 //! | [`members`] | add, list, remove, promote and demote stores |
 //! | [`placement`] | enable and pause placement, set a number of replicas, list and move regions |
-//! | [`tokens`] | enable auth; create, list, rotate and revoke tokens |
+//! | [`tokens`] | enable auth; create, list, rotate and revoke tokens; change Redis users |
+//! | [`rdb`] | load an RDB file into a new store, and write one for `SAVE` and `SYNC` |
 //! | [`health`] | readiness and metrics |
 //!
 //! The operations that the simulator calls return boxed futures, because an `async fn` is compiled again in every crate that polls it.
@@ -53,6 +54,7 @@ mod namespaces;
 mod placement;
 mod primary;
 mod rate;
+mod rdb;
 mod redis;
 mod replication;
 mod restore;
@@ -67,13 +69,13 @@ pub use conflicts::element_of;
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 pub(crate) use kv::{FolderRequest, Snapshot};
+pub(crate) use rdb::check_first_load;
 pub use rdb_request::context::{Caller, RequestContext};
 
 use crate::store::StoreCore;
 use dispatcher::Dispatcher;
 use handles::Handles;
 use rdb_redis_server::Redis;
-use rdb_request::access::Authorize;
 use std::sync::Arc;
 
 /// The services of one store. No service refers back to this.
@@ -131,8 +133,16 @@ impl Api {
         let scrub = scrub::ScrubService::new(handles, &gate, &catalog);
         let probes = health::ProbeService::new(handles, &gate, Health::new(core));
         let primary = primary::PrimaryService::new(handles, &gate, probes.health().clone());
-        let redis_store =
-            redis::RedisStore::new(handles, &gate, &catalog, &keys, &slow_log, &primary);
+        let saver = rdb::Saver::new(handles, &gate, &backup);
+        let redis_store = redis::RedisStore::new(
+            handles,
+            &gate,
+            &catalog,
+            &keys,
+            &slow_log,
+            &primary,
+            (&tokens, saver),
+        );
         let redis = Redis::new(
             core.me(),
             redis_store,
@@ -163,11 +173,17 @@ impl Api {
             Some(weak.upgrade()?.handle(from, request, timeout))
         }));
         core.tasks().spawn_vital(keys.clone().run_caches());
-        if handles.access.has_tls() {
+        if tokens.has_declarations() {
+            handles.access.startup().require(crate::startup::Step::Users);
+        }
+        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core);
+        // Only a simulated store has no data directory, and its configuration is never reloaded.
+        if core.has_data_dir() || gate.config().auth.declares_users() {
+            core.tasks().spawn(tokens.clone().keep_declared_users(handles.reloader.clone()));
             core.tasks().spawn(handles.access.clone().confirm_tokens());
-            if let Some(path) = gate.config().auth.root_token_file.clone() {
-                core.tasks().spawn(tokens.clone().apply_root_token_file(path));
-            }
+        }
+        if let Some(path) = gate.config().auth.root_token_file.clone() {
+            core.tasks().spawn(tokens.clone().apply_root_token_file(path));
         }
         Arc::new(Api {
             gate,

@@ -68,6 +68,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use state::State;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -84,6 +85,8 @@ pub struct Cluster {
     persist: Persist,
     /// Unset on a simulated network without addresses.
     prober: OnceLock<Prober>,
+    /// See [`Cluster::shut_out_stores`].
+    is_shut: AtomicBool,
 }
 
 /// State from another store that must survive a restart.
@@ -193,7 +196,23 @@ impl Cluster {
             ended: Notify::new(),
             persist,
             prober: OnceLock::new(),
+            is_shut: AtomicBool::new(false),
         }))
+    }
+
+    /// Rejects or again accepts handshakes and joins. A store with auth and without TLS cannot tell a store from anyone else.
+    pub(crate) fn shut_out_stores(&self, is_shut: bool) {
+        self.is_shut.store(is_shut, SeqCst);
+    }
+
+    pub(crate) fn is_shut(&self) -> bool {
+        self.is_shut.load(SeqCst)
+    }
+
+    /// Fails if stores are [shut out](Cluster::shut_out_stores).
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
+        let text = "that store has a password but no TLS, so it accepts no other store: restart it with --tls-ca, --tls-cert, --tls-key and --resp-plaintext";
+        if self.is_shut() { Err(Error::permission_denied(text)) } else { Ok(()) }
     }
 
     /// The bootstrap config, once this store belongs to a cluster.

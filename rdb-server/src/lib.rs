@@ -39,8 +39,10 @@ mod router;
 mod scrub;
 mod security;
 mod side_files;
+mod startup;
 mod stores;
 mod telemetry;
+mod users;
 
 #[doc(hidden)]
 pub mod api;

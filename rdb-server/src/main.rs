@@ -2,9 +2,9 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
 mod allocator;
+mod daemon;
 mod restart;
 
-use clap::Parser;
 use futures::FutureExt;
 use rdb_server::config::{self, Cli, Config, Host, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
 }
 
 fn run_process() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::from_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let host = LookupTracker::default();
     let loaded = config::load_on(&host, &cli, config::process_env(), |path| std::fs::read(path));
     let (mut loaded, origins) = match loaded {
@@ -85,6 +85,11 @@ fn run_process() -> ExitCode {
     let warnings: Vec<String> = loaded.warnings.iter().cloned().chain(modeless).collect();
     if cli.check_config || cli.print_config {
         return report(&cli, loaded.config, &origins, warnings);
+    }
+    if !cli.recover
+        && let Some(code) = daemon::relaunch(&loaded.config.resp.directives)
+    {
+        return code;
     }
     allocator::configure(rdb_server::server::memory_budget_bytes(&loaded.config));
     let level = match logging::start(&loaded.config.log) {
@@ -236,6 +241,7 @@ fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<St
 /// Reports why the process cannot start or continue, as a plain line or in JSON if that is the log format.
 fn fail_with(why: &str, is_restartable: bool) -> ExitCode {
     service_manager::failed(why);
+    daemon::report_started(why);
     logging::end(Some(why));
     exit_code(is_restartable)
 }
@@ -340,6 +346,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
             return std::future::pending().await;
         }
         service_manager::ready();
+        daemon::report_started("");
         service_manager::report_status(|| Some(progress.borrow().why.clone())).await;
     };
     let started = tokio::select! {
@@ -353,7 +360,10 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
         Ok(started) => started,
         Err(error) => return fail_with(&error.to_string(), is_transient(&error)),
     };
+    let mut shutdown_requested = store.shutdown_requested();
+    let _pid_file = daemon::PidFile::write(&loaded.config.resp.directives);
     service_manager::ready();
+    daemon::report_started("");
     let mut cause = None;
     let fatal_error = {
         let mut rebuild_due = store.rebuild_due(has_tried);
@@ -375,6 +385,10 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
                 }
                 _ = interrupt.recv() => {
                     tracing::info!(signal = "SIGINT", "leaving");
+                    break None;
+                }
+                () = &mut shutdown_requested => {
+                    tracing::info!(command = "SHUTDOWN", "leaving");
                     break None;
                 }
                 _ = hangup.recv() => {

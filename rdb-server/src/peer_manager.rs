@@ -412,8 +412,10 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { Ok(peer_response::Body::Relay(reply)) });
         }
         if let peer_request::Body::ListClients(body) = &request {
-            let reply = self.clients.handle(body);
-            return Box::pin(async move { Ok(peer_response::Body::ListClients(reply)) });
+            let (clients, body) = (self.clients.clone(), body.clone());
+            return Box::pin(async move {
+                Ok(peer_response::Body::ListClients(clients.serve(&body).await))
+            });
         }
         if let peer_request::Body::SlowLog(body) = &request {
             if body.reset {

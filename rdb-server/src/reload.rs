@@ -10,6 +10,7 @@ use crate::telemetry::logging::LogLevel;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -41,6 +42,7 @@ pub struct Reloader {
     /// Locked for a whole reload, so the later of two concurrent reloads wins.
     source: Mutex<Option<ReadConfig>>,
     config_applied: Notify,
+    count: AtomicU64,
     log_level: OnceLock<Arc<LogLevel>>,
     security: OnceLock<Arc<Security>>,
 }
@@ -52,6 +54,7 @@ impl Reloader {
             config,
             source: Mutex::new(None),
             config_applied: Notify::new(),
+            count: AtomicU64::new(0),
             log_level: OnceLock::new(),
             security: OnceLock::new(),
         })
@@ -88,6 +91,26 @@ impl Reloader {
         }
         let before = log.set(level).map_err(|error| Error::invalid("level", error))?;
         Ok((before, log.get()))
+    }
+
+    /// Edits the configuration in force, until the next reload. An error changes nothing.
+    pub(crate) fn change(
+        &self,
+        edit: impl FnOnce(&mut Config) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (_reloading, old) = (self.source.lock(), self.config.load_full());
+        let mut new = Config::clone(&old);
+        edit(&mut new)?;
+        if new.log.level != old.log.level {
+            self.set_log_level(&new.log.level)?;
+        }
+        self.config.store(Arc::new(new));
+        Ok(())
+    }
+
+    /// The number of reloads that have succeeded.
+    pub(crate) fn count(&self) -> u64 {
+        self.count.load(SeqCst)
     }
 
     /// Resolves once a configuration has been applied since the last call. Supports a single waiter.
@@ -144,6 +167,7 @@ impl Reloader {
         let old = self.config.load();
         let changes = old.diff_reloadable(new);
         self.config.store(Arc::new(old.reloaded(new)));
+        self.count.fetch_add(1, SeqCst);
         self.config_applied.notify_one();
         changes
     }

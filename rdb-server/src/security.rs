@@ -3,6 +3,7 @@
 //! Who may do what is decided in `api::access`.
 
 use crate::config::Config;
+use crate::users::Declarations;
 use parking_lot::Mutex;
 use rdb_proto::raft::{SecurityStatus, TlsFailure};
 use rdb_request::context::hash;
@@ -29,8 +30,19 @@ pub(crate) fn read_root_token(path: &Path) -> Result<[u8; 32], String> {
     hash_chosen(text.trim_start_matches('\u{feff}').trim()).map_err(failed)
 }
 
-/// Loads the configured certificates, and checks the root token file.
+/// Checks the declared users, and that no caller could avoid their passwords by posing as a store.
+pub(crate) fn check_users(config: &Config) -> Result<Declarations, String> {
+    let declared = Declarations::load(&config.auth)?;
+    let is_alone = config.members().len() == 1 && config.cluster.join.is_empty();
+    match declared.restrict_default() && !is_alone && config.tls.cert.is_none() {
+        true => Err("in a cluster, passwords need TLS between the stores, or anyone could pose as one: add --tls-ca, --tls-cert and --tls-key, and --resp-plaintext for Redis clients without TLS".to_owned()),
+        false => Ok(declared),
+    }
+}
+
+/// Loads the configured certificates, and checks the root token file and the declared users.
 pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
+    check_users(config)?;
     let files = match (config.tls.ca.clone(), config.tls.cert.clone(), config.tls.key.clone()) {
         (Some(ca), Some(cert), Some(key)) => Files { ca, identity: Some((cert, key)) },
         (None, None, None) if config.auth.root_token_file.is_none() => return Ok(None),
@@ -60,7 +72,15 @@ pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
 pub(crate) fn is_exposed(config: &Config) -> bool {
     [config.store.addr, config.store.http_addr]
         .into_iter()
-        .chain(config.resp.ports().into_iter().map(|(_, (addr, ..))| addr))
+        .chain(
+            config
+                .resp
+                .ports()
+                .into_iter()
+                .map(|(_, (addr, ..))| addr)
+                .chain(config.resp.directives.more_addrs.iter().map(|it| it.0))
+                .filter(|_| !config.resp.protected_mode),
+        )
         .any(|addr| !addr.ip().to_canonical().is_loopback())
 }
 
@@ -72,6 +92,10 @@ pub(crate) struct Security {
     pub(crate) address: OnceLock<String>,
     /// The revision of the auth state that would survive a crash.
     pub(crate) synced_revision: AtomicU64,
+    /// The logins on the Redis ports whose passwords nothing has checked.
+    pub(crate) unchecked_passwords: AtomicU64,
+    /// Until it is done, callers are not admitted.
+    pub(crate) startup: crate::startup::Startup,
     reload_error: Mutex<Option<String>>,
 }
 
@@ -105,6 +129,7 @@ impl Security {
             tls: expiry.is_some(),
             exposed: is_exposed(config),
             auth_enabled,
+            unchecked_passwords: self.unchecked_passwords.load(Ordering::Relaxed),
             auth_revision: self.synced_revision.load(Ordering::Acquire),
             certificate_expires_at_ms: expiry.map_or(0, |it| it.certificate * 1000),
             ca_expires_at_ms: expiry.map_or(0, |it| it.ca * 1000),

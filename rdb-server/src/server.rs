@@ -174,11 +174,14 @@ impl Store {
         let probe_listener = duplicate_port(&http_listener)?;
         let resp_listeners = redis_ports::bind(&config).await?;
         let bound =
-            resp_listeners.iter().filter_map(|(port, it)| Some((*port, it.local_addr().ok()?)));
+            resp_listeners.iter().filter_map(|(port, it)| Some((*port, it.first()?.addr()?)));
         let redis_ports = redis_ports::Bound::from_iter(bound);
         let resp_addr = redis_ports.get(&Port::Data);
         // Before the data directory is created.
         crate::security::load(&config).map_err(StartError::Disk)?;
+        crate::api::check_first_load(&config)
+            .and_then(|it| it.begin())
+            .map_err(StartError::Disk)?;
         let mut disk = open_disk(&config, on_fatal)?;
         start_journal(&disk, &config)?;
         if let Some(candidacy) = &candidacy {
@@ -302,6 +305,11 @@ impl Store {
         self.front_ends.core().cluster().has_left()
     }
 
+    /// Allows the Redis command `SHUTDOWN`. The future resolves when a client has sent it.
+    pub fn shutdown_requested(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.front_ends.api().redis.allow_shutdown().cancelled_owned())
+    }
+
     /// Reloads the configuration and logs the result.
     ///
     /// # Errors
@@ -353,6 +361,10 @@ impl Store {
             tracing::info!("closing streams that did not finish in time");
         }
         self.tasks.shutdown().await;
+        if let Some((path, _)) = &self.front_ends.core().config().load().resp.directives.unix_socket
+        {
+            let _ = std::fs::remove_file(path); // the next start replaces it otherwise
+        }
         if let Err(error) = self.front_ends.core().manager().context().events.save().await {
             tracing::warn!(%error, "cannot write the event log");
         }

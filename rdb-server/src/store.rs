@@ -407,6 +407,11 @@ impl StoreCore {
         Router::new(self.me, self.regions(), self.namespaces.clone())
     }
 
+    /// Stops the store with a fatal error.
+    pub(crate) fn fatal_sender(&self) -> watch::Sender<Option<Ending>> {
+        self.failed.clone()
+    }
+
     /// Receives the fatal error, if the store hits one.
     pub fn failure(&self) -> watch::Receiver<Option<Ending>> {
         self.failed.subscribe()

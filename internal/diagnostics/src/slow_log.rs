@@ -1,12 +1,12 @@
 //! The latest slow requests of this store, in memory. `api::slow` decides what enters it and who sees it.
 //!
-//! Invariant: it holds at most [`MAX_REQUESTS`], and an id is never used twice while the store runs.
+//! Invariant: an id is never used twice while the store runs.
 
 use parking_lot::Mutex;
 use rdb_proto::slowlog::SlowRequest;
 use std::collections::VecDeque;
 
-/// The number of requests that a store keeps.
+/// The number of requests that a store keeps by default.
 pub const MAX_REQUESTS: usize = 256;
 
 /// The slow requests of one store.
@@ -21,11 +21,11 @@ struct State {
 }
 
 impl SlowLog {
-    /// Gives a request its id and adds it, in place of the oldest if the log is full.
-    pub fn add(&self, request: SlowRequest) {
+    /// Gives a request its id and adds it, in place of the oldest if the log has `most` already.
+    pub fn add(&self, request: SlowRequest, most: usize) {
         let state = &mut *self.0.lock();
-        state.requests.truncate(MAX_REQUESTS - 1);
         state.requests.push_front(SlowRequest { id: state.next_id, ..request });
+        state.requests.truncate(most);
         state.next_id += 1;
     }
 
@@ -48,10 +48,10 @@ mod tests {
     fn it_keeps_the_newest_and_never_repeats_an_id() {
         let (log, count) = (SlowLog::default(), MAX_REQUESTS as u64 + 10);
         let ids = || Vec::from_iter(log.requests().into_iter().map(|request| request.id));
-        (0..count).for_each(|_| log.add(SlowRequest::default()));
+        (0..count).for_each(|_| log.add(SlowRequest::default(), MAX_REQUESTS));
         assert_eq!(ids(), Vec::from_iter((10..count).rev()));
         log.clear();
-        log.add(SlowRequest::default());
+        log.add(SlowRequest::default(), MAX_REQUESTS);
         assert_eq!(ids(), [count]);
     }
 }

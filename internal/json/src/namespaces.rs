@@ -157,16 +157,27 @@ pub enum Eviction {
     VolatileLru = 2,
     /// Those that would expire first.
     VolatileTtl = 3,
+    /// The least frequently read.
+    AllkeysLfu = 4,
+    /// The least frequently read of those with an expiry.
+    VolatileLfu = 5,
+    /// Any.
+    AllkeysRandom = 6,
+    /// Any that has an expiry.
+    VolatileRandom = 7,
 }
 
 impl QuotaChange {
     pub fn to_wire(&self, namespace: String) -> raft::SetQuota {
+        let policy = self.evict.map(|policy| rdb_proto::EVICTION_POLICIES[policy as usize]);
         raft::SetQuota {
             namespace,
             max_bytes: self.max_bytes.map(|number| number.0),
             max_keys: self.max_keys.map(|number| number.0),
             max_rate: self.max_rate.map(|number| number.0),
-            evict: self.evict.map(|policy| policy as i32),
+            ..policy
+                .and_then(|name| raft::SetQuota::default().with_policy(name))
+                .unwrap_or_default()
         }
     }
 }
@@ -245,7 +256,7 @@ impl From<raft::Namespace> for Namespace {
                 max_bytes: quota.max_bytes.into(),
                 max_keys: quota.max_keys.into(),
                 max_rate: quota.max_rate.into(),
-                evict: quota.evict().as_str(),
+                evict: quota.policy(),
             },
             keys: it.keys.into(),
             bytes: it.bytes.into(),

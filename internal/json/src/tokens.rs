@@ -82,6 +82,7 @@ impl From<NewToken> for auth::CreateTokenRequest {
             ttl_ms: it.ttl_ms.map_or(0, |number| number.0),
             client_certificate: it.client_certificate.unwrap_or_default(),
             secret: it.secret.unwrap_or_default(),
+            password: Default::default(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use crate::Redis;
 use crate::pubsub::{Guard, Mailbox, Topic};
 use bytes::Bytes;
+use rdb_redis::acl::Rules;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::pubsub::Kind;
@@ -225,8 +226,15 @@ impl Subscriber {
     pub(crate) fn recheck(&mut self, context: &RequestContext) -> Result<(), Error> {
         let access = &self.redis.access;
         let caller = access.authorize(context, &Operation::Connect.into())?;
-        if caller.token().map(|it| &it.grants) != self.checked_as.token().map(|it| &it.grants) {
+        if caller.token().map(|it| &it.grants) != self.checked_as.token().map(|it| &it.grants)
+            || caller.rules() != self.checked_as.rules()
+        {
+            let rules = caller.rules().map(|(_, rules)| Rules::of(rules));
             for topic in self.topics.iter().flatten() {
+                let is_pattern = topic.kind == Kind::Pattern;
+                if rules.as_ref().is_some_and(|it| !it.allows_channel(&topic.name, is_pattern)) {
+                    return Err(Error::permission_denied("No permissions to access a channel"));
+                }
                 let prefix = scope(topic.kind, &topic.name);
                 let call = Operation::Subscribe.on(&topic.namespace).prefix(&prefix);
                 if !is_reserved(&prefix) {

@@ -2,6 +2,10 @@
 //!
 //! Invariant: no field of a connection's line contains white space, so a client cannot forge a field.
 
+mod pause;
+
+pub(crate) use pause::{Pause, Work};
+
 use crate::Port;
 use crate::pubsub::Mailbox;
 use parking_lot::Mutex;
@@ -12,12 +16,16 @@ use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The list of connections.
 #[derive(Default)]
-pub struct Clients(Mutex<Registry>);
+pub struct Clients {
+    registry: Mutex<Registry>,
+    pub(crate) pause: Pause,
+}
 
 #[derive(Default)]
 struct Registry {
@@ -114,7 +122,9 @@ struct Client {
     stop: CancellationToken,
     /// Ends its wait for those commands.
     abort: CancellationToken,
+    settings_changed: Notify,
     is_killed: AtomicBool,
+    activity: Arc<pause::Activity>,
     gauges: Gauges,
     state: Mutex<State>,
 }
@@ -212,7 +222,7 @@ impl Clients {
         socket: String,
         account: Arc<Account>,
     ) -> Listing {
-        let (now, mut registry) = (Instant::now(), self.0.lock());
+        let (now, mut registry) = (Instant::now(), self.registry.lock());
         registry.past.connections += 1;
         let number = registry.past.connections as i64;
         let state = State { active: now, command: ["NULL", ""], settings: Settings::default() };
@@ -227,7 +237,9 @@ impl Clients {
             port,
             stop,
             abort: CancellationToken::new(),
+            settings_changed: Notify::new(),
             is_killed: AtomicBool::new(false),
+            activity: Arc::default(),
             gauges: Gauges::default(),
             state: Mutex::new(state),
         });
@@ -237,14 +249,24 @@ impl Clients {
 
     /// The mailbox for the invalidations of a connection that has this token.
     pub(crate) fn invalidations(&self, id: i64, token: Option<&str>) -> Option<Weak<Mailbox>> {
-        let client = self.0.lock().clients.get(&id).cloned()?;
+        let client = self.registry.lock().clients.get(&id).cloned()?;
         let has_token = client.state.lock().settings.token.as_deref() == token;
         has_token.then(|| Arc::downgrade(&client.invalidations))
     }
 
+    /// Serves a request of this store or another.
+    pub async fn serve(&self, request: &ListClientsRequest) -> ListClientsReply {
+        let Some(pause) = request.pause else { return self.handle(request) };
+        self.pause.set(pause);
+        let running =
+            Vec::from_iter(self.registry.lock().clients.values().map(|it| it.activity.clone()));
+        let has_paused = pause.ends || pause::settle(running).await;
+        ListClientsReply { has_paused, ..ListClientsReply::default() }
+    }
+
     /// Lists or closes the connections that a request selects. One that is closing is no longer selected.
-    pub fn handle(&self, request: &ListClientsRequest) -> ListClientsReply {
-        let clients: Vec<Arc<Client>> = self.0.lock().clients.values().cloned().collect();
+    fn handle(&self, request: &ListClientsRequest) -> ListClientsReply {
+        let clients: Vec<Arc<Client>> = self.registry.lock().clients.values().cloned().collect();
         let mut reply = ListClientsReply::default();
         for client in clients {
             if client.is_killed.load(Ordering::Relaxed)
@@ -268,7 +290,7 @@ impl Clients {
 
     /// Closes connections after their current commands. `is_wanted` gets the port and the namespace of each.
     pub(crate) fn shed(&self, is_wanted: impl Fn(Port, &str) -> bool) {
-        let clients: Vec<Arc<Client>> = self.0.lock().clients.values().cloned().collect();
+        let clients: Vec<Arc<Client>> = self.registry.lock().clients.values().cloned().collect();
         for client in clients {
             let namespace = client.state.lock().settings.namespace.clone();
             if is_wanted(client.port, &namespace) {
@@ -279,7 +301,7 @@ impl Clients {
 
     /// Makes the connections that have been shed give up on their current commands.
     pub(crate) fn abort_shed(&self) {
-        let registry = self.0.lock();
+        let registry = self.registry.lock();
         registry
             .clients
             .values()
@@ -287,8 +309,13 @@ impl Clients {
             .for_each(|it| it.abort.cancel());
     }
 
+    /// Makes idle connections read the store's settings again.
+    pub(crate) fn wake_all(&self) {
+        self.registry.lock().clients.values().for_each(|it| it.settings_changed.notify_one());
+    }
+
     pub(crate) fn totals(&self) -> Totals {
-        let registry = self.0.lock();
+        let registry = self.registry.lock();
         let mut totals = registry.past;
         registry.clients.values().for_each(|client| totals.add(&client.gauges));
         totals
@@ -305,6 +332,11 @@ impl Listing {
         self.client.id
     }
 
+    /// Resolves after [`Clients::wake_all`].
+    pub(crate) async fn settings_changed(&self) {
+        self.client.settings_changed.notified().await;
+    }
+
     /// Resolves after [`Clients::abort_shed`].
     pub(crate) async fn aborted(&self) {
         self.client.abort.cancelled().await;
@@ -312,6 +344,11 @@ impl Listing {
 
     pub(crate) fn gauges(&self) -> &Gauges {
         &self.client.gauges
+    }
+
+    /// Makes a pause wait for this connection, until the result is dropped. Check for a pause after this call.
+    pub(crate) fn start_work(&self) -> pause::Work {
+        self.client.activity.start()
     }
 
     /// Records that a command has started.
@@ -331,7 +368,7 @@ impl Listing {
 
 impl Drop for Listing {
     fn drop(&mut self) {
-        let mut registry = self.clients.0.lock();
+        let mut registry = self.clients.registry.lock();
         registry.clients.remove(&self.client.id);
         registry.past.add(&self.client.gauges);
     }

@@ -8,12 +8,14 @@
 //! | `feeds` | keyspace notifications, and invalidations for client-side caching |
 //! | [`clients`] | the list of connections |
 //! | [`topology`] | what Sentinel and Cluster clients are told, and when they are disconnected |
+//! | [`directives`] | the directives of `redis.conf` |
 //! | `caches` | the scripts and `SCAN` cursors that the stores share |
 //! | [`store`] | the interface that a store implements |
 
 mod caches;
 mod channels;
 pub mod clients;
+pub mod directives;
 pub mod elements;
 mod feeds;
 mod jobs;
@@ -26,7 +28,7 @@ mod tests;
 pub mod topology;
 
 pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
-pub use resp::{Port, library_of, serve, slot_of};
+pub use resp::{Listener, Port, library_of, serve, slot_of};
 
 use clients::Clients;
 use pubsub::Hub;
@@ -37,6 +39,7 @@ use rdb_types::StoreId;
 use std::sync::Arc;
 use store::Store;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The Redis server of one store. It also runs other stores' jobs, so it exists without a Redis port too.
 pub struct Redis {
@@ -53,6 +56,11 @@ pub struct Redis {
     stats: resp::Stats,
     monitors: resp::Monitors,
     feeds: feeds::Feeds,
+    arrivals: resp::Arrivals,
+    /// The values that `CONFIG SET` has given to needless directives.
+    needless: parking_lot::Mutex<std::collections::BTreeMap<&'static str, String>>,
+    /// Cancelled by `SHUTDOWN`. Unset unless the process obeys that.
+    shutdown: std::sync::OnceLock<CancellationToken>,
 }
 
 impl Redis {
@@ -81,7 +89,15 @@ impl Redis {
             stats: Default::default(),
             monitors: Default::default(),
             feeds: Default::default(),
+            arrivals: Default::default(),
+            needless: Default::default(),
+            shutdown: Default::default(),
         })
+    }
+
+    /// Allows `SHUTDOWN`, which cancels the token.
+    pub fn allow_shutdown(&self) -> CancellationToken {
+        self.shutdown.get_or_init(CancellationToken::new).clone()
     }
 
     /// The deadline of a command that starts now.

@@ -5,9 +5,11 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`connection`] | socket I/O |
+//! | [`listener`], [`connection`] | socket I/O |
+//! | [`arrivals`] | the order of a `SUBSCRIBE` and a `PUBLISH` on two connections |
+//! | [`admin`], [`backups`], [`latency`] | `MEMORY STATS`, `MODULE`, `SHUTDOWN`, `SAVE`, `SYNC` and `LATENCY` |
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
-//! | [`clients`], [`config`], [`databases`], [`wait`] | `CLIENT`, `CONFIG`, `SELECT` and `WAIT` |
+//! | [`acl`], [`clients`], [`config`], [`databases`], [`wait`] | `ACL`, `CLIENT`, `CONFIG`, `SELECT` and `WAIT` |
 //! | [`info`], [`stats`], [`slow_log`], [`monitor`] | `INFO`, its counters, `SLOWLOG` and `MONITOR` |
 //! | [`pubsub`], [`tracking`] | subscriptions and messages, and `CLIENT TRACKING` |
 //! | [`sentinel`], [`cluster`], [`command_info`] | the two ports for discovery, and `COMMAND` |
@@ -17,7 +19,11 @@
 //!
 //! Invariant: a connection's commands take effect in the order in which they were sent.
 
+mod acl;
+mod admin;
+mod arrivals;
 mod atomic;
+mod backups;
 mod clients;
 mod cluster;
 mod command_info;
@@ -29,6 +35,8 @@ mod failure;
 mod functions;
 mod info;
 mod intake;
+mod latency;
+mod listener;
 mod monitor;
 mod pubsub;
 mod scan;
@@ -40,31 +48,25 @@ mod stats;
 mod tracking;
 mod wait;
 
+pub(crate) use arrivals::Arrivals;
 pub(crate) use databases::known as known_databases;
 pub(crate) use monitor::Monitors;
 pub(crate) use stats::Stats;
 
 pub use cluster::slot_of;
 pub use functions::library_of;
+use listener::LOCAL_SOCKET;
+pub use listener::{Listener, serve};
 
 use crate::Redis;
-use futures::future::BoxFuture;
 use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::{Clock, Server};
 use rdb_runtime::permits::Permits;
 use rdb_runtime::tasks;
-use rdb_tls::{Protocol, Stream, Tls};
-use socket2::{SockRef, TcpKeepalive};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-/// After this long without traffic, the kernel checks that the client still exists.
-const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// The kinds of Redis port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,13 +130,21 @@ impl Server for Shared {
     }
 
     fn info(&self) -> Vec<(&'static str, String)> {
-        info::for_any_caller(self, (0, config::NO_EVICTION))
+        info::for_any_caller(self, (0, crate::directives::NO_EVICTION))
     }
 }
 
 impl Redis {
     /// Opens a connection to the data port in memory. For the simulator, which has no sockets.
     pub fn connect(self: &Arc<Self>, permits: Arc<Permits>) -> tokio::io::DuplexStream {
+        self.connect_from(([127, 0, 0, 1], 0).into(), permits)
+    }
+
+    pub(crate) fn connect_from(
+        self: &Arc<Self>,
+        from: std::net::SocketAddr,
+        permits: Arc<Permits>,
+    ) -> tokio::io::DuplexStream {
         let (stop, (near, far)) = (CancellationToken::new(), tokio::io::duplex(1 << 20));
         let shared = Shared {
             redis: self.clone(),
@@ -146,76 +156,10 @@ impl Redis {
             port: 0,
             memory_limit_bytes: None,
         };
-        let origin = rdb_tls::Origin::plaintext(([127, 0, 0, 1], 0).into());
+        let origin = rdb_tls::Origin::plaintext(from);
         let session =
             session::Session::new(shared.into(), origin.into(), String::new(), stop.clone());
         self.tasks.spawn(connection::serve(far, session, stop));
         near
     }
-}
-
-/// Serves connections until `stop` is cancelled, then lets each finish its current commands.
-pub fn serve(
-    kind: Port,
-    listener: TcpListener,
-    redis: Arc<Redis>,
-    permits: Arc<Permits>,
-    tls: Option<Arc<Tls>>,
-    stop: CancellationToken,
-) -> BoxFuture<'static, ()> {
-    Box::pin(accept(kind, listener, redis, permits, tls, stop))
-}
-
-async fn accept(
-    kind: Port,
-    mut listener: TcpListener,
-    redis: Arc<Redis>,
-    permits: Arc<Permits>,
-    tls: Option<Arc<Tls>>,
-    stop: CancellationToken,
-) {
-    let shared = Arc::new(Shared {
-        redis,
-        permits,
-        kind,
-        stop: stop.clone(),
-        started: Instant::now(),
-        run_id: rand::random::<[u8; 20]>().map(|byte| format!("{byte:02x}")).concat(),
-        port: listener.local_addr().map_or(0, |address| address.port()),
-        memory_limit_bytes: rdb_runtime::host::memory_limit_bytes(),
-    });
-    let mut connections = JoinSet::new();
-    let (sampled, until) = (shared.clone(), stop.clone());
-    connections.spawn(async move {
-        until.run_until_cancelled(sampled.redis.stats.sample(&sampled.redis)).await;
-    });
-    loop {
-        // axum's `accept` logs errors and retries.
-        let accepted = stop.run_until_cancelled(axum::serve::Listener::accept(&mut listener));
-        let Some((socket, from)) = accepted.await else {
-            break;
-        };
-        while connections.try_join_next().is_some() {}
-        let options = SockRef::from(&socket);
-        let Some(permit) = shared.permits.admit_client() else {
-            let _ = options.send(b"-ERR max number of clients reached\r\n"); // it is closed anyway
-            continue;
-        };
-        // The connection works without these.
-        let _ = options.set_tcp_nodelay(true);
-        let _ = options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
-        let local = socket.local_addr().map(|address| address.to_string()).unwrap_or_default();
-        let fields = format!("addr={from} laddr={local} fd={}", socket.as_raw_fd());
-        let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
-        let stop = stop.child_token();
-        let session = session::Session::new(shared.clone(), origin, fields, stop.clone());
-        connections.spawn(tasks::inherit(async move {
-            if let Err(error) = connection::serve(stream, session, stop).await {
-                tracing::debug!(%from, %error, "a Redis connection failed");
-            }
-            drop(permit);
-        }));
-    }
-    drop(listener);
-    while connections.join_next().await.is_some() {}
 }

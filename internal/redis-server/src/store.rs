@@ -7,9 +7,10 @@ mod types;
 mod written;
 
 pub use snapshot::{Snapshot, Watch};
-pub use types::{Copies, Databases, Namespace, Settings, Support};
+pub use types::{Copies, Databases, Namespace, Save, Saves, Settings, Support, UserChange};
 pub use written::WrittenRanges;
 
+use crate::directives::Setting;
 use crate::jobs::Reservation;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -39,13 +40,22 @@ use rdb_runtime::error::Error;
 use rdb_types::Record;
 use rdb_types::StoreId;
 use rdb_types::collection::Kind;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store, in all of its roles.
 pub trait Store:
-    Environment + Admission + Keys + Replica + Routing + Operations + Following + Send + Sync
+    Environment
+    + Admission
+    + Keys
+    + Replica
+    + Routing
+    + Operations
+    + Administration
+    + Following
+    + Send
+    + Sync
 {
 }
 
@@ -377,6 +387,55 @@ pub trait Operations {
         context: &'a RequestContext,
         written: &'a WrittenRanges,
     ) -> Pending<'a, BoxStream<'a, (Copies, usize)>>;
+}
+
+/// The operations behind `ACL`, `CONFIG`, `CLIENT PAUSE` and backups. The store admits those with a context.
+pub trait Administration {
+    /// The tokens and users, by name.
+    fn list_users<'a>(&'a self, context: &'a RequestContext) -> Pending<'a, Vec<raft::TokenRow>>;
+
+    /// Changes users on all stores, and returns their new rows.
+    fn change_users<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        change: UserChange,
+    ) -> Pending<'a, Vec<raft::TokenRow>>;
+
+    /// The values of the mapped directives that [`Settings`] lacks.
+    fn directives(&self) -> Vec<(&'static str, String)>;
+
+    /// Changes all of these settings of this store, or none.
+    fn configure<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        settings: Vec<Setting>,
+    ) -> Pending<'a, ()>;
+
+    /// Pauses or resumes the Redis clients of all stores. Fails unless every store confirms it.
+    fn pause_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        pause: raft::PauseClients,
+    ) -> Pending<'a, ()>;
+
+    /// Writes the databases, or only their functions, as an RDB file without a name.
+    fn dump<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        databases: BTreeMap<u32, String>,
+        only_functions: bool,
+    ) -> Pending<'a, std::fs::File>;
+
+    /// Replaces the store's RDB file. Returns false if the save has only been scheduled.
+    fn save<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        databases: BTreeMap<u32, String>,
+        how: Save,
+    ) -> Pending<'a, bool>;
+
+    /// The state of those saves.
+    fn saves(&self) -> Saves;
 }
 
 /// The messages of a watch. They are at most a few seconds apart.

@@ -40,7 +40,7 @@ impl Server {
         let address = listener.local_addr().unwrap();
         tasks.spawn(serve(
             crate::Port::Data,
-            listener,
+            vec![crate::Listener::Tcp(listener)],
             redis.clone(),
             Permits::new(100),
             None,
@@ -162,4 +162,19 @@ async fn a_feed_gives_up_a_position_at_which_it_keeps_failing() {
     client.check("CLIENT TRACKING ON", "").await;
     let restart = watches.wait_for(|count| *count > 1);
     assert!(tokio::time::timeout(Duration::from_secs(20), restart).await.is_ok());
+}
+
+#[tokio::test]
+async fn protected_mode_serves_only_this_host() {
+    use tokio::io::AsyncReadExt;
+    let server = Server::start().await;
+    for (from, start) in
+        [("127.0.0.2:1", "+PONG"), ("[::ffff:127.0.0.1]:1", "+PONG"), ("192.0.2.1:1", "-DENI")]
+    {
+        let (mut stream, mut reply) =
+            (server.redis.connect_from(from.parse().unwrap(), Permits::new(1)), [0; 5]);
+        stream.write_all(b"PING\r\n").await.unwrap();
+        stream.read_exact(&mut reply).await.unwrap();
+        assert_eq!(reply, start.as_bytes(), "{from}");
+    }
 }

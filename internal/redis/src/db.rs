@@ -4,6 +4,7 @@ mod listing;
 
 pub(crate) use listing::PageSize;
 
+use crate::acl::Rules;
 use crate::changes::{Changes, Intent, Needs, Read};
 use crate::cursors::Cursors;
 use crate::monitoring::Activity;
@@ -54,6 +55,8 @@ pub struct Db<'a> {
     pub activity: Activity,
     /// The size of the scripts' calls in `activity`. They are recorded only if this is set.
     pub monitored_bytes: Option<usize>,
+    /// The name and the rules of a caller that has any. They apply to the calls of scripts.
+    pub user: Option<(&'a str, &'a Rules)>,
     /// Whether `activity` lists the keys that were read.
     pub is_tracked: bool,
     has_large_commits: OnceCell<bool>,
@@ -88,6 +91,7 @@ impl<'a> Db<'a> {
             is_selected: &|database| database == b"0",
             activity: Activity::default(),
             monitored_bytes: None,
+            user: None,
             is_tracked: false,
             has_large_commits: OnceCell::new(),
             listed_units: 0,

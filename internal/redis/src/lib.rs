@@ -8,6 +8,7 @@
 //! | [`parse`], [`reply`], [`output`] | requests and replies in RESP2 and RESP3 |
 //! | [`packed`] | replies between stores |
 //! | [`command`], [`table`] | each command's arity, keys and handler |
+//! | [`acl`] | the rules of a user, and the categories and key flags of commands |
 //! | [`args`], [`float`], [`glob`] | arguments, numbers and patterns |
 //! | [`commands`] | the data commands |
 //! | [`pubsub`] | publishing, and the encoding of messages |
@@ -21,6 +22,7 @@
 //! | [`storage`] | the traits that a store implements |
 //! | [`memory`] | those traits over a map, for tests and for checking libraries |
 
+pub mod acl;
 pub mod args;
 pub mod changes;
 mod collection;

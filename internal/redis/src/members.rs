@@ -4,6 +4,7 @@
 
 use crate::args::{integer, word};
 use crate::collection::{Collection, tag};
+use crate::commands::keys::object::MAX_PACKED_ELEMENT_BYTES;
 use crate::db::Db;
 use crate::glob::Glob;
 use crate::reply::strings::{Shape, Strings};
@@ -194,14 +195,16 @@ impl Scan {
         tag: u8,
     ) -> Result<(u64, Vec<Member>), Abort> {
         const UNUSED_BITS: u32 = 64 - 8 * HASH_BYTES as u32;
-        let count = if of.count <= SMALL { usize::MAX } else { self.count };
+        // Valkey returns a small collection whole, unless it has a long element.
+        let mut is_compact = of.count <= SMALL;
         let start = position(tag, self.cursor << UNUSED_BITS).into();
         let (mut members, mut next, mut last, mut bytes) = (Vec::new(), 0, 0, 0);
         let rows = db.rows(of, start..tag::all(tag).end, false).take(of.count as usize);
         for (seen, row) in rows.enumerate() {
             let (member, value) = member_of(row?);
             let hash = xxh3_64(&member) >> UNUSED_BITS;
-            if seen >= count && hash != last {
+            is_compact &= member.len().max(value.len()) <= MAX_PACKED_ELEMENT_BYTES;
+            if seen >= self.count && !is_compact && hash != last {
                 next = hash;
                 break;
             }

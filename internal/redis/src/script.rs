@@ -84,6 +84,10 @@ pub fn manage(scripts: &Scripts, args: &[Bytes]) -> Outcome {
             scripts.flush();
             Ok(Reply::ok())
         }
+        ("show", [digest]) => scripts
+            .find(digest)
+            .map(Reply::Bulk)
+            .ok_or_else(|| Failure::Command("NOSCRIPT No matching script.".to_owned())),
         ("kill", []) => Err(Failure::Command(
             "NOTBUSY Scripts do not block this server, and stop at resp.script_timeout.".to_owned(),
         )),

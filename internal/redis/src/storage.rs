@@ -61,6 +61,10 @@ pub trait Storage {
     fn require(&self, needs: Needs) -> Result<(), Abort>;
     /// The namespace's default time to live.
     fn default_ttl_ms(&self) -> Option<i64>;
+    /// The number of recent reads of a key, under an LFU policy.
+    fn read_count(&self, _key: &[u8]) -> Option<u32> {
+        None
+    }
     /// Checks the grant to read a key.
     fn check_read(&self, key: &[u8]) -> Result<(), Abort>;
     /// The live record of a key, if the caller may read it.

@@ -113,6 +113,15 @@ static GENERAL: &[Command] = &[
     other("command", -1, Handler::Session),
     other("config", -2, Handler::Session),
     other("slowlog", -2, Handler::Session),
+    other("latency", -2, Handler::Session),
+    other("module", -2, Handler::Session),
+    other("shutdown", -1, Handler::Session),
+    other("save", 1, Handler::Session),
+    other("bgsave", -1, Handler::Session),
+    other("lastsave", 1, Handler::Session),
+    other("replconf", -1, Handler::Session),
+    other("sync", 1, Handler::Session),
+    other("psync", -3, Handler::Session),
     other("info", -1, Handler::Plain(server::info)),
     other("ping", -1, Handler::Plain(server::ping)),
     other("echo", 2, Handler::Plain(|_, args| Ok(Reply::Bulk(args[1].clone())))),
@@ -121,7 +130,7 @@ static GENERAL: &[Command] = &[
 
 /// Unsupported Redis commands, by feature. A name that ends in a dot is a prefix.
 const OUT_OF_SCOPE: &[(&str, &str)] = &[
-    ("debugging commands", "pfdebug pfselftest"),
+    ("debugging commands", "debug pfdebug pfselftest"),
     ("sending keys to another server; use DUMP and RESTORE, or flaredb export", "migrate"),
     ("moving keys between databases", "move swapdb"),
     ("JSON", "json."),
@@ -154,18 +163,20 @@ pub fn subcommand(command: &Command, args: &[Bytes]) -> Option<&'static str> {
 /// The names of a command's subcommands.
 pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
     let names = match command.name {
-        "acl" => "whoami",
+        "acl" => "cat deluser dryrun genpass getuser help list load save setuser users whoami",
         "client" => {
-            "caching getname getredir help id info kill list no-evict no-touch reply setinfo setname tracking trackinginfo unblock"
+            "caching getname getredir help id info kill list no-evict no-touch pause reply setinfo setname tracking trackinginfo unblock unpause"
         }
         "cluster" => "help info keyslot myid myshardid nodes replicas shards slaves slots",
-        "command" => "count getkeys info list",
-        "config" => "get resetstat set",
+        "command" => "count docs getkeys getkeysandflags help info list",
+        "config" => "get help resetstat rewrite set",
         "function" => "delete dump flush help kill list load restore stats",
-        "memory" => "usage",
+        "latency" => "doctor help histogram history latest reset",
+        "memory" => "stats usage",
+        "module" => "help list",
         "object" => "encoding freq help idletime refcount",
         "pubsub" => "channels help numpat numsub shardchannels shardnumsub",
-        "script" => "exists flush kill load",
+        "script" => "exists flush kill load show",
         "slowlog" => "get help len reset",
         "xgroup" => "create createconsumer delconsumer destroy help setid",
         "xinfo" => "consumers groups help stream",

@@ -3,6 +3,7 @@
 //! A [`Selector`] walks a replica's keys in a circle. A key's *rank* is the time of its last write or [read](ReadTimes). Each pass
 //! samples the ranks of the keys that it spares, and the next takes the lowest fifth of those. An eviction thus costs about five
 //! records read, and no memory for each key. The volatile policies walk the expiry index, which `volatile-ttl` takes in order.
+//! The LFU policies rank by the number of recent reads first, and the random ones draw a rank in each pass.
 //!
 //! # Invariants
 //!
@@ -20,7 +21,7 @@ use crate::expiring::Scope;
 use crate::{layout, sweep};
 use bytes::Bytes;
 use rand::{Rng, RngExt};
-use rdb_proto::raft::Eviction;
+use rdb_proto::raft::{Eviction, EvictionOrder};
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::{Kind, row_key};
 use rdb_types::{GlobalKey, Mode, Record, Timestamp};
@@ -42,6 +43,8 @@ const FIRST_SAMPLE_KEYS: usize = 1 << 17;
 const SAMPLE_ROWS: usize = 16;
 /// How often `volatile-ttl` returns to the start of the index, where new keys may have appeared.
 const REWIND_MS: u64 = 1000;
+/// An LFU rank has the time of the last write in this many bits, below the count.
+const TIME_BITS: u32 = 48;
 
 /// The size that a cache keeps. The rest of its limit takes the writes that arrive during an eviction.
 pub fn target(limit: u64) -> u64 {
@@ -85,6 +88,7 @@ pub struct Replica<'a> {
 #[derive(Debug, Default)]
 pub struct Selector {
     policy: Eviction,
+    order: EvictionOrder,
     mode: Mode,
     /// The stored key at which the next page begins.
     from: Bytes,
@@ -108,6 +112,11 @@ impl Selector {
     pub fn new(policy: Eviction, mode: Mode) -> Selector {
         assert!(policy != Eviction::None, "nothing is evicted without a policy");
         Selector { policy, mode, ..Selector::default() }
+    }
+
+    /// Makes an LRU policy an LFU or a random one.
+    pub fn with_order(self, order: EvictionOrder) -> Selector {
+        Selector { order, ..self }
     }
 
     /// Whether the last call may have stopped short of a victim. Otherwise there is none.
@@ -188,9 +197,14 @@ impl Selector {
     }
 
     fn raised_by_reads(&self, rank: u64, key: &[u8], replica: &Replica) -> u64 {
-        match replica.reads.last_ms(hash_of(key), replica.scope.now_ms) {
-            Some(ms) if self.policy != Eviction::VolatileTtl => {
-                Timestamp(rank).at_unix_ms_or_later(ms).0
+        let (reads, hash, now_ms) = (replica.reads, hash_of(key), replica.scope.now_ms);
+        match self.order {
+            EvictionOrder::Recency if self.policy != Eviction::VolatileTtl => reads
+                .last_ms(hash, now_ms)
+                .map_or(rank, |ms| Timestamp(rank).at_unix_ms_or_later(ms).0),
+            EvictionOrder::Frequency => {
+                let count = reads.count(hash, now_ms).unwrap_or(0).min(u16::MAX.into());
+                rank.max(u64::from(count) << TIME_BITS | rank & ((1 << TIME_BITS) - 1))
             }
             _ => rank,
         }
@@ -256,11 +270,18 @@ impl Selector {
             return Ok(());
         }
         let is_sorted = self.policy == Eviction::VolatileTtl;
-        let rank = if is_sorted {
-            record.expires_at_ms
-        } else {
-            self.raised_by_reads(record.timestamp.0, key, replica)
+        let rank = match self.order {
+            _ if is_sorted => record.expires_at_ms,
+            EvictionOrder::Recency => record.timestamp.0,
+            // A recent write counts as one read, so that a new key gets the chance of more.
+            EvictionOrder::Frequency => {
+                let written_ms = record.timestamp.unix_ms();
+                let is_new = written_ms + read_times::PERIOD_MS > replica.scope.now_ms;
+                u64::from(is_new) << TIME_BITS | written_ms
+            }
+            EvictionOrder::Random => rng.random(),
         };
+        let rank = self.raised_by_reads(rank, key, replica);
         if is_sorted || Some(rank) <= self.threshold {
             let version =
                 if self.mode == Mode::Strong { record.timestamp.0 } else { record.change_tag() };

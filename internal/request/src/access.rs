@@ -1,8 +1,9 @@
 //! Callers, and the checks of their grants.
 
-use crate::context::RequestContext;
+use crate::context::{Credentials, RequestContext};
 use crate::operation::{Call, Need, Operation};
-use rdb_proto::raft::TokenRow;
+use futures::future::BoxFuture;
+use rdb_proto::raft::{RedisUser, TokenRow};
 use rdb_region::meta::auth::Token;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Grant, Keys, Level, NamespaceName, Reason};
@@ -24,14 +25,15 @@ pub enum Principal {
 impl Principal {
     /// The caller of a Redis job, which another store has authenticated.
     pub fn of(row: TokenRow) -> Principal {
-        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
-        Principal::Token(Arc::new(Token { row, grants }))
+        Principal::Token(Arc::new(Token::of(row)))
     }
 
     /// The inverse of [`Principal::of`]. `None` if the caller is unrestricted.
     pub fn to_wire(&self) -> Option<TokenRow> {
-        let TokenRow { name, grants, .. } = &self.token()?.row;
-        Some(TokenRow { name: name.clone(), grants: grants.clone(), ..TokenRow::default() })
+        let token = self.token()?;
+        let user = token.rules().map(|it| RedisUser { rules: it.into(), ..RedisUser::default() });
+        let (name, grants) = (token.row.name.clone(), token.row.grants.clone());
+        Some(TokenRow { name, grants, user, ..TokenRow::default() })
     }
 
     /// Returns `None` if the caller is unrestricted.
@@ -40,6 +42,11 @@ impl Principal {
             Principal::Unrestricted => None,
             Principal::Token(token) => Some(token),
         }
+    }
+
+    /// The name and the ACL rules of a caller that has any.
+    pub fn rules(&self) -> Option<(&str, &str)> {
+        self.token().and_then(|token| Some((&*token.row.name, token.rules()?)))
     }
 
     /// Whether the caller may make this call.
@@ -81,8 +88,22 @@ impl Principal {
 
 /// Identifies callers and checks their calls.
 pub trait Authorize: Send + Sync {
-    /// Whether the store has TLS, without which auth is off.
+    /// Whether the store has TLS.
     fn has_tls(&self) -> bool;
+
+    /// Whether a caller could be denied anything at present. If not, nothing needs to be polled.
+    fn may_deny(&self) -> bool;
+
+    /// Resolves once the store has applied the users of its configuration, or at the request's deadline.
+    fn await_users<'a>(&'a self, context: &'a RequestContext) -> BoxFuture<'a, ()>;
+
+    /// Checks the context's secret as the password of a user, or of `default`, and returns the credentials for later calls.
+    /// The secret of a token needs no name. With auth off, it succeeds unless a user is named.
+    fn log_in<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        user: Option<&'a [u8]>,
+    ) -> BoxFuture<'a, Result<Credentials, Error>>;
 
     /// Identifies the caller.
     fn authenticate(

@@ -48,8 +48,19 @@ impl Caller {
 pub struct Credentials {
     /// The connection that the request came on, with its TLS identity. Unrelated to the origin of an eventual write.
     pub origin: Option<Arc<Origin>>,
-    /// The [`hash`] of the bearer token.
+    /// The [`hash`] of the bearer token, or the slow hash of a chosen secret that has been verified.
     pub secret_hash: Option<[u8; 32]>,
+    /// The user whose password has been verified. As in Redis, the login outlasts that password.
+    pub user: Option<Arc<Login>>,
+}
+
+/// Identifies a user.
+#[derive(Debug)]
+pub struct Login {
+    /// Its name.
+    pub name: String,
+    /// Tells it from a later user of that name.
+    pub created_at_ms: u64,
 }
 
 impl Credentials {
@@ -58,12 +69,17 @@ impl Credentials {
         let parts = authorization.and_then(|value| value.split_at_checked("Bearer ".len()));
         let secret = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer "));
         let secret_hash = secret.map(|(_, secret)| hash(secret.trim_ascii()));
-        Credentials { origin, secret_hash }
+        Credentials { origin, secret_hash, user: None }
     }
 
     /// The same connection with this token.
     pub fn with_secret(&self, secret: &[u8]) -> Credentials {
-        Credentials { origin: self.origin.clone(), secret_hash: Some(hash(secret)) }
+        Credentials { origin: self.origin.clone(), secret_hash: Some(hash(secret)), user: None }
+    }
+
+    /// Whether the caller has logged in as the user `default`.
+    pub fn is_default_user(&self) -> bool {
+        self.user.as_ref().is_some_and(|it| it.name == rdb_region::meta::auth::DEFAULT_USER)
     }
 
     /// The subject of the client certificate.
@@ -182,7 +198,7 @@ impl RequestContext {
     }
 }
 
-/// Secrets have too much entropy to be guessed from a fast hash.
+/// Random secrets have too much entropy to be guessed from a fast hash. For chosen ones, see [`crate::passwords`].
 pub fn hash(secret: &[u8]) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(digest(&SHA256, secret).as_ref());

@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`context`], [`operation`], [`access`] | who asks for what, and whether they may |
+//! | [`passwords`] | slow hashes, and the limits on computing them |
 //! | [`mod@write`], [`positions`] | a write before it is checked, and after it is accepted |
 //! | [`shard`], [`locate`], [`retry`] | where a request goes, and when it goes again |
 //! | [`admission`], [`client_buffers`], [`read_budget`] | limits on queues, memory and time on a worker |
@@ -15,6 +16,7 @@ pub mod client_buffers;
 pub mod context;
 pub mod locate;
 pub mod operation;
+pub mod passwords;
 pub mod positions;
 pub mod read_budget;
 pub mod retry;

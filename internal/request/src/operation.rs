@@ -93,6 +93,11 @@ operations! {
     KillClients: Need::Root, audited;
     MonitorCommands: Need::Root, audited;
     ResetStatistics: Need::Root, audited;
+    PauseClients: Need::Root, audited;
+    ChangeSettings: Need::Root, audited;
+    ShowScript: Need::Root;
+    SaveFile: Need::Root, audited;
+    ShutDown: Need::Root, audited;
     MovePrimary: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;
@@ -120,6 +125,7 @@ operations! {
     RevokeToken: Need::Root, audited;
     RestoreToken: Need::Root, audited;
     ListTokens: Need::Root;
+    ChangeUsers: Need::Root, audited;
     Readiness: Need::Nothing;
     ReadinessDetails: Need::Monitor;
     Metrics: Need::Monitor;
@@ -233,6 +239,9 @@ impl Operation {
                 | Self::StoreReport
                 | Self::ListClients
                 | Self::KillClients
+                | Self::PauseClients
+                | Self::ChangeSettings
+                | Self::ShutDown
                 | Self::MonitorCommands
                 | Self::ResetStatistics
                 | Self::Routing

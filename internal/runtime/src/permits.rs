@@ -36,7 +36,7 @@ pub enum Kind {
 /// Connection counts, shared by the listener, the handshake and status reporting.
 #[derive(Debug)]
 pub struct Permits {
-    max_clients: usize,
+    max_clients: AtomicUsize,
     counts: Mutex<Counts>,
     refused: AtomicU64,
 }
@@ -66,12 +66,21 @@ impl Permits {
 
     /// Creates permits for `max_clients` clients.
     pub fn new(max_clients: usize) -> Arc<Permits> {
-        Arc::new(Permits { max_clients, counts: Mutex::default(), refused: AtomicU64::new(0) })
+        Arc::new(Permits {
+            max_clients: max_clients.into(),
+            counts: Mutex::default(),
+            refused: AtomicU64::new(0),
+        })
     }
 
     /// The client connection limit.
     pub fn max_clients(&self) -> usize {
-        self.max_clients
+        self.max_clients.load(Ordering::Relaxed)
+    }
+
+    /// Changes that limit for new connections.
+    pub fn set_max_clients(&self, max_clients: usize) {
+        self.max_clients.store(max_clients, Ordering::Relaxed);
     }
 
     /// Open connections of a kind.
@@ -99,7 +108,7 @@ impl Permits {
     /// Takes a permit for a new connection. `None` if probation is full too.
     pub fn take(self: &Arc<Permits>) -> Option<Arc<Permit>> {
         let mut counts = self.counts.lock();
-        let kind = if counts.clients < self.max_clients {
+        let kind = if counts.clients < self.max_clients() {
             Kind::Client
         } else if counts.probation < PROBATION {
             Kind::Probation
@@ -159,7 +168,7 @@ impl Permit {
 
     /// The store's client connection limit.
     pub fn max_clients(&self) -> usize {
-        self.permits.max_clients
+        self.permits.max_clients()
     }
 
     /// Whether the connection arrived when no client permit was left, and is not a store's.

@@ -41,6 +41,18 @@ pub(crate) struct CredentialArgs {
     /// A file that holds a token's secret. It is read again when it changes
     #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TOKEN_FILE", value_parser = path(), help_heading = "Security")]
     token_file: Option<PathBuf>,
+    /// A file that holds the password of --requirepass, or of --user. It is sent even without TLS (or: FLAREDB_PASSWORD)
+    #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_PASSWORD_FILE", value_parser = path(), help_heading = "Security")]
+    password_file: Option<PathBuf>,
+    /// The Redis user or the token that the password belongs to [default: default]
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        env = "FLAREDB_USER",
+        help_heading = "Security"
+    )]
+    user: Option<String>,
 }
 
 impl CredentialArgs {
@@ -57,6 +69,32 @@ impl CredentialArgs {
         }
         let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let token = self.token.clone().filter(|token| !token.is_empty() || is_flag("token"));
+        let password = match &self.password_file {
+            Some(file) => Some(rdb_server::config::read_password(file)?),
+            None => std::env::var_os("FLAREDB_PASSWORD")
+                .filter(|it| !it.is_empty())
+                .map(|it| it.into_encoded_bytes()),
+        };
+        let has_token_flag = is_flag("token") || is_flag("token_file");
+        match password {
+            Some(_)
+                if has_token_flag == is_flag("password_file")
+                    && (token.is_some() || self.token_file.is_some()) =>
+            {
+                return Err(
+                    "give a token or a password, not both; check the FLAREDB_ variables".to_owned()
+                );
+            }
+            Some(password) if !has_token_flag => {
+                return Ok(
+                    credentials.with_password(self.user.as_deref().unwrap_or("default"), password)
+                );
+            }
+            None if is_flag("user") => {
+                return Err("--user needs --password-file or FLAREDB_PASSWORD".to_owned());
+            }
+            _ => {}
+        }
         match (token, &self.token_file) {
             (Some(_), Some(_)) if is_flag("token") == is_flag("token_file") => {
                 Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned())

@@ -91,9 +91,9 @@ fn reads_parser() -> impl TypedValueParser<Value = Reads> {
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
-fn eviction_parser() -> impl TypedValueParser<Value = raft::Eviction> {
-    PossibleValuesParser::new(raft::Eviction::NAMES)
-        .try_map(|word| raft::Eviction::named(&word).ok_or("unknown policy"))
+fn eviction_parser() -> impl TypedValueParser<Value = raft::SetQuota> {
+    PossibleValuesParser::new(rdb_proto::EVICTION_POLICIES)
+        .try_map(|word| raft::SetQuota::default().with_policy(&word).ok_or("unknown policy"))
 }
 
 fn atomics_parser() -> impl TypedValueParser<Value = Atomics> {
@@ -213,7 +213,7 @@ pub(crate) struct PolicyArgs {
     /// Make it a cache, which deletes keys to stay within --max-bytes and --max-keys. The volatile
     /// policies delete only keys that have an expiry
     #[arg(long, value_name = "POLICY", value_parser = eviction_parser())]
-    evict: Option<raft::Eviction>,
+    evict: Option<raft::SetQuota>,
     /// Keyspace notifications for Redis clients: the letters of notify-keyspace-events, such as KEA, or none
     #[arg(long, value_name = "CLASSES", value_parser = classes_or_none)]
     keyspace_events: Option<Classes>,
@@ -231,7 +231,7 @@ impl PolicyArgs {
         let new = raft::Quota {
             max_bytes: self.max_bytes.unwrap_or(old.max_bytes),
             max_keys: self.max_keys.unwrap_or(old.max_keys),
-            evict: self.evict.map_or(old.evict, i32::from),
+            evict: self.evict.as_ref().and_then(|it| it.evict).unwrap_or(old.evict),
             ..old
         };
         let [max_keys, max_bytes] = new.size_limits();
@@ -253,7 +253,7 @@ impl PolicyArgs {
             namespace = client.set_keyspace_events(&namespace.name, &classes.to_string()).await?;
         }
         let PolicyArgs { max_bytes, max_keys, max_rate, .. } = *self;
-        let evict = self.evict.map(i32::from);
+        let raft::SetQuota { evict, evict_order, .. } = self.evict.clone().unwrap_or_default();
         if max_bytes.or(max_keys).or(max_rate).is_none() && evict.is_none() {
             return Ok(namespace);
         }
@@ -263,6 +263,7 @@ impl PolicyArgs {
             max_keys,
             max_rate,
             evict,
+            evict_order,
         };
         let note = |_: &_| {
             exit::note(&format!(
@@ -272,7 +273,8 @@ impl PolicyArgs {
         };
         let updated = client.set_quota(request).await.inspect_err(note)?;
         let quota = updated.quota.unwrap_or_default();
-        if evict.is_some_and(|it| it != 0 && quota.evict == 0) {
+        if evict.is_some_and(|it| (it != 0 && quota.evict == 0) || quota.evict_order != evict_order)
+        {
             return Err(Error::Io("the store has ignored --evict, because it runs an older release: upgrade every store".to_owned()));
         }
         if quota.evict != 0 && !quota.evicts() {
@@ -431,13 +433,13 @@ fn show_policies(shared: &Shared, namespace: raft::Namespace) -> Result<(), Erro
 
 fn namespace_item(namespace: &raft::Namespace) -> Item {
     let policies = namespace.policies.clone().unwrap_or_default();
-    let quota @ raft::Quota { max_bytes, max_keys, max_rate, evict } =
+    let quota @ raft::Quota { max_bytes, max_keys, max_rate, evict, .. } =
         namespace.quota.unwrap_or_default();
     let limits = [(max_bytes, "bytes"), (max_keys, "keys"), (max_rate, "ops/s")]
         .into_iter()
         .filter(|(limit, _)| *limit > 0);
     let mut limits: Vec<_> = limits.map(|(limit, unit)| format!("{limit} {unit}")).collect();
-    limits.extend((evict != 0).then(|| format!("evicts {}", quota.evict().as_str())));
+    limits.extend((evict != 0).then(|| format!("evicts {}", quota.policy())));
     let ttl = match u64::try_from(policies.ttl_ms) {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),

@@ -46,6 +46,9 @@ pub(crate) enum Token {
         /// Also allow login with the certificate from `flaredb cert client NAME`
         #[arg(long)]
         client_cert: bool,
+        /// Use the password in this file as the secret, instead of a random one
+        #[arg(long, value_name = "FILE", value_parser = crate::args::path(), conflicts_with = "save")]
+        secret_file: Option<std::path::PathBuf>,
         #[command(flatten)]
         save: Save,
     },
@@ -144,16 +147,21 @@ impl Token {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
         match self {
-            Token::Create { name, grant, ttl, client_cert, save } => {
-                let secret = Secret::new(save, false)?;
+            Token::Create { name, grant, ttl, client_cert, secret_file, save } => {
                 let request = CreateTokenRequest {
                     name: name.clone(),
                     grants: grant.iter().map(Grant::to_string).collect(),
                     ttl_ms: ttl.map_or(0, millis),
                     client_certificate: client_cert,
-                    secret: secret.text.clone(),
+                    ..CreateTokenRequest::default()
                 };
-                secret.deliver(shared, &name, client.create_token(request).await)?;
+                if let Some(file) = secret_file {
+                    create_with_password(shared, &client, request, &file).await?;
+                } else {
+                    let secret = Secret::new(save, false)?;
+                    let request = CreateTokenRequest { secret: secret.text.clone(), ..request };
+                    secret.deliver(shared, &name, client.create_token(request).await)?;
+                }
                 warn_if_disabled(&client).await;
                 Ok(ExitCode::SUCCESS)
             }
@@ -189,6 +197,22 @@ impl Token {
     }
 }
 
+async fn create_with_password(
+    shared: &Shared,
+    client: &rdb_client::Client,
+    request: CreateTokenRequest,
+    file: &std::path::Path,
+) -> Result<(), Error> {
+    let password = rdb_server::config::read_password(file).map_err(Error::Usage)?.into();
+    // An older store ignores the password, and must reject this secret instead of generating one.
+    let secret = "upgrade for --secret-file".to_owned();
+    let change = client.create_token(CreateTokenRequest { password, secret, ..request }).await?;
+    warn_of_pending(&change);
+    let mut out = Output::one(shared.output, COLUMNS);
+    out.add(item(&change.token.unwrap_or_default(), None))?;
+    out.end()
+}
+
 pub(super) async fn warn_if_disabled(client: &rdb_client::Client) {
     if client.auth_status().await.is_ok_and(|status| !status.enabled) {
         exit::note("flaredb: tokens are not checked until you run `flaredb auth enable`");
@@ -207,6 +231,7 @@ fn item(token: &auth::Token, secret: Option<&str>) -> Item {
     let now_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, millis);
     let notes = [
         (1..=now_ms).contains(&token.expires_at_ms).then(|| "expired".to_owned()),
+        (!token.redis_rules.is_empty()).then(|| format!("Redis user: {}", token.redis_rules)),
         token.client_certificate.then(|| "client certificate".to_owned()),
         (token.old_secret_until_ms > now_ms)
             .then(|| format!("old secret valid until {}", utc(token.old_secret_until_ms))),

@@ -1,7 +1,7 @@
 //! Words the commands that carry over the settings on which an application relies: eviction, and keyspace notifications.
 
 use super::side::Pair;
-use rdb_proto::raft::Eviction;
+use rdb_proto::EVICTION_POLICIES;
 use rdb_types::keyspace::Classes;
 
 /// The settings of a Redis server.
@@ -22,12 +22,9 @@ impl Settings {
     ) -> Vec<String> {
         let mut notes = Vec::new();
         if let Some((policy, bytes)) = self.eviction.as_ref().filter(|_| !limits.quota.evicts()) {
-            let nearest = if policy.starts_with("volatile") {
-                Eviction::VolatileLru
-            } else {
-                Eviction::AllkeysLru
-            };
-            let ours = Eviction::named(policy).unwrap_or(nearest).as_str();
+            let nearest =
+                if policy.starts_with("volatile") { "volatile-lru" } else { "allkeys-lru" };
+            let ours = EVICTION_POLICIES.into_iter().find(|it| it == policy).unwrap_or(nearest);
             let size = if *bytes > 0 { format!(" --max-bytes {bytes}") } else { String::new() };
             notes.push(format!("the source has maxmemory {bytes} and maxmemory-policy {policy} for all its databases, which is not copied. After the copy, run: flaredb ns update {namespace}{size} --evict {ours}"));
         }

@@ -5,6 +5,7 @@
 //!
 //! Invariant: a file that is missing or malformed never replaces the secret in use.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -28,6 +29,16 @@ impl Token {
         bearer(secret).map(Token::Fixed).ok_or(
             "a token is one word of visible ASCII characters: give only the secret, as `-o raw` prints it",
         )
+    }
+
+    pub(super) fn password(user: &str, password: &[u8]) -> Result<Token, &'static str> {
+        let encoded = BASE64_STANDARD.encode([user.as_bytes(), password].join(&b':'));
+        let header = HeaderValue::try_from(format!("Basic {encoded}")).ok();
+        let mut header = header
+            .filter(|_| !user.contains(':') && user.len() <= 128 && password.len() <= 512)
+            .ok_or("a user name has at most 128 characters and no colon, and a password at most 512 bytes")?;
+        header.set_sensitive(true);
+        Ok(Token::Fixed(header))
     }
 
     pub(super) fn from_file(path: PathBuf) -> Result<Token, String> {

@@ -6,30 +6,39 @@
 //! # Invariants
 //!
 //! - Every operation has a [`Need`], and is denied unless a grant meets it.
-//! - A store with TLS serves nothing until it knows whether auth is on.
+//! - A store with TLS serves nothing until it knows whether auth is on, and no store before it has applied the users of its
+//!   configuration.
+//! - With auth on and without TLS, no caller is taken for a store.
 //! - A stream delivers nothing once its token is invalid, and ends within [`RECHECK_INTERVAL`].
+
+mod login;
 
 use super::ApiError;
 use super::audit::AuditLog;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
+use crate::startup::{Startup, Step};
 use crate::store::StoreCore;
 use crate::store::local::LocalStore;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use rdb_region::meta::auth::{AuthState, Token};
 use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
-use rdb_request::context::{Caller, RequestContext};
+use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_request::operation::{Call, Need, Operation};
+use rdb_request::passwords::Verifier;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::Identity;
 use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
 
 pub(super) struct Access {
     namespaces: Namespaces,
     regions: Regions,
     store: LocalStore,
     pub(super) audit: AuditLog,
+    pub(super) verifier: Verifier,
 }
 
 impl Access {
@@ -39,12 +48,33 @@ impl Access {
             regions: core.regions(),
             store: LocalStore::new(core),
             audit: AuditLog::new(&core.config().load(), core.has_data_dir()),
+            verifier: Verifier::default(),
         }
+    }
+
+    /// What the store must do before it serves.
+    pub(super) fn startup(&self) -> &Startup {
+        &self.store.security().startup
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.store.context().clock.unix_ms()
+    }
+
+    fn deadline_of(&self, context: &RequestContext) -> Instant {
+        let timeout = || self.store.context().config.load().consistency.request_timeout;
+        context.deadline.unwrap_or_else(|| Instant::now() + timeout())
+    }
+
+    /// Stops or resumes taking callers for stores. It has no effect with TLS, where certificates decide.
+    pub(super) fn shut_out_stores(&self, is_shut: bool) {
+        self.store.context().cluster.shut_out_stores(is_shut && !self.has_tls());
     }
 
     /// Whether auth is on, or is about to be.
     pub(super) fn is_required(&self) -> bool {
         self.namespaces.tables().auth.row.enabled
+            || self.startup().awaits(Step::Users)
             || self.store.context().config.load().auth.root_token_file.is_some()
     }
 
@@ -55,7 +85,9 @@ impl Access {
     ) -> Result<Principal, Error> {
         match context.credentials.identity() {
             Some(identity) if identity.is_store(call.store_id) => Ok(Principal::Unrestricted),
-            _ if !self.has_tls() => Ok(Principal::Unrestricted),
+            _ if !self.has_tls() => {
+                self.store.context().cluster.check_open().map(|()| Principal::Unrestricted)
+            }
             _ => Err(Error::permission_denied(format!(
                 "joining as store {} needs that store's certificate",
                 call.store_id
@@ -85,16 +117,18 @@ impl Access {
         (operation, opened_as): (Operation, Principal),
         stream: S,
     ) -> impl Stream<Item = Result<T, E>> + Send + use<T, E, S> {
-        if !self.has_tls() {
-            return stream.left_stream();
-        }
         let state = Some((stream, self.clone(), context.clone(), opened_as));
         let guarded = futures::stream::unfold(state, move |state| async move {
             let (mut stream, access, context, opened_as) = state?;
             loop {
-                let item = match tokio::time::timeout(RECHECK_INTERVAL, stream.next()).await {
-                    Ok(item) => Some(item?),
-                    Err(_idle) => None,
+                // A password can be set at any time, so every item is checked.
+                let item = match access.may_deny() {
+                    true => tokio::time::timeout(RECHECK_INTERVAL, stream.next()).await.ok(),
+                    false => Some(stream.next().await),
+                };
+                let item = match item {
+                    Some(item) => Some(item?),
+                    None => None,
                 };
                 if let Err(error) = access.recheck(&context, operation, &opened_as) {
                     return Some((Err(ApiError::idempotent(error).into()), None));
@@ -104,13 +138,35 @@ impl Access {
                 }
             }
         });
-        guarded.fuse().right_stream()
+        guarded.fuse()
     }
 }
 
 impl Authorize for Access {
     fn has_tls(&self) -> bool {
         self.store.security().tls.get().is_some()
+    }
+
+    fn may_deny(&self) -> bool {
+        self.has_tls()
+            || self.startup().pending().is_some()
+            || self.store.context().cluster.is_shut()
+            || self.namespaces.tables().auth.has_users()
+    }
+
+    fn await_users<'a>(&'a self, context: &'a RequestContext) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            // After the deadline, the caller is told that the store is not ready.
+            let _ = timeout_at(self.deadline_of(context), self.startup().short_steps_done()).await;
+        })
+    }
+
+    fn log_in<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        user: Option<&'a [u8]>,
+    ) -> BoxFuture<'a, Result<Credentials, Error>> {
+        Box::pin(self.verify(context, user))
     }
 
     fn authenticate(
@@ -121,15 +177,27 @@ impl Authorize for Access {
         if context.caller == Caller::Local {
             return Ok(context.principal.clone().unwrap_or(Principal::Unrestricted));
         }
+        // The progress of a load can be monitored, and a client can log in meanwhile.
+        let needs_data = operation.needs_replica()
+            || !matches!(operation.need(), Need::Monitor | Need::AnyToken | Need::Root);
+        if let Some(step) = self.startup().pending().filter(|it| needs_data || *it == Step::Users) {
+            return Err(step.error());
+        }
         let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
-        if !tables.auth.row.enabled {
+        if !tables.auth.row.enabled && context.credentials.user.is_none() {
             if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
             {
                 return Err(Error::joining().outcome(Outcome::NotApplied));
             }
             return Ok(Principal::Unrestricted);
         }
-        let token = find_token(&tables.auth, context, self.store.context().clock.unix_ms())?;
+        let token = match find_token(&tables.auth, context, self.now_ms()) {
+            // `default` has no row once it has turned auth off.
+            Err(_) if !tables.auth.row.enabled && context.credentials.is_default_user() => {
+                return Ok(Principal::Unrestricted);
+            }
+            token => token?,
+        };
         // Monitoring must work in an outage.
         if operation.need() != Need::Monitor && !config.auth.max_grant_age.is_zero() {
             let age = self.regions.get(RegionId::META).and_then(|meta| meta.staleness());
@@ -138,7 +206,8 @@ impl Authorize for Access {
                 return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
             }
         }
-        Ok(Principal::Token(token))
+        let on_redis = token.on_redis.as_ref().filter(|_| context.caller == Caller::Resp);
+        Ok(Principal::Token(on_redis.unwrap_or(token).clone()))
     }
 
     fn authorize(&self, context: &RequestContext, call: &Call<'_>) -> Result<Principal, Error> {
@@ -166,12 +235,17 @@ impl Authorize for Access {
 }
 
 /// A bearer token takes precedence over a client certificate.
-fn find_token(
-    auth: &AuthState,
+fn find_token<'a>(
+    auth: &'a AuthState,
     context: &RequestContext,
     now_ms: u64,
-) -> Result<Arc<Token>, Error> {
-    let token = match (&context.credentials.secret_hash, context.credentials.identity()) {
+) -> Result<&'a Arc<Token>, Error> {
+    let Credentials { secret_hash, user, .. } = &context.credentials;
+    let token = match (secret_hash, context.credentials.identity()) {
+        _ if user.is_some() => user
+            .as_ref()
+            .and_then(|user| auth.named(&user.name).filter(|it| it.row.created_at_ms == user.created_at_ms))
+            .ok_or("the user has been deleted"),
         (Some(hash), _) => {
             auth.with_hash(hash, now_ms).ok_or("the token is unknown or revoked, or was rotated")
         }
@@ -179,14 +253,21 @@ fn find_token(
             .named(name)
             .filter(|token| token.row.client_certificate)
             .ok_or("no token was sent, and no token allows login with this client certificate"),
-        (None, _) => {
-            let text = "this cluster requires a token: send `Authorization: Bearer SECRET`, or give flaredb --token-file";
-            return Err(Error::unauthenticated(text).kind(Kind::NoCredentials));
-        }
+        (None, _) => Ok(auth.anonymous().ok_or_else(|| {
+            let text = match auth.row.is_by_default_user {
+                true => "this store requires a password: send `Authorization: Bearer PASSWORD`, or give flaredb --password-file",
+                false => "this cluster requires a token: send `Authorization: Bearer SECRET`, or give flaredb --token-file",
+            };
+            Error::unauthenticated(text).kind(Kind::NoCredentials)
+        })?),
     };
     let token = token.map_err(Error::unauthenticated)?;
     match token.has_expired(now_ms) {
         true => Err(Error::unauthenticated(format!("token {} has expired", token.row.name))),
-        false => Ok(token.clone()),
+        // As in Redis, a user that has logged in with a password stays logged in.
+        false if token.is_off() && user.is_none() => {
+            Err(Error::unauthenticated(format!("user {} is disabled", token.row.name)))
+        }
+        false => Ok(token),
     }
 }

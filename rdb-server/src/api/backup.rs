@@ -20,6 +20,8 @@ mod source;
 mod start;
 mod views;
 
+pub(super) use export::NamedPage;
+
 pub(super) use source::Sessions;
 
 use super::access::Access;

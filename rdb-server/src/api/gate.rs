@@ -10,9 +10,11 @@ use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::store::local::LocalStore;
 use crate::telemetry::metrics::{Metrics, Timed};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::future::BoxFuture;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::client_buffers::ClientBuffers;
-use rdb_request::context::{MAX_TIMEOUT, RequestContext, require_tls};
+use rdb_request::context::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -58,6 +60,37 @@ impl Gate {
         &self.buffers
     }
 
+    /// Reads the header `Authorization`. The future is `None` unless a password must be verified, and yields the credentials
+    /// to use instead.
+    ///
+    /// `Basic` is ignored unless it names a user or a token, because a proxy may pass on its own.
+    pub(crate) fn credentials(
+        &self,
+        caller: Caller,
+        origin: Option<Arc<rdb_tls::Origin>>,
+        authorization: Option<&[u8]>,
+    ) -> (Credentials, Option<BoxFuture<'static, Result<Credentials, Error>>>) {
+        let credentials = Credentials::new(origin, authorization);
+        let basic = authorization.and_then(parse_basic);
+        if !self.access.needs_login(&credentials, basic.is_some()) {
+            return (credentials, None);
+        }
+        let (access, namespaces) = (self.access.clone(), self.namespaces.clone());
+        let mut context = RequestContext::new(caller, None).with_credentials(credentials.clone());
+        let login = async move {
+            access.await_users(&context).await;
+            let basic = basic.filter(|(name, _)| namespaces.tables().auth.named(name).is_some());
+            if let Some((_, password)) = &basic {
+                context.credentials = context.credentials.with_secret(password);
+            }
+            match context.credentials.secret_hash {
+                Some(_) => access.log_in(&context, basic.as_ref().map(|it| it.0.as_bytes())).await,
+                None => Ok(context.credentials),
+            }
+        };
+        (credentials, Some(Box::pin(login)))
+    }
+
     /// Rejects a caller without a valid token. Front ends call this before they parse a request, and
     /// the operation checks the caller again, with its grants.
     ///
@@ -69,8 +102,7 @@ impl Gate {
         describe: impl FnOnce() -> (&'a str, String),
     ) -> Result<(), Error> {
         use Operation::{Batch, CompareAndSwap, Delete, Get, Put, Scan, Txn, Watch};
-        // Auth needs TLS.
-        if !self.access.has_tls() {
+        if !self.access.may_deny() {
             return Ok(());
         }
         // Monitoring has the weakest conditions: it works with tokens that no quorum has confirmed.
@@ -172,4 +204,18 @@ impl Gate {
         }
         Ok((principal, result.map_err(failed)?))
     }
+}
+
+/// The user and the password of HTTP's scheme `Basic`.
+fn parse_basic(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
+    let (scheme, encoded) = authorization.split_at_checked("Basic ".len())?;
+    let encoded = scheme.eq_ignore_ascii_case(b"Basic ").then_some(encoded.trim_ascii())?;
+    let both = BASE64_STANDARD.decode(encoded).ok()?;
+    let (name, password) = both.split_at(both.iter().position(|it| *it == b':')?);
+    let name = if name.is_empty() {
+        rdb_region::meta::auth::DEFAULT_USER
+    } else {
+        str::from_utf8(name).ok()?
+    };
+    Some((name.to_owned(), password[1..].to_vec()))
 }

@@ -14,6 +14,7 @@ use rdb_request::client_buffers::{ClientBuffers, budget_for};
 use rdb_types::StoreId;
 use std::sync::Arc;
 
+#[derive(Clone)]
 pub(super) struct Handles {
     pub(super) store_id: StoreId,
     pub(super) config: LiveConfig,

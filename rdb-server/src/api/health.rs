@@ -223,6 +223,9 @@ impl Health {
         if let Err(error) = self.namespaces.check_serving() {
             checks.push(Check::new("member", Some(error.message)));
         }
+        if let Some(step) = self.store.security().startup.pending() {
+            checks.push(Check::new("startup", Some(step.error().message)));
+        }
         let tables = self.namespaces.tables();
         let initialised = tables.cluster.is_some();
         checks.push(Check::new(

@@ -135,8 +135,11 @@ impl NamespaceService {
         ];
         let limits =
             limits.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
-        let limits =
-            limits.chain(request.evict.map(|_| format!("evict={}", request.evict().as_str())));
+        let limits = limits.chain(request.evict.map(|evict| {
+            let quota =
+                raft::Quota { evict, evict_order: request.evict_order, ..Default::default() };
+            format!("evict={}", quota.policy())
+        }));
         let work = |deadline| async move {
             explicit_name(name)?;
             // A Redis database exists before its first write.

@@ -1,5 +1,6 @@
 //! Implements the Redis server's [`Store`] with the other services.
 
+mod administration;
 mod connections;
 mod copies;
 mod feeds;
@@ -12,7 +13,9 @@ use super::handles::Handles;
 use super::kv::KeyService;
 use super::namespaces::NamespaceService;
 use super::primary::PrimaryService;
+use super::rdb::Saver;
 use super::slow::SlowLogService;
+use super::tokens::TokenService;
 use crate::config::{EngineKind, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::region::{Region, Regions};
@@ -65,6 +68,9 @@ pub(crate) struct RedisStore {
     keys: Arc<KeyService>,
     slow_log: Arc<SlowLogService>,
     primary: Arc<PrimaryService>,
+    tokens: Arc<TokenService>,
+    saver: Arc<Saver>,
+    reloader: Arc<crate::reload::Reloader>,
     store_id: StoreId,
     config: LiveConfig,
     router: Router,
@@ -84,6 +90,7 @@ impl RedisStore {
         keys: &Arc<KeyService>,
         slow_log: &Arc<SlowLogService>,
         primary: &Arc<PrimaryService>,
+        (tokens, saver): (&Arc<TokenService>, Arc<Saver>),
     ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
@@ -91,6 +98,9 @@ impl RedisStore {
             keys: keys.clone(),
             slow_log: slow_log.clone(),
             primary: primary.clone(),
+            tokens: tokens.clone(),
+            saver,
+            reloader: handles.reloader.clone(),
             store_id: handles.store_id,
             config: handles.config.clone(),
             router: handles.router.clone(),
@@ -129,9 +139,13 @@ impl Environment for RedisStore {
             max_key_bytes: config.limits.max_key.as_bytes(),
             max_value_bytes: config.limits.max_value.as_bytes(),
             max_request_bytes: config.limits.max_request.as_bytes(),
-            max_connections: config.limits.max_connections,
+            slow_requests: config.slowlog.max_len,
+            latency_threshold: config.resp.latency_threshold,
             is_durable: config.store.engine == EngineKind::Rocksdb,
             is_sentinel_anonymous: config.resp.sentinel_anonymous,
+            allows_plaintext: config.resp.plaintext,
+            is_protected: config.resp.protected_mode,
+            idle_timeout: config.resp.timeout,
             divides_eagerly: self.keys.is_eager(),
         }
     }

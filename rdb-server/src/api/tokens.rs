@@ -2,6 +2,8 @@
 //!
 //! Invariant: a secret is hashed before it reaches the Raft log, and appears only in the response.
 
+mod users;
+
 use super::ApiResult;
 use super::access::Access;
 use super::gate::Gate;
@@ -11,6 +13,7 @@ use crate::region::Regions;
 use crate::router::Router;
 use crate::security::{hash_chosen, read_root_token};
 use crate::stores::Stores;
+use crate::users::MAX_PASSWORD_BYTES;
 use bytes::Bytes;
 use rdb_proto::auth::{self, TokenChange};
 use rdb_proto::raft::change_auth::{Change, Rotate};
@@ -18,8 +21,9 @@ use rdb_proto::raft::{ChangeAuth, SecurityStatus, TokenRow, command};
 use rdb_region::meta::auth::ROOT;
 use rdb_region::meta::members::refused;
 use rdb_request::access::Authorize;
-use rdb_request::context::{Caller, RequestContext};
+use rdb_request::context::{Caller, RequestContext, hash};
 use rdb_request::operation::{Call, Operation};
+use rdb_request::passwords;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Grant, Reason, RegionId};
 use std::collections::BTreeMap;
@@ -42,6 +46,7 @@ pub(crate) struct TokenService {
     namespaces: Namespaces,
     stores: Stores,
     access: Arc<Access>,
+    user_changes: tokio::sync::Mutex<()>,
 }
 
 impl TokenService {
@@ -53,6 +58,7 @@ impl TokenService {
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
             access: handles.access.clone(),
+            user_changes: Default::default(),
         })
     }
 
@@ -78,7 +84,7 @@ impl TokenService {
         let work = |deadline| async move {
             let (secret, hash) = secret_of(request.secret)?;
             if !self.access.has_tls() {
-                let text = "auth needs TLS, or anyone could pose as a store: restart all stores with --tls-ca, --tls-cert and --tls-key";
+                let text = "auth needs TLS, or anyone could pose as a store: restart all stores with --tls-ca, --tls-cert and --tls-key. A lone store can use --requirepass instead";
                 return Err(refused(text.to_owned()));
             }
             let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
@@ -110,12 +116,20 @@ impl TokenService {
         context: &RequestContext,
         request: auth::CreateTokenRequest,
     ) -> ApiResult<TokenChange> {
-        let auth::CreateTokenRequest { name, grants, ttl_ms, client_certificate, secret } = request;
+        let auth::CreateTokenRequest { name, grants, ttl_ms, client_certificate, secret, password } =
+            request;
         let detail = format!(
             "name={name} grants={grants:?} ttl_ms={ttl_ms} client_certificate={client_certificate}"
         );
         let work = |deadline| async move {
-            let ((secret, hash), now_ms) = (secret_of(secret)?, self.router.unix_ms());
+            let (salt, (secret, hash)) = match password.is_empty() {
+                true => (String::new(), secret_of(secret)?),
+                false => self
+                    .hash_chosen(&password, deadline)
+                    .await
+                    .map(|(salt, hash)| (salt, (String::new(), hash)))?,
+            };
+            let now_ms = self.router.unix_ms();
             let grants =
                 grants.iter().map(|grant| grant.parse().map(|grant: Grant| grant.to_string()));
             let row = TokenRow {
@@ -128,12 +142,35 @@ impl TokenService {
                 ttl_ms: check_duration_ms("ttl_ms", ttl_ms)?,
                 expires_at_ms: if ttl_ms == 0 { 0 } else { now_ms + ttl_ms },
                 client_certificate,
+                salt,
                 ..TokenRow::default()
             };
             self.commit_auth(Change::Create(row), deadline).await?;
             Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
         self.gate.run(context, Call::from(Operation::CreateToken).detail(detail), work).await
+    }
+
+    /// The salt and the slow hash of a secret that a person chose.
+    async fn hash_chosen(
+        &self,
+        secret: &[u8],
+        deadline: Instant,
+    ) -> Result<(String, Bytes), Error> {
+        if secret.len() > MAX_PASSWORD_BYTES {
+            let (limit, size) = (MAX_PASSWORD_BYTES as u64, secret.len() as u64);
+            return Err(not_applied(Error::over_limit("password", limit, size)));
+        }
+        let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+        let salt = tables
+            .auth
+            .salts()
+            .next()
+            .map_or_else(|| passwords::salt(rand::random()), str::to_owned);
+        let (sha, owned) = (hash(secret), salt.clone());
+        let slow_hash = passwords::off_worker(move || passwords::slow_hash(&owned, &sha)).await?;
+        self.access.verifier.remember(&salt, &sha, slow_hash);
+        Ok((salt, Bytes::copy_from_slice(&slow_hash)))
     }
 
     /// Gives a token a new secret.
@@ -252,6 +289,16 @@ impl TokenService {
                 row.name
             )));
         }
+        let needs_users = match &change {
+            Change::Create(row) | Change::Restore(row) => {
+                row.user.is_some() || !row.salt.is_empty()
+            }
+            other => matches!(other, Change::SetUsers(_)),
+        };
+        if needs_users {
+            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "set passwords or ACL rules")?;
+        }
         let change = ChangeAuth { now_ms: self.router.unix_ms(), change: Some(change) };
         // Keeps an invalid or oversized change out of the log.
         (*tables).clone().change_auth(&change)?;
@@ -332,6 +379,9 @@ fn without_secrets(row: &TokenRow) -> auth::Token {
         expires_at_ms: row.expires_at_ms,
         old_secret_until_ms: if row.old_hash.is_empty() { 0 } else { row.old_until_ms },
         client_certificate: row.client_certificate,
+        redis_rules: row.user.as_ref().map_or_else(String::new, |user| {
+            format!("{} {}", if user.is_off { "off" } else { "on" }, user.rules)
+        }),
     }
 }
 

@@ -106,6 +106,7 @@ impl Handshake for Cluster {
     }
 
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
+        self.check_open()?;
         let is_starting = self.state.lock().is_starting;
         if is_starting && hello.to_store != 0 {
             let why = format!("store {} is starting", self.me);
@@ -137,6 +138,7 @@ impl Handshake for Cluster {
 
     fn admit<'a>(&'a self, hello: &'a Hello) -> BoxFuture<'a, Result<Greeting, Error>> {
         Box::pin(async move {
+            self.check_open()?;
             if hello.to_store != u32::from(self.me.get()) {
                 return self.accept(hello);
             }

@@ -156,6 +156,15 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 fn check_security(builder: &mut Builder) {
+    let is_on_command_line = matches!(builder.origin("auth.requirepass"), Origin::Flag(_));
+    if is_on_command_line && builder.config.auth.requirepass.is_some() {
+        let text = "--requirepass: the host's other users can read the password with ps; use --requirepass-file";
+        builder.warnings.push(text.to_owned());
+    }
+    if builder.config.auth.requirepass.is_some() && builder.config.auth.requirepass_file.is_some() {
+        let (path, other) = last_set_first(builder, "auth.requirepass_file", "auth.requirepass");
+        reject(builder, path, format!("{other} is set too: give only one of them"));
+    }
     let config = &builder.config;
     let keys = ["tls.ca", "tls.cert", "tls.key", "auth.root_token_file"];
     let given = [&config.tls.ca, &config.tls.cert, &config.tls.key, &config.auth.root_token_file]
@@ -274,6 +283,13 @@ fn check_membership(builder: &mut Builder) {
                 reject(builder, &peer_path(*owner), text);
             }
         }
+    }
+    if has_other_stores
+        && config.store.addr.port() == 0
+        && builder.origin("store.addr") == Origin::Default
+    {
+        let text = "a store of a cluster needs a fixed address, and this --port has no default one: set --addr";
+        reject(builder, "store.addr", text.to_owned());
     }
     let is_wildcard = advertised.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     // A store with an assigned id finds its address in `cluster.join`.

@@ -222,6 +222,18 @@ pub struct Cli {
     /// limit [default: 0ms]
     #[arg(long, value_name = "DURATION", help_heading = "Security")]
     pub max_grant_age: Option<String>,
+    /// The password of the user `default`, which every port then requires. A cluster needs TLS for it
+    #[arg(long, value_name = "PASSWORD", allow_hyphen_values = true, help_heading = "Security")]
+    pub requirepass: Option<String>,
+    /// A file that holds that password. Other users can see command lines
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub requirepass_file: Option<String>,
+    /// A file of Redis users and their ACL rules
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub aclfile: Option<String>,
+    /// A Redis user, such as 'app on >secret ~app:* +@all'; repeatable
+    #[arg(long, value_name = "NAME RULE...", help_heading = "Security")]
+    pub acl_user: Vec<String>,
     /// The audit log [default: audit.log in the data directory]
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub audit_file: Option<String>,
@@ -264,6 +276,18 @@ pub struct Cli {
     /// Where clients reach the Cluster port
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Redis protocol")]
     pub resp_cluster_advertise_addr: Option<String>,
+    /// With TLS: also accept Redis clients without it [default: false]
+    #[arg(long, help_heading = "Redis protocol")]
+    pub resp_plaintext: bool,
+    /// Reject Redis clients on other hosts while no password is needed [default: false]
+    #[arg(long, help_heading = "Redis protocol")]
+    pub resp_protected_mode: bool,
+    /// Close a Redis connection that is idle for this long; 0 for no limit [default: 0ms]
+    #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
+    pub resp_timeout: Option<String>,
+    /// LATENCY records Redis commands that take at least this long; 0 records none [default: 0ms]
+    #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
+    pub resp_latency_threshold: Option<String>,
 
     /// off, error, warn, info, debug or trace, with optional comma-separated target=level filters
     /// [default: info]
@@ -275,9 +299,21 @@ pub struct Cli {
     /// Record requests that take at least this long; 0 records none [default: 100ms]
     #[arg(long, value_name = "DURATION", help_heading = "Log")]
     pub slowlog_threshold: Option<String>,
+    /// How many of those requests are kept [default: 256]
+    #[arg(long, value_name = "REQUESTS", help_heading = "Log")]
+    pub slowlog_max_len: Option<String>,
+
+    /// The arguments that are for redis-server, if there are any. See [`Cli::from_args`].
+    #[arg(skip)]
+    pub redis: Option<super::redis::Arguments>,
 }
 
 const AFTER_HELP: &str = "\
+Like redis-server:
+  rdb-server [redis.conf] [--DIRECTIVE VALUE...]
+  A first argument that is no flag names a redis.conf. The directives --port, --bind, --dir, --unixsocket, --maxmemory,
+  --maxmemory-policy, --databases, --appendonly, --save and the others can be mixed with the flags above.
+
 File:
   Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [placement] [limits] [log] [slowlog];
   a key has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].

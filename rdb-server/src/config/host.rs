@@ -20,11 +20,13 @@ const DATA_DIR: &str = "store.data_dir";
 type Field = fn(&mut super::Config) -> &mut Option<PathBuf>;
 
 /// The keys that name files.
-const FILES: [(&str, Field); 5] = [
+const FILES: [(&str, Field); 7] = [
     ("tls.ca", |config| &mut config.tls.ca),
     ("tls.cert", |config| &mut config.tls.cert),
     ("tls.key", |config| &mut config.tls.key),
     ("auth.root_token_file", |config| &mut config.auth.root_token_file),
+    ("auth.requirepass_file", |config| &mut config.auth.requirepass_file),
+    ("auth.aclfile", |config| &mut config.auth.aclfile),
     ("audit.file", |config| &mut config.audit.file),
 ];
 
@@ -41,6 +43,12 @@ pub trait Host {
 
     /// The canonical form of `path`, if that directory holds data of this store.
     fn find_store(&self, path: &Path, store_id: u16) -> Option<PathBuf>;
+
+    /// The entries of a directory, for an `include` with wildcards.
+    fn list(&self, directory: &Path) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).collect()
+    }
 }
 
 /// The machine that runs this process.

@@ -1,6 +1,6 @@
 //! The table of keys, with their types, ranges, flags and reload behaviour.
 //!
-//! Every schema field has exactly one row, except the maps `cluster.peers` and `namespaces`.
+//! Every schema field has exactly one row, except the maps `cluster.peers` and `namespaces`, and `resp.directives`.
 //! Flags, parsing, printing and reloading all use that row, so they cannot disagree.
 //!
 //! Mark a row [`Reload::Live`] only if the server reads the value again on each use.
@@ -15,7 +15,9 @@ use super::cli::{Cli, Flag};
 use super::domain::{Mode, STORE_IDS, parse_atomics, parse_durability, parse_mode};
 use super::error::Problem;
 use super::schema::{AUTO_STORE_ID, Config, EngineKind, LogFormat, NamespaceConfig, Rebuild};
+use super::secret::Secret;
 use super::value::Value;
+use rdb_redis_server::directives::{MAX_SCRIPT_TIMEOUT, MAX_SLOW_REQUESTS};
 use rdb_runtime::units::{ByteSize, show_duration};
 
 /// The time at which a changed value takes effect.
@@ -93,7 +95,7 @@ const GIB: ByteSize = ByteSize::from_mib(1024);
 /// The highest setting of `max_key`, and therefore the longest key that can exist.
 pub(crate) const LARGEST_KEY: ByteSize = MIB;
 /// A value and its key must fit in one message between stores, regardless of other settings.
-const LARGEST_VALUE: ByteSize = ByteSize::from_mib(12);
+pub(super) const LARGEST_VALUE: ByteSize = ByteSize::from_mib(12);
 const TIB: ByteSize = ByteSize::from_mib(1024 * 1024);
 
 /// Defines a row: the field, its reload behaviour, its parser and its formatter. `as` names the
@@ -220,6 +222,10 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(tls.key as tls_key, Restart, optional_file, file),
     key!(auth.root_token_file, Restart, optional_file, file),
     key!(auth.max_grant_age, Live, max_grant_age, duration),
+    key!(auth.requirepass, Live, Secret::password, optional_text),
+    key!(auth.requirepass_file, Live, optional_file, file),
+    key!(auth.aclfile, Live, optional_file, file),
+    key!(auth.users as acl_user, Live, Secret::list, list),
     key!(audit.file as audit_file, Restart, optional_file, file),
     key!(http.allowed_hosts, Live, Value::hosts, list),
     key!(resp.addr as resp_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
@@ -229,7 +235,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         ..key!(resp.databases as resp_db, Live, Value::databases, databases)
     },
     key!(resp.numbered_databases, Live, |v: &Value| v.boolean().map(Some), optional_bare),
-    key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MINUTE), duration),
+    key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MAX_SCRIPT_TIMEOUT), duration),
     key!(resp.sentinel_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
     key!(resp.sentinel_name, Restart, Value::sentinel_name, text),
     key!(resp.sentinel_anonymous, Live, Value::boolean, bare),
@@ -247,6 +253,20 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         Value::announced,
         optional_text
     ),
+    key!(resp.plaintext as resp_plaintext, Live, Value::boolean, bare),
+    key!(resp.protected_mode as resp_protected_mode, Live, Value::boolean, bare),
+    key!(
+        resp.timeout as resp_timeout,
+        Live,
+        |v: &Value| v.duration(Duration::ZERO..=CENTURY),
+        duration
+    ),
+    key!(
+        resp.latency_threshold as resp_latency_threshold,
+        Live,
+        |v: &Value| v.duration(Duration::ZERO..=MONTH),
+        duration
+    ),
     key!(log.level as log_level, Live, Value::log_level, text),
     key!(
         log.format as log_format,
@@ -259,6 +279,12 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         Live,
         |v: &Value| v.duration(Duration::ZERO..=HOUR),
         duration
+    ),
+    key!(
+        slowlog.max_len as slowlog_max_len,
+        Live,
+        |v: &Value| v.integer(0..=MAX_SLOW_REQUESTS),
+        bare
     ),
 ];
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Precedence is flags, environment, file, defaults. It applies per key, and to the peer list as
+//! - Precedence is flags, the directives of Redis (`redis.rs`), environment, file, defaults. It applies per key, and to the peer list as
 //!   a whole.
 //! - All errors are reported, and one mistake gives one error.
 //! - A [`Config`] from [`load`] needs no further validation.
@@ -28,8 +28,10 @@ mod keys;
 mod layer;
 mod outline;
 mod print;
+mod redis;
 mod reload;
 mod schema;
+mod secret;
 mod suggest;
 mod value;
 
@@ -37,6 +39,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::users::read_password;
 pub use cli::Cli;
 pub use domain::{Atomics, Classes, Durability, Mode};
 pub use env::process_env;
@@ -47,6 +51,8 @@ pub use print::Origins;
 pub use rdb_runtime::units::{
     ByteSize, UnitError, parse_duration, show_duration, try_parse_duration,
 };
+pub use redis::{Arguments, Directives};
+pub(crate) use redis::{apply_setting, mapped_values};
 pub use reload::KeyChange;
 pub use schema::{
     AUTO_STORE_ID, AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind,
@@ -54,6 +60,7 @@ pub use schema::{
     RaftConfig, Rebuild, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig,
     TlsConfig,
 };
+pub use secret::Secret;
 pub(crate) use value::parse_log_level;
 
 use layer::Builder;
@@ -74,8 +81,8 @@ pub struct Loaded {
 
 /// Builds the configuration from a file, the environment and flags.
 ///
-/// `env` may include unrelated variables (see [`process_env`]). `read_file` is called at most once,
-/// with the path from `--config` or else `FLAREDB_CONFIG`.
+/// `env` may include unrelated variables (see [`process_env`]). `read_file` is called
+/// with the path from `--config` or else `FLAREDB_CONFIG`, and with those of a `redis.conf`.
 ///
 /// # Errors
 /// Every problem in any source, each with its origin.
@@ -105,6 +112,8 @@ pub fn load_on<T: AsRef<[u8]>>(
     let path = path.map(|path| expand_home(path, host));
 
     let mut builder = Builder::default();
+    let redis = cli.redis.as_ref().map(|it| redis::Start::read(it, &read_file, host, &mut builder));
+    redis.iter().for_each(|it| it.apply_defaults(&mut builder));
     if let Some(path) = &path {
         builder.apply(match read_file(path) {
             Ok(bytes) => match std::str::from_utf8(bytes.as_ref()) {
@@ -115,7 +124,12 @@ pub fn load_on<T: AsRef<[u8]>>(
         });
     }
     builder.apply(env::read(&variables));
+    redis.iter().for_each(|it| it.apply(&mut builder, host));
     builder.apply(flags::read(cli));
+    // `--resp-addr` replaces every address of `bind`, including the default ones.
+    if cli.resp_addr.is_some() {
+        builder.config.resp.directives.more_addrs.clear();
+    }
     host::resolve(&mut builder, host);
     check::check(&mut builder);
 

@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::domain::{Atomics, Classes, Durability, Mode};
+use super::redis::Directives;
+use super::secret::Secret;
 use rdb_runtime::units::ByteSize;
 
 /// Everything that can be configured about one store.
@@ -241,6 +243,24 @@ pub struct AuthConfig {
     pub root_token_file: Option<PathBuf>,
     /// The time for which the store uses tokens that it cannot confirm with a quorum. Zero means no limit.
     pub max_grant_age: Duration,
+    /// The password of the user `default`.
+    pub requirepass: Option<Secret>,
+    /// A file that holds that password.
+    pub requirepass_file: Option<PathBuf>,
+    /// A file of users, in the format of Redis.
+    pub aclfile: Option<PathBuf>,
+    /// Further users, each as `NAME RULE...`.
+    pub users: Vec<Secret>,
+}
+
+impl AuthConfig {
+    /// Whether it sets any password or user.
+    pub(crate) fn declares_users(&self) -> bool {
+        self.requirepass.is_some()
+            || self.requirepass_file.is_some()
+            || self.aclfile.is_some()
+            || !self.users.is_empty()
+    }
 }
 
 /// `[audit]`
@@ -282,6 +302,16 @@ pub struct RespConfig {
     pub sentinel_advertise_addr: Option<String>,
     /// The `host` or `host:port` announced for `cluster_addr`.
     pub cluster_advertise_addr: Option<String>,
+    /// Whether the Redis ports of a store with TLS also accept connections without it.
+    pub plaintext: bool,
+    /// Whether other hosts are rejected while no password is needed.
+    pub protected_mode: bool,
+    /// How long a connection may be idle. Zero means no limit.
+    pub timeout: Duration,
+    /// A batch of commands that takes this long is a sample of `LATENCY`. Zero records none.
+    pub latency_threshold: Duration,
+    /// What only the directives of Redis can set.
+    pub directives: Directives,
 }
 
 impl RespConfig {
@@ -312,6 +342,11 @@ impl Default for RespConfig {
             advertise_addr: None,
             sentinel_advertise_addr: None,
             cluster_advertise_addr: None,
+            plaintext: false,
+            protected_mode: false,
+            timeout: Duration::ZERO,
+            latency_threshold: Duration::ZERO,
+            directives: Directives::default(),
         }
     }
 }
@@ -351,11 +386,16 @@ impl Default for PlacementConfig {
 pub struct SlowlogConfig {
     /// A request that takes at least this long is recorded. Zero records none.
     pub threshold: Duration,
+    /// The number of requests that the log keeps.
+    pub max_len: u64,
 }
 
 impl Default for SlowlogConfig {
     fn default() -> SlowlogConfig {
-        SlowlogConfig { threshold: Duration::from_millis(100) }
+        SlowlogConfig {
+            threshold: Duration::from_millis(100),
+            max_len: rdb_diagnostics::slow_log::MAX_REQUESTS as u64,
+        }
     }
 }
 

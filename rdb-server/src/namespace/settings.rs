@@ -67,6 +67,19 @@ impl Namespaces {
         let evict = request.evict.unwrap_or_default();
         let unknown = |_| Error::invalid("evict", format!("{evict} is not an eviction policy"));
         raft::Eviction::try_from(evict).map_err(unknown).map_err(not_applied)?;
+        if request.evict_order != 0 {
+            let has_order =
+                matches!(request.evict(), raft::Eviction::AllkeysLru | raft::Eviction::VolatileLru);
+            if !has_order || raft::EvictionOrder::try_from(request.evict_order).is_err() {
+                let text = "evict_order is unknown, or is given without one of the LRU policies";
+                return Err(not_applied(Error::invalid("evict_order", text)));
+            }
+            let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
+            tables.require_wire_minor(
+                rdb_proto::WIRE_MINOR_EVICTION_ORDER,
+                "use an LFU or random policy",
+            )?;
+        }
         let quota = Some(raft::Quota { evict, ..Default::default() });
         self.require_policies(NamespaceRow { quota, ..Default::default() }, &[], deadline).await?;
         self.regions

@@ -107,12 +107,12 @@ impl FrontEnds {
     pub(super) fn serve_resp(
         &self,
         port: rdb_redis_server::Port,
-        listener: tokio::net::TcpListener,
+        listeners: Vec<rdb_redis_server::Listener>,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
         let served = rdb_redis_server::serve(
             port,
-            listener,
+            listeners,
             self.api.redis.clone(),
             self.permits.clone(),
             self.tls(),
@@ -155,7 +155,7 @@ impl FrontEnds {
             .max_concurrent_streams(Some(1024))
             .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(clients)
-            .layer(AdmissionLayer::new(self.api.clone(), self.tls().is_some()))
+            .layer(AdmissionLayer::new(self.api.clone()))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_routes(services::routes(self.api.clone(), max_request))
             .add_service(health)

@@ -51,6 +51,7 @@ pub fn check(config: &Config) -> Findings {
         ),
         Err(error) => findings.errors.push(StartError::Disk(error)),
     }
+    findings.errors.extend(crate::api::check_first_load(config).err().map(StartError::Disk));
     let store = &config.store;
     // A store in memory takes no lock, so nothing tells whether it is the one that holds the ports.
     let mut may_be_running = store.engine == EngineKind::Memory;

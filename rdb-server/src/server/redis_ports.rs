@@ -5,22 +5,77 @@
 use super::{StartError, listen};
 use crate::config::Config;
 use rdb_proto::raft::RedisAddresses;
-use rdb_redis_server::Port;
+use rdb_redis_server::{Listener, Port};
 use rdb_tls::Tls;
+use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use tokio::net::TcpListener;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use tokio::net::{TcpListener, UnixListener};
 
 /// The listen addresses of the ports that are on.
 pub(super) type Bound = BTreeMap<Port, SocketAddr>;
 
-pub(super) async fn bind(config: &Config) -> Result<Vec<(Port, TcpListener)>, StartError> {
+pub(super) async fn bind(config: &Config) -> Result<BTreeMap<Port, Vec<Listener>>, StartError> {
     check(config)?;
-    let mut listeners = Vec::new();
+    let mut listeners = BTreeMap::<_, Vec<_>>::new();
     for (port, (addr, key, flag)) in config.resp.ports() {
-        listeners.push((port, listen(addr, key, flag).await?));
+        listeners.entry(port).or_default().push(Listener::Tcp(listen(addr, key, flag).await?));
+    }
+    let directives = &config.resp.directives;
+    for &(addr, is_optional) in &directives.more_addrs {
+        match listen_apart(addr) {
+            Ok(listener) => listeners.entry(Port::Data).or_default().push(Listener::Tcp(listener)),
+            Err(error) if is_optional && error.kind() != ErrorKind::AddrInUse => {
+                tracing::debug!(%addr, %error, "this machine lacks an optional address of `bind`");
+            }
+            Err(source) => {
+                return Err(StartError::Listen { addr, key: "bind", flag: "bind", source });
+            }
+        }
+    }
+    if let Some((path, mode)) = &directives.unix_socket {
+        let failed =
+            |error| StartError::Disk(format!("cannot listen on {}: {error}", path.display()));
+        let listener = listen_on_path(path, *mode).map_err(failed)?;
+        listeners.entry(Port::Data).or_default().push(Listener::Unix(listener));
     }
     Ok(listeners)
+}
+
+fn listening(socket: Socket) -> io::Result<Socket> {
+    socket.set_nonblocking(true)?;
+    socket.listen(1024).map(|()| socket)
+}
+
+/// Listens on an address without claiming its port for the other version of IP.
+fn listen_apart(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    if addr.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&addr.into())?;
+    TcpListener::from_std(listening(socket)?.into())
+}
+
+/// Replaces a socket that nobody listens on. The mode is set before anyone can connect.
+fn listen_on_path(path: &Path, mode: u32) -> io::Result<UnixListener> {
+    let is_socket = path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket());
+    let is_dead =
+        || UnixStream::connect(path).is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
+    if is_socket && is_dead() {
+        std::fs::remove_file(path)?;
+    }
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    if mode != 0 {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    }
+    UnixListener::from_std(std::os::fd::OwnedFd::from(listening(socket)?).into())
 }
 
 /// Checks the announced addresses before the store opens. One that joins may not know its own host yet.

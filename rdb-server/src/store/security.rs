@@ -2,6 +2,7 @@
 
 use super::{StartError, StoreCore};
 use crate::security::{is_exposed, name_warning};
+use crate::users::Declarations;
 use rdb_region::meta::MetaState;
 use rdb_runtime::tasks;
 use rdb_storage::{Durability, WriteBatch};
@@ -21,11 +22,18 @@ impl StoreCore {
     pub(crate) fn secure_with(&self, tls: Option<Arc<Tls>>) -> Result<(), StartError> {
         let Some(tls) = tls else {
             // Only a simulated store has stored metadata and no data directory.
-            if self.has_data_dir() && MetaState::load(self.engine.as_ref())?.auth.row.enabled {
+            let stored = self.has_data_dir().then(|| MetaState::load(self.engine.as_ref()));
+            let stored = stored.transpose()?.unwrap_or_default();
+            let declared =
+                Declarations::load(&self.config.load().auth).map_err(StartError::Disk)?;
+            let (auth, is_alone) = (&stored.auth.row, stored.stores.len() <= 1);
+            let has_auth = auth.enabled || declared.restrict_default();
+            if has_auth && !(is_alone && auth.enabled == auth.is_by_default_user) {
                 let text = "this cluster has auth enabled, which needs TLS: start the store with --tls-ca, --tls-cert and --tls-key";
                 return Err(StartError::Disk(text.to_owned()));
             }
-            if is_exposed(&self.config.load()) {
+            self.cluster().shut_out_stores(has_auth);
+            if !has_auth && is_exposed(&self.config.load()) {
                 tracing::warn!(
                     "this store listens beyond loopback without TLS or auth: anyone who can reach it can read and change all data; see `flaredb cert --help`"
                 );

@@ -13,9 +13,10 @@ use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::Policies;
 use rdb_proto::raft::change_placement::{Change, MergeShards};
-use rdb_proto::raft::{ChangeAuth, TokenRow, change_auth};
+use rdb_proto::raft::{ChangeAuth, RedisUser, SetUsers, TokenRow, change_auth};
 use rdb_proto::raft::{Command, CreateNamespaceCommand, NamespaceRow, SetTarget, command};
 use rdb_region::meta::MetaState;
+use rdb_region::meta::auth::UNRESTRICTED_RULES;
 use rdb_region::placement::allocator::{Observed, manual_move};
 use rdb_region::sharding::idle::close_command;
 use rdb_runtime::error::Error;
@@ -268,7 +269,21 @@ impl Operator {
             hash: hash(secret),
             ..TokenRow::default()
         };
-        let change = Some(match self.tables().auth.row.enabled {
+        let (store, peer) = self.leader(RegionId::META).ok_or("no leader")?;
+        let auth = self.tables().auth.row.clone();
+        let change = Some(match auth.enabled {
+            // Some runs create it as a Redis user.
+            true if store.get().is_multiple_of(2) => {
+                let (rules, grants) = (UNRESTRICTED_RULES.to_owned(), grants.to_vec());
+                let user = Some(RedisUser { rules, grants, ..RedisUser::default() });
+                let (revision, rows) = (auth.revision, vec![TokenRow { user, ..token }]);
+                change_auth::Change::SetUsers(SetUsers {
+                    revision,
+                    rows,
+                    has_tls: true,
+                    declared: None,
+                })
+            }
             true => change_auth::Change::Create(token),
             false => change_auth::Change::Enable(hash(ROOT_SECRET)),
         });
@@ -278,7 +293,6 @@ impl Operator {
                 change,
             })),
         };
-        let (store, peer) = self.leader(RegionId::META).ok_or("no leader")?;
         self.send(self.process(store), "enable auth", |_| async move {
             peer.command(command, deadline()).await.map(drop)
         })

@@ -175,7 +175,11 @@ impl Cluster {
     pub async fn wait_ready(&mut self, store: usize) -> Result<(), Error> {
         let (addr, what) = (self.http_addr(store), format!("store {} is ready", store + 1));
         let probe = async || {
-            let response = http::get(addr, "/readyz?verbose").await?;
+            let mut response = http::get(addr, "/readyz?verbose").await?;
+            // A store with a password keeps the details to itself.
+            if response.status == 401 {
+                response = http::get(addr, "/readyz").await?;
+            }
             ensure(response.status == 200, response.body)
         };
         self.wait_for(&[store], &what, probe).await

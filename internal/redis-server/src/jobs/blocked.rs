@@ -291,8 +291,7 @@ impl Redis {
 
     /// Resolves once the client's token no longer lets it use the namespace.
     async fn until_denied(&self, client: &Client) -> Error {
-        // Auth needs TLS.
-        while self.access.has_tls() {
+        while self.access.may_deny() {
             sleep(RECHECK_INTERVAL).await;
             let call = Operation::UseNamespace.on(client.shard.name());
             if let Err(error) = self.access.authorize(&client.context, &call)

@@ -10,6 +10,7 @@ use rdb_proto::raft::{
     self, JobResult,
     job_result::{Published, Tracked},
 };
+use rdb_redis::acl::Rules;
 use rdb_redis::changes::{Changes, Message, Needs};
 use rdb_redis::command::Command;
 use rdb_redis::db::{Db, Wait};
@@ -144,7 +145,15 @@ impl Job {
         };
         changes.notices.is_on |= self.may_write() && snapshot.notifies();
         changes.notices.writer = self.writer;
+        let rules = caller.rules().map(|(name, rules)| (name, Rules::of(rules)));
+        // The connection has checked the commands, but a blocked one may have waited through a change of the rules.
+        if let Some((name, rules)) = rules.as_ref().filter(|_| self.may_block)
+            && let Some(denial) = self.commands.iter().find_map(|it| rules.check(it.0, &it.1).err())
+        {
+            return Err(Error::permission_denied(denial.explain(name)));
+        }
         let mut db = Db::new(server, snapshot, budget, changes);
+        db.user = rules.as_ref().map(|(name, rules)| (*name, rules));
         db.is_tracked = self.is_tracked;
         db.is_selected = &is_selected;
         db.monitored_bytes = self.is_monitored.then_some(0);

@@ -6,6 +6,7 @@ use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::clients::{Settings, passes};
 use bytes::Bytes;
+use rdb_proto::raft::PauseClients;
 use rdb_redis::args::word;
 use rdb_redis::pubsub::Kind;
 use rdb_redis::reply::{Reply, help, quoted, syntax_error, unknown_subcommand};
@@ -24,6 +25,8 @@ const HELP: &[&str] = &[
     "    optional prefix NOT-: ID, TYPE, USER, ADDR, LADDR, IP, NAME, LIB-NAME, LIB-VER, DB and FLAGS.",
     "NO-EVICT (ON|OFF) | NO-TOUCH (ON|OFF)",
     "    Accepted, with no effect.",
+    "PAUSE <milliseconds> [WRITE|ALL] | UNPAUSE",
+    "    Hold back the commands of the Redis clients of all stores, or release them.",
     "REPLY (ON|OFF|SKIP)",
     "    Send replies, send none, or leave out that of the next command.",
     "SETINFO (LIB-NAME|LIB-VER) <value> | SETNAME <name>",
@@ -126,6 +129,23 @@ impl Session {
                     "off" | "skip" => Replies::Off,
                     _ => syntax_error()?,
                 }
+            }
+            ("pause", [timeout, mode @ ..]) if mode.len() <= 1 => {
+                let Some(timeout_ms) = parse_integer(timeout).and_then(|it| it.try_into().ok())
+                else {
+                    return err("timeout is not an integer or out of range");
+                };
+                let only_writes = match mode.first().map(|it| word(it)).as_deref() {
+                    None | Some("all") => false,
+                    Some("write") => true,
+                    Some(_) => return err("CLIENT PAUSE mode must be WRITE or ALL"),
+                };
+                let pause = PauseClients { timeout_ms, only_writes, ends: false };
+                self.shared.redis.store.pause_clients(&self.context(), pause).await?;
+            }
+            ("unpause", []) => {
+                let resume = PauseClients { ends: true, ..PauseClients::default() };
+                self.shared.redis.store.pause_clients(&self.context(), resume).await?;
             }
             ("no-evict" | "no-touch", [_]) => {}
             _ => return Ok(unknown_subcommand(args)?),

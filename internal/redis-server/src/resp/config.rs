@@ -1,21 +1,41 @@
-//! `CONFIG`, for the few settings that clients and exporters use.
+//! `CONFIG`, over the table of [`directives`].
+//!
+//! `maxmemory`, its policy and the notifications belong to the selected database, and the password to the cluster. The other
+//! settings belong to this store, and last until it restarts or reloads its configuration.
 
 use super::databases;
 use super::failure::{Outcome, err};
 use super::session::Session;
-use crate::store::Namespace;
+use crate::directives::{self, MAX_SCRIPT_TIMEOUT, NO_EVICTION, Setting, Treatment};
+use crate::store::{Namespace, UserChange};
 use bytes::Bytes;
-use rdb_proto::raft::{Eviction, SetQuota};
+use rdb_proto::raft::SetQuota;
 use rdb_redis::args::word;
 use rdb_redis::glob::Glob;
-use rdb_redis::reply::{Reply, quoted, wrong_arity};
+use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand, wrong_arity};
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_types::keyspace::Classes;
+use std::collections::BTreeMap;
 
-pub(super) const NO_EVICTION: &str = "noeviction";
+const MAX_VALUE_BYTES: usize = 1024;
+/// These describe how FlareDB stores data, whatever has been set.
+const FIXED: [&str; 3] = ["appendfsync", "appendonly", "save"];
+/// Shown in place of a password.
+const HIDDEN: &str = "<hidden>";
+const NO_SAVE_POINTS: &str =
+    "FlareDB syncs every write, and writes an RDB file only for SAVE and BGSAVE";
 
-pub(super) async fn run(session: &Session, args: &[Bytes]) -> Outcome {
+const HELP: &[&str] = &[
+    "GET <pattern> [<pattern> ...]",
+    "    Show the matching directives.",
+    "SET <directive> <value> [<directive> <value> ...]",
+    "    Change them. Paths and addresses cannot be changed.",
+    "RESETSTAT",
+    "    Reset the statistics of INFO.",
+];
+
+pub(super) async fn run(session: &mut Session, args: &[Bytes]) -> Outcome {
     let redis = &session.shared.redis;
     match (&*word(&args[1]), &args[2..]) {
         ("get", patterns @ [_, ..]) => get(session, patterns).await,
@@ -25,7 +45,11 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Outcome {
             Ok(Reply::ok())
         }
         ("set", settings) => set(session, settings).await,
-        _ => err("only CONFIG GET, SET and RESETSTAT are supported"),
+        ("help", []) => Ok(help("CONFIG", HELP)),
+        ("rewrite", []) => err(
+            "FlareDB does not write its configuration file. It has stored maxmemory, maxmemory-policy, notify-keyspace-events and the users; add other settings to the file",
+        ),
+        _ => Ok(unknown_subcommand(args)?),
     }
 }
 
@@ -45,112 +69,177 @@ fn keyspace_events(session: &Session) -> Classes {
 /// `maxmemory` and `maxmemory-policy` of the selected database.
 pub(super) fn memory_settings(session: &Session) -> (u64, &'static str) {
     let quota = selected(session).map(|it| it.quota).unwrap_or_default();
-    (
-        quota.max_bytes,
-        if quota.evict() == Eviction::None { NO_EVICTION } else { quota.evict().as_str() },
-    )
+    (quota.max_bytes, Some(quota.policy()).filter(|it| *it != "none").unwrap_or(NO_EVICTION))
 }
 
-/// Parses a size with the units of Redis, where `k` is 1,000 and `kb` 1,024.
-fn parse_size(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let unit = match &text[digits.len()..] {
-        "" | "b" => 1,
-        "k" => 1_000,
-        "m" => 1_000_000,
-        "g" => 1_000_000_000,
-        "kb" => 1 << 10,
-        "mb" => 1 << 20,
-        "gb" => 1 << 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(unit)
-}
-
-/// Checks all of the settings before it applies any.
-async fn set(session: &Session, settings: &[Bytes]) -> Outcome {
-    let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
-    let mut change = SetQuota { namespace: session.namespace.clone(), ..SetQuota::default() };
-    let mut events = None;
-    for [name, value] in pairs {
-        let invalid = |why| {
-            err(format_args!(
-                "CONFIG SET failed (possibly related to argument {}) - {why}",
-                quoted(name)
-            ))
-        };
-        match (&*word(name), &*word(value)) {
-            ("maxmemory", size) => match parse_size(size) {
-                None => return invalid("argument must be a memory value"),
-                bytes => change.max_bytes = bytes,
-            },
-            ("maxmemory-policy", NO_EVICTION) => change.set_evict(Eviction::None),
-            ("maxmemory-policy", policy) => match Eviction::named(policy) {
-                Some(policy) => change.set_evict(policy),
-                None => {
-                    return invalid(
-                        "argument(s) must be one of the following: allkeys-lru, volatile-lru, volatile-ttl, noeviction",
-                    );
-                }
-            },
-            ("notify-keyspace-events", _) => {
-                match String::from_utf8_lossy(value).parse::<Classes>() {
-                    Ok(classes) => events = Some(classes),
-                    Err(why) => return invalid(why),
-                }
-            }
-            _ => {
-                return invalid(
-                    "only maxmemory, maxmemory-policy and notify-keyspace-events can be set; configure FlareDB with its flags or file",
-                );
-            }
-        }
-    }
+/// The value of each directive that has one. The store's paths and addresses need `monitor`, and the password is never shown.
+async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
     let redis = &session.shared.redis;
-    if change.max_bytes.is_some() || change.evict.is_some() {
-        redis.store.set_quota(&session.context(), change).await?;
-    }
-    if let Some(classes) = events {
-        redis.store.admit_retrying(&session.context(), &session.namespace).await?;
-        redis.store.refresh_metadata(redis.default_deadline()).await?;
-        // Applications set it whenever they start, which needs no `admin` if nothing changes.
-        if classes != keyspace_events(session) {
-            redis
-                .store
-                .set_keyspace_events(&session.context(), &session.namespace, &classes.to_string())
-                .await?;
+    let (config, changed) = (redis.store.settings(), redis.needless.lock().clone());
+    let unmapped = directives::all().filter_map(|(name, treatment)| match treatment {
+        Treatment::Mapped => None,
+        Treatment::Needless(value) => {
+            Some((name, changed.get(name).map_or(value, |it| it).to_owned()))
         }
-    }
-    Ok(Reply::ok())
-}
-
-async fn get(session: &Session, patterns: &[Bytes]) -> Outcome {
-    let config = session.shared.redis.store.settings();
-    let databases = databases::all(&session.shared.redis).await?;
+        Treatment::Refused { harmless, .. } => Some((name, (*harmless.first()?).to_owned())),
+    });
+    let mut values = BTreeMap::from_iter(unmapped);
+    let databases = databases::all(redis).await?;
     let databases = databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
     // In Redis, 0 records every command and a negative number none.
-    let slower_than = match config.slow_threshold.as_micros() {
-        0 => "-1".to_owned(),
-        micros => micros.to_string(),
+    let slower_than = match config.slow_threshold.is_zero() {
+        true => "-1".to_owned(),
+        false => config.slow_threshold.as_micros().to_string(),
     };
     let (max_bytes, policy) = memory_settings(session);
-    let settings = [
-        ("appendonly", "yes".to_owned()),
+    let script_ms = config.script_timeout.as_millis().to_string();
+    let anonymous = session.context().with_credentials(Default::default());
+    values.extend([
+        ("busy-reply-threshold", script_ms.clone()),
+        ("commandlog-execution-slower-than", slower_than.clone()),
+        ("commandlog-slow-execution-max-len", config.slow_requests.to_string()),
         ("databases", databases.to_string()),
-        ("maxclients", config.max_connections.to_string()),
+        ("latency-monitor-threshold", config.latency_threshold.as_millis().to_string()),
+        ("lua-time-limit", script_ms),
+        ("maxclients", session.shared.permits.max_clients().to_string()),
         ("maxmemory", max_bytes.to_string()),
         ("maxmemory-policy", policy.to_owned()),
         ("notify-keyspace-events", keyspace_events(session).to_string()),
+        ("port", session.shared.port.to_string()),
+        ("protected-mode", if config.is_protected { "yes" } else { "no" }.to_owned()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
-        ("save", String::new()),
+        (
+            "requirepass",
+            if redis.access.is_authenticated(&anonymous) { "" } else { HIDDEN }.to_owned(),
+        ),
         ("slowlog-log-slower-than", slower_than),
-        ("slowlog-max-len", rdb_diagnostics::slow_log::MAX_REQUESTS.to_string()),
-        ("timeout", "0".to_owned()),
-    ];
+        ("slowlog-max-len", config.slow_requests.to_string()),
+        ("timeout", config.idle_timeout.as_secs().to_string()),
+    ]);
+    if redis.access.may_monitor(&session.context()) {
+        values.extend(redis.store.directives());
+    }
+    Ok(values)
+}
+
+async fn get(session: &Session, patterns: &[Bytes]) -> Outcome {
     let patterns = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
     let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
-    let wanted = settings
-        .into_iter()
-        .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
-    Ok(Reply::named(wanted.map(|(name, value)| (name, Reply::text(value)))))
+    let is_wanted = |name: &str| patterns.iter().any(|it| it.matches(name.as_bytes()));
+    let is_costly = patterns.len() > 16;
+    let mut wanted = values(session).await?;
+    rdb_runtime::tasks::in_place(is_costly, || wanted.retain(|name, _| is_wanted(name)));
+    Ok(Reply::named(wanted.into_iter().map(|(name, value)| (name, Reply::text(value)))))
+}
+
+/// The settings of one `CONFIG SET`, by their owners.
+#[derive(Default)]
+struct Changes {
+    quota: SetQuota,
+    events: Option<Classes>,
+    password: Option<Bytes>,
+    of_store: Vec<Setting>,
+    needless: Vec<(&'static str, String)>,
+}
+
+impl Changes {
+    fn add(
+        &mut self,
+        (name, treatment): (&'static str, Treatment),
+        value: &Bytes,
+    ) -> Result<(), String> {
+        if value.len() > MAX_VALUE_BYTES {
+            return Err("the value is too long".to_owned());
+        }
+        let text = String::from_utf8_lossy(value);
+        treatment.check(&text)?;
+        match (treatment, Setting::parse(name, &text)?) {
+            (Treatment::Needless(_), _) if name == "save" && !text.is_empty() => {
+                return Err(NO_SAVE_POINTS.to_owned());
+            }
+            (Treatment::Needless(_), _) if FIXED.contains(&name) => {}
+            (Treatment::Needless(_), _) if name.ends_with("auth") || name.ends_with("-pass") => {
+                self.needless.push((name, HIDDEN.to_owned()));
+            }
+            (Treatment::Needless(_), _) => self.needless.push((name, text.into_owned())),
+            (Treatment::Refused { .. }, _) => {}
+            (_, None) if name == "requirepass" => self.password = Some(value.clone()),
+            (_, None) => return Err("can't set immutable config".to_owned()),
+            (_, Some(Setting::MaxMemory(bytes))) => self.quota.max_bytes = Some(bytes),
+            (_, Some(Setting::Policy(name))) => {
+                self.quota = self.quota.clone().with_policy(&name).unwrap_or_default();
+            }
+            (_, Some(Setting::Events(classes))) => self.events = Some(classes),
+            (_, Some(Setting::ScriptTimeout(it))) if it.is_zero() || it > MAX_SCRIPT_TIMEOUT => {
+                return Err(
+                    "a script is stopped at this limit, which must be between 1 and 60000".into()
+                );
+            }
+            (_, Some(setting)) => self.of_store.push(setting),
+        }
+        Ok(())
+    }
+}
+
+/// Checks all of the settings before it applies any. One that has its present value needs no grant.
+async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
+    let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
+    let (redis, context) = (session.shared.redis.clone(), session.context());
+    // What another store has changed must not pass for the present value. Without a quorum, only local settings can be set.
+    let of_database = |[name, _]: &[Bytes; 2]| {
+        ["maxmemory", "notify"].iter().any(|it| word(name).starts_with(it))
+    };
+    if pairs.iter().any(of_database) {
+        redis.store.admit_retrying(&context, &session.namespace).await?;
+        redis.store.refresh_metadata(redis.default_deadline()).await?;
+    }
+    let (present, mut changes, mut seen) = (values(session).await?, Changes::default(), Vec::new());
+    for [given, value] in pairs {
+        let Some((name, treatment)) = directives::find(&String::from_utf8_lossy(given)) else {
+            return err(format_args!(
+                "Unknown option or number of arguments for CONFIG SET - {}",
+                quoted(given)
+            ));
+        };
+        let parse = |text: &str| Setting::parse(name, text).ok().flatten();
+        let is_present = present.get(name).is_some_and(|it| {
+            *value == it.as_bytes()
+                || parse(it)
+                    .is_some_and(|it| Some(it) == str::from_utf8(value).ok().and_then(parse))
+        });
+        let added = match seen.contains(&name) {
+            true => Err("duplicate parameter".to_owned()),
+            false if is_present => Ok(()),
+            false => changes.add((name, treatment), value),
+        };
+        if let Err(why) = added {
+            return err(format_args!(
+                "CONFIG SET failed (possibly related to argument {}) - {why}",
+                quoted(given)
+            ));
+        }
+        seen.push(name);
+    }
+    let Changes { quota, events, password, of_store, needless } = changes;
+    if !of_store.is_empty() || !needless.is_empty() {
+        redis.store.configure(&context, of_store.clone()).await?;
+        redis.needless.lock().extend(needless);
+        redis.clients.wake_all();
+    }
+    for setting in of_store {
+        if let Setting::MaxClients(most) = setting {
+            session.shared.permits.set_max_clients(most as usize);
+        }
+    }
+    if quota != SetQuota::default() {
+        let quota = SetQuota { namespace: session.namespace.clone(), ..quota };
+        redis.store.set_quota(&context, quota).await?;
+    }
+    if let Some(classes) = events {
+        redis.store.set_keyspace_events(&context, &session.namespace, &classes.to_string()).await?;
+    }
+    if let Some(password) = password {
+        session.change_users(UserChange::Requirepass(password)).await?;
+    }
+    Ok(Reply::ok())
 }

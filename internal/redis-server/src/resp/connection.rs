@@ -8,6 +8,7 @@
 //! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
 //! - A blocked connection keeps reading, and its command is not polled again once the input has ended.
 
+use super::arrivals::Leaving;
 use super::failure::Failure;
 use super::intake::{Intake, LARGE_COMMAND_BYTES};
 use super::session::Session;
@@ -20,6 +21,7 @@ use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Invalid, Parser};
 use rdb_request::client_buffers::Charge;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -48,6 +50,8 @@ pub(super) async fn serve(
     let account = session.reservation.account.clone();
     let listing = session.listing.clone();
     let gauges = listing.gauges();
+    let arrival = Leaving(session.arrival.clone());
+    let mut active_at = Instant::now();
     let mut evicted = std::pin::pin!(account.evicted());
     let mut login_by = Instant::now() + LOGIN_TIMEOUT;
     let (mut reader, writer) = tokio::io::split(stream);
@@ -110,10 +114,15 @@ pub(super) async fn serve(
         gauges.input_bytes.set(input.len());
         gauges.input_free_bytes.set(input.capacity() - input.len());
         gauges.argument_bytes.set(parser.buffered_bytes());
-        let is_full = is_blocked && input.len() >= session.max_command_bytes();
+        let is_full = (is_blocked || session.download.is_some())
+            && input.len() >= session.max_command_bytes();
         let may_read =
             has_input && !is_full && !session.is_closing && sender.has_capacity(must_log_in);
         if is_busy {
+            active_at = Instant::now();
+            if connection.commands.is_empty() {
+                arrival.0.hold();
+            }
             sender.send().now_or_never().transpose()?;
             if evicted.as_mut().now_or_never().is_some() {
                 return Ok(());
@@ -148,6 +157,17 @@ pub(super) async fn serve(
         }
         let may_read = may_read && !intake.is_waiting();
         input.reserve(READ_BYTES);
+        if !may_read {
+            arrival.0.release();
+        }
+        let idle_timeout = session.shared.redis.store.settings().idle_timeout;
+        let is_waiting = is_blocked || session.subscriber.is_some() || session.monitor.is_some();
+        if is_waiting || !sender.is_flushed {
+            active_at = Instant::now();
+        }
+        let read = poll_fn(|context| {
+            arrival.0.poll_read(context, |it| std::pin::pin!(reader.read_buf(input)).poll(it))
+        });
         tokio::select! {
             biased;
             () = &mut evicted => return Ok(()),
@@ -155,22 +175,25 @@ pub(super) async fn serve(
             () = stop.cancelled(), if !is_blocked => break,
             () = sleep_until(login_by), if must_log_in && !session.allows_anonymous() => break,
             () = intake.changed() => {}
-            read = reader.read_buf(input), if may_read => {
+            read = read, if may_read => {
                 let count = read?;
+                active_at = Instant::now();
                 gauges.received_bytes.add(count);
                 has_input = count > 0;
             }
             Some(reply) = OptionFuture::from(blocked.as_mut()) => {
-                blocked = None;
+                (blocked, active_at) = (None, Instant::now());
                 match reply {
                     Some(reply) => session.send(reply.unwrap_or_else(|it| Failure::Api(it).into())),
                     None => session.is_closing = true,
                 }
             }
             () = session.message_arrived(), if sender.is_flushed => {}
+            () = listing.settings_changed() => {}
+            () = sleep_until(active_at + idle_timeout), if !idle_timeout.is_zero() && !is_waiting && sender.is_flushed => break,
         }
     }
-    drop((blocked, connection.intake));
+    drop((blocked, connection.intake, arrival));
     listing.invalidations().close();
     let is_flushed = sender.is_flushed;
     let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
@@ -256,11 +279,17 @@ impl Connection {
         reader: &mut (impl AsyncRead + Unpin),
         stop: &CancellationToken,
     ) -> bool {
+        if self.session.download.is_some() {
+            return false;
+        }
         self.parse();
         if self.session.is_closing {
             return false;
         }
-        if !self.commands.is_empty() {
+        if let Some(of_writes) = self.commands.front().and_then(|it| self.session.pause_of(it)) {
+            self.session.is_closing = !Box::pin(self.outlasts_pause(of_writes, reader)).await;
+        } else if !self.commands.is_empty() {
+            self.session.arrival.release_unless_subscribing(self.commands.iter());
             if self.session.flights.is_shared {
                 Box::pin(self.run_ahead(reader, stop)).await;
             }
@@ -279,6 +308,28 @@ impl Connection {
             return false;
         }
         true
+    }
+
+    /// Waits for the end of a pause. Returns false if the client has left, so that its commands are dropped.
+    async fn outlasts_pause(
+        &mut self,
+        of_writes: bool,
+        reader: &mut (impl AsyncRead + Unpin),
+    ) -> bool {
+        let Connection { session, input, .. } = self;
+        let gauges = session.listing.gauges();
+        let mut ended = std::pin::pin!(session.pause_ended(of_writes));
+        loop {
+            tokio::select! {
+                biased;
+                has_input = read_into(input, reader, gauges), if input.len() < READ_AHEAD_BYTES => {
+                    if !has_input {
+                        return false;
+                    }
+                }
+                stays = &mut ended => return stays,
+            }
+        }
     }
 
     /// Parses more commands, once all earlier ones have started.

@@ -55,9 +55,11 @@ fn describe(error: &Error) -> String {
             let error = error.replace("; nothing was applied", "");
             format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
         }
+        _ if error.metadata.contains_key("loading") => format!("LOADING {text}"),
         _ if is_contended(error) => format!("TRYAGAIN {text}"),
         _ if error.kind == Some(Kind::NoCredentials) => {
-            "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
+            "NOAUTH Authentication required. Send AUTH with a password, or a token's secret."
+                .to_owned()
         }
         _ if error.kind == Some(Kind::CrossGroup) => format!("CROSSSLOT {text}"),
         _ if error.kind == Some(Kind::WrongType) => {

@@ -74,14 +74,19 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
 }
 
 /// The resident memory of the process and its peak, where the system reports them.
-fn memory((max_bytes, policy): (u64, &str)) -> String {
+pub(super) fn resident_bytes() -> [Option<u64>; 2] {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let fields =
-        [("used_memory", "VmRSS:"), ("used_memory_rss", "VmRSS:"), ("used_memory_peak", "VmHWM:")];
-    let sizes = fields.map(|(name, field)| {
+    ["VmRSS:", "VmHWM:"].map(|field| {
         let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
-        size(name, kib.and_then(|kib| kib.trim().parse().ok()).map(|kib: u64| kib << 10))
-    });
+        kib.and_then(|kib| kib.trim().parse().ok()).map(|kib: u64| kib << 10)
+    })
+}
+
+fn memory((max_bytes, policy): (u64, &str)) -> String {
+    let [resident, peak] = resident_bytes();
+    let fields =
+        [("used_memory", resident), ("used_memory_rss", resident), ("used_memory_peak", peak)];
+    let sizes = fields.map(|(name, bytes)| size(name, bytes));
     sizes.concat() + &size("maxmemory", Some(max_bytes)) + &lines! { maxmemory_policy: policy }
 }
 
@@ -111,7 +116,21 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         pubsub_clients: redis.hub.stats().subscribers,
     };
     let is_durable = redis.store.settings().is_durable;
-    let persistence = lines! { loading: 0, async_loading: 0, aof_enabled: u8::from(is_durable) };
+    let saves = redis.store.saves();
+    let (took, has_failed) = saves.last_attempt.unzip();
+    let seconds = |time: Option<std::time::Duration>| time.map_or(-1, |it| it.as_secs() as i64);
+    let persistence = lines! {
+        loading: u8::from(saves.is_loading),
+        async_loading: 0,
+        rdb_bgsave_in_progress: u8::from(saves.running_since.is_some()),
+        rdb_last_save_time: saves.last_at,
+        rdb_last_bgsave_status: if has_failed == Some(true) { "err" } else { "ok" },
+        rdb_last_bgsave_time_sec: seconds(took),
+        rdb_current_bgsave_time_sec: seconds(saves.running_since.map(|it| it.elapsed())),
+        rdb_saves: saves.count,
+        aof_enabled: u8::from(is_durable),
+        aof_rewrite_in_progress: 0,
+    };
     let stats = lines! {
         pubsub_channels: channels,
         pubsub_patterns: patterns,

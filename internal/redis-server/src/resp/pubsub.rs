@@ -58,6 +58,7 @@ impl Session {
         let messages: Vec<Message> = messages.collect();
         commands.drain(..messages.len());
         let redis = &self.shared.redis;
+        redis.arrivals.settle().during(Phase::Admission).await;
         redis.hub.wait_for_capacity().during(Phase::Admission).await;
         let context = self.context();
         let channels = redis.channels(&context, &self.namespace);
@@ -88,7 +89,8 @@ impl Session {
         let kind = match name {
             "psubscribe" | "punsubscribe" => Kind::Pattern,
             "ssubscribe" | "sunsubscribe" => Kind::Shard,
-            _ => Kind::Channel,
+            "subscribe" | "unsubscribe" => Kind::Channel,
+            _ => unreachable!("{name} does not change subscriptions"),
         };
         let mut subscriber = self.subscriber.take().unwrap_or_else(|| {
             let mailbox = Mailbox::new(self.id.unsigned_abs(), &self.reservation.account);
@@ -98,6 +100,7 @@ impl Session {
             true => Ok(self.unsubscribe(&mut subscriber, kind, &args[1..])),
             false => self.subscribe(&mut subscriber, kind, &args[1..]),
         };
+        self.arrival.release();
         if std::mem::take(&mut subscriber.awaits_events) && self.shared.kind != Port::Sentinel {
             redis.await_notifications(redis.default_deadline()).await;
         }
@@ -178,9 +181,8 @@ impl Session {
     pub(super) fn take_messages(&mut self, max_bytes: usize) {
         self.take_monitored(max_bytes);
         self.take_invalidations(max_bytes);
-        // Auth requires TLS.
-        let context =
-            (self.subscriber.is_some() && self.origin.is_encrypted()).then(|| self.context());
+        let context = (self.subscriber.is_some() && self.shared.redis.access.may_deny())
+            .then(|| self.context());
         let login =
             (context.is_some() && self.shared.kind == Port::Sentinel).then(|| self.check_login());
         let Some(subscriber) = &mut self.subscriber else {
@@ -211,7 +213,8 @@ impl Session {
 
     /// Takes the next messages. The connection calls it whenever it has sent everything that it took.
     pub(super) fn refill(&mut self) {
-        if !self.is_closing {
+        self.continue_download();
+        if !self.is_closing && self.download.is_none() {
             self.mailboxes().for_each(Mailbox::release);
             self.take_messages(SMALL_BYTES / 2);
         }
@@ -230,7 +233,7 @@ impl Session {
         let arrivals = Vec::from_iter(self.mailboxes().map(|it| Box::pin(it.arrived())));
         if arrivals.is_empty() {
             std::future::pending().await
-        } else if self.origin.is_encrypted() {
+        } else if self.shared.redis.access.may_deny() {
             let _ = timeout(RECHECK_INTERVAL, select_all(arrivals)).await; // the token may have expired
         } else {
             select_all(arrivals).await;

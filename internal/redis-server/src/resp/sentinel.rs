@@ -137,6 +137,9 @@ impl Session {
                 let usable = topology.nodes_with(Port::Sentinel).filter(|it| it.is_up).count();
                 Reply::Status(format!("OK {usable} usable Sentinels"))
             }
+            ("failover", _) if !self.rules_allow("failover") => {
+                Reply::Error("NOPERM a failover needs the ACL rule +failover".to_owned())
+            }
             ("failover", [name]) => {
                 named(name)?;
                 match redis.store.move_primary(&self.context()).await? {

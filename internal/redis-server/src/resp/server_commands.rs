@@ -3,7 +3,7 @@
 use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use super::{Port, command_info, config, info};
+use super::{Port, admin, command_info, config, info};
 use crate::jobs::INLINE_SCRIPT_BYTES;
 use bytes::Bytes;
 use rdb_redis::args::word;
@@ -16,33 +16,28 @@ use rdb_types::counter::parse_integer;
 /// Runs `INFO`, or a command whose handler is `Session`.
 pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
     match name {
-        "acl" => acl(session, args),
-        "auth" => auth(session, args),
+        "acl" => session.acl(args).await,
+        "auth" => auth(session, args).await,
         "client" => session.client(args).await,
         "asking" | "cluster" | "readwrite" => session.cluster(name, args).await,
         "command" => command_info::run(args),
         "config" => config::run(session, args).await,
         "flushall" => session.flush_all(args).await,
         "function" => session.manage_functions(args).await,
-        "hello" => hello(session, args),
+        "hello" => hello(session, args).await,
         "info" => Ok(info::run(session, args).await),
         "monitor" => session.start_monitor().await,
+        "latency" => session.latency(args).await,
+        "module" => admin::module(args),
+        "shutdown" => session.shut_down(args).await,
+        "save" | "bgsave" | "lastsave" => session.save(name, args).await,
+        "replconf" | "sync" | "psync" => session.replicate(name, args).await,
         "role" => Ok(session.shared.role()),
         "script" => manage_scripts(session, args).await,
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,
         _ => unreachable!("{name} is not a session command"),
     }
-}
-
-fn acl(session: &Session, args: &[Bytes]) -> Outcome {
-    if args.len() > 2 || word(&args[1]) != "whoami" {
-        return err(
-            "FlareDB does not support ACL management, only ACL WHOAMI: use `flaredb token`",
-        );
-    }
-    let token = session.shared.redis.access.token_name(&session.context());
-    Ok(Reply::text(token.as_deref().unwrap_or("default")))
 }
 
 async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
@@ -53,7 +48,11 @@ async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
     if caller.only_monitors() {
         redis.access.check(&context, &caller, &call)?;
     }
-    if subcommand == "exists" {
+    if subcommand == "show" {
+        // A script of another namespace may hold secrets.
+        redis.access.check(&context, &caller, &Operation::ShowScript.into())?;
+    }
+    if matches!(&*subcommand, "exists" | "show") {
         redis.fetch_scripts(args[2..].to_vec()).await;
     }
     let reply = if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) {
@@ -73,16 +72,16 @@ async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
     Ok(reply)
 }
 
-/// The user name is ignored: a secret identifies its token.
-fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
-    let credentials = session.credentials.with_secret(secret);
-    match session
-        .shared
-        .redis
-        .access
-        .connect(&session.context().with_credentials(credentials.clone()))
-    {
-        Ok(()) => session.credentials = credentials,
+/// The secret of a token identifies it, whatever the name.
+async fn log_in(session: &mut Session, name: Option<&[u8]>, secret: &[u8]) -> Outcome<()> {
+    let access = &session.shared.redis.access;
+    let context = session.context().with_credentials(session.credentials.with_secret(secret));
+    let verified = access.log_in(&context, name).await.and_then(|credentials| {
+        let context = context.clone().with_credentials(credentials);
+        access.connect(&context).map(|()| context.credentials)
+    });
+    match verified {
+        Ok(credentials) => session.credentials = credentials,
         Err(error) if error.is_denial() => {
             return Err(Failure::Command(format!(
                 "WRONGPASS invalid username-password pair: {}",
@@ -94,14 +93,16 @@ fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
     Ok(())
 }
 
-fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
+async fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
     match args {
-        [_, secret] | [_, _, secret] => log_in(session, secret).map(|()| Reply::ok()),
-        _ => Ok(syntax_error()?),
+        [_, secret] => log_in(session, None, secret).await?,
+        [_, name, secret] => log_in(session, Some(name), secret).await?,
+        _ => syntax_error()?,
     }
+    Ok(Reply::ok())
 }
 
-fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
+async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     let is_resp3 = match args.get(1).map(|version| parse_integer(version)) {
         None => session.is_resp3,
         Some(Some(version @ 2..=3)) => version == 3,
@@ -113,7 +114,9 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     let (mut options, mut name) = (args.get(2..).unwrap_or_default(), session.names.client.clone());
     while let [option, rest @ ..] = options {
         options = match (&*word(option), rest) {
-            ("auth", [_, secret, rest @ ..]) => log_in(session, secret).map(|()| rest)?,
+            ("auth", [user, secret, rest @ ..]) => {
+                log_in(session, Some(user), secret).await.map(|()| rest)?
+            }
             ("setname", [given, rest @ ..]) => {
                 name = parse_name("Client names", given)?;
                 rest

@@ -3,7 +3,9 @@
 mod calls;
 pub(super) mod flights;
 mod multi;
+mod pausing;
 mod pipeline;
+mod rules;
 mod shedding;
 
 use super::atomic::{self, Blocked};
@@ -35,6 +37,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
+const PROTECTED_MODE: &str = "DENIED FlareDB is running in protected mode and has no password, so it accepts only connections from its own host: start it with --requirepass, or with --protected-mode no";
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
@@ -69,6 +72,15 @@ pub(super) struct Session {
     has_logged_in: bool,
     /// Whether `listing` is up to date.
     is_described: bool,
+    screening: rules::Screening,
+    /// Whether writes were paused when the current batch began.
+    is_paused: bool,
+    /// Whether the store was loading its RDB file at the last command.
+    is_loading: bool,
+    pub(super) replication: super::backups::Replication,
+    /// The RDB file that is being sent. No command runs meanwhile.
+    pub(super) download: Option<std::fs::File>,
+    pub(super) arrival: Arc<super::arrivals::Arrival>,
     multi: Option<Multi>,
     watched: Watched,
     queued_bytes: usize,
@@ -140,6 +152,12 @@ impl Session {
             blocked: None,
             is_closing: false,
             has_logged_in: false,
+            screening: rules::Screening::default(),
+            is_paused: false,
+            is_loading: true,
+            replication: Default::default(),
+            download: None,
+            arrival: super::arrivals::Arrival::new(&shared.redis.arrivals),
             multi: None,
             watched: Watched::new(),
             queued_bytes: 0,
@@ -159,8 +177,7 @@ impl Session {
     }
 
     pub(super) fn is_logged_in(&mut self) -> bool {
-        // Auth requires TLS, so a plaintext login never expires.
-        let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
+        let is_permanent = self.has_logged_in && !self.shared.redis.access.may_deny();
         self.has_logged_in =
             is_permanent || self.shared.redis.access.is_authenticated(&self.context());
         self.has_logged_in
@@ -188,6 +205,11 @@ impl Session {
 
     pub(super) fn is_watching(&self) -> bool {
         !self.watched.is_empty()
+    }
+
+    /// Whether each command must pass its own checks, so that none may join a batch.
+    fn runs_singly(&self) -> bool {
+        self.screening.has_denial || self.is_paused || self.is_loading
     }
 
     /// Whether some commands have run whose replies must wait for those of earlier ones.
@@ -231,21 +253,20 @@ impl Session {
 
     /// Runs the first of `commands`, together with those that can share its batch.
     pub(super) async fn run(&mut self, commands: &mut VecDeque<Args>) {
-        if require_tls(self.shared.redis.access.has_tls(), Some(&self.origin)).is_err() {
-            self.is_closing = true;
-            return self.send(Reply::Error(
-                "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
-            ));
-        }
         if self.last_command.is_none()
-            && let Some(error) =
-                commands.front().and_then(|args| self.shared.rejection_of_first(args))
+            && let Some(error) = Box::pin(self.rejection_of_connection(commands.front())).await
         {
             self.is_closing = true;
             return self.send(error);
         }
-        let (now, pending) = (Instant::now(), commands.len());
+        let (mut now, pending) = (Instant::now(), commands.len());
         let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);
+        let _work = self.await_resume(commands.front()).await;
+        if self.is_paused {
+            now = Instant::now();
+        }
+        self.is_loading = self.is_loading && self.shared.redis.store.saves().is_loading;
+        self.screen(commands);
         // A blocked command waits outside this function, so its wait is not timed.
         let (started, mut timeline) =
             self.flights.take_timeline().unwrap_or((now, Timeline::start(now)));
@@ -266,6 +287,7 @@ impl Session {
             self.take_invalidations(usize::MAX);
         }
         subject.operations = pending - commands.len();
+        self.screening.advance(subject.operations);
         if timeline.is_slow(self.shared.redis.store.settings().slow_threshold) {
             let (context, result) = (self.context(), self.error_code.unwrap_or("OK"));
             self.shared.redis.store.log_slow(
@@ -284,6 +306,26 @@ impl Session {
         if !std::mem::replace(&mut self.is_described, true) {
             self.describe();
         }
+    }
+
+    /// The error that ends a new connection, if it may not be served.
+    async fn rejection_of_connection(&mut self, first: Option<&Args>) -> Option<Reply> {
+        let (redis, context) = (&self.shared.redis, self.context());
+        let settings = redis.store.settings();
+        let is_local_socket = self.origin.address == super::LOCAL_SOCKET;
+        let needs_tls = redis.access.has_tls() && !settings.allows_plaintext && !is_local_socket;
+        if require_tls(needs_tls, Some(&self.origin)).is_err() {
+            let text = "ERR this port requires TLS: use rediss://, or give redis-cli --tls";
+            return Some(Reply::Error(text.to_owned()));
+        }
+        redis.access.await_users(&context).await;
+        let is_remote = !self.origin.address.ip().to_canonical().is_loopback();
+        let needs_no_password =
+            || redis.access.is_authenticated(&context.with_credentials(Credentials::default()));
+        if settings.is_protected && is_remote && needs_no_password() {
+            return Some(Reply::Error(PROTECTED_MODE.to_owned()));
+        }
+        self.shared.rejection_of_first(first?)
     }
 
     /// Notes the first command of a batch for `CLIENT LIST`, and describes it for the slow log.
@@ -306,7 +348,9 @@ impl Session {
             && !self.is_in_subscriber_mode()
             && self.shared.kind != Port::Sentinel
         {
-            if commands.front().is_some_and(|args| pubsub::message_of(args).is_some()) {
+            if commands.front().is_some_and(|args| pubsub::message_of(args).is_some())
+                && !self.runs_singly()
+            {
                 self.has_published = true;
                 let replies = Box::pin(self.publish_all(commands)).await;
                 return replies.into_iter().for_each(|reply| self.send(reply));
@@ -314,17 +358,25 @@ impl Session {
             // A replica checks each command for a redirect.
             let may_batch = self.shared.replica_of().is_none() || self.holds_replies();
             let may_batch = may_batch && !self.tracking.as_ref().is_some_and(|it| it.is_exception);
+            let had_flights = !self.flights.is_empty();
             let replies = if may_batch { self.run_together(commands).await } else { Vec::new() };
             if !replies.is_empty() {
                 return replies.into_iter().for_each(|reply| self.send(reply));
+            }
+            // A flight has failed, and its commands must now wait for the pause.
+            if self.is_paused && had_flights {
+                return;
             }
         }
         if let Some(args) = commands.pop_front() {
             self.unmerged = self.unmerged.saturating_sub(1);
             self.merged.pop_front();
             let outcome = Box::pin(self.dispatch(args)).await;
-            if self.blocked.is_none() {
-                self.send(outcome.unwrap_or_else(Reply::from));
+            match outcome {
+                _ if self.blocked.is_some() => {}
+                // `SYNC` and `SHUTDOWN` have no reply.
+                Ok(Reply::Push(nothing)) if nothing.is_empty() => self.report(&Reply::ok()),
+                outcome => self.send(outcome.unwrap_or_else(Reply::from)),
             }
         }
     }
@@ -354,11 +406,22 @@ impl Session {
                 multi.push(command, args);
                 Ok(Reply::Status("QUEUED".to_owned()))
             }
+            (_, None) if pubsub::message_of(&args).is_some() => {
+                self.has_published = true;
+                let replies = Box::pin(self.publish_all(&mut VecDeque::from([args]))).await;
+                Ok(replies.into_iter().next().unwrap_or(Reply::Nil))
+            }
             (_, None) if pubsub::has(command) => {
                 self.is_described = false;
                 Box::pin(self.run_pubsub(command.name, &args)).await
             }
             (Handler::Session, None) => Box::pin(self.run_on_session(command, &args, true)).await,
+            (_, None)
+                if command.name == "memory"
+                    && table::subcommand(command, &args) == Some("stats") =>
+            {
+                Box::pin(self.memory_stats()).await
+            }
             (_, None) if command.name == "info" => {
                 Box::pin(self.run_on_session(command, &args, true)).await
             }
@@ -413,6 +476,11 @@ impl Session {
         if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
             self.check_login()?;
         }
+        self.check_rules(command, args)?;
+        let is_about_server = matches!(command.handler, Handler::Session | Handler::Control);
+        if self.is_loading && !is_about_server && command.name != "info" {
+            return Err(Failure::Command("LOADING this store is loading its RDB file".to_owned()));
+        }
         self.check_subscriber_mode(command.name)?;
         self.check_slot(command, args)?;
         self.check_in_multi(command, args).map(|()| command)
@@ -432,6 +500,7 @@ impl Session {
                 *self = Session {
                     output: std::mem::take(&mut self.output),
                     has_logged_in: self.has_logged_in,
+                    arrival: self.arrival.clone(),
                     written: std::mem::take(&mut self.written),
                     calls: std::mem::take(&mut self.calls),
                     ..fresh

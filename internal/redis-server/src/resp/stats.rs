@@ -24,6 +24,7 @@ static CODES: LazyLock<Vec<String>> = LazyLock::new(|| {
 
 pub(crate) struct Stats {
     pub(super) commands: commands::Commands,
+    pub(super) spikes: super::latency::Spikes,
     /// In the order of [`CODES`].
     errors: Vec<AtomicU64>,
     commands_per_second: AtomicU64,
@@ -37,7 +38,14 @@ impl Default for Stats {
     fn default() -> Stats {
         let errors = CODES.iter().map(|_| AtomicU64::new(0)).collect();
         let (commands, commands_per_second, lookups, baseline) = Default::default();
-        Stats { commands, errors, commands_per_second, lookups, baseline }
+        Stats {
+            spikes: Default::default(),
+            commands,
+            errors,
+            commands_per_second,
+            lookups,
+            baseline,
+        }
     }
 }
 

@@ -19,14 +19,69 @@ pub struct Settings {
     pub max_value_bytes: u64,
     /// `limits.max_request`.
     pub max_request_bytes: u64,
-    /// `limits.max_connections`.
-    pub max_connections: u64,
+    /// `slowlog.max_len`.
+    pub slow_requests: u64,
+    /// `resp.latency_threshold`. Zero records nothing.
+    pub latency_threshold: Duration,
     /// Whether the data is on disk.
     pub is_durable: bool,
     /// `resp.sentinel_anonymous`.
     pub is_sentinel_anonymous: bool,
+    /// `resp.plaintext`.
+    pub allows_plaintext: bool,
+    /// `resp.protected_mode`.
+    pub is_protected: bool,
+    /// `resp.timeout`. Zero means none.
+    pub idle_timeout: Duration,
     /// Whether small commands are applied in steps too. For the simulator.
     pub divides_eagerly: bool,
+}
+
+/// The RDB files that this store has saved.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Saves {
+    /// The number that succeeded since the store started.
+    pub count: u64,
+    /// When the last of them ended, or else when the file was written or the store started, in Unix seconds.
+    pub last_at: u64,
+    /// How long the last attempt took, and whether it failed.
+    pub last_attempt: Option<(Duration, bool)>,
+    /// Set during a save.
+    pub running_since: Option<tokio::time::Instant>,
+    /// Whether the store is still loading the file that it found.
+    pub is_loading: bool,
+    /// Whether another save follows the running one.
+    pub is_scheduled: bool,
+}
+
+/// The forms of `SAVE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Save {
+    /// The caller waits for the file.
+    Now,
+    /// The caller waits until the point in time has been taken.
+    InBackground,
+    /// Like `InBackground`, but it follows a running save instead of failing.
+    Scheduled,
+}
+
+/// A change of the users.
+pub enum UserChange {
+    /// Applies the rules of `ACL SETUSER`.
+    Set {
+        /// The user, which need not exist.
+        name: String,
+        /// The rules, in order.
+        rules: Vec<bytes::Bytes>,
+    },
+    /// Sets the password of `default`. An empty one removes it.
+    Requirepass(bytes::Bytes),
+    /// Deletes those of these users that exist.
+    Delete(std::collections::BTreeSet<String>),
+    /// Replaces the users with those of the store's ACL file.
+    Load,
+    /// Writes them to that file, if there is one.
+    Save,
 }
 
 /// The configuration of database numbers.

@@ -81,8 +81,12 @@ impl Environment for MapStore {
             max_key_bytes: limit,
             max_value_bytes: limit,
             max_request_bytes: limit,
-            max_connections: 100,
+            slow_requests: 0,
+            latency_threshold: Duration::ZERO,
             is_durable: false,
+            allows_plaintext: false,
+            is_protected: true,
+            idle_timeout: Duration::ZERO,
             divides_eagerly: false,
         }
     }
@@ -408,6 +412,19 @@ impl Authorize for MapStore {
     fn has_tls(&self) -> bool {
         false
     }
+    fn may_deny(&self) -> bool {
+        false
+    }
+    fn await_users<'a>(&'a self, _: &'a RequestContext) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+    fn log_in<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        _: Option<&'a [u8]>,
+    ) -> Pending<'a, rdb_request::context::Credentials> {
+        ready(Ok(context.credentials.clone()))
+    }
     fn authenticate(&self, _: &RequestContext, _: Operation) -> Result<Principal, Error> {
         Ok(Principal::Unrestricted)
     }
@@ -449,5 +466,57 @@ impl crate::store::Following for MapStore {
         _: &'a str,
     ) -> Pending<'a, ()> {
         unreachable!()
+    }
+}
+
+impl crate::store::Administration for MapStore {
+    fn list_users<'a>(
+        &'a self,
+        _: &'a RequestContext,
+    ) -> Pending<'a, Vec<rdb_proto::raft::TokenRow>> {
+        unreachable!()
+    }
+    fn change_users<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: crate::store::UserChange,
+    ) -> Pending<'a, Vec<rdb_proto::raft::TokenRow>> {
+        unreachable!()
+    }
+    fn directives(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+    fn configure<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: Vec<crate::directives::Setting>,
+    ) -> Pending<'a, ()> {
+        unreachable!()
+    }
+    fn pause_clients<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: rdb_proto::raft::PauseClients,
+    ) -> Pending<'a, ()> {
+        unreachable!()
+    }
+    fn dump<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: std::collections::BTreeMap<u32, String>,
+        _: bool,
+    ) -> Pending<'a, std::fs::File> {
+        unreachable!()
+    }
+    fn save<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: std::collections::BTreeMap<u32, String>,
+        _: crate::store::Save,
+    ) -> Pending<'a, bool> {
+        unreachable!()
+    }
+    fn saves(&self) -> crate::store::Saves {
+        Default::default()
     }
 }

@@ -55,6 +55,13 @@ impl Options<'_> {
     }
 }
 
+/// An option of the call that reads keys which it does not name.
+pub(crate) fn option_with_keys(args: &[Bytes]) -> Option<&'static str> {
+    let options = Options::parse(args).ok()?;
+    let by = options.by.filter(|it| it.contains(&b'*')).map(|_| "BY");
+    by.or(options.gets.iter().any(|it| **it != "#").then_some("GET"))
+}
+
 /// The string or hash field that a pattern of `BY` or `GET` names for an element.
 fn look_up(db: &mut Db, pattern: &[u8], element: &Bytes) -> Outcome<Option<Bytes>> {
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {

@@ -150,6 +150,11 @@ fn run_command(db: &mut Db, call: &Call, args: &[Bytes]) -> Outcome {
     if command.is_script() {
         return not_from_script();
     }
+    if let Some((name, rules)) = db.user
+        && let Err(denial) = rules.check(command, args)
+    {
+        return err(format_args!("ACL failure in script: {}", denial.explain(name)));
+    }
     if !call.may_write && (command.writes || command.name.ends_with("publish")) {
         return err("Write commands are not allowed from read-only scripts.");
     }
@@ -162,5 +167,6 @@ fn is_allowed(db: &Db, command: &Command, args: &[Bytes]) -> Outcome {
         true => db.storage.check_write(key, None),
         false => db.storage.check_read(key),
     };
-    Ok(Reply::Boolean(command.keys_of(args).iter().all(|key| check(key).is_ok())))
+    let obeys_rules = db.user.is_none_or(|(_, rules)| rules.check(command, args).is_ok());
+    Ok(Reply::Boolean(obeys_rules && command.keys_of(args).iter().all(|key| check(key).is_ok())))
 }

@@ -8,9 +8,15 @@ const KEYS: u64 = 10_000;
 
 /// Key `n` was written at time `n`, and if it is odd expires at time `-n`. Keys below 500 were read later.
 fn evicted(policy: Eviction, count: u64) -> Vec<u64> {
+    evicted_by((policy, EvictionOrder::Recency), count)
+}
+
+/// Keys from 250 to 500 were also read often, but earlier.
+fn evicted_by((policy, order): (Eviction, EvictionOrder), count: u64) -> Vec<u64> {
+    let reads = ReadTimes::new(order == EvictionOrder::Frequency);
     let scope =
         Scope { home: RegionId(2), namespace: NamespaceId(1), end: Bytes::new(), now_ms: NOW_MS };
-    let (engine, reads, mut batch) = (MemoryEngine::new(), ReadTimes::default(), WriteBatch::new());
+    let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
     // The newest keys come first.
     let key_of =
         |number| GlobalKey::new(NamespaceId(1), format!("{:05}", KEYS - number).as_bytes());
@@ -29,6 +35,9 @@ fn evicted(policy: Eviction, count: u64) -> Vec<u64> {
         if expires_at_ms > 0 || number % 100 == 98 {
             batch.put(Family::Expiry, index_row(number), Bytes::new());
         }
+        for _ in (0..10).filter(|_| (250..500).contains(&number)) {
+            reads.record(hash_of(&key.user_key()), NOW_MS - 20_000);
+        }
         if number < 500 {
             reads.record(hash_of(&key.user_key()), NOW_MS);
         }
@@ -40,7 +49,8 @@ fn evicted(policy: Eviction, count: u64) -> Vec<u64> {
     );
     let (replica, mut rng) =
         (Replica { view: &engine, scope, keys, reads }, rand::rngs::StdRng::seed_from_u64(1));
-    let (mut selector, mut evicted) = (Selector::new(policy, Mode::Strong), Vec::new());
+    let (mut selector, mut evicted) =
+        (Selector::new(policy, Mode::Strong).with_order(order), Vec::new());
     for _ in 0..100 {
         for victim in
             selector.choose(&replica, [count - evicted.len() as u64, 0], &mut rng).unwrap()
@@ -69,6 +79,25 @@ fn volatile_policies_take_only_keys_with_an_expiry() {
     assert!(all.len() == 5000 && all.iter().all(|it| it % 2 == 1), "{}", all.len());
     assert!(all[..2500].iter().all(|it| *it >= 500));
     assert_eq!(evicted(Eviction::VolatileTtl, 3), [9999, 9997, 9995]);
+}
+
+#[test]
+fn lfu_keeps_the_keys_that_are_read_often_and_random_policies_prefer_none() {
+    let evicted = evicted_by((Eviction::AllkeysLru, EvictionOrder::Frequency), 9000);
+    assert!(evicted.len() == 9000 && evicted.iter().all(|it| !(250..500).contains(it)));
+    assert!(evicted.contains(&0), "one recent read does not protect an old key");
+    let evicted = evicted_by((Eviction::VolatileLru, EvictionOrder::Random), 2000);
+    assert!(evicted.iter().all(|it| it % 2 == 1));
+    let old = evicted.iter().filter(|it| **it < KEYS / 2).count();
+    assert!((700..1300).contains(&old), "{old}");
+}
+
+#[test]
+fn counts_halve_in_each_period() {
+    let (reads, period) = (ReadTimes::new(true), read_times::PERIOD_MS);
+    (0..40).for_each(|_| reads.record(7, NOW_MS));
+    let counts = [0, 1, 3, 40].map(|periods| reads.count(7, NOW_MS + periods * period));
+    assert_eq!(counts, [40, 20, 5, 0].map(Some));
 }
 
 #[test]

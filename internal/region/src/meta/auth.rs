@@ -2,9 +2,14 @@
 //!
 //! # Invariants
 //!
-//! - Only SHA-256 hashes of secrets are stored. A hash belongs to one token.
-//! - Auth is never turned off, and a revocation leaves a valid root token.
+//! - Only hashes of secrets are stored: SHA-256 for a random one, and a slow hash for a chosen one. A hash belongs to one
+//!   token.
+//! - Auth is turned off only by the user `default`, if that turned it on. A revocation leaves a valid root token.
 //! - Every command is idempotent.
+
+mod users;
+
+pub use users::{DEFAULT_USER, UNRESTRICTED_RULES, default_user, is_outdated};
 
 use super::members::refused;
 use super::{MetaState, Rows, not_initialised};
@@ -14,7 +19,7 @@ use rdb_proto::raft::change_auth::{Change, Rotate};
 use rdb_proto::raft::{AuthRow, ChangeAuth, TokenRow};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Grant, NamespaceName, Reason};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(super) const AUTH: &[u8] = b"auth";
@@ -33,9 +38,27 @@ pub struct Token {
     pub row: TokenRow,
     /// The grants, omitting any that this release does not know.
     pub grants: Vec<Grant>,
+    /// The token as the Redis ports see it, if it has ACL rules.
+    pub on_redis: Option<Arc<Token>>,
 }
 
 impl Token {
+    /// A token that has the row's `grants` on every port.
+    pub fn of(row: TokenRow) -> Token {
+        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
+        Token { row, grants, on_redis: None }
+    }
+
+    /// The ACL rules, unless they allow everything.
+    pub fn rules(&self) -> Option<&str> {
+        Some(&*self.row.user.as_ref()?.rules).filter(|it| *it != UNRESTRICTED_RULES)
+    }
+
+    /// Whether new logins are rejected.
+    pub fn is_off(&self) -> bool {
+        self.row.user.as_ref().is_some_and(|it| it.is_off)
+    }
+
     /// Whether the token's TTL has elapsed.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         (1..=now_ms).contains(&self.row.expires_at_ms)
@@ -50,6 +73,9 @@ pub struct AuthState {
     /// Including revoked tokens, which have no hashes or grants.
     by_name: BTreeMap<String, Arc<Token>>,
     by_hash: BTreeMap<Bytes, Arc<Token>>,
+    /// The salts of the chosen secrets. New ones share the first, so that a secret finds its token with one slow hash.
+    salts: BTreeSet<String>,
+    has_users: bool,
 }
 
 impl AuthState {
@@ -74,13 +100,33 @@ impl AuthState {
         token.filter(|token| token.row.hash == hash || now_ms < token.row.old_until_ms)
     }
 
+    /// The salts of the tokens whose secrets were chosen.
+    pub fn salts(&self) -> impl Iterator<Item = &str> {
+        self.salts.iter().map(String::as_str)
+    }
+
+    /// Whether any token has ACL rules, or had them when it was revoked.
+    pub fn has_users(&self) -> bool {
+        self.has_users
+    }
+
     pub(super) fn insert(&mut self, row: TokenRow) {
-        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
-        let token = Arc::new(Token { row, grants });
+        let on_redis = row.user.as_ref().map(|user| {
+            Arc::new(Token::of(TokenRow { grants: user.grants.clone(), ..row.clone() }))
+        });
+        let token = Arc::new(Token { on_redis, ..Token::of(row) });
         if let Some(old) = self.by_name.insert(token.row.name.clone(), token.clone()) {
             self.by_hash.remove(&old.row.hash);
             self.by_hash.remove(&old.row.old_hash);
+            // Every store must derive the same as one that has just loaded the table.
+            let mut rows = self.by_name.values().map(|it| &it.row);
+            self.has_users = rows.clone().any(|it| it.user.is_some());
+            if !rows.any(|it| it.salt == old.row.salt) {
+                self.salts.remove(&old.row.salt);
+            }
         }
+        self.has_users |= token.row.user.is_some();
+        self.salts.extend(Some(token.row.salt.clone()).filter(|it| !it.is_empty()));
         for hash in [&token.row.hash, &token.row.old_hash] {
             self.by_hash.extend((!hash.is_empty()).then(|| (hash.clone(), token.clone())));
         }
@@ -98,8 +144,18 @@ impl AuthState {
         match change {
             Change::Enable(hash) => Ok((!self.row.enabled).then(|| root(hash))),
             Change::RootFile(hash) => Ok((!self.row.root_files.contains(hash)).then(|| root(hash))),
+            Change::SetUsers(_) => unreachable!("it changes several rows"),
+            Change::Restore(row)
+                if row.user.is_some() && row.name == DEFAULT_USER && !self.row.enabled =>
+            {
+                Err(Error::new(Reason::AlreadyExists, "the user default already exists"))
+            }
             Change::Create(row) | Change::Restore(row) => match self.by_name.get(&row.name) {
-                Some(known) if known.row.hash == row.hash && known.row.grants == row.grants => {
+                Some(known)
+                    if known.row.hash == row.hash
+                        && known.row.grants == row.grants
+                        && known.row.user == row.user =>
+                {
                     Ok(None)
                 }
                 Some(known) if !known.row.revoked || matches!(change, Change::Restore(_)) => {
@@ -113,6 +169,15 @@ impl AuthState {
             },
             Change::Rotate(Rotate { name, hash, overlap_ms }) => {
                 let row = &self.named(name).ok_or_else(|| unknown(name))?.row;
+                if row
+                    .user
+                    .as_ref()
+                    .is_some_and(|it| it.takes_any_password || !it.passwords.is_empty())
+                {
+                    return Err(refused(format!(
+                        "{name} logs in with passwords, which a rotation would leave valid: use ACL SETUSER"
+                    )));
+                }
                 let overlap_ends = now_ms.saturating_add(*overlap_ms);
                 let expires = |ttl_ms| {
                     if ttl_ms == 0 { 0 } else { now_ms.saturating_add(ttl_ms) }
@@ -148,17 +213,15 @@ impl AuthState {
                         "token {name} is the last one with the root grant, or the last to expire: create another without a TTL first, or rotate it with --overlap 0"
                     )));
                 }
-                Ok((!token.row.revoked).then(|| TokenRow {
-                    name: name.clone(),
-                    revoked: true,
-                    ..TokenRow::default()
-                }))
+                Ok((!token.row.revoked).then(|| revoked(&token.row)))
             }
         }
     }
 
     fn validate(&self, row: &TokenRow) -> Result<(), Error> {
-        if NamespaceName::parse(&row.name).is_err() {
+        if row.user.is_some() {
+            users::validate(row)?;
+        } else if NamespaceName::parse(&row.name).is_err() {
             return Err(Error::invalid(
                 "name",
                 "a token name has 1 to 64 of a-z 0-9 _ . -, and starts with a letter",
@@ -168,7 +231,8 @@ impl AuthState {
             return Ok(());
         }
         let grant_bytes: usize = row.grants.iter().map(String::len).sum();
-        if !(1..=MAX_GRANTS).contains(&row.grants.len()) || grant_bytes > MAX_GRANT_BYTES {
+        let least = usize::from(row.user.is_none());
+        if !(least..=MAX_GRANTS).contains(&row.grants.len()) || grant_bytes > MAX_GRANT_BYTES {
             return Err(Error::invalid(
                 "grants",
                 format!("a token has 1 to {MAX_GRANTS} grants, of {MAX_GRANT_BYTES} bytes in all"),
@@ -176,7 +240,7 @@ impl AuthState {
         }
         let is_taken =
             |hash| self.by_hash.get(hash).is_some_and(|owner| owner.row.name != row.name);
-        if row.hash.len() != 32
+        if (row.hash.len() != 32 && (row.user.is_none() || !row.hash.is_empty()))
             || ![0, 32].contains(&row.old_hash.len())
             || is_taken(&row.hash)
             || is_taken(&row.old_hash)
@@ -188,6 +252,16 @@ impl AuthState {
         }
         Ok(())
     }
+}
+
+/// The row of a token after its revocation.
+pub fn revoked(row: &TokenRow) -> TokenRow {
+    let user = row.user.as_ref().map(|_| Default::default());
+    TokenRow { name: row.name.clone(), revoked: true, user, ..TokenRow::default() }
+}
+
+fn encode(row: &TokenRow) -> (Bytes, Bytes) {
+    ([TOKEN, row.name.as_bytes()].concat().into(), row.encode_to_vec().into())
 }
 
 fn unknown(name: &str) -> Error {
@@ -202,6 +276,9 @@ impl MetaState {
         let change =
             command.change.as_ref().ok_or_else(|| Error::invalid("change", "it is empty"))?;
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
+        if let Change::SetUsers(change) = change {
+            return self.set_users(change, command.now_ms).map_err(not_applied);
+        }
         let Some(row) = self.auth.changed(change, command.now_ms).map_err(not_applied)? else {
             return Ok(Rows::new());
         };
@@ -211,11 +288,9 @@ impl MetaState {
         auth.row.enabled |= matches!(change, Change::Enable(_) | Change::RootFile(_));
         if let Change::RootFile(hash) = change {
             auth.row.root_files.push(hash.clone());
+            auth.row.is_by_default_user = false;
         }
-        let rows = vec![
-            (Bytes::from_static(AUTH), auth.row.encode_to_vec().into()),
-            ([TOKEN, row.name.as_bytes()].concat().into(), row.encode_to_vec().into()),
-        ];
+        let rows = vec![(Bytes::from_static(AUTH), auth.row.encode_to_vec().into()), encode(&row)];
         auth.insert(row);
         Ok(rows)
     }

@@ -197,6 +197,18 @@ impl MetaState {
         )))
     }
 
+    /// An older store would ignore ACL rules, and block every change of a password.
+    fn check_enforces_users(&self, add: &Add) -> Result<(), Error> {
+        let store = add.request.as_ref().and_then(|request| request.store.as_ref());
+        let is_older = store.is_none_or(|it| it.wire_minor < rdb_proto::WIRE_MINOR_USERS);
+        match is_older && (self.auth.has_users() || self.auth.salts().next().is_some()) {
+            true => Err(refused(
+                "this cluster has passwords or Redis users: upgrade the new store first".into(),
+            )),
+            false => Ok(()),
+        }
+    }
+
     fn added(&mut self, id: StoreId, add: &Add, rows: &mut Rows) -> Result<StoreRow, Error> {
         let member = joining_member(add);
         if self.has_joined(&member)? {
@@ -207,6 +219,7 @@ impl MetaState {
         if self.placement().is_some() && wire_minor < rdb_proto::WIRE_MINOR_PLACEMENT {
             return Err(refused("this cluster uses placement: upgrade the new store first".into()));
         }
+        self.check_enforces_users(add)?;
         self.remove_replaced(add, rows)?;
         if let Some((owner, _)) = self.stores_at(&member.address).next() {
             return Err(refused(format!(
@@ -233,6 +246,7 @@ impl MetaState {
                 )));
             }
         }
+        self.check_enforces_users(add)?;
         let id = self.unused_id().ok_or_else(|| refused(ALL_IDS_USED.to_owned()))?;
         self.remove_replaced(add, &mut rows)?;
         for (lost, state) in self.stores_at(&member.address).collect::<Vec<_>>() {

@@ -59,7 +59,8 @@ impl MetaState {
         }
         let first_epoch = known.map_or(0, |deleted| deleted.last_epoch + 1);
         // Otherwise its admin could escape the quota by recreating it. Its new data may be no cache.
-        let quota = known.and_then(|deleted| Some(raft::Quota { evict: 0, ..deleted.quota? }));
+        let quota = known
+            .and_then(|deleted| Some(raft::Quota { evict: 0, evict_order: 0, ..deleted.quota? }));
         let (quota, mut rows) = (quota.filter(|it| *it != raft::Quota::default()), Rows::new());
         let (replicas, region_id) = self.place(&mut rows, command, mode)?;
         let cluster = self.cluster.clone().unwrap_or(cluster);
@@ -147,6 +148,7 @@ impl MetaState {
             max_keys: command.max_keys.unwrap_or(old.max_keys),
             max_rate: command.max_rate.unwrap_or(old.max_rate),
             evict: command.evict.unwrap_or(old.evict),
+            evict_order: command.evict.map_or(old.evict_order, |_| command.evict_order),
         };
         row.quota = (quota != raft::Quota::default()).then_some(quota);
         let mut rows = Rows::new();

@@ -480,6 +480,7 @@ impl Job<'_> {
                 max_keys: Some(quota.max_keys),
                 max_rate: Some(quota.max_rate),
                 evict: Some(quota.evict),
+                evict_order: quota.evict_order,
             };
             client.set_quota(request).await?;
         } else if client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evict != 0)

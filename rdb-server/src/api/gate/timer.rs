@@ -143,7 +143,7 @@ impl Gate {
                 "slow request"
             );
         }
-        self.store.slow_log().add(request);
+        self.store.slow_log().add(request, self.config.load().slowlog.max_len as usize);
     }
 }
 

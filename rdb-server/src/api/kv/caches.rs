@@ -86,15 +86,23 @@ impl KeyService {
     pub(super) fn note_reads<'k>(&self, namespace: &str, keys: impl IntoIterator<Item = &'k [u8]>) {
         let caches = self.caches.load();
         let Some(cache) = caches.get(name_of(namespace)) else { return };
+        let counts = cache.reads.load().counts();
         for hash in keys.into_iter().map(hash_of) {
             let mut stripe = cache.unreported[hash as usize % STRIPES].lock();
             if stripe.is_empty() {
                 cache.has_unreported.notify_one();
             }
-            if stripe.len() < STRIPE_READS && stripe.last() != Some(&hash) {
+            if stripe.len() < STRIPE_READS && (counts || stripe.last() != Some(&hash)) {
                 stripe.push(hash);
             }
         }
+    }
+
+    /// The number of recent reads of a key, if its namespace is a cache with an LFU policy.
+    pub(super) fn read_count(&self, namespace: &str, key: &[u8]) -> Option<u32> {
+        let count =
+            |cache: &Arc<Cache>| cache.reads.load().count(hash_of(key), self.router.unix_ms());
+        self.caches.load().get(name_of(namespace)).and_then(count)
     }
 
     async fn report_reads(&self, name: &str, cache: &Cache) {

@@ -12,8 +12,8 @@ use super::KeyService;
 use super::caches::Cache;
 use crate::region::{Receipts, Region};
 use futures::{StreamExt, stream};
-use rdb_proto::raft::{Eviction, NamespaceRow, WriteOp, write_op::Kind};
-use rdb_region::eviction::{Replica, Selector, Size, Victim, share_of_excess};
+use rdb_proto::raft::{EvictionOrder, NamespaceRow, WriteOp, write_op::Kind};
+use rdb_region::eviction::{ReadTimes, Replica, Selector, Size, Victim, share_of_excess};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -44,7 +44,7 @@ struct Part {
     excess: Size,
 }
 
-type Selectors = BTreeMap<(RegionId, Epoch, Eviction), Selector>;
+type Selectors = BTreeMap<(RegionId, Epoch, &'static str), Selector>;
 
 impl KeyService {
     /// Never returns.
@@ -56,6 +56,11 @@ impl KeyService {
             sleep(pause).await;
             pause = 10 * INTERVAL;
             let tables = self.namespaces.tables();
+            let order = tables.namespace(name).and_then(|it| it.quota).map(|it| it.evict_order());
+            let counts = order == Some(EvictionOrder::Frequency);
+            if cache.reads.load().counts() != counts {
+                cache.reads.store(Arc::new(ReadTimes::new(counts)));
+            }
             let holds_part =
                 |root: &&NamespaceRow| tables.shards_of(root).any(|it| self.router.is_local(it));
             let Some(root) = tables.namespace(name).filter(|it| it.evicts()).filter(holds_part)
@@ -121,11 +126,12 @@ impl KeyService {
         mut selectors: Selectors,
         cache: &Cache,
     ) -> Selectors {
-        let policy = root.quota.unwrap_or_default().evict();
+        let quota = root.quota.unwrap_or_default();
         let rounds = Vec::from_iter(parts.into_iter().map(|part| {
-            let id = (part.region.id(), part.epoch, policy);
-            let selector =
-                selectors.remove(&id).unwrap_or_else(|| Selector::new(policy, part.mode));
+            let id = (part.region.id(), part.epoch, quota.policy());
+            let selector = selectors.remove(&id).unwrap_or_else(|| {
+                Selector::new(quota.evict(), part.mode).with_order(quota.evict_order())
+            });
             async move {
                 let shrunk = self.shrink(root, part, selector, cache).await;
                 let failed =

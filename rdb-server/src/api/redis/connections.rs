@@ -28,7 +28,7 @@ impl RedisStore {
         let token = caller.token().filter(|_| !caller.may(&Operation::ClusterStatus.into()));
         let token = token.map(|token| token.row.name.clone());
         let replies =
-            self.ask_for_clients(ListClientsRequest { token, filters, close: false }).await;
+            self.ask_for_clients(ListClientsRequest { token, filters, ..Default::default() }).await;
         Ok(replies.into_iter().flat_map(|reply| reply.clients).collect())
     }
 
@@ -49,7 +49,7 @@ impl RedisStore {
         };
         let detail = Vec::from_iter(filters.iter().map(describe)).join("; ");
         let kill = |_| async {
-            let request = ListClientsRequest { token: None, filters, close: true };
+            let request = ListClientsRequest { filters, close: true, ..Default::default() };
             Ok(self.ask_for_clients(request).await.iter().map(|reply| reply.closed).sum())
         };
         let killed =
@@ -57,7 +57,10 @@ impl RedisStore {
         killed.await.map_err(|failed| failed.error)
     }
 
-    async fn ask_for_clients(&self, request: ListClientsRequest) -> Vec<ListClientsReply> {
+    pub(super) async fn ask_for_clients(
+        &self,
+        request: ListClientsRequest,
+    ) -> Vec<ListClientsReply> {
         let stores = self.store.context().cluster.others().into_iter().chain([self.store_id]);
         let replies = join_all(stores.map(|store| {
             let request = peer_request::Body::ListClients(request.clone());

@@ -26,16 +26,19 @@ use tower::{Layer, Service};
 #[derive(Clone)]
 pub(crate) struct AdmissionLayer {
     api: Arc<Api>,
-    has_tls: bool,
 }
 
 impl AdmissionLayer {
-    pub(crate) fn new(api: Arc<Api>, has_tls: bool) -> AdmissionLayer {
-        AdmissionLayer { api, has_tls }
+    pub(crate) fn new(api: Arc<Api>) -> AdmissionLayer {
+        AdmissionLayer { api }
     }
 
     /// Returns the connection's permit if this is an administrative call over the connection limit.
-    fn admit(&self, request: &mut Request<Body>) -> Result<Option<Arc<Permit>>, Error> {
+    fn admit(
+        &self,
+        request: &mut Request<Body>,
+        credentials: Credentials,
+    ) -> Result<Option<Arc<Permit>>, Error> {
         let path = request.uri().path();
         let Some(method) = client_method(path) else {
             return Ok(None);
@@ -48,16 +51,10 @@ impl AdmissionLayer {
             permit.record_rejection();
             return Err(too_many_connections(permit.max_clients()));
         }
-        if self.has_tls {
-            let origin = permit.and_then(|permit| permit.origin()).cloned();
-            let authorization = request.headers().get(header::AUTHORIZATION);
-            let credentials = Credentials::new(origin, authorization.map(HeaderValue::as_bytes));
-            let context =
-                RequestContext::new(Caller::Grpc, None).with_credentials(credentials.clone());
-            self.api.gate.authenticate(&context, || (method, path.to_owned()))?;
-            // The handler need not hash the secret again.
-            request.extensions_mut().insert(credentials);
-        }
+        let context = RequestContext::new(Caller::Grpc, None).with_credentials(credentials);
+        self.api.gate.authenticate(&context, || (method, path.to_owned()))?;
+        // The handler need not hash the secret again.
+        request.extensions_mut().insert(context.credentials);
         Ok(over_limit)
     }
 }
@@ -77,22 +74,56 @@ pub(crate) struct Admission<S> {
     layer: AdmissionLayer,
 }
 
+type Call<S> = Either<
+    <S as Service<Request<Body>>>::Future,
+    BoxFuture<'static, Result<Response<Body>, <S as Service<Request<Body>>>::Error>>,
+>;
+
 impl<S> Service<Request<Body>> for Admission<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Error: Send + 'static,
     S::Future: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+    type Future = Call<S>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        match self.layer.admit(&mut request) {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if client_method(request.uri().path()).is_none() {
+            return Either::Left(self.inner.call(request));
+        }
+        let origin = request.extensions().get::<Arc<Permit>>().and_then(|it| it.origin()).cloned();
+        let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let login = match self.layer.api.gate.credentials(Caller::Grpc, origin, authorization) {
+            (credentials, None) => return self.call_as(request, Ok(credentials)),
+            (_, Some(login)) => login,
+        };
+        // The service that was polled is the one that is ready.
+        let mut ready = std::mem::replace(self, self.clone());
+        Either::Right(Box::pin(async move {
+            let credentials = login.await;
+            ready.call_as(request, credentials).await
+        }))
+    }
+}
+
+impl<S> Admission<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Error: Send + 'static,
+    S::Future: Send + 'static,
+{
+    fn call_as(
+        &mut self,
+        mut request: Request<Body>,
+        credentials: Result<Credentials, Error>,
+    ) -> Call<S> {
+        match credentials.and_then(|it| self.layer.admit(&mut request, it)) {
             Ok(None) => Either::Left(self.inner.call(request)),
             Ok(Some(permit)) => {
                 let (_call, response) = (permit.start_admin_call(), self.inner.call(request));

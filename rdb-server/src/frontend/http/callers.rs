@@ -10,10 +10,15 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
 use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_runtime::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const PROBE_LOGIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs before every route.
 pub(super) async fn check_caller(
@@ -31,7 +36,8 @@ pub(super) async fn check_caller(
         .to_canonical()
         .is_loopback();
     let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-    let credentials = Credentials::new(remote.map(|remote| remote.origin), authorization);
+    let (credentials, login) =
+        api.gate.credentials(Caller::Http, remote.map(|remote| remote.origin), authorization);
     let (headers, is_page) = (request.headers(), request.uri().path() == "/docs");
     let host =
         request.uri().authority().map_or(text(headers, "host"), |authority| authority.as_str());
@@ -54,8 +60,11 @@ pub(super) async fn check_caller(
             );
             Problem::of(&api.gate.deny_http(&context, detail, why)).into_response()
         }
-        (Ok(()), Ok(())) => match authenticate(&api, &request, &credentials) {
-            Ok(()) => {
+        (Ok(()), Ok(())) => match log_in(request.uri().path(), credentials, login)
+            .await
+            .and_then(|it| authenticate(&api, &request, &it).map(|()| it))
+        {
+            Ok(credentials) => {
                 request.extensions_mut().insert(credentials);
                 next.run(request).await
             }
@@ -78,10 +87,34 @@ pub(super) async fn check_caller(
     response
 }
 
+fn needs_token(path: &str) -> bool {
+    path.starts_with("/v1/") || path == "/metrics"
+}
+
+/// Verifies a password, if there is one. A probe must not wait for the store's users, or fail for a wrong password.
+fn log_in(
+    path: &str,
+    credentials: Credentials,
+    login: Option<BoxFuture<'static, Result<Credentials, Error>>>,
+) -> impl Future<Output = Result<Credentials, Error>> + use<> {
+    let needs_token = needs_token(path);
+    async move {
+        match login {
+            Some(login) if needs_token => login.await,
+            Some(login) => Ok(timeout(PROBE_LOGIN_TIMEOUT, login)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or(credentials)),
+            None => Ok(credentials),
+        }
+    }
+}
+
 /// Checks the token of a request to the API or for metrics.
 fn authenticate(api: &Api, request: &Request, credentials: &Credentials) -> Result<(), Error> {
     let (method, path) = (request.method(), request.uri().path());
-    if !path.starts_with("/v1/") && path != "/metrics" {
+    if !needs_token(path) {
         return Ok(());
     }
     let context = RequestContext::new(Caller::Http, None).with_credentials(credentials.clone());

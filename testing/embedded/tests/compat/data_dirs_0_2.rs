@@ -257,6 +257,7 @@ async fn populate(client: &Client) {
             max_bytes: Some(max_bytes),
             max_rate: Some(max_rate),
             evict: None,
+            ..Default::default()
         };
         client.set_quota(quota).await.unwrap();
     }
@@ -281,6 +282,7 @@ async fn populate(client: &Client) {
             ttl_ms,
             client_certificate,
             secret: secret(name),
+            ..Default::default()
         };
         client.create_token(token).await.unwrap();
     }

@@ -56,6 +56,10 @@ impl AsRef<ReadBudget> for Overlay {
 }
 
 impl Storage for Overlay {
+    fn read_count(&self, key: &[u8]) -> Option<u32> {
+        self.stored.read_count(key)
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
         let stored = self.stored.get(key)?;
         if self.layers.newest(key).is_none() {

@@ -75,6 +75,12 @@ impl Session {
 
     pub(super) fn end_batch(&mut self) {
         self.stop_clock();
+        let redis = &self.shared.redis;
+        let threshold = redis.store.settings().latency_threshold;
+        if !threshold.is_zero() && self.calls.elapsed >= threshold {
+            let second = redis.store.unix_ms().unsigned_abs() / 1000;
+            redis.stats.spikes.add(second, self.calls.elapsed.as_millis() as u64);
+        }
         self.show_script_calls();
         // A command that blocks is shown when it begins to wait.
         if self.blocked.is_some()

@@ -121,6 +121,11 @@ impl Session {
             self.flights.is_shared = !self.flights.is_empty();
             return false;
         }
+        self.screen(commands);
+        let work = self.listing.start_work();
+        if self.screening.has_denial || self.shared.redis.clients.pause.end(true).is_some() {
+            return false;
+        }
         let next = mergeable(commands.range(self.flights.commands()..), |_| true);
         let (count, bytes) = (next.len(), next.iter().map(|(_, args)| parse::size(args)).sum());
         let may_write = next.iter().any(|(command, _)| command.writes);
@@ -152,7 +157,7 @@ impl Session {
             ..atomic::client(self)
         };
         let task = self.shared.redis.tasks.spawn(async move {
-            let mut timeline = Timeline::start(started);
+            let (mut timeline, _work) = (Timeline::start(started), work);
             (redis.run_job(&client, job).recorded(&mut timeline).await, timeline)
         });
         let task = maybe_done(AbortOnDropHandle::new(task));

@@ -29,6 +29,10 @@ impl Multi {
         self.queue.len() + self.deferred.len()
     }
 
+    pub(super) fn may_write(&self) -> bool {
+        self.queue.iter().any(|(command, args)| super::pausing::may_write(command, args))
+    }
+
     pub(super) fn push(&mut self, command: &'static Command, args: Args) {
         match runs_on_session(command) {
             true => self.deferred.push((self.len(), command, args)),
@@ -66,10 +70,12 @@ impl Session {
     /// Whether a session command gives the same result after the transaction as inside it.
     fn is_deferrable(&self, name: &str, args: &[Bytes]) -> bool {
         match name {
-            "client" => !matches!(&*word(&args[1]), "caching" | "list" | "reply" | "tracking"),
+            "client" => {
+                !matches!(&*word(&args[1]), "caching" | "list" | "pause" | "reply" | "tracking")
+            }
             "slowlog" => word(&args[1]) != "get",
             "select" => self.shared.redis.is_database_of(&args[1], &self.namespace),
-            _ => matches!(name, "acl" | "config" | "role" | "wait" | "waitaof"),
+            _ => matches!(name, "acl" | "config" | "lastsave" | "role" | "wait" | "waitaof"),
         }
     }
 
@@ -107,6 +113,15 @@ impl Session {
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
+        let queued = commands.iter().map(|it| (it.0, &it.1));
+        for (command, args) in queued.chain(deferred.iter().map(|it| (it.1, &it.2))) {
+            if let Err(Failure::Command(text)) = self.check_rules(command, args) {
+                let why = text.split_once(' ').unwrap_or_default().1;
+                return Err(Failure::Command(format!(
+                    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no longer allowed for the following reason: {why}"
+                )));
+            }
+        }
         let replies =
             atomic::run(self, Job { watched, is_transaction: true, ..Job::of(commands) }).await?;
         let Some(mut committed) = replies.map(Vec::into_iter) else {

@@ -45,6 +45,9 @@ impl Session {
             commands.drain(..ready);
             return self.merged.drain(..ready).flatten().collect();
         }
+        if self.runs_singly() {
+            return Vec::new();
+        }
         if commands.len() > 1 && self.unmerged == 0 {
             let whole = ShardRef::whole(&self.namespace);
             let namespace = self.shared.redis.store.namespace(&whole);
@@ -139,7 +142,9 @@ pub(super) fn mergeable<'a>(
     let found = commands.take(MAX_COMMANDS).map_while(|args| {
         let command = table::find(args).ok().filter(|_| bytes < MAX_BYTES)?;
         bytes += parse::size(args);
-        let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
+        let is_data = matches!(command.handler, Handler::Data(_))
+            && !is_blocking(command)
+            && (command.name != "memory" || args.len() > 2);
         (is_data && !pubsub::has(command) && !may_name_database(command, args) && accepts(args))
             .then(|| (command, args.clone()))
     });

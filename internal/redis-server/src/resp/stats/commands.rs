@@ -1,7 +1,9 @@
 //! Calls and latencies by command, for `INFO commandstats` and `latencystats`. Recording takes no lock.
 
 use bytes::Bytes;
+use rdb_redis::args::word;
 use rdb_redis::command::Command;
+use rdb_redis::reply::Reply;
 use rdb_redis::table;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -119,6 +121,29 @@ impl Commands {
             let all = it.buckets.iter().chain([&it.total_us, &it.failed, &it.rejected]);
             all.for_each(|counter| counter.store(0, Relaxed));
         }
+    }
+
+    /// The reply to `LATENCY HISTOGRAM`. Its buckets end at powers of two.
+    pub(in crate::resp) fn histograms(&self, wanted: &[Bytes]) -> Reply {
+        let wanted = std::collections::BTreeSet::from_iter(wanted.iter().map(|it| word(it)));
+        let histograms = NUMBERS.iter().filter_map(|(parts, at)| {
+            let name = parts.join("|").trim_end_matches('|').to_owned();
+            let is_wanted =
+                wanted.is_empty() || wanted.contains(&name) || wanted.contains(parts[0]);
+            let (mut calls, mut totals) = (0, std::collections::BTreeMap::new());
+            for (bucket, count) in
+                self.0[*at].get().filter(|_| is_wanted)?.buckets.iter().enumerate()
+            {
+                let count = count.load(Relaxed);
+                calls += count;
+                totals.extend((count > 0).then(|| (bound_of(bucket).next_power_of_two(), calls)));
+            }
+            let totals = totals.into_iter().map(|(bound, calls)| (bound.into(), calls.into()));
+            let fields =
+                [("calls", calls.into()), ("histogram_usec", Reply::Map(totals.collect()))];
+            (calls > 0).then(|| (Reply::text(name), Reply::named(fields)))
+        });
+        Reply::Map(histograms.collect())
     }
 
     /// The lines of `commandstats`, and those of `latencystats`.

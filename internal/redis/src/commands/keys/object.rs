@@ -19,7 +19,7 @@ pub(crate) static COMMANDS: &[Command] = &[
 const HELP: [&str; 6] = [
     "OBJECT <subcommand> [<key>]. Subcommands are:",
     "ENCODING <key>: the encoding that Valkey would use for the value.",
-    "FREQ <key>: an error, because accesses are not counted.",
+    "FREQ <key>: the logarithmic counter of its reads, in a cache with an LFU policy.",
     "IDLETIME <key>: always 0.",
     "REFCOUNT <key>: always 1.",
     "HELP: this text.",
@@ -27,7 +27,7 @@ const HELP: [&str; 6] = [
 
 // Valkey's default thresholds.
 const MAX_EMBEDDED_BYTES: usize = 44;
-const MAX_PACKED_ELEMENT_BYTES: usize = 64;
+pub(crate) const MAX_PACKED_ELEMENT_BYTES: usize = 64;
 const MAX_PACKED_LIST_BYTES: usize = 8 << 10;
 const MAX_PACKED_FIELDS: u64 = 512;
 const MAX_PACKED_MEMBERS: u64 = 128;
@@ -90,7 +90,13 @@ fn object(db: &mut Db, args: &[Bytes]) -> Outcome {
     };
     Ok(Reply::text(match &*name {
         "freq" => {
-            return err("An LFU maxmemory policy is not selected, access frequency not tracked.");
+            let Some(count) = db.storage.read_count(key) else {
+                return err(
+                    "An LFU maxmemory policy is not selected, access frequency not tracked.",
+                );
+            };
+            // The counter that Valkey would have, on average.
+            return Ok(Reply::Integer((5 + count.div_ceil(5).isqrt()).min(255).into()));
         }
         "idletime" => return Ok(Reply::Integer(0)),
         "refcount" => return Ok(Reply::Integer(1)),

@@ -83,3 +83,46 @@ fn the_root_token_changes_only_by_rotation_or_a_new_file() {
     apply(&mut tables, 0, Change::RootFile(hash(7))).unwrap();
     assert_eq!([5, 7].map(|byte| is_valid(&tables, byte, 0)), [false, true]);
 }
+
+fn default_with(password: Option<&str>) -> TokenRow {
+    let mut row = default_user();
+    let user = row.user.as_mut().unwrap();
+    user.passwords.extend(password.map(str::to_owned));
+    user.takes_any_password = password.is_none();
+    row
+}
+
+fn set_users(tables: &MetaState, rows: Vec<TokenRow>) -> Change {
+    let revision = tables.auth.row.revision;
+    Change::SetUsers(rdb_proto::raft::SetUsers { revision, rows, ..Default::default() })
+}
+
+#[test]
+fn the_default_user_turns_auth_on_and_off_unless_a_root_token_did() {
+    let mut tables = MetaState { cluster: Some(Default::default()), ..MetaState::default() };
+    let [first, late] = ["a", "b"].map(|it| set_users(&tables, vec![default_with(Some(it))]));
+    apply(&mut tables, 0, first.clone()).unwrap();
+    assert_eq!(apply(&mut tables, 0, first), Ok(()));
+    assert!(apply(&mut tables, 0, late).unwrap_err().contains("came first"));
+    assert!(tables.auth.row.enabled && tables.auth.anonymous().is_none());
+    let lockout =
+        set_users(&tables, vec![TokenRow { grants: Vec::new(), ..default_with(Some("a")) }]);
+    assert!(apply(&mut tables, 0, lockout).unwrap_err().contains("nobody could manage"));
+
+    let open = set_users(&tables, vec![default_with(None)]);
+    apply(&mut tables, 0, open).unwrap();
+    assert!(!tables.auth.row.enabled && tables.auth.named(DEFAULT_USER).is_none());
+    apply(&mut tables, 0, Change::Enable(hash(1))).unwrap();
+    let open = set_users(&tables, vec![default_with(None)]);
+    assert!(apply(&mut tables, 0, open).unwrap_err().contains("cannot be turned off"));
+}
+
+#[test]
+fn a_password_needs_tls_where_it_is_applied_if_another_store_has_joined() {
+    let mut tables = MetaState { cluster: Some(Default::default()), ..MetaState::default() };
+    let change = set_users(&tables, vec![default_with(Some("a"))]);
+    tables.stores =
+        [1, 2].map(|id| (rdb_types::StoreId::new(id).unwrap(), Default::default())).into();
+    assert!(apply(&mut tables, 0, change).unwrap_err().contains("need TLS"));
+    assert!(!tables.auth.row.enabled);
+}

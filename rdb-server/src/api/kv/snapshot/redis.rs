@@ -71,6 +71,10 @@ impl store::Snapshot for Snapshot {
 }
 
 impl Storage for Snapshot {
+    fn read_count(&self, key: &[u8]) -> Option<u32> {
+        self.service.read_count(self.shard.name(), key)
+    }
+
     fn is_strong(&self) -> bool {
         self.is_strong()
     }

@@ -28,6 +28,8 @@ pub(crate) struct Policies {
     pub(crate) durability: Durability,
     pub(crate) ttl: Option<Duration>,
     pub(super) evict: Eviction,
+    /// An `EvictionOrder`.
+    evict_order: i32,
     max_keys: u64,
     max_bytes: u64,
     max_rate: u64,
@@ -49,12 +51,13 @@ impl Policies {
             max_bytes: if rng.random_bool(limits) { 40 << 10 } else { 0 },
             max_rate: if rng.random_bool(0.1) { 100 } else { 0 },
             notifies: rng.random_bool(0.3),
+            evict_order: if policies[..2].contains(&evict) { rng.random_range(0..3) } else { 0 },
         }
     }
 
     /// Sets those that a namespace does not get at its creation, and loads its functions.
     pub(crate) async fn set(self, operator: &Operator, name: &'static str) -> Done {
-        let Policies { max_keys, max_bytes, max_rate, evict, .. } = self;
+        let Policies { max_keys, max_bytes, max_rate, evict, evict_order, .. } = self;
         let [max_keys, max_bytes, max_rate] = [max_keys, max_bytes, max_rate].map(Some);
         operator
             .set_quota(SetQuota {
@@ -63,6 +66,7 @@ impl Policies {
                 max_bytes,
                 max_rate,
                 evict: Some(evict.into()),
+                evict_order,
             })
             .await?;
         operator.set_keyspace_events(name, if self.notifies { "KEA" } else { "" }).await?;

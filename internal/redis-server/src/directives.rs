@@ -1,0 +1,176 @@
+//! The directives of `redis.conf`, for a store's start and for `CONFIG`.
+//!
+//! Invariant: a directive that protects something is mapped or refused, and is never needless.
+
+mod table;
+
+use rdb_proto::raft::SetQuota;
+use rdb_types::keyspace::Classes;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// The longest `resp.script_timeout`.
+pub const MAX_SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The highest `slowlog.max_len`.
+pub const MAX_SLOW_REQUESTS: u64 = 100_000;
+/// FlareDB's name for the policy is `none`.
+pub const NO_EVICTION: &str = "noeviction";
+
+/// What FlareDB does with a directive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Treatment {
+    /// It takes effect.
+    Mapped,
+    /// It is accepted and has no effect. `CONFIG GET` shows this value until another is set.
+    Needless(&'static str),
+    /// Only the harmless values are accepted.
+    Refused {
+        /// The first is what `CONFIG GET` shows.
+        harmless: &'static [&'static str],
+        /// What to do instead.
+        remedy: &'static str,
+    },
+}
+
+/// Every directive.
+pub fn all() -> impl Iterator<Item = (&'static str, Treatment)> {
+    let mapped = table::MAPPED.split(' ').map(|name| (name, Treatment::Mapped));
+    let refused = table::REFUSED.iter();
+    let refused =
+        refused.map(|&(name, harmless, remedy)| (name, Treatment::Refused { harmless, remedy }));
+    let needless = table::NEEDLESS.split(';').filter_map(|it| it.split_once('='));
+    mapped.chain(refused).chain(needless.map(|(name, value)| (name, Treatment::Needless(value))))
+}
+
+/// Finds a directive by its name, in any case.
+pub fn find(name: &str) -> Option<(&'static str, Treatment)> {
+    all().find(|(it, _)| it.eq_ignore_ascii_case(name))
+}
+
+impl Treatment {
+    /// Fails if the value is refused.
+    pub fn check(self, value: &str) -> Result<(), String> {
+        match self {
+            Treatment::Refused { harmless, remedy }
+                if !harmless.iter().any(|it| it.eq_ignore_ascii_case(value)) =>
+            {
+                Err(format!("FlareDB does not support this: {remedy}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The value of a mapped directive that can change while the store runs.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Setting {
+    /// `timeout`.
+    IdleTimeout(Duration),
+    /// `maxclients`.
+    MaxClients(u64),
+    /// `protected-mode`.
+    ProtectedMode(bool),
+    /// `slowlog-log-slower-than`. Zero records nothing.
+    SlowThreshold(Duration),
+    /// `slowlog-max-len`.
+    SlowRequests(u64),
+    /// `lua-time-limit`. Zero is no limit, which FlareDB lacks.
+    ScriptTimeout(Duration),
+    /// `latency-monitor-threshold`.
+    LatencyThreshold(Duration),
+    /// `loglevel`, as FlareDB's level.
+    LogLevel(&'static str),
+    /// `proto-max-bulk-len`.
+    MaxValue(u64),
+    /// `maxmemory`, which belongs to a database.
+    MaxMemory(u64),
+    /// `maxmemory-policy`, likewise, as FlareDB's name.
+    Policy(String),
+    /// `notify-keyspace-events`, likewise.
+    Events(Classes),
+}
+
+/// Parses a size with the units of Redis, where `k` is 1,000 and `kb` 1,024.
+fn size(text: &str) -> Result<u64, String> {
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let units = [("", 1), ("b", 1), ("k", 1_000), ("m", 1_000_000), ("g", 1_000_000_000)];
+    let mut units = units.into_iter().chain([("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)]);
+    let unit = units.find(|it| it.0.eq_ignore_ascii_case(&text[digits.len()..]));
+    let bytes = unit.and_then(|(_, unit)| digits.parse::<u64>().ok()?.checked_mul(unit));
+    bytes.ok_or_else(|| "argument must be a memory value".to_owned())
+}
+
+/// Parses an integer within a range.
+pub fn number(text: &str, range: RangeInclusive<u64>) -> Result<u64, String> {
+    let number: i128 = text.parse().map_err(|_| "argument couldn't be parsed into an integer")?;
+    u64::try_from(number).ok().filter(|it| range.contains(it)).ok_or_else(|| {
+        format!("argument must be between {} and {} inclusive", range.start(), range.end())
+    })
+}
+
+/// Parses `yes` or `no`.
+pub fn switch(text: &str) -> Result<bool, String> {
+    match &*text.to_ascii_lowercase() {
+        word @ ("yes" | "no") => Ok(word == "yes"),
+        _ => Err("argument must be 'yes' or 'no'".to_owned()),
+    }
+}
+
+impl Setting {
+    /// Returns `None` for a directive that takes effect only at the start. The name is that of the table.
+    pub fn parse(name: &str, text: &str) -> Result<Option<Setting>, String> {
+        let any = || number(text, 0..=i32::MAX as u64);
+        Ok(Some(match name {
+            "timeout" => Setting::IdleTimeout(Duration::from_secs(any()?)),
+            "maxclients" => Setting::MaxClients(number(text, 1..=1_000_000)?),
+            "protected-mode" => Setting::ProtectedMode(switch(text)?),
+            "slowlog-log-slower-than" | "commandlog-execution-slower-than" => {
+                let is_off = text.parse::<i64>().is_ok_and(|it| it < 0);
+                // The shortest threshold stands for 0, which records every command.
+                let threshold = || any().map(|it| Duration::from_nanos((1000 * it).max(1)));
+                Setting::SlowThreshold(if is_off { Duration::ZERO } else { threshold()? })
+            }
+            "slowlog-max-len" | "commandlog-slow-execution-max-len" => {
+                Setting::SlowRequests(number(text, 0..=u64::MAX)?.min(MAX_SLOW_REQUESTS))
+            }
+            "lua-time-limit" | "busy-reply-threshold" => {
+                Setting::ScriptTimeout(Duration::from_millis(any()?))
+            }
+            "latency-monitor-threshold" => Setting::LatencyThreshold(Duration::from_millis(any()?)),
+            "loglevel" => Setting::LogLevel(match &*text.to_ascii_lowercase() {
+                "debug" => "debug",
+                "verbose" | "notice" => "info",
+                "warning" => "warn",
+                "nothing" => "off",
+                _ => return Err("argument(s) must be one of the following: debug, verbose, notice, warning, nothing".to_owned()),
+            }),
+            "proto-max-bulk-len" => match size(text)? {
+                0..0x10_0000 => return Err("argument must be at least 1mb".to_owned()),
+                bytes => Setting::MaxValue(bytes),
+            },
+            "maxmemory" => Setting::MaxMemory(size(text)?),
+            "maxmemory-policy" if text.eq_ignore_ascii_case(NO_EVICTION) => Setting::Policy("none".into()),
+            "maxmemory-policy" => match SetQuota::default().with_policy(text) {
+                Some(_) if !text.eq_ignore_ascii_case("none") => Setting::Policy(text.to_ascii_lowercase()),
+                _ => {
+                    let names = rdb_proto::EVICTION_POLICIES[1..].join(", ");
+                    return Err(format!("argument(s) must be one of the following: {names}, {NO_EVICTION}"));
+                }
+            },
+            "notify-keyspace-events" => Setting::Events(text.parse::<Classes>()?),
+            _ => return Ok(None),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_directive_has_one_row() {
+        let names = std::collections::BTreeSet::from_iter(all().map(|it| it.0));
+        assert_eq!(names.len(), all().count());
+        assert!(names.iter().all(|it| !it.is_empty() && !it.contains(' ')), "{names:?}");
+    }
+}

@@ -1,0 +1,117 @@
+//! Turns a password into credentials that later calls can check without a slow hash.
+
+use super::Access;
+use rdb_region::meta::auth::{AuthState, DEFAULT_USER, Token};
+use rdb_request::access::Authorize;
+use rdb_request::context::{Caller, Credentials, Login, RequestContext};
+use rdb_request::operation::Operation;
+use rdb_request::passwords::{self, Hash};
+use rdb_runtime::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const FIRST_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn as_user(context: &RequestContext, token: &Token) -> Credentials {
+    let login = Login { name: token.row.name.clone(), created_at_ms: token.row.created_at_ms };
+    let origin = context.credentials.origin.clone();
+    Credentials { origin, secret_hash: None, user: Some(Arc::new(login)) }
+}
+
+impl Access {
+    /// Whether [`Authorize::log_in`] could change these credentials. If not, a call can be checked at once.
+    pub(in crate::api) fn needs_login(&self, credentials: &Credentials, is_named: bool) -> bool {
+        let auth = &self.namespaces.tables().auth;
+        let is_unknown = |hash: Hash| auth.with_hash(&hash, self.now_ms()).is_none();
+        let has_passwords = auth.has_users() || auth.salts().next().is_some();
+        self.startup().awaits(crate::startup::Step::Users)
+            || (has_passwords && (is_named || credentials.secret_hash.is_some_and(is_unknown)))
+    }
+
+    /// A login outlasts its password, so a store that has just started must not accept one that was replaced meanwhile.
+    /// Without a quorum it goes on with the users that it knows.
+    async fn refresh_users(&self) {
+        let deadline = Instant::now() + FIRST_REFRESH_TIMEOUT;
+        while self.namespaces.refresh(deadline).await.is_err() && Instant::now() < deadline {
+            sleep(FIRST_REFRESH_TIMEOUT / 50).await;
+        }
+    }
+
+    /// See [`Authorize::log_in`].
+    pub(super) async fn verify(
+        &self,
+        context: &RequestContext,
+        name: Option<&[u8]>,
+    ) -> Result<Credentials, Error> {
+        self.await_users(context).await;
+        if self.namespaces.tables().auth.has_users() {
+            self.startup().users_refreshed.get_or_init(|| self.refresh_users()).await;
+        }
+        let auth = self.namespaces.tables().auth.clone();
+        if let Some(credentials) = self.find(&auth, context, name).await? {
+            return Ok(credentials);
+        }
+        let is_named = name.is_some_and(|it| it != DEFAULT_USER.as_bytes());
+        if auth.has_users() && (is_named || auth.row.enabled) {
+            let error = Error::unauthenticated(match name {
+                Some(_) => "the user is unknown or disabled, or its password is wrong",
+                None => "the password is wrong, or the token is unknown or revoked, or was rotated",
+            });
+            return Err(self.deny(context, None, &Operation::Connect.into(), error));
+        }
+        if !auth.row.enabled && context.caller == Caller::Resp && self.is_authenticated(context) {
+            let count = self.store.security().unchecked_passwords.fetch_add(1, Relaxed) + 1;
+            if 10u64.pow(count.ilog10()) == count {
+                let from = context.credentials.origin.as_ref().map(|it| it.address.to_string());
+                tracing::warn!(
+                    from,
+                    count,
+                    "a client sent a password, but auth is off, so nothing checks it and anyone can connect: set one with --requirepass"
+                );
+            }
+        }
+        Ok(context.credentials.clone())
+    }
+
+    /// The credentials of the token or user that has the context's secret.
+    async fn find(
+        &self,
+        auth: &AuthState,
+        context: &RequestContext,
+        name: Option<&[u8]>,
+    ) -> Result<Option<Credentials>, Error> {
+        let Some(secret) = context.credentials.secret_hash else { return Ok(None) };
+        let of_token = |hash: &Hash| {
+            let token = auth.with_hash(hash, self.now_ms()).filter(|it| !it.is_off())?;
+            // While auth is off, only rules are enforced.
+            match auth.row.enabled {
+                true => {
+                    Some(Credentials { secret_hash: Some(*hash), ..context.credentials.clone() })
+                }
+                false => token.row.user.is_some().then(|| as_user(context, token)),
+            }
+        };
+        if let Some(credentials) = of_token(&secret) {
+            return Ok(Some(credentials));
+        }
+        let token = str::from_utf8(name.unwrap_or(DEFAULT_USER.as_bytes())).ok();
+        let token = token.and_then(|name| auth.named(name)).filter(|it| !it.is_off());
+        let user = token.and_then(|it| it.row.user.as_ref());
+        if name.is_some() && user.is_some_and(|it| it.takes_any_password) {
+            return Ok(token.map(|token| as_user(context, token)));
+        }
+        let stored = user.iter().flat_map(|it| &it.passwords);
+        let stored = Vec::from_iter(stored.filter_map(|it| passwords::parse_stored(it)));
+        let of_secrets = auth.salts().filter(|_| auth.row.enabled || auth.has_users());
+        let mut salts = Vec::from_iter(stored.iter().map(|it| it.0).chain(of_secrets));
+        salts.dedup();
+        let accept = |salt: &str, hash: &Hash| match stored.contains(&(salt, *hash)) {
+            true => token.map(|token| as_user(context, token)),
+            false => of_token(hash),
+        };
+        let from = context.credentials.origin.as_ref().map(|it| it.address.ip());
+        self.verifier.verify((from, self.deadline_of(context)), &salts, secret, accept).await
+    }
+}

@@ -1,0 +1,326 @@
+//! Loads the RDB file that a new store has found, and applies `maxmemory` and `notify-keyspace-events` at every start.
+//!
+//! Invariant: a load leaves nothing out but expired data. Otherwise it stops the store, before that has served anyone.
+
+use super::super::handles::Handles;
+use super::super::load::LoadService;
+use super::super::namespaces::NamespaceService;
+use super::first_load::{FirstLoad, check_first_load};
+use super::write_list;
+use crate::config::{Config, EngineKind};
+use crate::startup::Step;
+use crate::store::StoreCore;
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
+use rdb_proto::collections::LoadRequest;
+use rdb_proto::raft::{ChangeLibraries, SetQuota};
+use rdb_redis::dump::{Contents, FileReader, Item};
+use rdb_redis::elements::Element;
+use rdb_redis_server::{Redis, elements, library_of};
+use rdb_request::context::{Caller, RequestContext};
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufReader};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+/// A request has about this many bytes of elements.
+const PART_BYTES: usize = 256 << 10;
+/// The most requests in flight, and their most bytes, unless there is one.
+const MAX_IN_FLIGHT: [usize; 2] = [256, 16 << 20];
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_ATTEMPTS: u32 = 1200;
+/// In the data directory: the directives for databases that the last start had.
+const APPLIED_DIRECTIVES: &str = "applied-directives";
+
+/// A request, its size, and whether more of its key follow.
+type Part = (LoadRequest, usize, bool);
+
+pub(in crate::api) struct Loader {
+    handles: Handles,
+    catalog: Arc<NamespaceService>,
+    loads: Arc<LoadService>,
+    redis: Arc<Redis>,
+}
+
+fn local() -> RequestContext {
+    RequestContext::new(Caller::Local, None)
+}
+
+/// Repeats a call while the store starts or is busy.
+async fn retrying<T, F: Future<Output = Result<T, Error>>>(
+    call: impl Fn() -> F,
+) -> Result<T, Error> {
+    for _ in 1..MAX_ATTEMPTS {
+        match call().await {
+            Err(error) if error.is_transient() || error.is_unknown() => sleep(RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+    call().await
+}
+
+/// Reads a file, and returns the code of its libraries.
+fn read(
+    path: &Path,
+    (databases, max_value_bytes, now_ms): (&BTreeMap<u32, String>, u64, u64),
+    send: &mut dyn FnMut(Part) -> io::Result<()>,
+) -> io::Result<Vec<Bytes>> {
+    let file = BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
+    let (mut reader, mut libraries) = (FileReader::new(file, max_value_bytes)?, Vec::new());
+    let is_due = |at_ms| (1..=now_ms).contains(&at_ms);
+    while let Some(item) = reader.item()? {
+        let (database, key, expires_at_ms) = match item {
+            Item::Key { database, name, expires_at_ms } => (database, name, expires_at_ms),
+            Item::Library(source) => {
+                libraries.push(source);
+                continue;
+            }
+            Item::Property(..) => continue,
+        };
+        if is_due(expires_at_ms) {
+            reader.value(&mut |_| Ok(()))?;
+            continue;
+        }
+        let Some(namespace) = databases.get(&database).cloned() else {
+            return Err(io::Error::other(format!("it has database {database}: raise --databases")));
+        };
+        let expires_at_ms = i64::try_from(expires_at_ms).unwrap_or(i64::MAX);
+        let empty = LoadRequest { namespace, key, expires_at_ms, ..LoadRequest::default() };
+        let (mut request, mut bytes) = (LoadRequest { replace: true, ..empty.clone() }, 0);
+        let contents = reader.value(&mut |element| {
+            if matches!(element, Element::Field { expires_at_ms, .. } if is_due(expires_at_ms)) {
+                return Ok(());
+            }
+            if bytes > 0 && bytes + element.size() > PART_BYTES {
+                send((
+                    std::mem::replace(&mut request, empty.clone()),
+                    std::mem::take(&mut bytes),
+                    true,
+                ))?;
+            }
+            bytes += element.size();
+            request.r#type = element.kind().as_str().to_owned();
+            request.elements.push(elements::to_message(element));
+            Ok(())
+        })?;
+        match contents {
+            Contents::Skipped(why) => {
+                let key = String::from_utf8_lossy(&empty.key);
+                return Err(io::Error::other(format!(
+                    "the key {:.200}: {why}",
+                    key.escape_debug().to_string()
+                )));
+            }
+            Contents::String(value) => {
+                let bytes = value.len();
+                send((
+                    LoadRequest { r#type: "string".to_owned(), value, ..request },
+                    bytes,
+                    false,
+                ))?;
+            }
+            Contents::Collection(_) if request.elements.is_empty() => {}
+            Contents::Collection(_) => send((request, bytes, false))?,
+        }
+    }
+    Ok(libraries)
+}
+
+impl Loader {
+    pub(in crate::api) fn new(
+        handles: &Handles,
+        catalog: &Arc<NamespaceService>,
+        loads: &Arc<LoadService>,
+        redis: &Arc<Redis>,
+    ) -> Loader {
+        Loader {
+            handles: handles.clone(),
+            catalog: catalog.clone(),
+            loads: loads.clone(),
+            redis: redis.clone(),
+        }
+    }
+
+    /// Holds back the clients, and starts the steps that the configuration asks for.
+    pub(in crate::api) fn start(self, core: &StoreCore) {
+        let config = self.handles.config.load_full();
+        let directives = &config.resp.directives;
+        if directives.rdb_file.is_none() {
+            return;
+        }
+        let (load, startup) = (check_first_load(&config), self.handles.access.startup());
+        if !load.as_ref().is_ok_and(|it| it.file.is_none()) {
+            startup.require(Step::Load);
+        }
+        startup.require(Step::Settings);
+        let fatal = core.fatal_sender();
+        core.tasks().spawn(async move {
+            let loaded = async { self.load(&config, load?).await };
+            if let Err(why) = loaded.await {
+                fatal.send_replace(Some(why.into()));
+                return;
+            }
+            self.handles.access.startup().finish(Step::Load);
+            while let Err(error) = retrying(|| self.apply_settings(&config)).await {
+                tracing::error!(%error, "cannot apply maxmemory or notify-keyspace-events");
+                sleep(100 * RETRY_INTERVAL).await;
+            }
+            self.handles.access.startup().finish(Step::Settings);
+        });
+    }
+
+    async fn load(&self, config: &Config, load: FirstLoad) -> Result<(), String> {
+        let Some((path, _)) = &load.file else { return Ok(()) };
+        tracing::info!(file = %path.display(), "loading the RDB file");
+        let keys = self.load_file(config, path).await.map_err(|why| {
+            format!(
+                "cannot load {}: {why}. To go on without what cannot be loaded, move the file away, remove {}, start again, and run `flaredb import` on the file",
+                path.display(),
+                config.store.data_dir.display()
+            )
+        })?;
+        load.finish()?;
+        tracing::info!(file = %path.display(), keys, "loaded the RDB file; it stays as it is until a SAVE or BGSAVE");
+        Ok(())
+    }
+
+    /// Returns the number of keys.
+    async fn load_file(&self, config: &Config, path: &Path) -> Result<u64, String> {
+        let databases = retrying(|| self.redis.databases()).await.map_err(|it| it.message)?;
+        let first = databases.get(&0).cloned();
+        let (sender, mut parts) = mpsc::channel(4);
+        let (path, limit, now_ms) =
+            (path.to_owned(), config.limits.max_value.as_bytes(), self.handles.router.unix_ms());
+        let reading = tasks::blocking(move || {
+            // The first pass finds a corrupt file before anything is written.
+            read(&path, (&databases, limit, now_ms), &mut |_| Ok(()))?;
+            read(&path, (&databases, limit, now_ms), &mut |part| {
+                sender.blocking_send(part).map_err(io::Error::other)
+            })
+        });
+        let writing = async move {
+            let (mut in_flight, mut bytes, mut keys) = (FuturesUnordered::new(), 0, 0);
+            let (mut namespaces, mut is_open) = (BTreeSet::from_iter(first), true);
+            while is_open || !in_flight.is_empty() {
+                let has_space = in_flight.len() < MAX_IN_FLIGHT[0] && bytes < MAX_IN_FLIGHT[1];
+                tokio::select! {
+                    part = parts.recv(), if is_open && has_space => match part {
+                        None => is_open = false,
+                        Some((request, size, has_more)) => {
+                            (bytes, keys) = (bytes + size, keys + u64::from(!has_more));
+                            namespaces.insert(request.namespace.clone());
+                            in_flight.push(self.write(request).map_ok(move |()| size));
+                            // The parts of one key are written in order.
+                            while has_more && let Some(written) = in_flight.next().await {
+                                bytes -= written?;
+                            }
+                        }
+                    },
+                    Some(written) = in_flight.next() => bytes -= written?,
+                }
+            }
+            Ok::<_, String>((keys, namespaces))
+        };
+        let (read, written) = tokio::join!(reading, writing);
+        let ((keys, namespaces), sources) =
+            (written?, read.flatten().map_err(|it| it.to_string())?);
+        let libraries = sources.iter().map(|it| library_of(it)).collect::<Result<Vec<_>, _>>();
+        let add = libraries.map_err(|failure| format!("a function: {failure:?}"))?;
+        // Redis has one set of functions for all databases.
+        for namespace in namespaces.into_iter().filter(|_| !add.is_empty()) {
+            let change = ChangeLibraries {
+                namespace,
+                add: add.clone(),
+                replace: true,
+                ..Default::default()
+            };
+            let apply = || async {
+                self.create(&change.namespace).await?;
+                self.catalog.change_libraries(&local(), change.clone()).await.map_err(|it| it.error)
+            };
+            retrying(apply).await.map_err(|it| it.message)?;
+        }
+        self.handles
+            .store
+            .context()
+            .committer
+            .commit(Default::default(), rdb_storage::Durability::Synced)
+            .await
+            .map_err(|it| it.to_string())?;
+        Ok(keys)
+    }
+
+    async fn write(&self, request: LoadRequest) -> Result<(), String> {
+        // Only a part that adds to its key could be applied twice.
+        let request_id = if request.replace {
+            Bytes::new()
+        } else {
+            uuid::Uuid::now_v7().as_bytes().to_vec().into()
+        };
+        let request = &LoadRequest { request_id, ..request };
+        let write = || async {
+            self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error)
+        };
+        let key = || String::from_utf8_lossy(&request.key).escape_debug().to_string();
+        retrying(write).await.map_err(|error| format!("the key {:.200}: {}", key(), error.message))
+    }
+
+    async fn create(&self, namespace: &str) -> Result<(), Error> {
+        let deadline =
+            tokio::time::Instant::now() + self.handles.config.load().consistency.request_timeout;
+        self.handles.namespaces.find_or_create(namespace, |_| true, deadline).await.map(drop)
+    }
+
+    /// Needs no quorum if every database has the settings already.
+    async fn apply_settings(&self, config: &Config) -> Result<(), Error> {
+        let mut directives = config.resp.directives.clone();
+        // A directive that has been removed returns to its default, or keys would still be evicted.
+        let path = config.store.data_dir.join(APPLIED_DIRECTIVES);
+        let before = std::fs::read_to_string(&path).unwrap_or_default();
+        let given = [
+            ("maxmemory\n", directives.max_memory.is_some()),
+            ("maxmemory-policy\n", directives.policy.is_some()),
+            ("notify-keyspace-events\n", directives.events.is_some()),
+        ];
+        let [had_memory, had_policy, had_events] = given.map(|(line, _)| before.contains(line));
+        directives.max_memory = directives.max_memory.or(had_memory.then_some(0));
+        directives.policy = directives.policy.or(had_policy.then(|| "none".to_owned()));
+        directives.events = directives.events.or(had_events.then(Default::default));
+        for namespace in self.redis.databases().await?.into_values() {
+            let row =
+                self.handles.namespaces.tables().namespace(&namespace).cloned().unwrap_or_default();
+            let quota = row.quota.unwrap_or_default();
+            let max_bytes = directives.max_memory.filter(|it| *it != quota.max_bytes);
+            let change =
+                SetQuota { namespace: namespace.clone(), max_bytes, ..SetQuota::default() };
+            let policy = directives.policy.as_ref().filter(|it| *it != quota.policy());
+            let change = policy.and_then(|it| change.clone().with_policy(it)).unwrap_or(change);
+            if change.max_bytes.is_some() || change.evict.is_some() {
+                self.create(&namespace).await?;
+                self.catalog.set_quota(&local(), change).await.map_err(|it| it.error)?;
+            }
+            if let Some(classes) = directives.events.filter(|it| it.0 != row.keyspace_events) {
+                self.create(&namespace).await?;
+                let (context, classes) = (local(), classes.to_string());
+                self.catalog
+                    .set_keyspace_events(&context, &namespace, &classes)
+                    .await
+                    .map_err(|it| it.error)?;
+            }
+        }
+        let now = String::from_iter(given.into_iter().filter(|it| it.1).map(|it| it.0));
+        if now != before && config.store.engine == EngineKind::Rocksdb {
+            let written = tasks::blocking(move || write_list(&path, &now)).await.flatten();
+            written.unwrap_or_else(
+                |error| tracing::warn!(%error, "cannot write {APPLIED_DIRECTIVES}"),
+            );
+        }
+        Ok(())
+    }
+}

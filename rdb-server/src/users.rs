@@ -1,0 +1,202 @@
+//! Derives the token of a Redis user from ACL rules. Randomness and the slow hash are arguments.
+//!
+//! On the Redis ports a user has the grants of its token, or `root`, narrowed by its rules. gRPC and HTTP have no commands
+//! that rules could name, so there it has only the grants that are safe whichever command an operation stands for.
+
+mod declared;
+#[cfg(test)]
+mod tests;
+
+pub use declared::read_password;
+pub(crate) use declared::{Apply, Declarations, write_file};
+
+use bytes::Bytes;
+use rdb_proto::raft::{RedisUser, TokenRow};
+use rdb_redis::acl::Rules;
+use rdb_region::meta::auth::{AuthState, DEFAULT_USER, UNRESTRICTED_RULES, default_user};
+use rdb_request::context::hash;
+use rdb_request::passwords::{self, Hash};
+use rdb_types::{Grant, Level};
+
+/// The limit of a chosen password.
+pub(crate) const MAX_PASSWORD_BYTES: usize = 512;
+/// The most passwords that one change may hash.
+const MAX_HASHES: usize = 32;
+/// A token has at most 64 grants, of 4 KiB in all.
+const MAX_IMPLIED_GRANTS: usize = 32;
+const MAX_IMPLIED_GRANT_BYTES: usize = 128;
+
+const MALFORMED_HASH: &str = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters";
+const UNKNOWN_PASSWORD: &str = "The password you are trying to remove from the user does not exist";
+
+/// What a change needs from its surroundings.
+pub(crate) struct Editor<'a> {
+    pub(crate) now_ms: u64,
+    pub(crate) new_salt: &'a dyn Fn() -> String,
+    pub(crate) slow_hash: &'a dyn Fn(&str, &Hash) -> Hash,
+}
+
+/// The rules that set the password of `default`, as `requirepass` does. An empty one removes it.
+pub(crate) fn requirepass(auth: &AuthState, password: &[u8]) -> Vec<Bytes> {
+    let creates = if auth.named(DEFAULT_USER).is_none() { "on ~* &* +@all" } else { "" };
+    let last = if password.is_empty() { "nopass".into() } else { [b">", password].concat().into() };
+    let first = creates.split_terminator(' ').chain(["resetpass"]).map(Bytes::from);
+    first.chain([last]).collect()
+}
+
+/// The row of a user. While auth is off, `default` has one that is not stored.
+pub(crate) fn current(auth: &AuthState, name: &str) -> Option<TokenRow> {
+    let stored = auth.named(name).map(|token| token.row.clone());
+    stored.or_else(|| (name == DEFAULT_USER && !auth.row.enabled).then(default_user))
+}
+
+impl Editor<'_> {
+    /// Applies the rules of `ACL SETUSER` to a token, or to a new user. An error shows no password.
+    pub(crate) fn edit(
+        &self,
+        name: &str,
+        old: Option<TokenRow>,
+        words: &[Bytes],
+    ) -> Result<TokenRow, String> {
+        let mut user = match &old {
+            Some(TokenRow { user: Some(user), .. }) => user.clone(),
+            Some(token) => RedisUser {
+                rules: UNRESTRICTED_RULES.to_owned(),
+                grants: token.grants.clone(),
+                ..RedisUser::default()
+            },
+            None => RedisUser {
+                grants: vec![Grant::Root.to_string()],
+                is_off: true,
+                ..RedisUser::default()
+            },
+        };
+        let new = || TokenRow { name: name.to_owned(), ..TokenRow::default() };
+        let mut row = old.unwrap_or_else(new);
+        if row.created_at_ms == 0 {
+            row.created_at_ms = self.now_ms;
+        }
+        if words.iter().filter(|it| it.first().is_some_and(|it| b"><#!".contains(it))).count()
+            > MAX_HASHES
+        {
+            return Err(format!("one change may name {MAX_HASHES} passwords"));
+        }
+        // With one salt a login costs one slow hash, and setting a password again changes nothing.
+        let salt = user.passwords.first().and_then(|it| passwords::parse_stored(it));
+        let salt = salt.map_or_else(self.new_salt, |(salt, _)| salt.to_owned());
+        let mut rules = Rules::of(&user.rules);
+        for word in words {
+            self.apply(word, (&mut row, &mut user, &mut rules), &salt).map_err(|why| {
+                let shown = match word.first() {
+                    Some(b'>' | b'<') => format!("{}...", char::from(word[0])),
+                    _ => String::from_utf8_lossy(&word[..word.len().min(128)])
+                        .replace(char::is_control, " "),
+                };
+                format!("Error in ACL SETUSER modifier '{shown}': {why}")
+            })?;
+        }
+        user.rules = rules.to_string();
+        let grants = if user.is_off { Vec::new() } else { implied_grants(&user.grants, &rules) };
+        Ok(TokenRow { grants, user: Some(user), ..row })
+    }
+
+    fn apply(
+        &self,
+        word: &[u8],
+        (row, user, rules): (&mut TokenRow, &mut RedisUser, &mut Rules),
+        salt: &str,
+    ) -> Result<(), &'static str> {
+        let stored = |salt: &str, sha: &Hash| passwords::stored(salt, &(self.slow_hash)(salt, sha));
+        match (&*word.to_ascii_lowercase(), word) {
+            (b"on", _) => user.is_off = false,
+            (b"off", _) => user.is_off = true,
+            (reset @ (b"nopass" | b"resetpass" | b"reset"), _) => {
+                (user.passwords, user.takes_any_password) = (Vec::new(), reset == b"nopass");
+                // A token's secret is one of its passwords.
+                (row.hash, row.old_hash, row.salt) = Default::default();
+                if reset == b"reset" {
+                    (user.is_off, *rules) = (true, Rules::default());
+                }
+            }
+            (_, [b'>', password @ ..]) if password.len() > MAX_PASSWORD_BYTES => {
+                return Err("A password has at most 512 bytes");
+            }
+            (_, [sign @ (b'>' | b'#'), rest @ ..]) => {
+                let added = match Given::parse(*sign == b'#', rest)? {
+                    Given::Sha(sha) => stored(salt, &sha),
+                    Given::Stored(text) => text.to_owned(),
+                };
+                user.passwords.extend(Some(added).filter(|it| !user.passwords.contains(it)));
+                user.takes_any_password = false;
+            }
+            (_, [sign @ (b'<' | b'!'), rest @ ..]) => {
+                let (given, count) = (Given::parse(*sign == b'!', rest)?, user.passwords.len());
+                let mut salts = Vec::from_iter(
+                    user.passwords.iter().filter_map(|it| Some(passwords::parse_stored(it)?.0)),
+                );
+                salts.dedup();
+                let removed = match given {
+                    Given::Sha(sha) => salts.iter().map(|salt| stored(salt, &sha)).collect(),
+                    Given::Stored(text) => vec![text.to_owned()],
+                };
+                user.passwords.retain(|it| !removed.contains(it));
+                if user.passwords.len() == count {
+                    return Err(UNKNOWN_PASSWORD);
+                }
+            }
+            _ => rules.add(str::from_utf8(word).map_err(|_| "A rule must be valid UTF-8")?)?,
+        }
+        Ok(())
+    }
+}
+
+/// A password in a rule.
+enum Given<'a> {
+    Sha(Hash),
+    /// As `ACL LIST` shows it.
+    Stored(&'a str),
+}
+
+impl Given<'_> {
+    fn parse(is_hash: bool, text: &[u8]) -> Result<Given<'_>, &'static str> {
+        let sha = if is_hash { passwords::parse_hex(text) } else { Some(hash(text)) };
+        let stored =
+            || str::from_utf8(text).ok().filter(|it| passwords::parse_stored(it).is_some());
+        sha.map(Given::Sha).or_else(|| stored().map(Given::Stored)).ok_or(MALFORMED_HASH)
+    }
+}
+
+/// The part of `grants` that gives nothing beyond the rules.
+fn implied_grants(grants: &[String], rules: &Rules) -> Vec<String> {
+    if rules.allows_category("all") && rules.readable_prefixes().any(|it| it == ("", true)) {
+        return grants.to_vec();
+    }
+    if !rules.allows_category("read") {
+        return Vec::new();
+    }
+    let most = if rules.allows_category("write") { Level::Write } else { Level::Read };
+    let mut implied = Vec::new();
+    for grant in grants.iter().filter_map(|it| it.parse().ok()) {
+        let (level, namespace, granted) = match &grant {
+            Grant::Root => (Level::Write, "*", ""),
+            Grant::Monitor => continue,
+            Grant::Namespace { level, namespace, prefix } => (*level, &**namespace, &**prefix),
+        };
+        for (prefix, is_writable) in rules.readable_prefixes() {
+            let level = level.min(if is_writable { most } else { Level::Read });
+            let longer = if prefix.len() > granted.len() { prefix } else { granted };
+            let narrowed =
+                Grant::Namespace { level, namespace: namespace.to_owned(), prefix: longer.into() };
+            let text = narrowed.to_string();
+            if longer.starts_with(prefix)
+                && longer.starts_with(granted)
+                && text.len() <= MAX_IMPLIED_GRANT_BYTES
+                && text.parse() == Ok(narrowed)
+            {
+                implied.push(text);
+            }
+        }
+    }
+    implied.truncate(MAX_IMPLIED_GRANTS);
+    implied
+}
