@@ -16,6 +16,7 @@ mod console;
 mod disk_faults;
 mod full_disk;
 mod http;
+mod like_redis;
 mod network;
 mod operations;
 mod placement;

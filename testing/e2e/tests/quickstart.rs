@@ -282,10 +282,27 @@ fn manual_commands_work_as_documented() {
     assert!(errors.contains("NO_QUORUM"), "{transcript}");
 }
 
+#[test]
+fn the_commands_for_users_of_redis_server_work_as_documented() {
+    if rdb_e2e::tool::find_tool("redis-cli").is_none() {
+        return;
+    }
+    let page = std::fs::read_to_string(repository().join("docs/start/like-redis.md")).unwrap();
+    let page = String::from_iter(blocks(&page).into_iter().map(|it| it.commands));
+    let ports = "export FLAREDB_STORE__ADDR=127.0.0.1:50051 FLAREDB_STORE__HTTP_ADDR=127.0.0.1:50061 FLAREDB_ENDPOINTS=127.0.0.1:50051";
+    let trap = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR";
+    let (_, transcript) = run_script(&format!("{trap}\n{ports}{REDIS_CLI}{page}wait\nls *.rdb"));
+    assert_eq!(failed_commands(&transcript), [""; 0], "{transcript}");
+    for said in ["hello", "dump.rdb", "nightly.rdb"] {
+        assert!(transcript.contains(said), "it does not say {said}: {transcript}");
+    }
+}
+
 /// Runs a script with its own ports and directory, and returns its output, also as one text.
 fn run_script(script: &str) -> (Output, String) {
     let (stores, probes) = free_ports();
     let script = script
+        .replace("--port 6379", &format!("--bind 127.0.0.1 --port {stores}6 --data-dir data"))
         .replace("127.0.0.1:6379", "127.0.0.1:50056")
         .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
         .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));

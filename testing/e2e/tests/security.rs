@@ -12,6 +12,7 @@ mod quotas;
 mod rebuild;
 mod redis;
 mod redis_jobs;
+mod redis_matrix;
 mod renewal;
 mod tls;
 mod tokens;

@@ -61,9 +61,12 @@ async fn only_the_keys_that_the_policy_names_are_evicted_in_both_modes() {
     for database in ["0", "1"] {
         let mut resp = redis.select(0, database).await;
         resp.expect(&[
-            (&format!("{SIZE} allkeys-lfu"), "-ERR CONFIG SET failed"),
+            (&format!("{SIZE} allkeys-fifo"), "-ERR CONFIG SET failed"),
             ("CONFIG SET maxmemory -1", "-ERR CONFIG SET failed"),
-            ("CONFIG GET maxmemory*", r#"["maxmemory", "0", "maxmemory-policy", "noeviction"]"#),
+            (
+                "CONFIG GET maxmemory maxmemory-p*",
+                r#"["maxmemory", "0", "maxmemory-policy", "noeviction"]"#,
+            ),
             (&format!("{SIZE} noeviction"), "+OK"),
         ])
         .await;

@@ -84,7 +84,7 @@ async fn monitor_shows_commands_in_order_without_secrets_and_drops_a_slow_reader
     let redis = Redis::start(1, &[]).await;
     let (mut monitor, mut app) = (redis.connect(0).await, redis.connect(0).await);
     monitor.expect(&[("MONITOR", "+OK")]).await;
-    let commands = "AUTH secret; AUHT secret; CONFIG SET requirepass secret; MULTI; SET k a\r\nb; EXEC; EVAL redis.call('del','k') 0; SELECT 1; GET k";
+    let commands = "AUTH secret; AUHT secret; CONFIG SET masterauth secret; MULTI; SET k a\r\nb; EXEC; EVAL redis.call('del','k') 0; SELECT 1; GET k";
     for command in commands.split("; ") {
         app.run(command).await;
     }

@@ -1,0 +1,175 @@
+//! Tests that a password without TLS protects every port of a lone store.
+
+use super::{START, ensure, eventually};
+use futures::future::join_all;
+use rdb_client::{Client, ClientOptions, Credentials, ReadOptions};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::process::cli;
+use rdb_e2e::resp::{self, Resp};
+use rdb_testkit::process::clean;
+use tonic::Code;
+
+/// The result of a read over gRPC.
+pub(super) async fn read_as(cluster: &Cluster, login: Option<(&str, &str)>, key: &str) -> Code {
+    let credentials =
+        login.map(|(user, password)| Credentials::default().with_password(user, password));
+    let options = ClientOptions::new(cluster.endpoints());
+    let client = Client::with_credentials(options, &credentials.unwrap_or_default()).unwrap();
+    client
+        .get("default", key.to_owned(), ReadOptions::default())
+        .await
+        .map_or_else(|it| it.code, |_| Code::Ok)
+}
+
+async fn http_status(cluster: &Cluster, authorization: &str) -> u16 {
+    let request = format!(
+        "GET /v1/kv/default/k HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nAuthorization: {authorization}\r\n\r\n"
+    );
+    http::send_raw(cluster.http_addr(0), request.as_bytes()).await.unwrap().status
+}
+
+/// Runs `flaredb` with a password, and returns its output.
+fn flaredb(cluster: &Cluster, password: &str, args: &str) -> String {
+    let mut command = clean(cli());
+    command
+        .current_dir(cluster.dir())
+        .env("FLAREDB_PASSWORD", password)
+        .env("FLAREDB_ENDPOINTS", cluster.addr(0).to_string());
+    let output = command.args(args.split(' ')).output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+fn has_text(dir: &std::path::Path, text: &[u8]) -> bool {
+    dir.read_dir().unwrap().map(|it| it.unwrap().path()).any(|path| match path.is_dir() {
+        true => has_text(&path, text),
+        false => {
+            let is_small = path.metadata().is_ok_and(|it| it.len() < 8 << 20);
+            is_small
+                && std::fs::read(&path).is_ok_and(|it| it.windows(text.len()).any(|it| it == text))
+        }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_password_leaves_no_side_door() {
+    let mut cluster = Cluster::prepare(1, &["--requirepass", "hunter2"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.launch(0);
+    cluster.wait_ready(0).await;
+    let mut client = Resp::connect(ports[0].addr()).await;
+    let steps = [
+        ("PING", "-NOAUTH"),
+        ("AUTH hunter", "-WRONGPASS"),
+        ("AUTH other hunter2", "-WRONGPASS"),
+        ("HELLO 2 AUTH default hunter2", "[\"server"),
+        ("SET k v", "+OK"),
+        ("CONFIG GET requirepass", r#"["requirepass", "<hidden>"]"#),
+        ("CONFIG SET requirepass <hidden>", "+OK"),
+    ];
+    client.expect(&steps).await;
+    assert_eq!(read_as(&cluster, None, "k").await, Code::Unauthenticated);
+    assert_eq!(read_as(&cluster, Some(("default", "hunter")), "k").await, Code::Unauthenticated);
+    assert_eq!(read_as(&cluster, Some(("default", "hunter2")), "k").await, Code::Ok);
+    for (header, status) in [
+        ("None", 401),
+        ("Bearer hunter", 401),
+        ("Bearer hunter2", 200),
+        ("Basic ZGVmYXVsdDpodW50ZXIy", 200),
+    ] {
+        assert_eq!(http_status(&cluster, header).await, status, "{header}");
+    }
+
+    // Neither a store that joins nor one that claims to be a member is let in.
+    let joining = cluster.join(0, &[]).unwrap();
+    cluster.says(joining, "accepts no other store").await;
+    cluster.kill(joining);
+    let mut pretender = Cluster::prepare(2, &[]);
+    let peers = [cluster.addr(0), pretender.addr(1)];
+    pretender.node_mut(1).set_peers(&peers);
+    pretender.launch(1);
+    pretender.says(1, "accepts no other store").await;
+    cluster.nodes.truncate(1);
+
+    std::fs::write(cluster.dir().join("chosen"), "short one\n").unwrap();
+    let created =
+        flaredb(&cluster, "hunter2", "token create app --grant read:default --secret-file chosen");
+    assert!(created.contains("read:default"), "{created}");
+    assert!(flaredb(&cluster, "short one", "--user app get k").contains('v'));
+    for text in ["hunter2", "short one"] {
+        assert!(
+            !has_text(cluster.node(0).data_dir(), text.as_bytes())
+                && !cluster.log(0).contains(text)
+        );
+    }
+
+    // Without the flag, the store keeps the password. With another, it takes that.
+    for (flag, right, wrong) in [(None, "hunter2", "new"), (Some("new"), "new", "hunter2")] {
+        cluster.kill(0);
+        cluster.node_mut(0).remove_flag("--requirepass");
+        flag.inspect(|it| cluster.node_mut(0).set_flag("--requirepass", it));
+        cluster.restart(0).await;
+        let mut client = Resp::connect(ports[0].addr()).await;
+        client
+            .expect(&[(&format!("AUTH {wrong}"), "-WRONGPASS"), (&format!("AUTH {right}"), "+OK")])
+            .await;
+        assert_eq!(client.call(&["AUTH", "short one"]).await, "+OK");
+        client.expect(&[("GET k", r#""v""#), ("DEL k", "-NOPERM")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_password_that_nothing_checks_is_reported_and_one_that_is_set_ends_anonymous_access() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let connect = || Resp::connect(ports[0].addr());
+    let (mut admin, mut subscriber) = (connect().await, connect().await);
+    assert!(!flaredb(&cluster, "", "status").contains("send passwords"));
+    admin.expect(&[("AUTH anything", "+OK"), ("SET k v", "+OK")]).await;
+    cluster.says(0, "nothing checks it").await;
+    assert!(flaredb(&cluster, "", "status").contains("send passwords"));
+
+    subscriber.expect(&[("SUBSCRIBE news", "[")]).await;
+    admin.expect(&[("CONFIG SET requirepass one", "+OK"), ("PUBLISH news secret", ":")]).await;
+    assert!(subscriber.reply().await.starts_with("-NOAUTH"));
+    assert_eq!(read_as(&cluster, None, "k").await, Code::Unauthenticated);
+
+    // Wrong passwords wait for their turns, and a known one does not.
+    let guesses = join_all((0..200).map(async |at| {
+        let mut guesser = connect().await;
+        guesser.send(&format!("AUTH guess{at}")).await;
+        guesser
+    }));
+    let (mut guessers, mut client) = (guesses.await, connect().await);
+    client.expect(&[("AUTH one", "+OK"), ("GET k", r#""v""#)]).await;
+    assert!(guessers[0].reply().await.starts_with('-'));
+    assert!(admin.info("cmdstat_auth:calls=").await < 150);
+
+    admin.expect(&[("CONFIG SET requirepass two", "+OK")]).await;
+    client
+        .expect(&[("GET k", r#""v""#), ("CONFIG SET requirepass ", "+OK"), ("GET k", r#""v""#)])
+        .await;
+    eventually(START, "auth is off", async || {
+        ensure(read_as(&cluster, None, "k").await == Code::Ok, "it is on")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_without_tls_gets_no_password() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let steps = [
+        ("CONFIG SET requirepass one", "-ERR in a cluster, passwords need TLS"),
+        ("ACL SETUSER default -flushall", "-ERR in a cluster, passwords need TLS"),
+        ("SET k v", "+OK"),
+    ];
+    Resp::connect(ports[1].addr()).await.expect(&steps).await;
+    cluster.kill(0);
+    cluster.node_mut(0).remove_flag("--peer");
+    cluster.node_mut(0).set_flag("--requirepass", "one");
+    cluster.launch(0);
+    cluster.says(0, "needs TLS").await;
+}
