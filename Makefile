@@ -162,7 +162,7 @@ deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE 
 dist: tuned ## build a tarball and its checksum in target/dist (or DIST)
 	scripts/dist.sh "$(tuned_bin)" "$(dist)"
 
-image: dist ## build the container image flaredb:VERSION (BASE=IMAGE; ENGINE=docker, podman or buildah)
+image: dist ## build the container images flaredb:VERSION and flaredb:redis (BASE=IMAGE; ENGINE=docker, podman or buildah)
 	ENGINE="$(ENGINE)" BASE="$(BASE)" scripts/image.sh "$(dist)/flaredb" $(ARGS)
 
 image-test: build ## build the tarball and the image, and run the Compose file under podman
