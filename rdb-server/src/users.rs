@@ -50,6 +50,26 @@ pub(crate) fn current(auth: &AuthState, name: &str) -> Option<TokenRow> {
     stored.or_else(|| (name == DEFAULT_USER && !auth.row.enabled).then(default_user))
 }
 
+/// Whether somebody can log in and manage the users once `changed` is applied.
+pub(crate) fn has_administrator(auth: &AuthState, changed: &[TokenRow], now_ms: u64) -> bool {
+    let root = Grant::Root.to_string();
+    let is_administrator = |row: &TokenRow| {
+        let has_secret = !row.hash.is_empty();
+        let may_manage =
+            row.user.as_ref().map_or(has_secret && row.grants.contains(&root), |user| {
+                (has_secret || user.takes_any_password || !user.passwords.is_empty())
+                    && !user.is_off
+                    && user.grants.contains(&root)
+                    && Rules::of(&user.rules).allows("acl", "setuser")
+            });
+        may_manage && !row.revoked && !(1..=now_ms).contains(&row.expires_at_ms)
+    };
+    let default = current(auth, DEFAULT_USER);
+    let kept = auth.tokens().map(|it| &it.row).chain(&default);
+    let kept = kept.filter(|row| changed.iter().all(|it| it.name != row.name));
+    kept.chain(changed).any(is_administrator)
+}
+
 impl Editor<'_> {
     /// Applies the rules of `ACL SETUSER` to a token, or to a new user. An error shows no password.
     pub(crate) fn edit(

@@ -68,6 +68,8 @@ impl Access {
 
     /// Stops or resumes taking callers for stores. It has no effect with TLS, where certificates decide.
     pub(super) fn shut_out_stores(&self, is_shut: bool) {
+        let config = self.store.context().config.load();
+        let is_shut = is_shut || config.is_unwanted_port(config.store.addr);
         self.store.context().cluster.shut_out_stores(is_shut && !self.has_tls());
     }
 
@@ -184,6 +186,17 @@ impl Authorize for Access {
             return Err(step.error());
         }
         let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
+        if !tables.auth.row.enabled && context.caller != Caller::Resp {
+            let is_grpc = context.caller == Caller::Grpc;
+            if config.is_unwanted_port(if is_grpc {
+                config.store.addr
+            } else {
+                config.store.http_addr
+            }) {
+                let text = "this store serves only its Unix socket: set a password, or open this port with --addr or --http-addr";
+                return Err(Error::unauthenticated(text));
+            }
+        }
         if !tables.auth.row.enabled && context.credentials.user.is_none() {
             if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
             {

@@ -57,6 +57,15 @@ pub struct Directives {
 }
 
 impl Config {
+    /// Whether only a Unix socket was asked for, so that the port at `addr` must not bypass its permissions.
+    pub(crate) fn is_unwanted_port(&self, addr: SocketAddr) -> bool {
+        let Directives { unix_socket, more_addrs, .. } = &self.resp.directives;
+        unix_socket.is_some()
+            && self.resp.addr.is_none()
+            && more_addrs.is_empty()
+            && addr.port() == 0
+    }
+
     /// The file that `SAVE` writes.
     pub(crate) fn rdb_file(&self) -> PathBuf {
         let given = self.resp.directives.rdb_file.clone();

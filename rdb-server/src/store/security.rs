@@ -32,7 +32,8 @@ impl StoreCore {
                 let text = "this cluster has auth enabled, which needs TLS: start the store with --tls-ca, --tls-cert and --tls-key";
                 return Err(StartError::Disk(text.to_owned()));
             }
-            self.cluster().shut_out_stores(has_auth);
+            let config = self.config.load();
+            self.cluster().shut_out_stores(has_auth || config.is_unwanted_port(config.store.addr));
             if !has_auth && is_exposed(&self.config.load()) {
                 tracing::warn!(
                     "this store listens beyond loopback without TLS or auth: anyone who can reach it can read and change all data; see `flaredb cert --help`"

@@ -205,7 +205,9 @@ impl Declarations {
         let lines = lines.map(|(name, words)| [name.as_bytes(), &words.join(&b' ')].join(&b' '));
         let text = Vec::from_iter(lines.chain([self.password.clone()])).join(&b'\n');
         let mut fingerprint = passwords::stored(&salt, &(editor.slow_hash)(&salt, &hash(&text)));
-        if apply == Apply::Changed && old_whole == Some(&fingerprint) {
+        // As in Redis, a start brings back a password that was removed at run time.
+        let restores_password = !auth.row.enabled && self.restrict_default();
+        if apply == Apply::Changed && old_whole == Some(&fingerprint) && !restores_password {
             return Ok(SetUsers::default());
         }
         let only_adds = old.is_none() && !auth.row.declared.is_empty();
@@ -220,7 +222,8 @@ impl Declarations {
             let is_known =
                 (auth.named(name).is_some() || auth.was_revoked(name)) && !is_open_default;
             let is_new = applied.get(name) != Some(&&*print) && !(only_adds && is_known);
-            if apply == Apply::All || (apply == Apply::Changed && is_new) {
+            let is_due = is_new || (is_open_default && restores_password);
+            if apply == Apply::All || (apply == Apply::Changed && is_due) {
                 let editor = Editor { new_salt: &|| salt.clone(), ..*editor };
                 rows.push(editor.edit(name, current(auth, name), words)?);
             }

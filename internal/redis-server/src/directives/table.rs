@@ -33,7 +33,7 @@ pub(super) const REFUSED: &[(&str, &[&str], &str)] = &[
     (
         "rename-command",
         &[],
-        "forbid the command with an ACL rule instead, such as `user default on >PASSWORD ~* &* +@all -flushall`",
+        "forbid the command with an ACL rule instead, such as `user default on >PASSWORD ~* &* +@all -flushall`, and add `user admin on >PASSWORD ~* &* +@all` for the CLI and for metrics",
     ),
     (
         "replicaof",

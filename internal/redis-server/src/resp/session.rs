@@ -320,10 +320,15 @@ impl Session {
         }
         redis.access.await_users(&context).await;
         let is_remote = !self.origin.address.ip().to_canonical().is_loopback();
-        let needs_no_password =
-            || redis.access.is_authenticated(&context.with_credentials(Credentials::default()));
-        if settings.is_protected && is_remote && needs_no_password() {
-            return Some(Reply::Error(PROTECTED_MODE.to_owned()));
+        if settings.is_protected && is_remote {
+            let anonymous = context.with_credentials(Credentials::default());
+            match redis.access.authenticate(&anonymous, rdb_request::operation::Operation::Metrics)
+            {
+                Ok(_) => return Some(Reply::Error(PROTECTED_MODE.to_owned())),
+                // The store does not know yet whether there is a password.
+                Err(error) if !error.is_denial() => return Some(Failure::Api(error).into()),
+                Err(_) => {}
+            }
         }
         self.shared.rejection_of_first(first?)
     }

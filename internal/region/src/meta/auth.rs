@@ -277,7 +277,7 @@ impl MetaState {
             command.change.as_ref().ok_or_else(|| Error::invalid("change", "it is empty"))?;
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
         if let Change::SetUsers(change) = change {
-            return self.set_users(change, command.now_ms).map_err(not_applied);
+            return self.set_users(change).map_err(not_applied);
         }
         let Some(row) = self.auth.changed(change, command.now_ms).map_err(not_applied)? else {
             return Ok(Rows::new());

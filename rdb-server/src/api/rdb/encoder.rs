@@ -17,7 +17,8 @@ use std::io::{self, BufReader, Read, Seek, Write};
 use std::path::PathBuf;
 
 /// The version that Redis 7.0 and every Valkey read. It has functions, but no expiry of fields.
-pub(super) const USUAL_VERSION: Version = Version::REDIS_7;
+/// A file changes to Valkey's version when it needs that.
+const USUAL_VERSION: Version = Version::REDIS_7;
 
 /// A directory for files, and the bytes that must stay free there.
 #[derive(Clone)]
@@ -62,20 +63,13 @@ fn elements_of(part: Part) -> Vec<Element> {
 }
 
 impl Encoder {
-    pub(super) fn new(
-        disk: Disk,
-        mut out: File,
-        version: Version,
-        libraries: &[Bytes],
-    ) -> io::Result<Encoder> {
-        out.set_len(0).and_then(|()| out.rewind())?;
-        let mut file = FileWriter::new(version);
+    pub(super) fn new(disk: Disk, out: File, libraries: &[Bytes]) -> Encoder {
+        let mut file = FileWriter::new(USUAL_VERSION);
         libraries.iter().for_each(|it| put_library(&mut file.buffer, it));
-        Ok(Encoder { disk, out, file, version, database: None, open: None })
+        Encoder { disk, out, file, version: USUAL_VERSION, database: None, open: None }
     }
 
-    /// Returns false if a field expires, and the version cannot say so. The encoder is then of no use.
-    pub(super) fn add(&mut self, database: u32, parts: Vec<Part>) -> io::Result<bool> {
+    pub(super) fn add(&mut self, database: u32, parts: Vec<Part>) -> io::Result<()> {
         if !parts.is_empty() && self.database.replace(database) != Some(database) {
             self.file.select(database);
         }
@@ -85,20 +79,20 @@ impl Encoder {
             if !kind.is_collection() {
                 self.file.key(&part.key, 0, part.expires_at_ms.unsigned_abs());
                 put_string(&mut self.file.buffer, &part.value);
-            } else if !self.add_elements(kind, part)? {
-                return Ok(false);
+            } else {
+                self.add_elements(kind, part)?;
             }
         }
-        self.flush().map(|()| true)
+        self.flush()
     }
 
-    fn add_elements(&mut self, kind: Kind, part: Part) -> io::Result<bool> {
+    fn add_elements(&mut self, kind: Kind, part: Part) -> io::Result<()> {
         let (shape, earlier) = self.open.take().unzip();
         let (mut shape, elements) =
             (shape.unwrap_or_else(|| Shape::new(kind)), elements_of(part.clone()));
         shape.add(&elements);
-        if shape.version() >= Version::REDIS_7_4 && self.version < Version::REDIS_7_4 {
-            return Ok(false);
+        if shape.version() >= Version::REDIS_7_4 {
+            self.version = Version::VALKEY_9;
         }
         if part.more {
             let spool = earlier.map_or_else(|| tempfile::tempfile_in(&self.disk.directory), Ok)?;
@@ -106,7 +100,7 @@ impl Encoder {
             self.disk
                 .write(&spool, &[&(encoded.len() as u64).to_le_bytes(), &encoded[..]].concat())?;
             self.open = Some((shape, spool));
-            return Ok(true);
+            return Ok(());
         }
         self.file.key(&part.key, shape.type_byte(self.version), part.expires_at_ms.unsigned_abs());
         shape.put_start(&mut self.file.buffer, self.version);
@@ -126,15 +120,28 @@ impl Encoder {
         }
         shape.put_elements(&mut self.file.buffer, self.version, &elements);
         shape.put_end(&mut self.file.buffer, self.version);
-        Ok(true)
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         self.disk.write(&self.out, &self.file.take())
     }
 
+    /// Overwrites the header, whose size is fixed, and reads the rest again for the checksum.
+    fn replace_version(&mut self) -> io::Result<()> {
+        self.file = FileWriter::new(self.version);
+        self.out.rewind().and_then(|()| self.out.write_all(&self.file.take()))?;
+        while (&self.out).take(1 << 20).read_to_end(&mut self.file.buffer)? > 0 {
+            self.file.take();
+        }
+        Ok(())
+    }
+
     pub(super) fn finish(mut self) -> io::Result<()> {
         assert!(self.open.is_none(), "an export ends with the last part of a collection");
+        if self.version != USUAL_VERSION {
+            self.flush().and_then(|()| self.replace_version())?;
+        }
         self.disk.write(&self.out, &self.file.finish()).and_then(|()| self.out.rewind())
     }
 }

@@ -135,7 +135,9 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     let others = if is_beside { neighbors(dir) } else { Vec::new() };
     // A directory that the user has renamed, in order to restore a file, has another kind of name.
     let may_be_newer = |other: &&PathBuf| {
-        let port = other.file_name().and_then(|it| it.to_str()?.strip_prefix("data"));
+        let port = other
+            .file_name()
+            .and_then(|it| it.to_str()?.trim_start_matches("flaredb-").strip_prefix("data"));
         port.is_some_and(|it| it.trim_start_matches('-').bytes().all(|it| it.is_ascii_digit()))
             && file.as_ref().is_some_and(|it| is_known(other, &it.1))
     };

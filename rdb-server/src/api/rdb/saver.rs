@@ -9,7 +9,7 @@
 use super::super::backup::{BackupService, NamedPage};
 use super::super::gate::Gate;
 use super::super::handles::Handles;
-use super::encoder::{Disk, Encoder, USUAL_VERSION};
+use super::encoder::{Disk, Encoder};
 use super::first_load::note_files;
 use super::{directory_of, sync_directory_of};
 use crate::config::EngineKind;
@@ -19,7 +19,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use rdb_redis::dump::Version;
 use rdb_redis_server::store::{Save, Saves};
 use rdb_region::meta::members::refused;
 use rdb_request::context::RequestContext;
@@ -152,31 +151,23 @@ impl Saver {
         sources
     }
 
-    /// Writes the file, and leaves it at its start. It begins again in Valkey's version if a field expires.
+    /// Writes the file, and leaves it at its start.
     async fn write(
         &self,
         out: &File,
         databases: &Databases,
         mut pages: Pages,
     ) -> Result<(), Error> {
-        let (mut version, libraries) = (USUAL_VERSION, self.libraries(databases));
-        let start = |version| {
-            out.try_clone().and_then(|out| Encoder::new(self.disk(), out, version, &libraries))
-        };
-        let mut encoder = start(version).map_err(failure)?;
+        let mut encoder = Encoder::new(
+            self.disk(),
+            out.try_clone().map_err(failure)?,
+            &self.libraries(databases),
+        );
         while let Some((name, page)) = pages.next().await.transpose()? {
             let number = databases.iter().find(|it| *it.1 == name).map(|it| *it.0);
             let number =
                 number.ok_or_else(|| refused(format!("namespace {name} is not a database")))?;
-            let fits;
-            (fits, encoder) =
-                on_disk(move || Ok((encoder.add(number, page.parts)?, encoder))).await?;
-            if !fits {
-                assert!(version < Version::VALKEY_9, "that version holds everything");
-                version = Version::VALKEY_9;
-                drop(pages);
-                (encoder, pages) = (start(version).map_err(failure)?, self.open(databases).await?);
-            }
+            encoder = on_disk(move || encoder.add(number, page.parts).map(|()| encoder)).await?;
         }
         on_disk(move || encoder.finish()).await
     }
@@ -281,9 +272,10 @@ impl Saver {
         let (_turn, path, disk) =
             (self.turn.lock().await, self.gate.config().rdb_file(), self.disk());
         let databases = self.existing(databases).await?;
-        // One name, so that the next save replaces what a crash has left.
-        let mut partial = path.clone().into_os_string();
-        partial.push(".partial");
+        // One name for each store, so that its next save replaces what a crash has left. Stores may share the directory.
+        let (mut partial, config) = (path.clone().into_os_string(), self.gate.config());
+        let store = config.store.data_dir.file_name().unwrap_or_default();
+        partial.push(format!(".{}.partial", store.display()));
         let (name, last_size) = (partial.clone(), path.metadata().map_or(0, |it| it.len()));
         let create = move || {
             let _ = std::fs::remove_file(&name); // creating it reports what matters
@@ -298,7 +290,6 @@ impl Saver {
         };
         let written = written.await;
         let is_complete = written.is_ok();
-        let config = self.gate.config();
         let finish = move || {
             let renamed = is_complete.then(|| {
                 file.sync_all()?;

@@ -16,7 +16,7 @@ use rdb_request::context::{Caller, RequestContext, hash};
 use rdb_request::operation::{Call, Operation};
 use rdb_request::passwords::{self, Hash};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::{Grant, Reason};
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
@@ -144,6 +144,13 @@ impl TokenService {
             let (revision, has_tls) = (tables.auth.row.revision, self.access.has_tls());
             let change = SetUsers { revision, has_tls, ..change };
             let rows = change.rows.clone();
+            // The revision makes this hold where the change is applied. A configuration can be edited to get back in.
+            let is_managed =
+                |rows| users::has_administrator(&tables.auth, rows, self.router.unix_ms());
+            if change.declared.is_none() && is_managed(&[]) && !is_managed(&rows) {
+                let text = "nobody could manage the users afterwards: first create one with `on >PASSWORD ~* +@all`";
+                return Err(refused(text.to_owned()));
+            }
             if tables.stores.len() == 1 && rows.iter().any(|it| it.name == DEFAULT_USER) {
                 self.access.shut_out_stores(true);
             }
@@ -155,8 +162,17 @@ impl TokenService {
             }
             match result {
                 Err(error) if is_outdated(&error) && Instant::now() < deadline => {}
-                result => return result.map(|()| rows),
+                result => return result.map(|()| self.warn_without_root()).map(|()| rows),
             }
+        }
+    }
+
+    fn warn_without_root(&self) {
+        let auth = &self.namespaces.tables().auth;
+        if auth.row.enabled && !auth.tokens().any(|it| it.grants.contains(&Grant::Root)) {
+            tracing::warn!(
+                "no user may run every command, so nobody can use /metrics, flaredb status or flaredb backup: add one with `on >PASSWORD ~* +@all`"
+            );
         }
     }
 

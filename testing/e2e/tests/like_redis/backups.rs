@@ -73,7 +73,7 @@ async fn saved_and_downloaded_files_hold_everything() {
 
     // A failed save leaves the last file as it was.
     let saved = std::fs::read(store.path("nightly.rdb")).unwrap();
-    std::fs::create_dir(store.path("nightly.rdb.partial")).unwrap();
+    std::fs::create_dir(store.path("nightly.rdb.flaredb-nightly.partial")).unwrap();
     client.expect(&[("BGSAVE", "-ERR cannot write the RDB file")]).await;
     assert!(client.run("INFO persistence").await.contains("rdb_last_bgsave_status:err"));
     assert!(std::fs::read(store.path("nightly.rdb")).unwrap() == saved);

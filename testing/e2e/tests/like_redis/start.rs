@@ -172,3 +172,22 @@ async fn a_new_store_loads_the_rdb_file_once_and_whole_even_if_it_is_killed_mean
     std::fs::copy(valkey.path("dump.rdb"), store.path("dump.rdb")).unwrap();
     store.refuses("--dir .", "not a file that this store has loaded or written").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_with_only_a_socket_admits_nobody_on_its_other_ports() {
+    let mut store = Server::flaredb();
+    let mut command = tokio::process::Command::from(super::clean(&store.program));
+    command.args(["--port", "0", "--unixsocket", "r.sock"]).current_dir(store.dir.path());
+    command.stderr(std::fs::File::create(store.path("log")).unwrap());
+    store.process = Some(command.kill_on_drop(true).spawn().unwrap());
+    eventually(START, "a key is written", async || {
+        let socket = tokio::net::UnixStream::connect(store.path("r.sock")).await;
+        let reply = Resp::over(socket.map_err(|error| error.to_string())?).run("SET k v").await;
+        ensure(reply == "+OK", reply)
+    })
+    .await;
+    let log = store.log();
+    let addr = log.split_whitespace().find_map(|it| it.strip_prefix("http_addr=")).unwrap();
+    let response = rdb_e2e::http::get(addr.parse().unwrap(), "/v1/kv/default/k").await.unwrap();
+    assert_eq!(response.status, 401, "{}", response.body);
+}

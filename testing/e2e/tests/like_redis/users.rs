@@ -282,3 +282,19 @@ async fn only_an_edit_of_its_own_declaration_undoes_a_change_of_a_user() {
     store.kill().await;
     store.start("").await.expect(&[("AUTH new", "+OK"), ("ACL USERS", r#"["default"]"#)]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_can_be_hardened_and_a_restart_brings_back_its_password() {
+    let mut store = Server::flaredb();
+    let steps = [
+        ("AUTH pw", "+OK"),
+        ("ACL SETUSER default -flushall", "+OK"),
+        ("FLUSHALL", "-NOPERM"),
+        ("ACL SETUSER default -@admin", "-ERR nobody could manage"),
+        ("ACL SETUSER default nopass +@all", "+OK"),
+    ];
+    store.start("--requirepass pw").await.expect(&steps).await;
+    store.connect().await.expect(&[("GET k", "$-1")]).await;
+    store.kill().await;
+    store.start("--requirepass pw").await.expect(&[("GET k", "-NOAUTH")]).await;
+}

@@ -105,9 +105,6 @@ fn the_default_user_turns_auth_on_and_off_unless_a_root_token_did() {
     assert_eq!(apply(&mut tables, 0, first), Ok(()));
     assert!(apply(&mut tables, 0, late).unwrap_err().contains("came first"));
     assert!(tables.auth.row.enabled && tables.auth.anonymous().is_none());
-    let lockout =
-        set_users(&tables, vec![TokenRow { grants: Vec::new(), ..default_with(Some("a")) }]);
-    assert!(apply(&mut tables, 0, lockout).unwrap_err().contains("nobody could manage"));
 
     let open = set_users(&tables, vec![default_with(None)]);
     apply(&mut tables, 0, open).unwrap();

@@ -68,16 +68,6 @@ impl AuthState {
         self.named(DEFAULT_USER).filter(takes_any).filter(|_| self.row.is_by_default_user)
     }
 
-    /// Whether someone can log in and manage the users.
-    fn has_administrator(&self, now_ms: u64) -> bool {
-        let can_log_in = |row: &TokenRow| {
-            !row.hash.is_empty()
-                || row.user.iter().any(|it| it.takes_any_password || !it.passwords.is_empty())
-        };
-        let is_root = |it: &Token| it.grants.contains(&Grant::Root) && !it.has_expired(now_ms);
-        !self.row.enabled || self.tokens().any(|it| is_root(it) && can_log_in(&it.row))
-    }
-
     /// The row to store for a change of `default`, which may turn auth on or off.
     fn change_default(&mut self, row: &TokenRow) -> Result<TokenRow, Error> {
         let follows_user = !self.row.enabled || self.row.is_by_default_user;
@@ -94,7 +84,7 @@ impl AuthState {
 }
 
 impl MetaState {
-    pub(super) fn set_users(&mut self, change: &SetUsers, now_ms: u64) -> Result<Rows, Error> {
+    pub(super) fn set_users(&mut self, change: &SetUsers) -> Result<Rows, Error> {
         let (mut auth, mut rows) = (AuthState::clone(&self.auth), Rows::new());
         for row in &change.rows {
             let is_default = row.name == DEFAULT_USER && !row.revoked;
@@ -120,12 +110,6 @@ impl MetaState {
         }
         if auth.row.enabled && !change.has_tls && self.stores.len() > 1 {
             let text = "in a cluster, passwords need TLS between the stores, or anyone could pose as one: restart all stores with --tls-ca, --tls-cert and --tls-key, and with --resp-plaintext for Redis clients without TLS";
-            return Err(refused(text.to_owned()));
-        }
-        // A configuration can be edited to get back in.
-        let is_locked_out = self.auth.has_administrator(now_ms) && !auth.has_administrator(now_ms);
-        if is_locked_out && change.declared.is_none() {
-            let text = "nobody could manage the users afterwards: first create one with `on >PASSWORD ~* +@all`";
             return Err(refused(text.to_owned()));
         }
         if auth.tokens().count() > MAX_TOKENS {
