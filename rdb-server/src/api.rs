@@ -173,7 +173,7 @@ impl Api {
             Some(weak.upgrade()?.handle(from, request, timeout))
         }));
         core.tasks().spawn_vital(keys.clone().run_caches());
-        if tokens.has_declarations() {
+        if gate.config().auth.declares_users() || core.has_stored_users() {
             handles.access.startup().require(crate::startup::Step::Users);
         }
         rdb::Loader::new(handles, &catalog, &loads, &redis).start(core);

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, OnceCell};
 /// One of those steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Applying the declared users.
+    /// Reading the stored users, and applying the declared ones.
     Users = 1,
     /// Loading an RDB file.
     Load = 2,

@@ -15,6 +15,12 @@ use tokio::time::sleep;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl StoreCore {
+    /// Whether the stored tables have Redis users, or cannot be read. The ports open before those tables are in use.
+    pub(crate) fn has_stored_users(&self) -> bool {
+        let stored = self.has_data_dir().then(|| MetaState::load(self.engine.as_ref()));
+        stored.is_some_and(|it| it.map_or(true, |it| it.auth.has_users()))
+    }
+
     /// Sets the certificates. Call it before serving.
     ///
     /// # Errors

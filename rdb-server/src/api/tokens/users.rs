@@ -211,7 +211,7 @@ impl TokenService {
     }
 
     /// Whether the configuration declares users, or has stopped declaring some that it did.
-    pub(in crate::api) fn has_declarations(&self) -> bool {
+    fn has_declarations(&self) -> bool {
         let (config, tables) = (self.gate.config(), self.namespaces.tables());
         let mut records = tables.auth.row.declared.iter();
         config.auth.declares_users()
@@ -222,7 +222,7 @@ impl TokenService {
     pub(in crate::api) async fn keep_declared_users(self: Arc<Self>, reloader: Arc<Reloader>) {
         let mut last_error = None;
         loop {
-            let (reloads, had_declarations) = (reloader.count(), self.has_declarations());
+            let reloads = reloader.count();
             match self.apply_declarations().await {
                 Ok(()) => {
                     self.access.startup().finish(Step::Users);
@@ -233,8 +233,7 @@ impl TokenService {
                             "no password is configured, but the stored one is still required: `CONFIG SET requirepass \"\"` removes it"
                         );
                     }
-                    while reloads == reloader.count() && had_declarations == self.has_declarations()
-                    {
+                    while reloads == reloader.count() {
                         sleep(RECHECK_INTERVAL).await;
                     }
                 }
@@ -250,6 +249,9 @@ impl TokenService {
     }
 
     async fn apply_declarations(&self) -> Result<(), Error> {
+        if self.access.startup().awaits(Step::Users) && self.namespaces.tables().cluster.is_none() {
+            return Err(Error::joining());
+        }
         if !self.has_declarations() {
             return Ok(());
         }

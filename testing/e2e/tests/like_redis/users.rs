@@ -280,7 +280,22 @@ async fn only_an_edit_of_its_own_declaration_undoes_a_change_of_a_user() {
     assert!(!std::fs::read_to_string(&file).unwrap().contains("pw2"));
 
     store.kill().await;
-    store.start("").await.expect(&[("AUTH new", "+OK"), ("ACL USERS", r#"["default"]"#)]).await;
+    // The first connection arrives before the store has read its tables.
+    store.launch("");
+    let connect = async {
+        loop {
+            if let Ok(socket) = tokio::net::TcpStream::connect(store.port.addr()).await {
+                return Resp::over(socket);
+            }
+        }
+    };
+    let steps = [
+        ("SCRIPT FLUSH", "-NOAUTH"),
+        ("AUTH app pw2", "-WRONGPASS"),
+        ("AUTH new", "+OK"),
+        ("ACL USERS", r#"["default"]"#),
+    ];
+    tokio::time::timeout(super::START, connect).await.unwrap().expect(&steps).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,7 +35,7 @@ const COMMANDS: [(&str, &str); 31] = [
     ("COMMAND GETKEYSANDFLAGS SET k v", ANY_TOKEN),
     ("COMMAND LIST FILTERBY ACLCAT hash", ANY_TOKEN),
     ("CONFIG GET timeout", ANY_TOKEN),
-    ("CONFIG SET timeout 0", ANY_TOKEN),
+    ("CONFIG SET protected-mode no", ANY_TOKEN),
     ("CONFIG SET timeout 10#", ROOT),
     ("CONFIG SET maxclients 10#", ROOT),
     ("CONFIG SET hz 10#", ROOT),
