@@ -3,19 +3,23 @@
 //! Some clients send `SUBSCRIBE`, and publish on another connection without waiting for the reply. Redis reads its sockets in
 //! order, but the tasks of two connections run in any order. A connection therefore holds a *ticket* while it may have input that
 //! it has not looked at: from its wake-up or its last reply, until it finds no input or knows that its commands subscribe to
-//! nothing. A publisher waits for the tickets that were taken before it.
+//! nothing. A publisher waits for the tickets that were taken before it. A socket can have input before its task is woken, so the
+//! publisher also waits for the runtime to deliver the events of such sockets, and then for their tickets.
 //!
 //! Invariant: no ticket is held across a wait for a socket, a disk or another store, except for a login.
 
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, RwLock};
 use rdb_redis::parse::Args;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
-/// The longest wait of a publisher.
+/// The longest wait for tickets.
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The tickets that were taken between two publishers. Dropping the last ends it.
@@ -37,11 +41,53 @@ impl Drop for Generation {
 
 /// The tickets of a store's connections.
 #[derive(Clone, Default)]
-pub(crate) struct Arrivals(Arc<RwLock<Arc<Generation>>>);
+pub(crate) struct Arrivals(Arc<RwLock<Arc<Generation>>>, Arc<OnceLock<Marker>>);
+
+/// A pipe. The runtime delivers events in order, so once a byte has passed through it, every socket that had input before has
+/// woken its task.
+struct Marker {
+    ends: tokio::sync::Mutex<(pipe::Sender, pipe::Receiver)>,
+    /// The number of bytes sent.
+    sent: AtomicU64,
+}
+
+impl Marker {
+    /// Publishers that wait together share a byte.
+    async fn pass(&self) -> std::io::Result<()> {
+        let before = self.sent.load(Ordering::SeqCst);
+        let (sender, receiver) = &mut *self.ends.lock().await;
+        if self.sent.load(Ordering::SeqCst) == before {
+            self.sent.store(before + 1, Ordering::SeqCst);
+            sender.write_all(&[0]).await?;
+            // This also takes the byte of a publisher that gave up.
+            let _count = receiver.read(&mut [0; 64]).await?;
+        }
+        Ok(())
+    }
+}
 
 impl Arrivals {
-    /// Waits until the tickets that exist now have been given back.
+    /// Notes that connections have real sockets.
+    pub(super) fn watch_sockets(&self) {
+        if self.1.get().is_none()
+            && let Ok(ends) = pipe::pipe()
+        {
+            self.1.get_or_init(|| Marker { ends: ends.into(), sent: 0.into() });
+        }
+    }
+
+    /// Waits until the connections have looked at the input that they have now.
     pub(super) async fn settle(&self) {
+        // The kernel holds a socket's input back while a reply is being written to it.
+        self.await_tickets().await;
+        if let Some(marker) = self.1.get() {
+            let _ = marker.pass().await; // it only orders the commands better
+            self.await_tickets().await;
+        }
+    }
+
+    /// Waits until the tickets that exist now have been given back.
+    async fn await_tickets(&self) {
         if Arc::strong_count(&self.0.read()) == 1 {
             return;
         }

@@ -50,6 +50,7 @@ pub fn serve(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        redis.arrivals.watch_sockets();
         let shared = &Arc::new(Shared {
             redis,
             permits,
