@@ -109,6 +109,10 @@ const ALL_KEYS: &[&str] = &[
     "tls.key",
     "auth.root_token_file",
     "auth.max_grant_age",
+    "auth.requirepass",
+    "auth.requirepass_file",
+    "auth.aclfile",
+    "auth.users",
     "audit.file",
     "http.allowed_hosts",
     "resp.addr",
@@ -122,9 +126,14 @@ const ALL_KEYS: &[&str] = &[
     "resp.advertise_addr",
     "resp.sentinel_advertise_addr",
     "resp.cluster_advertise_addr",
+    "resp.plaintext",
+    "resp.protected_mode",
+    "resp.timeout",
+    "resp.latency_threshold",
     "log.level",
     "log.format",
     "slowlog.threshold",
+    "slowlog.max_len",
 ];
 
 // ---------------------------------------------------------------- accepted values
@@ -247,6 +256,8 @@ key = "/certs/store-2.key"
 [auth]
 root_token_file = "/certs/root.token"
 max_grant_age = "1h"
+requirepass = "secret"
+users = ["app on >pw ~app:* +@all"]
 
 [audit]
 file = "/logs/audit.log"
@@ -266,6 +277,10 @@ cluster_addr = "127.0.0.1:7380"
 advertise_addr = "db1.example"
 sentinel_advertise_addr = "db1.example:1"
 cluster_advertise_addr = "[::1]:2"
+plaintext = true
+protected_mode = true
+timeout = "5m"
+latency_threshold = "10ms"
 
 [log]
 level = "warn,rdb_server::raft=debug"
@@ -278,6 +293,7 @@ move_rate = "8MiB"
 
 [slowlog]
 threshold = "250ms"
+max_len = 16
 "#;
 
 #[test]
@@ -499,8 +515,8 @@ fn the_environment_can_set_every_key() {
     assert_eq!(config.log.format, LogFormat::Json);
     assert_eq!(config.cluster.bootstrap_split.len(), 2);
 
-    // Covers every key: an invalid value is rejected with the name of its variable.
-    for key in ALL_KEYS {
+    // Covers every key: an invalid value is rejected with the name of its variable. A password may have any bytes.
+    for key in ALL_KEYS.iter().filter(|key| **key != "auth.requirepass") {
         let variable = format!("FLAREDB_{}", key.replace('.', "__").to_uppercase());
         let expected_prefix = format!("{variable}: ");
         let errors = errors("", &[(&variable, "\0")], &[]).join("\n");

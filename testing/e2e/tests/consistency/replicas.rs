@@ -228,6 +228,8 @@ async fn lagging_follower_is_unready_and_fails_reads_fast() {
     let aside = cluster.dir().join("aside");
     cluster.pause(follower);
     std::fs::rename(&snapshots, &aside).unwrap();
+    // Until then the leader keeps the log for it.
+    cluster.says(leader, "a store is unreachable").await;
     let store = Plain::on(&cluster, leader).await;
     // More than the connection buffers, and several snapshots' worth of log. Neither the in-flight messages nor the
     // retained log let the follower catch up.

@@ -49,6 +49,8 @@ fn the_example_file_is_the_defaults() {
 fn the_example_file_names_every_key() {
     let all = uncommented(&example(), &["# ", "#"]);
     let without = |keys: &[&str]| {
+        // These are alternatives to other keys.
+        let keys = [keys, &["requirepass_file", "aclfile"]].concat();
         let lines = all.lines().filter(|line| !keys.iter().any(|key| line.starts_with(key)));
         lines.collect::<Vec<_>>().join("\n")
     };
@@ -83,6 +85,7 @@ fn every_key_has_a_flag_or_is_named_in_the_help() {
             "namespaces.logs" if name == "mode" => help.contains("--namespace-mode "),
             "namespaces.logs" => help.contains(&format!("namespaces.NAME.{name} ")),
             "cluster" if name == "peers" => help.contains("--peer "),
+            "auth" if name == "users" => help.contains("--acl-user "),
             "resp" if name == "databases" => help.contains("--resp-db "),
             _ => help.contains(&plain) || help.contains(&prefixed),
         };
@@ -106,8 +109,11 @@ fn the_help_shows_the_real_defaults() {
             section = header.trim_end_matches(']');
         } else if let Some((name, value)) = line.split_once(" = ") {
             let flag = match (section, name) {
-                ("store", "id") | ("cluster", "name") | ("log" | "slowlog", _) => {
-                    format!("--{section}-{name} ")
+                ("store", "id")
+                | ("cluster", "name")
+                | ("log" | "slowlog", _)
+                | ("resp", "plaintext" | "protected_mode" | "timeout" | "latency_threshold") => {
+                    format!("--{section}-{} ", name.replace('_', "-"))
                 }
                 _ => format!("--{} ", name.replace('_', "-")),
             };
