@@ -7,11 +7,12 @@ use crate::cluster_id::PinnedChannel;
 use crate::error::ClientError;
 use bytes::Bytes;
 use rdb_proto::placement::placement_client::PlacementClient;
+use rdb_proto::placement::zones_client::ZonesClient;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
-    MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
-    SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
-    SplitNamespaceRequest, SplitNamespaceResponse,
+    MoveReplicaRequest, MoveReplicaResponse, PreferZonesRequest, PreferZonesResponse,
+    SetPlacementPausedRequest, SetPlacementPausedResponse, SetReplicasRequest, SetReplicasResponse,
+    ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
 };
 
 fn connect(channel: PinnedChannel) -> PlacementClient<PinnedChannel> {
@@ -27,6 +28,19 @@ impl Client {
         let call = Call::declaration("enabling placement", "");
         self.call_service(call, connect, request, |mut client, request| async move {
             client.enable_placement(request).await
+        })
+        .await
+    }
+
+    /// Sets the zones in which leaders and the announced primary should be, the best first. An empty list ends the preference.
+    pub async fn prefer_zones(
+        &self,
+        zones: Vec<String>,
+    ) -> Result<PreferZonesResponse, ClientError> {
+        let call = Call::declaration("setting the preferred zones", "");
+        let request = PreferZonesRequest { zones };
+        self.call_service(call, ZonesClient::new, request, |mut client, request| async move {
+            client.prefer_zones(request).await
         })
         .await
     }

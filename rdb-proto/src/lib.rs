@@ -185,6 +185,8 @@ pub const WIRE_MINOR_PREDECESSORS: u32 = 9;
 pub const WIRE_MINOR_EVICTION_ORDER: u32 = 9;
 /// The first minor version whose stores apply `SetUsers`, and keep and enforce the passwords and rules of a token.
 pub const WIRE_MINOR_USERS: u32 = 9;
+/// The first minor version whose stores apply `PreferZones`.
+pub const WIRE_MINOR_PREFERRED_ZONES: u32 = 9;
 /// The first minor version whose stores merge HyperLogLog sketches.
 pub const WIRE_MINOR_SKETCHES: u32 = 8;
 

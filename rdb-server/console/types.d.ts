@@ -56,10 +56,17 @@ interface Status {
   findings: string[];
   notes: string[];
   placement: Placement | null;
+  preferred_zones: string[];
+  zones: Zone[];
   stores: Store[];
   regions: Region[];
   namespaces: NamespaceStatus[];
   switches: { namespace: string; to: string }[];
+}
+
+interface Zone {
+  name: string;
+  links: { zone: string; round_trip_us: number | null; lag_ms: string }[];
 }
 
 /** The nullable fields are null if the store is unreachable. */

@@ -321,6 +321,12 @@ impl Namespaces {
         self.meta_region()?.propose(kind, deadline).await
     }
 
+    /// Records the preferred zones. They are in the local metadata when this returns.
+    pub async fn prefer_zones(&self, zones: Vec<String>, deadline: Instant) -> Result<(), Error> {
+        let kind = command::Kind::PreferZones(raft::PreferZones { zones });
+        self.meta_region()?.propose(kind, deadline).await
+    }
+
     /// Records a namespace's target mode. Its regions then switch on their own, even if the caller fails.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ mod disk_space;
 pub mod eventual;
 pub mod fair_queue;
 mod fences;
+pub(crate) mod leadership;
 mod members;
 mod monitor;
 mod quarantine;
@@ -39,6 +40,7 @@ use consensus::{Consensus, Opening};
 use corruption::Corruption;
 use desired_state::DesiredState;
 use eventual::{Counters, Eventual, EventualCore, PolicyTable};
+use leadership::Leadership;
 use monitor::{monitor_replica, propose_ticks};
 use parking_lot::Mutex;
 use prost::Message;
@@ -77,7 +79,6 @@ use switch::driver::{self, DriverCore, Progress};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use withdrawal::DiskFaults;
 
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -102,7 +103,7 @@ pub struct PeerContext {
     pub(crate) io: Option<Arc<IoWatch>>,
     /// Whether this store's disk is slow.
     pub disk_health: Arc<DiskHealth>,
-    pub(crate) disk_faults: Arc<DiskFaults>,
+    pub(crate) leadership: Arc<Leadership>,
     pub(crate) is_stopping: AtomicBool,
     /// What keeps a corrupt store from rebuilding itself, unless it only waits for other stores.
     pub(crate) rebuild_obstacle: Mutex<String>,
@@ -166,7 +167,7 @@ pub struct Peer {
     quorum: Arc<QuorumWatch>,
     disk_levels: Arc<DiskLevels>,
     disk_health: Arc<DiskHealth>,
-    disk_faults: Arc<DiskFaults>,
+    leadership: Arc<Leadership>,
     /// See [`Peer::follow_disk`].
     interrupted: tokio::sync::Notify,
     /// The quorum state that this replica reports to followers while it leads.
@@ -291,7 +292,7 @@ impl Peer {
             quorum,
             disk_levels: context.disk_levels.clone(),
             disk_health: context.disk_health.clone(),
-            disk_faults: context.disk_faults.clone(),
+            leadership: context.leadership.clone(),
             interrupted: Default::default(),
             view,
             contacts: context.contacts.clone(),
@@ -489,40 +490,6 @@ impl Peer {
     /// Returns the not-leader error, or `None` if this replica leads.
     pub(crate) fn not_leader_error(&self) -> Option<Error> {
         (!self.quorum.is_leader()).then(|| self.quorum.not_leader())
-    }
-
-    /// Transfers leadership, if this replica leads, to the given store or to any other voter.
-    ///
-    /// # Errors
-    /// The given store is not a voter. A transfer to it would leave the leader accepting no writes.
-    pub async fn transfer_leader(&self, to: Option<StoreId>) -> Result<bool, Error> {
-        if !self.quorum.is_leader() {
-            return Ok(false);
-        }
-        if let Some(to) = to {
-            if to == self.me {
-                return Ok(true);
-            }
-            if !self.quorum.voters().contains(&to) {
-                let why = format!("store {to} is not a voter in region {}", self.id());
-                return Err(Error::invalid("to_store", why).with("region", self.id()));
-            }
-        }
-        let followers = self.raft.status().followers().into_iter();
-        let (voters, retired) =
-            (self.quorum.voters(), self.cell.with(|summary| summary.retired.clone()));
-        let caught_up = followers
-            .filter(|(store, _)| voters.contains(store))
-            // An unreachable store may have the whole log, but cannot take over.
-            .filter(|(store, _)| !self.is_silent(*store))
-            .max_by_key(|(store, matched)| {
-                (self.is_fit_to_lead(*store), !retired.contains(store), *matched)
-            });
-        let Some(target) = to.or(caught_up.map(|(store, _)| store)) else {
-            return Ok(false);
-        };
-        self.raft.transfer_leader(target).await?;
-        Ok(true)
     }
 
     /// Stops the replica.

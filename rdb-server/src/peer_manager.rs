@@ -175,6 +175,25 @@ impl PeerManager {
         peers.iter().filter_map(|(id, peer)| Some((id.0, peer.corruption().first()?))).collect()
     }
 
+    /// Why this store would give a leadership away.
+    fn impairment(&self) -> Option<&'static str> {
+        let context = &self.context;
+        let all = [
+            (context.is_stopping.load(Ordering::Acquire), "is shutting down"),
+            (context.disk_health.state().is_slow, "has a slow disk"),
+            (context.disk_levels.local() != disk_space::Level::Normal, "has a full disk"),
+            (context.clock.excess_skew().is_some(), "has a skewed clock"),
+            (!matches!(context.clock.skew_state(), SkewState::Fine), "has an unconfirmed clock"),
+        ];
+        all.into_iter().find(|(applies, _)| *applies).map(|(_, text)| text)
+    }
+
+    fn lagging_regions(&self) -> Vec<u64> {
+        let peers = self.peers.load();
+        let lagging = peers.iter().filter(|(_, it)| it.is_resyncing() || it.behind().is_some());
+        lagging.map(|(id, _)| id.0).collect()
+    }
+
     /// The context shared by all peers.
     pub fn context(&self) -> &PeerContext {
         &self.context
@@ -377,6 +396,9 @@ impl PeerHandler for PeerManager {
                 disk_delay_ms: 0,
                 is_withdrawn: self.context.disk_health.withdrawn().is_some(),
                 corrupt_regions: self.corruption().into_keys().collect(),
+                impairment: self.impairment().unwrap_or_default().to_owned(),
+                uptime_ms: self.uptime().as_millis() as u64,
+                lagging_regions: self.lagging_regions(),
             };
             let measured = self.this.upgrade().filter(|_| body.measures_disk);
             return Box::pin(async move {

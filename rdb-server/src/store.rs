@@ -283,7 +283,7 @@ impl StoreCore {
             disk_levels: Arc::default(),
             io,
             disk_health: Arc::default(),
-            disk_faults: Arc::default(),
+            leadership: crate::peer::leadership::Leadership::new(live_config.clone()),
             is_stopping: false.into(),
             rebuild_obstacle: Default::default(),
             reserve,

@@ -109,6 +109,14 @@ pub(crate) struct Settings {
     pub(crate) subscriptions: [usize; 3],
 }
 
+/// What decides whether a connection is shed.
+pub(crate) struct Shedding {
+    pub(crate) port: Port,
+    pub(crate) connected: Instant,
+    pub(crate) namespace: String,
+    pub(crate) is_subscriber: bool,
+}
+
 struct Client {
     id: i64,
     store: StoreId,
@@ -289,11 +297,15 @@ impl Clients {
     }
 
     /// Closes connections after their current commands. `is_wanted` gets the port and the namespace of each.
-    pub(crate) fn shed(&self, is_wanted: impl Fn(Port, &str) -> bool) {
+    pub(crate) fn shed(&self, is_wanted: impl Fn(&Shedding) -> bool) {
         let clients: Vec<Arc<Client>> = self.registry.lock().clients.values().cloned().collect();
         for client in clients {
-            let namespace = client.state.lock().settings.namespace.clone();
-            if is_wanted(client.port, &namespace) {
+            let (namespace, is_subscriber) = {
+                let settings = &client.state.lock().settings;
+                (settings.namespace.clone(), settings.subscriptions != [0; 3])
+            };
+            let (port, connected) = (client.port, client.connected);
+            if is_wanted(&Shedding { port, connected, namespace, is_subscriber }) {
                 client.stop.cancel();
             }
         }

@@ -83,6 +83,9 @@ pub trait Environment {
     /// The namespaces behind the database numbers.
     fn databases(&self) -> Databases;
 
+    /// The store's zone. Empty if it has none.
+    fn zone(&self) -> String;
+
     /// The store's clock.
     fn unix_ms(&self) -> i64;
 

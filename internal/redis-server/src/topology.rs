@@ -11,6 +11,7 @@ use rdb_redis::changes::Message;
 use rdb_redis::script_cache::sha1_hex;
 use rdb_request::shard::ShardRef;
 use rdb_types::StoreId;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -30,6 +31,8 @@ pub struct Topology {
     pub name: String,
     /// Where clients belong.
     pub primary: Primary,
+    /// Each zone, and the store that serves it. Sentinel clients ask for `NAME-ZONE`.
+    pub zones: BTreeMap<String, Option<StoreId>>,
     /// Grows with each announcement.
     pub epoch: u64,
     /// The stores with a Sentinel or Cluster port.
@@ -115,6 +118,30 @@ impl Topology {
         }
     }
 
+    /// The store that Sentinel clients find under a name, or the reason why there is none. `None` for an unknown name.
+    pub(crate) fn master(&self, name: &[u8]) -> Option<Result<&Node, String>> {
+        let own = match name.strip_prefix(self.name.as_bytes())? {
+            [] => None,
+            [b'-', zone @ ..] => *self.zones.get(str::from_utf8(zone).ok()?)?,
+            _ => return None,
+        };
+        Some(
+            own.and_then(|it| self.node(it, Port::Data))
+                .map_or_else(|| self.primary_at(Port::Data), Ok),
+        )
+    }
+
+    /// The names that Sentinel answers to, beginning with the cluster's.
+    pub(crate) fn names(&self) -> impl Iterator<Item = String> {
+        let zones = self.zones.keys().map(|zone| format!("{}-{zone}", self.name));
+        [self.name.clone()].into_iter().chain(zones)
+    }
+
+    /// The names that have a store.
+    pub(crate) fn masters(&self) -> impl Iterator<Item = (String, &Node)> {
+        self.names().filter_map(|name| self.master(name.as_bytes())?.ok().map(|node| (name, node)))
+    }
+
     fn names_other_than(&self, me: StoreId) -> bool {
         matches!(self.primary, Primary::Store(store) if store != me)
     }
@@ -123,8 +150,8 @@ impl Topology {
 #[derive(Default)]
 pub(crate) struct Discovery {
     topology: watch::Sender<Arc<Topology>>,
-    /// The last primary that Sentinel clients were sent to.
-    last_primary: Mutex<Option<Node>>,
+    /// By name: the last store that Sentinel clients were sent to, and since when.
+    last_masters: Mutex<BTreeMap<String, (Node, Instant)>>,
     shed_at: Mutex<Option<Instant>>,
 }
 
@@ -145,19 +172,13 @@ impl Redis {
     pub fn set_topology(&self, topology: Topology) {
         let (me, now) = (self.store_id, Arc::new(topology));
         let before = self.discovery.topology.send_replace(now.clone());
-        if let Ok(primary) = now.primary_at(Port::Data) {
-            let last = self.discovery.last_primary.lock().replace(primary.clone());
-            let last = last.as_ref().unwrap_or(primary);
-            self.notify(&before, &now, last, primary);
-            if last.store == me && primary.store != me {
-                self.clients.shed(|port, _| port == Port::Data);
-            }
-        }
+        now.masters().for_each(|(name, node)| self.follow_master(&now, &name, node));
+        self.report_sentinels(&before, &now);
         // The Redis port of a store without a Sentinel keeps its clients.
         let is_announced = |port| now.node(me, port).is_some();
         let is_leaving = |it: &Topology| it.is_stopping && it.names_other_than(me);
         if is_leaving(&now) && !is_leaving(&before) {
-            self.clients.shed(|port, _| port != Port::Sentinel && is_announced(port));
+            self.clients.shed(|it| it.port != Port::Sentinel && is_announced(it.port));
         }
         let has_primary = matches!(now.primary, Primary::Store(_));
         let mut shed_at = self.discovery.shed_at.lock();
@@ -165,27 +186,54 @@ impl Redis {
         if (now.is_withdrawn && is_due) || (now.is_cut_off && (is_due || !before.is_cut_off)) {
             *shed_at = Some(Instant::now());
             self.clients.abort_shed();
-            self.clients.shed(|port, namespace| match port {
-                Port::Sentinel => !has_primary,
-                _ if now.is_withdrawn => is_announced(port),
-                _ => is_announced(port) && !self.store.is_eventual(&ShardRef::whole(namespace)),
+            // A subscriber asks nothing, so only a closed connection tells it to try another Sentinel.
+            let has_answers = now.masters().next().is_some();
+            self.clients.shed(|it| match it.port {
+                Port::Sentinel => !has_primary && (it.is_subscriber || !has_answers),
+                port if now.is_withdrawn => is_announced(port),
+                port => {
+                    is_announced(port) && !self.store.is_eventual(&ShardRef::whole(&it.namespace))
+                }
             });
         }
     }
 
-    /// Publishes Sentinel's events to this store's subscribers.
-    fn notify(&self, before: &Topology, now: &Topology, last: &Node, primary: &Node) {
-        let publish = |channel: &'static str, text: String| {
-            let message =
-                Message { is_shard: false, channel: channel.into(), payload: text.into() };
-            self.hub.publish_locally(SENTINEL_NAMESPACE, &message);
+    fn publish_event(&self, channel: &'static str, text: String) {
+        let message = Message { is_shard: false, channel: channel.into(), payload: text.into() };
+        self.hub.publish_locally(SENTINEL_NAMESPACE, &message);
+    }
+
+    /// Records the store of a name. If that is another one, tells the subscribers and sheds the clients that it has sent here.
+    fn follow_master(&self, topology: &Topology, name: &str, node: &Node) {
+        let mut masters = self.discovery.last_masters.lock();
+        if masters
+            .get(name)
+            .is_some_and(|(last, _)| (last.store, &last.addresses) == (node.store, &node.addresses))
+        {
+            return;
+        }
+        let Some((last, since)) = masters.insert(name.to_owned(), (node.clone(), Instant::now()))
+        else {
+            return;
         };
-        let (name, old, new) = (&now.name, last.words(Port::Data), primary.words(Port::Data));
+        let (old, new) = (last.words(Port::Data), node.words(Port::Data));
         if old != new {
             // node-redis does not subscribe to the second.
-            publish("+sdown", format!("master {name} {old}"));
-            publish("+switch-master", format!("{name} {old} {new}"));
+            self.publish_event("+sdown", format!("master {name} {old}"));
+            self.publish_event("+switch-master", format!("{name} {old} {new}"));
         }
+        if last.store == self.store_id && node.store != self.store_id {
+            // A zone's name did not bring the older connections. Other Sentinels may have named this store a little sooner.
+            let since =
+                since.checked_sub(2 * topology.down_after).filter(|_| name != topology.name);
+            self.clients.shed(|it| it.port == Port::Data && Some(it.connected) >= since);
+        }
+    }
+
+    /// Publishes the changes of the other Sentinels.
+    fn report_sentinels(&self, before: &Topology, now: &Topology) {
+        let Ok(primary) = now.primary_at(Port::Data) else { return };
+        let (name, new) = (&now.name, primary.words(Port::Data));
         for node in now.nodes_with(Port::Sentinel).filter(|it| it.store != self.store_id) {
             let channel =
                 match (before.node(node.store, Port::Sentinel).map(|it| it.is_up), node.is_up) {
@@ -194,7 +242,7 @@ impl Redis {
                     (Some(false), true) => "-sdown",
                     _ => continue,
                 };
-            publish(
+            self.publish_event(
                 channel,
                 format!("sentinel {} {} @ {name} {new}", node.id(), node.words(Port::Sentinel)),
             );

@@ -253,6 +253,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::AnnouncePrimary(primary)) => {
                 self.meta(|meta| meta.announce_primary(*primary).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::PreferZones(prefer)) => {
+                self.meta(|meta| meta.prefer_zones(&prefer.zones).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::ConfirmBackup(backup)) => {
                 self.meta(|meta| Ok((done(), meta.confirm_backup(backup.created_at_ms))))?
             }

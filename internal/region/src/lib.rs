@@ -9,6 +9,7 @@
 //! |---|---|---|
 //! | cluster decisions | [`placement`] | the allocator: which stores shall hold each region |
 //! | | [`member_steps`] | the next step of a join, a removal or a change of role |
+//! | | [`leaders`] | the target of a leadership transfer |
 //! | | [`modes`] | a mode switch across regions |
 //! | | [`recovery`] | rebuilding the regions after a permanent loss of quorum |
 //! | a region's writers | [`machine`], [`install`] | the state machine that Raft drives, and its snapshots |
@@ -51,6 +52,7 @@ pub mod history;
 mod install;
 pub mod inventory;
 pub mod layout;
+pub mod leaders;
 pub mod machine;
 pub mod member_steps;
 pub mod members;

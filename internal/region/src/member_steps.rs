@@ -17,6 +17,7 @@
 pub mod planned;
 
 use crate::Summary;
+use crate::leaders::{self, Successor};
 use crate::members::stores_from_wire;
 use crate::meta::MetaState;
 use crate::meta::members::is_abandoned;
@@ -197,7 +198,7 @@ impl Region {
             };
         }
         match (self.members.voters.contains(&store), row.non_voting) {
-            (true, true) => self.demote(&tables.voters(), store),
+            (true, true) => self.demote(tables, &tables.voters(), store),
             (false, false) if self.health(store) != Health::CaughtUp => {
                 Err(format!("store {store} {}", self.health(store)))
             }
@@ -237,21 +238,28 @@ impl Region {
             _ => {}
         }
         match self.members.voters.contains(&store) {
-            true => self.demote(&tables.voters(), store),
+            true => self.demote(tables, &tables.voters(), store),
             false => Ok(Some(Step::RemoveLearner(store))),
         }
     }
 
-    fn demote(&self, staying: &BTreeSet<StoreId>, store: StoreId) -> Decision {
+    fn demote(&self, tables: &MetaState, staying: &BTreeSet<StoreId>, store: StoreId) -> Decision {
         let others = self.members.voters.iter().copied().filter(|voter| *voter != store);
         self.has_quorum(others.clone())?;
         if store != self.me {
             return Ok(Some(Step::Demote(store)));
         }
-        let mut successors = others.filter(|voter| staying.contains(voter));
-        let successor = successors.find(|voter| self.health(*voter) == Health::CaughtUp);
+        let successor = self.successor(tables, staying);
         let successor = successor.ok_or("no other voter can take over leadership yet")?;
         Ok(Some(Step::TransferLeader(successor)))
+    }
+
+    /// The best of the other voters that stay and have caught up.
+    fn successor(&self, tables: &MetaState, staying: &BTreeSet<StoreId>) -> Option<StoreId> {
+        let voters = self.members.voters.iter().rev().copied().filter(|voter| {
+            *voter != self.me && staying.contains(voter) && self.health(*voter) == Health::CaughtUp
+        });
+        leaders::choose(voters.map(|voter| Successor::new(tables, voter))).map(|it| it.store)
     }
 
     /// Checks that a majority of these voters has caught up, and that one of them has intact data.

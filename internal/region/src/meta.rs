@@ -24,6 +24,7 @@ mod primary;
 pub(crate) mod recovery;
 pub mod shards;
 pub mod spread;
+pub mod zones;
 
 pub use namespaces::updated_policies;
 
@@ -258,6 +259,7 @@ impl MetaState {
             numbered_databases: bootstrap.numbered_databases,
             placement: None,
             redis_primary: None,
+            preferred_zones: Vec::new(),
         };
         self.put_cluster(&mut rows, row);
         rows

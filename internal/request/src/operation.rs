@@ -113,6 +113,7 @@ operations! {
     SetMemberRole: Need::Root, audited;
     EnablePlacement: Need::Root, audited;
     SetPlacementPaused: Need::Root, audited;
+    PreferZones: Need::Root, audited;
     SetReplicas: Need::Keys(Admin), audited;
     ShardNamespace: Need::Keys(Admin), audited;
     SplitNamespace: Need::Keys(Admin), audited;

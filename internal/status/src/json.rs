@@ -3,7 +3,7 @@
 use crate::text::mode;
 use crate::verdict::Verdict;
 use crate::view::{Region, keys, missing_regions, name, reports, switches, total};
-use crate::{lag, regions};
+use crate::{lag, regions, sites};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::member_state_name;
 use rdb_proto::placement::RegionState;
@@ -147,11 +147,30 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
             "paused": settings.is_paused,
             "default_replicas": replicas_json(settings.default_replicas),
         })),
+        "preferred_zones": answer.preferred_zones,
+        "zones": zones(answer),
         "stores": stores,
         "regions": regions,
         "namespaces": namespaces,
         "switches": switches.collect::<Vec<Value>>(),
     })
+}
+
+/// Each zone's stores, and its links to the other zones. A zone in which no store responds has none.
+fn zones(answer: &ClusterStatusResponse) -> Vec<Value> {
+    let all = sites::zones(answer);
+    let zone = |from: &sites::Zone| {
+        let links = all.iter().filter(|to| to.name != from.name).filter_map(|to| {
+            let sites::Link { round_trip_us, lag_ms } = from.link(to)?;
+            Some(json!({ "zone": to.name, "round_trip_us": round_trip_us, "lag_ms": lag_ms.to_string() }))
+        });
+        json!({
+            "name": from.name,
+            "stores": Vec::from_iter(from.stores.iter().map(|it| name(it).0)),
+            "links": Vec::from_iter(links),
+        })
+    };
+    all.iter().map(zone).collect()
 }
 
 /// A number of replicas: the number, or `"all"` for 0.

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`view`], [`lag`] | one view of each region, namespace and switch; replication lag |
 //! | [`regions`] | the replicas and moves of each region |
+//! | [`sites`] | the stores of each zone, and the round trips and lag between zones |
 //! | [`verdict`], [`zones`] | problems and advice |
 //! | [`json`] | the JSON document |
 //! | [`text`] | sizes, durations, times and modes as text |
@@ -13,6 +14,7 @@
 pub mod json;
 pub mod lag;
 pub mod regions;
+pub mod sites;
 pub mod text;
 pub mod verdict;
 pub mod view;

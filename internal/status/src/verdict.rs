@@ -18,6 +18,7 @@ mod discovery;
 mod members;
 mod namespaces;
 mod placement;
+mod preference;
 mod quotas;
 mod security;
 #[cfg(test)]
@@ -93,6 +94,7 @@ impl Verdict {
         verdict.check_backup(answer);
         verdict.note_migrations(answer);
         verdict.check_discovery(answer);
+        verdict.note_unmet_preference(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let quotas = rows.clone().map(|row| of_quota(answer, row));
         let modes: Vec<Findings> = rows.map(|row| mode_findings(answer, row)).collect();

@@ -1,4 +1,4 @@
-//! `flaredb cluster`: enables placement, and pauses and resumes its moves.
+//! `flaredb cluster`: enables placement, pauses and resumes its moves, and sets the preferred zones.
 
 use super::ns::replicas;
 use crate::args::Shared;
@@ -26,6 +26,21 @@ pub(crate) enum Cluster {
     PauseMoves,
     /// Resume automatic moves
     ResumeMoves,
+    /// Keep leaders and the Redis primary in the first of these zones that is healthy
+    ///
+    /// They move in the background, and return after an outage once the zone has been healthy for 30 s. `flaredb status`
+    /// says why any are elsewhere. Without arguments, shows the list.
+    PreferZones(PreferZones),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct PreferZones {
+    /// The zones, separated by commas, the best first
+    #[arg(value_name = "ZONES", value_delimiter = ',')]
+    zones: Vec<String>,
+    /// End the preference; leaders stay where they are
+    #[arg(long, conflicts_with = "zones")]
+    none: bool,
 }
 
 #[derive(Args, Debug)]
@@ -47,7 +62,30 @@ impl Cluster {
             Cluster::EnablePlacement(enable) => enable.run(shared).await,
             Cluster::PauseMoves => set_paused(shared, true).await,
             Cluster::ResumeMoves => set_paused(shared, false).await,
+            Cluster::PreferZones(prefer) => prefer.run(shared).await,
         }
+    }
+}
+
+impl PreferZones {
+    async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        let client = shared.client()?;
+        let (zones, previous, warnings) = if self.zones.is_empty() && !self.none {
+            let zones = client.cluster_status().await?.preferred_zones;
+            (zones.clone(), zones, Vec::new())
+        } else {
+            let answer = client.prefer_zones(self.zones.clone()).await?;
+            (self.zones, answer.previous, answer.warnings)
+        };
+        warnings.iter().for_each(|it| exit::note(&format!("flaredb: warning: {it}")));
+        let list = zones.join(",");
+        let mut out = Output::one(shared.output, &["PREFERRED ZONES"]);
+        out.add(Item {
+            row: vec![if list.is_empty() { "none".to_owned() } else { list.clone() }],
+            json: json!({ "zones": zones, "previous": previous, "warnings": warnings }),
+            raw: list.into(),
+        })?;
+        out.end().map(|()| ExitCode::SUCCESS)
     }
 }
 

@@ -121,6 +121,9 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if answer.last_backup_ms > 0 {
         text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
+    if !answer.preferred_zones.is_empty() {
+        text += &format!("\npreferred zones: {}", answer.preferred_zones.join(", "));
+    }
     if let Some(primary) = &answer.redis_primary {
         text += &format!("\nRedis primary: store {}", primary.store_id);
         for (mode, address) in
@@ -145,7 +148,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     ];
     store_columns.extend(answer.placement.map(|_| "REGIONS"));
     store_columns.extend(has_zones.then_some("ZONE"));
-    if has_zones && further_stores > 0 {
+    if has_zones {
         text += &placement::zones(answer, &all);
     }
     text += &section(&store_columns, stores.collect(), further_stores, "flaredb member list");
@@ -259,12 +262,15 @@ pub(crate) fn clock(status: &StoreStatus) -> String {
     }
 }
 
-/// The range of round-trip times to the other stores.
-fn round_trips(status: &StoreStatus) -> String {
-    let ms = |us: &u64| match us {
+fn ms(us: &u64) -> String {
+    match us {
         0..9_950 => format!("{:.1}", *us as f64 / 1e3),
         _ => format!("{:.0}", *us as f64 / 1e3),
-    };
+    }
+}
+
+/// The range of round-trip times to the other stores.
+fn round_trips(status: &StoreStatus) -> String {
     let times = status.round_trip_us.values();
     match (times.clone().min().map(ms), times.max().map(ms)) {
         (Some(nearest), Some(farthest)) if nearest != farthest => {

@@ -7,7 +7,7 @@ import { mayCreateNamespaces, mayMonitor } from "../lib/session.js";
 import { StoreHistory } from "../parts/history.js";
 import { listCard } from "../parts/list-card.js";
 import { newNamespaceDialog } from "../parts/new-namespace.js";
-import { META_REGION, regionSummary, zoneTable } from "../parts/placement.js";
+import { META_REGION, linkTable, regionSummary, zoneTable } from "../parts/placement.js";
 import { topology } from "../parts/topology.js";
 import { trafficCharts } from "../parts/traffic.js";
 import { badge, button, card, modeBadge, notice, poll, prose } from "../parts/widgets.js";
@@ -63,7 +63,8 @@ function storesView(status) {
   const { stores: all, regions, placement } = status;
   return [
     all.length <= MOST_DRAWN && h("div", { class: "fill" }, topology(status)),
-    (all.length > MOST_DRAWN || all.some((store) => store.zone)) && zoneTable(all),
+    (all.length > MOST_DRAWN || all.some((store) => store.zone)) && zoneTable(status),
+    linkTable(status.zones),
     placement && h("div", { class: "row" }, regionSummary(regions, placement), h("a", { href: "/ui/regions" }, "List the regions")),
   ];
 }

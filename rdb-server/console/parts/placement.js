@@ -1,10 +1,14 @@
 // Summaries of placement that stay small in a large cluster: the stores by zone, and the regions by state.
 
 import { h } from "../lib/dom.js";
-import { count, plural } from "../lib/format.js";
+import { count, duration, plural } from "../lib/format.js";
 import { badge, notice, prose, table } from "./widgets.js";
 
 export const META_REGION = "1";
+const MOST_LINKS = 12;
+
+/** @param {string} name */
+const zoneName = (name) => name || "(none)";
 
 /** @type {Record<string, Tone>} worst first */
 const STATES = { "no quorum": "bad", "under-replicated": "warn", splitting: "plain", moving: "plain", ok: "good" };
@@ -32,13 +36,28 @@ function storeBadge({ store_id, address, reachable, state, disk_full }) {
   return h("span", { class: `badge ${tone}`, title: address }, problem ? `${store_id} ${problem}` : store_id);
 }
 
-/** @param {Store[]} stores */
-export function zoneTable(stores) {
-  const rows = [...new Set(stores.map((store) => store.zone))].sort().map((zone) => {
-    const members = stores.filter((store) => store.zone === zone);
+/** @param {Status} status */
+export function zoneTable({ stores, preferred_zones }) {
+  const rows = [...new Set(stores.map((store) => store.zone))].sort().map((name) => {
+    const members = stores.filter((store) => store.zone === name);
     /** @param {"regions" | "leaders"} field */
     const sum = (field) => count(members.reduce((total, store) => total + store[field], 0));
-    return { key: zone, cells: [zone || "(none)", h("div", { class: "row tight" }, members.map(storeBadge)), sum("regions"), sum("leaders")] };
+    const rank = preferred_zones.indexOf(name) + 1;
+    return { key: name, cells: [[zoneName(name), rank > 0 && [" ", badge("plain", `preferred ${rank}`)]], h("div", { class: "row tight" }, members.map(storeBadge)), sum("regions"), sum("leaders")] };
   });
   return table("Stores by zone", ["Zone", "Stores", ">Replicas", ">Leaders"], rows);
+}
+
+/**
+ * The links between zones. If there are many, only the worst.
+ * @param {Zone[]} zones
+ */
+export function linkTable(zones) {
+  const links = zones.flatMap(({ name, links }) => links.map((link) => ({ from: name, ...link })));
+  if (links.length > MOST_LINKS) links.sort((one, other) => Number(other.round_trip_us === null) - Number(one.round_trip_us === null) || Number(other.lag_ms) - Number(one.lag_ms));
+  const rows = links.slice(0, MOST_LINKS).map(({ from, zone, round_trip_us, lag_ms }) => ({
+    key: `${from} ${zone}`,
+    cells: [zoneName(from), zoneName(zone), round_trip_us === null ? badge("bad", "no answer") : duration(round_trip_us / 1000), Number(lag_ms) ? duration(Number(lag_ms)) : "none"],
+  }));
+  return links.length > 0 && table("Links between zones", ["From", "To", ">Round trip", ">Lag"], rows);
 }

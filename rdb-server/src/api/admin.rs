@@ -10,7 +10,7 @@ use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::reload::Reloader;
 use crate::store::local::LocalStore;
-use crate::stores::{Query, Stores};
+use crate::stores::{Query, SILENCE, Stores};
 use rdb_proto::{admin, raft};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::meta::MetaState;
@@ -128,6 +128,7 @@ impl AdminService {
             }),
             regions: cluster.regions,
             placement: cluster.placement,
+            preferred_zones: cluster.preferred_zones,
             // The bounds of merged shards are keys, which the caller may not be allowed to read.
             plans: tables
                 .plans
@@ -160,6 +161,18 @@ impl AdminService {
             };
             let tables = self.namespaces.tables();
             let region = RegionId(request.region_id);
+            let is_better = |store: &StoreId| {
+                to.is_some_and(|to| tables.preference(*store) < tables.preference(to))
+                    && self.stores.contact_age(*store).is_some_and(|age| age < SILENCE)
+                    && (region.0 == 0 || tables.role(region, *store) == Some(Role::Voter))
+            };
+            if let Some(store) = tables.voters().into_iter().find(is_better) {
+                let why = format!(
+                    "leaders would return to zone {:?}: change the order with `flaredb cluster prefer-zones`",
+                    tables.zone(store)
+                );
+                return Err(Error::invalid("to_store", why).outcome(Outcome::NotApplied));
+            }
             if tables.plans.contains_key(&region) && self.regions.get(region).is_none() {
                 self.transfer_remote_leader(&tables, region, request.to_store).await?;
                 return Ok(admin::TransferLeaderResponse { regions: vec![region.0] });

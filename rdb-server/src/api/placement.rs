@@ -1,4 +1,4 @@
-//! Enables and pauses placement, sets numbers of replicas, and lists and moves regions.
+//! Enables and pauses placement, sets numbers of replicas and the preferred zones, and lists and moves regions.
 //!
 //! An operation tries its change on a copy of the tables, and then records it in the map of regions. The allocator and the
 //! regions' leaders do the rest in the background.
@@ -15,8 +15,8 @@ use crate::stores::{Query, Stores};
 use rdb_proto::convert;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
-    MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
-    SetReplicasRequest, SetReplicasResponse,
+    MoveReplicaRequest, MoveReplicaResponse, PreferZonesResponse, SetPlacementPausedRequest,
+    SetPlacementPausedResponse, SetReplicasRequest, SetReplicasResponse,
 };
 use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
 use rdb_proto::raft::{ChangePlacement, MemberState, NamespaceRow, PlacementSettings};
@@ -154,6 +154,31 @@ impl PlacementService {
         };
         let call =
             Call::from(Operation::SetPlacementPaused).detail(format!("paused={}", request.paused));
+        self.gate.run(context, call, work).await
+    }
+
+    /// Sets the zones in which leaders and the announced primary should be.
+    pub(crate) async fn prefer_zones(
+        &self,
+        context: &RequestContext,
+        zones: &[String],
+    ) -> ApiResult<PreferZonesResponse> {
+        let work = |deadline| async move {
+            let tables = self.confirmed_tables(deadline).await?;
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PREFERRED_ZONES, "prefer zones")?;
+            MetaState::clone(&tables).prefer_zones(zones)?;
+            self.namespaces.prefer_zones(zones.to_vec(), deadline).await?;
+            let voters = tables.voters();
+            let idle =
+                zones.iter().filter(|zone| voters.iter().all(|it| tables.zone(*it) != *zone));
+            let warnings = idle.map(|zone| {
+                format!("no store in zone {zone:?} votes, so none can lead: see `flaredb member promote`")
+            });
+            let previous = tables.preferred_zones().to_vec();
+            Ok(PreferZonesResponse { previous, warnings: warnings.collect() })
+        };
+        let call =
+            Call::from(Operation::PreferZones).detail(format!("zones={:.520}", zones.join(",")));
         self.gate.run(context, call, work).await
     }
 

@@ -39,6 +39,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// What is known of a store.
 struct Probe {
     fitness: Fitness,
+    serves_eventual: bool,
     /// Since when it has had this fitness. `None` until the first probe ends.
     since: Option<Instant>,
     /// The end of the last probe. `None` while one is in flight.
@@ -46,7 +47,8 @@ struct Probe {
 }
 
 impl Probe {
-    const NEW: Probe = Probe { fitness: Fitness::Down, since: None, ended: None };
+    const NEW: Probe =
+        Probe { fitness: Fitness::Down, serves_eventual: false, since: None, ended: None };
 }
 
 pub(crate) struct PrimaryService {
@@ -67,6 +69,26 @@ fn announced(tables: &MetaState) -> Option<StoreId> {
 
 fn check_versions(tables: &MetaState) -> Result<(), Error> {
     tables.require_wire_minor(rdb_proto::WIRE_MINOR_DISCOVERY, "announce a primary")
+}
+
+/// The serving store of each zone. A zone keeps its name after its last store was removed.
+fn zone_primaries(
+    tables: &MetaState,
+    all: &[Candidate],
+    is_cut_off: bool,
+    is_withdrawn: bool,
+) -> BTreeMap<String, Option<StoreId>> {
+    let rows = tables.stores.values().chain(tables.removed.values());
+    let names = rows.map(|row| &*row.zone).filter(|zone| !zone.is_empty());
+    let mut zones: BTreeMap<&str, Vec<Candidate>> = names.map(|it| (it, Vec::new())).collect();
+    for it in all.iter().filter(|_| !is_withdrawn) {
+        let has_port = tables.stores[&it.store].redis.iter().any(|it| !it.data.is_empty());
+        zones.entry(tables.zone(it.store)).and_modify(|zone| zone.extend(has_port.then_some(*it)));
+    }
+    let choose = |(zone, stores): (&str, Vec<Candidate>)| {
+        (zone.to_owned(), choice::of_zone(&stores, announced(tables), is_cut_off))
+    };
+    zones.into_iter().map(choose).collect()
 }
 
 impl PrimaryService {
@@ -121,7 +143,9 @@ impl PrimaryService {
             if own.is_some() {
                 let is_listed = tables.stores.get(&self.me).is_some_and(|row| row.redis == own);
                 let fitness = if is_listed { self.own_fitness(&tables) } else { Fitness::Down };
-                self.record(self.me, fitness, Instant::now());
+                let serves_eventual = is_listed && self.serves_eventual(&tables, fitness);
+                let reply = raft::FitnessReply { fitness: fitness.into(), serves_eventual };
+                self.record(self.me, reply, Instant::now());
                 redis.set_topology(self.topology(&tables, fitness));
             }
             self.pause(index, own.is_some()).await;
@@ -147,29 +171,44 @@ impl PrimaryService {
             let (this, sent) = (self.clone(), Instant::now());
             self.regions.context().tasks.spawn(async move {
                 let request = peer_request::Body::ProbeFitness(raft::ProbeFitness {});
-                let fitness =
+                let reply =
                     match this.stores.send(store, Lane::Control, request, this.timeout()).await {
-                        Ok(peer_response::Body::Fitness(reply)) => reply.fitness(),
-                        _ => Fitness::Down,
+                        Ok(peer_response::Body::Fitness(reply)) => reply,
+                        _ => raft::FitnessReply::default(),
                     };
-                this.record(store, fitness, sent);
+                this.record(store, reply, sent);
             });
         }
     }
 
-    fn record(&self, store: StoreId, fitness: Fitness, at: Instant) {
+    fn record(&self, store: StoreId, reply: raft::FitnessReply, at: Instant) {
+        let (fitness, serves_eventual) = (reply.fitness(), reply.serves_eventual);
         let mut probes = self.probes.lock();
         let since = probes.get(&store).filter(|it| it.fitness == fitness).and_then(|it| it.since);
         probes.insert(
             store,
-            Probe { fitness, since: since.or(Some(at)), ended: Some(Instant::now()) },
+            Probe {
+                fitness,
+                serves_eventual,
+                since: since.or(Some(at)),
+                ended: Some(Instant::now()),
+            },
         );
     }
 
     pub(super) fn serve_probe(&self) -> raft::FitnessReply {
-        raft::FitnessReply {
-            fitness: self.probes.lock().get(&self.me).unwrap_or(&Probe::NEW).fitness.into(),
-        }
+        let probes = self.probes.lock();
+        let own = probes.get(&self.me).unwrap_or(&Probe::NEW);
+        raft::FitnessReply { fitness: own.fitness.into(), serves_eventual: own.serves_eventual }
+    }
+
+    /// Whether this store is down only for strong namespaces, and there are eventual ones.
+    fn serves_eventual(&self, tables: &MetaState, own: Fitness) -> bool {
+        let is_eventual =
+            |row: &NamespaceRow| !row.deleted && convert::mode(row.mode) == Some(Mode::Eventual);
+        own == Fitness::Down
+            && tables.namespaces.values().any(is_eventual)
+            && self.health.serves_eventual()
     }
 
     fn database_0<'t>(&self, tables: &'t MetaState) -> Option<&'t NamespaceRow> {
@@ -240,6 +279,9 @@ impl PrimaryService {
                     .iter()
                     .filter(|it| !it.is_empty())
                     .count(),
+                votes: !row.non_voting,
+                preference: tables.preference(store),
+                serves_eventual: probe.serves_eventual,
                 is_leader: leader == Some(store),
                 lease_age: lease_age * u32::from(leader == Some(store)),
             })
@@ -273,6 +315,7 @@ impl PrimaryService {
             Some(Node { store: it.store, uuid, addresses: row.redis.clone()?, is_up: it.serves() })
         });
         Topology {
+            zones: zone_primaries(tables, &all, is_cut_off, is_withdrawn),
             name: self.regions.context().config.load().resp.sentinel_name.clone(),
             primary,
             epoch: tables.primary_epoch(),
@@ -303,9 +346,10 @@ impl PrimaryService {
             own.iter().for_each(|own| self.warn_of_duplicates(own));
             return Ok(());
         }
+        let return_after = self.regions.context().config.load().placement.return_after;
         let next = || {
-            meta.is_leader()
-                .then(|| choice::replacement(&self.candidates(&tables), announced(&tables)))?
+            let all = meta.is_leader().then(|| self.candidates(&tables))?;
+            choice::replacement(&all, announced(&tables), return_after)
         };
         if next().is_some() {
             // A leader that was frozen or cut off sees every other store as down.

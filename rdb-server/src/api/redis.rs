@@ -160,6 +160,10 @@ impl Environment for RedisStore {
         }
     }
 
+    fn zone(&self) -> String {
+        self.regions.zone()
+    }
+
     fn unix_ms(&self) -> i64 {
         i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
     }

@@ -180,6 +180,9 @@ pub struct Cli {
     /// Bytes per second at which this store fetches new replicas; 0 is unlimited [default: 64MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Placement")]
     pub move_rate: Option<String>,
+    /// Move leaders to a preferred zone once a store there has been healthy for this long [default: 30s]
+    #[arg(long, value_name = "DURATION", help_heading = "Placement")]
+    pub return_after: Option<String>,
 
     /// Maximum key size of new writes [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]

@@ -202,6 +202,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(storage.scrub_rate, Live, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
     key!(storage.rebuild, Restart, |v: &Value| v.word(Rebuild::parse, "auto, force or off"), text),
     key!(placement.dead_after, Live, |v: &Value| v.duration(SECOND..=CENTURY), duration),
+    key!(placement.return_after, Live, |v: &Value| v.duration(SECOND..=CENTURY), duration),
     key!(placement.region_size, Live, |v: &Value| v.size(KIB..=TIB), text),
     key!(
         placement.move_rate,

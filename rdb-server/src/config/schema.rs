@@ -369,6 +369,8 @@ pub struct PlacementConfig {
     pub region_size: ByteSize,
     /// The bytes per second at which this store fetches new replicas. Zero means no limit.
     pub move_rate: ByteSize,
+    /// Leaders and the announced primary move to a preferred zone once a store there has been healthy for this long.
+    pub return_after: Duration,
 }
 
 impl Default for PlacementConfig {
@@ -377,6 +379,7 @@ impl Default for PlacementConfig {
             dead_after: Duration::from_secs(600),
             region_size: ByteSize::from_mib(1024),
             move_rate: ByteSize::from_mib(64),
+            return_after: Duration::from_secs(30),
         }
     }
 }

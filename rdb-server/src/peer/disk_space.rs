@@ -8,6 +8,7 @@
 use super::Peer;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};
 use rdb_raft::{LogRetention, RetentionInputs};
+use rdb_region::leaders;
 use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, region_has_space};
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, Reason, StoreId};
@@ -156,12 +157,9 @@ impl Peer {
         if with_space.len() < voters.len() / 2 + 1 {
             return;
         }
-        let furthest = self
-            .followers()
-            .into_iter()
-            .filter(|(store, _)| with_space.contains(store) && self.is_fit_to_lead(*store))
-            .max_by_key(|(_, index)| *index);
-        let Some((target, _)) = furthest else { return };
+        let mut successors = self.successors();
+        successors.retain(|it| with_space.contains(&it.store) && self.is_fit_to_lead(it.store));
+        let Some(target) = leaders::choose(successors).map(|it| it.store) else { return };
         let region = self.id().0;
         match self.transfer_leader(Some(target)).await {
             Ok(true) if !std::mem::replace(was_logged, true) => tracing::warn!(

@@ -55,7 +55,7 @@ impl Peer {
     }
 
     /// Whether this replica is installing a snapshot or waiting for one.
-    pub(super) fn is_resyncing(&self) -> bool {
+    pub(crate) fn is_resyncing(&self) -> bool {
         self.begin_read().is_err() || self.cell.with(|summary| summary.resync_reason.is_some())
     }
 

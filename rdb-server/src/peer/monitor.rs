@@ -173,7 +173,7 @@ pub(super) async fn monitor_replica(
     let leader_at_start = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut was_logged, mut stepped_down_at, mut is_abstaining) = (false, None, false);
     let (mut iteration, mut warned_of_space) = (0u32, false);
-    let mut retention = LogRetention::default();
+    let (mut retention, mut last_move) = (LogRetention::default(), None);
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
     let (mut is_ticking, mut activity) = (true, ClientActivity { requests: 0, at: None });
@@ -217,6 +217,7 @@ pub(super) async fn monitor_replica(
                 &mut stepped_down_at,
             )
             .await;
+            peer.move_to_preferred_zone(&mut last_move).await;
         }
         let current_leader = peer.quorum.leader();
         let term = peer.position().term;

@@ -107,6 +107,7 @@ impl Peer {
             requests: self.requests.load(std::sync::atomic::Ordering::Relaxed),
             is_asleep: self.is_asleep(),
             is_new: false,
+            unmet_preference: self.unmet_preference().unwrap_or_default(),
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,
             applied_index: self.cell.applied_index(),

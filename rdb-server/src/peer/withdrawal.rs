@@ -1,26 +1,13 @@
-//! A replica's part when a store's disk is [slow](rdb_runtime::disk_health) or corrupt: who may lead, and the end of the
+//! A replica's part when a store's disk is [slow](rdb_runtime::disk_health): whether it may lead, and the end of the
 //! requests in flight.
 //!
 //! Invariant: the replica keeps its vote and its log, so no guarantee depends on any of this.
 
 use super::Peer;
-use parking_lot::Mutex;
-use rdb_proto::raft::ClockReading;
 use rdb_runtime::disk_health::{DiskState, TICK, rejection};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, RegionId, StoreId};
-use std::collections::BTreeMap;
+use rdb_types::{Reason, RegionId};
 use std::pin::Pin;
-
-/// What each other store has last reported: whether it has withdrawn, and its corrupt regions.
-#[derive(Default)]
-pub(crate) struct DiskFaults(Mutex<BTreeMap<StoreId, (bool, Vec<u64>)>>);
-
-impl DiskFaults {
-    pub(crate) fn record(&self, store: StoreId, reading: &ClockReading) {
-        self.0.lock().insert(store, (reading.is_withdrawn, reading.corrupt_regions.clone()));
-    }
-}
 
 impl Peer {
     /// Whether this store has withdrawn, and the stores with fast disks can elect a leader by themselves.
@@ -29,15 +16,6 @@ impl Peer {
             let voters = self.quorum.voters();
             voters.iter().filter(|it| state.substitutes.contains(it)).count() * 2 > voters.len()
         })
-    }
-
-    /// Whether another store would keep the leadership, as far as its disk is concerned.
-    pub(super) fn is_fit_to_lead(&self, store: StoreId) -> bool {
-        let faults = self.disk_faults.0.lock();
-        faults
-            .get(&store)
-            .is_none_or(|(is_withdrawn, corrupt)| !is_withdrawn && !corrupt.contains(&self.id().0))
-            && self.disk_health.withdrawn().is_none_or(|it| it.substitutes.contains(&store))
     }
 
     /// Gives Raft time for a slow disk. Interrupts the requests that wait here, if the other replicas can serve them.

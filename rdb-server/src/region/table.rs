@@ -38,6 +38,11 @@ impl Regions {
         self.manager.tables()
     }
 
+    /// This store's zone.
+    pub(crate) fn zone(&self) -> String {
+        self.manager.zone()
+    }
+
     /// All regions, in the order of their ids.
     pub(crate) fn all(&self) -> Vec<Region> {
         self.manager.peers().into_iter().map(|peer| Region { peer }).collect()

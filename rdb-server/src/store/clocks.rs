@@ -111,7 +111,7 @@ async fn compare(manager: Arc<PeerManager>) {
 
 /// Probes one store and records its response at once, so that an unreachable store delays no other's.
 async fn probe(context: &PeerContext, store: StoreId) {
-    let PeerContext { clock, disk_levels, disk_faults, contacts, cluster, transport, .. } = context;
+    let PeerContext { clock, disk_levels, leadership, contacts, cluster, transport, .. } = context;
     let roster_revision = cluster.roster_revision();
     let request = peer_request::Body::ClockReading(ClockReadingRequest {
         roster_revision,
@@ -124,7 +124,7 @@ async fn probe(context: &PeerContext, store: StoreId) {
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
             disk_levels.record_remote(store, Level::from_wire(reading.disk_level));
-            disk_faults.record(store, &reading);
+            leadership.record(store, Some(&reading));
             clock.record_reading(store, sent_ms, reading.unix_ms);
             clock.compare();
             if let Some(roster) = reading.roster {
@@ -133,6 +133,9 @@ async fn probe(context: &PeerContext, store: StoreId) {
             cluster.record_moved(reading.moved);
         }
         Ok(_) => tracing::debug!(store = store.get(), "unexpected response to a clock probe"),
-        Err(error) => tracing::debug!(store = store.get(), %error, "clock probe failed"),
+        Err(error) => {
+            leadership.record(store, None);
+            tracing::debug!(store = store.get(), %error, "clock probe failed");
+        }
     }
 }

@@ -96,6 +96,7 @@ impl StoreCore {
                 .detect_changes(self.me, &tables.stores, |store| self.manager.contact_age(store));
             neighbours::log_changes(&tables.stores, changes);
             self.update_roster();
+            self.manager.context().leadership.set_tables(tables);
             self.policies.set(self.namespaces.policies());
             self.desired_state.set(self.namespaces.desired_state());
             self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;

@@ -95,6 +95,7 @@ const ALL_KEYS: &[&str] = &[
     "storage.scrub_rate",
     "storage.rebuild",
     "placement.dead_after",
+    "placement.return_after",
     "placement.region_size",
     "placement.move_rate",
     "limits.max_key",
@@ -288,6 +289,7 @@ format = "json"
 
 [placement]
 dead_after = "1m"
+return_after = "1m"
 region_size = "2GiB"
 move_rate = "8MiB"
 

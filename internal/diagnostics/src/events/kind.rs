@@ -70,6 +70,7 @@ kinds! {
     BACKUP_FAILED: "backup.failed", Warning;
     BACKUP_STORED: "backup.stored", Info;
     PRIMARY_ANNOUNCED: "primary.announced", Info;
+    ZONES_PREFERRED: "zones.preferred", Info;
     RESTORE_STARTED: "restore.started", Info;
     RESTORE_FINISHED: "restore.finished", Info;
     RESTORE_ABORTED: "restore.aborted", Warning;

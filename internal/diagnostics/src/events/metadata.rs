@@ -53,6 +53,13 @@ fn cluster_change(before: &MetaState, after: &MetaState) -> Option<(Kind, String
         let message = format!("store {} is the primary for Redis clients", primary.store_id);
         return Some((kind::PRIMARY_ANNOUNCED, message));
     }
+    if cluster.preferred_zones != old.preferred_zones {
+        let message = match &cluster.preferred_zones[..] {
+            [] => "no zone is preferred".to_owned(),
+            zones => format!("leaders prefer zone {}", zones.join(", then ")),
+        };
+        return Some((kind::ZONES_PREFERRED, message));
+    }
     (cluster.last_backup_ms > old.last_backup_ms).then(|| {
         let time = utc(cluster.last_backup_ms);
         (kind::BACKUP_STORED, format!("the backup of all namespaces from {time} was stored"))

@@ -106,6 +106,7 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         server_time_usec: redis.store.unix_ms().saturating_mul(1000),
         uptime_in_seconds: uptime,
         uptime_in_days: uptime / 86_400,
+        availability_zone: redis.store.zone(),
     };
     let [trackers, tracked_reads, tracked_keys, tracked_prefixes] = redis.tracking_counts();
     let clients = lines! {

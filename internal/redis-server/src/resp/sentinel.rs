@@ -16,7 +16,7 @@ use rdb_runtime::error::Error;
 const MAX_SUBSCRIPTION_BYTES: usize = 64 << 10;
 const HELP: &[&str] = &[
     "GET-MASTER-ADDR-BY-NAME <name> | MASTER <name> | MASTERS",
-    "    Show the announced primary.",
+    "    Show the announced primary, or with <name>-<zone> that of a zone.",
     "SENTINELS <name> | REPLICAS <name> | MYID",
     "    List the other stores, list no replicas, or show this store's id.",
     "CKQUORUM <name>",
@@ -67,7 +67,7 @@ impl Session {
             ("info", _) => self.sentinel_info(&topology, args),
             ("role", 1) => Reply::Array(vec![
                 Reply::text("sentinel"),
-                Reply::Array(vec![Reply::text(&topology.name)]),
+                Reply::Array(topology.names().map(Reply::text).collect()),
             ]),
             ("sentinel", 2..) => self.sentinel(&topology, args).await?,
             _ => wrong_arity(&name)?,
@@ -75,15 +75,13 @@ impl Session {
     }
 
     fn sentinel_info(&self, topology: &Topology, args: &[Bytes]) -> Reply {
-        let primary = topology.primary_at(Port::Data);
+        let sentinels = topology.nodes_with(Port::Sentinel).count();
         let mut lines =
-            format!("sentinel_masters:{}\nsentinel_tilt:0\n", u8::from(primary.is_ok()));
-        if let Ok(primary) = primary {
-            let ((host, port), sentinels) =
-                (primary.address(Port::Data), topology.nodes_with(Port::Sentinel).count());
+            format!("sentinel_masters:{}\nsentinel_tilt:0\n", topology.masters().count());
+        for (number, (name, node)) in topology.masters().enumerate() {
+            let (host, port) = node.address(Port::Data);
             lines += &format!(
-                "master0:name={},status=ok,address={host}:{port},slaves=0,sentinels={sentinels}\n",
-                topology.name
+                "master{number}:name={name},status=ok,address={host}:{port},slaves=0,sentinels={sentinels}\n"
             );
         }
         let mut sections = rdb_redis::storage::Server::info(&*self.shared);
@@ -95,25 +93,31 @@ impl Session {
     async fn sentinel(&self, topology: &Topology, args: &[Bytes]) -> Outcome {
         let redis = &self.shared.redis;
         let unknown = |why: String| Failure::Command(format!("IDONTKNOW {why}"));
-        let primary = topology.primary_at(Port::Data).map_err(unknown);
-        let named = |name: &Bytes| match *name == topology.name {
-            true => primary.clone(),
-            false => err("No such master with that name"),
+        let named = |name: &Bytes| match topology.master(name) {
+            Some(node) => node.map_err(unknown),
+            None => err("No such master with that name"),
         };
         // Valkey has both spellings.
         let subcommand =
             word(&args[1]).replace("primaries", "masters").replace("primary", "master");
         Ok(match (&*subcommand, &args[2..]) {
-            ("get-master-addr-by-name", [name]) if *name != topology.name => Reply::NilArray,
-            ("get-master-addr-by-name", [_]) => {
-                let (host, port) = primary?.address(Port::Data);
+            ("get-master-addr-by-name", [name]) if topology.master(name).is_none() => {
+                Reply::NilArray
+            }
+            ("get-master-addr-by-name", [name]) => {
+                let (host, port) = named(name)?.address(Port::Data);
                 Reply::Array(vec![Reply::text(host), Reply::text(port)])
             }
             // After an error, redis-py would not ask the next Sentinel.
-            ("masters", []) => {
-                Reply::Array(primary.iter().map(|it| describe_primary(topology, it)).collect())
+            ("masters", []) => Reply::Array(
+                topology
+                    .masters()
+                    .map(|(name, it)| describe_primary(topology, &name, it))
+                    .collect(),
+            ),
+            ("master", [name]) => {
+                describe_primary(topology, &String::from_utf8_lossy(name), named(name)?)
             }
-            ("master", [name]) => describe_primary(topology, named(name)?),
             // Every data port calls itself a master, and some clients reject such a replica.
             ("replicas" | "slaves", [name]) => named(name).map(|_| Reply::Array(Vec::new()))?,
             ("sentinels", [name]) => {
@@ -142,11 +146,17 @@ impl Session {
             }
             ("failover", [name]) => {
                 named(name)?;
+                if *name != topology.name {
+                    return err(
+                        "the primary of a zone moves only by itself: stop its store to move it",
+                    );
+                }
                 match redis.store.move_primary(&self.context()).await? {
                     true => Reply::ok(),
-                    false => {
-                        Reply::Error("NOGOODSLAVE no other store can be the primary".to_owned())
-                    }
+                    false => Reply::Error(
+                        "NOGOODSLAVE no other store is as healthy and in as preferred a zone"
+                            .to_owned(),
+                    ),
                 }
             }
             ("myid", []) => Reply::text(
@@ -173,9 +183,9 @@ fn fields(name: &str, node: &Node, port: Port, flags: &str) -> [(&'static str, R
     ]
 }
 
-fn describe_primary(topology: &Topology, primary: &Node) -> Reply {
+fn describe_primary(topology: &Topology, name: &str, primary: &Node) -> Reply {
     let sentinels = topology.nodes_with(Port::Sentinel).count();
-    Reply::named(fields(&topology.name, primary, Port::Data, "master").into_iter().chain([
+    Reply::named(fields(name, primary, Port::Data, "master").into_iter().chain([
         ("down-after-milliseconds", Reply::text(topology.down_after.as_millis())),
         ("role-reported", Reply::text("master")),
         ("config-epoch", Reply::text(topology.epoch)),

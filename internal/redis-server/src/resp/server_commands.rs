@@ -133,7 +133,8 @@ async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         (_, None) => "master",
     };
     (session.is_resp3, session.names.client) = (is_resp3, name);
-    Ok(Reply::named([
+    let zone = Some(session.shared.redis.store.zone()).filter(|it| !it.is_empty());
+    let fields = [
         ("server", Reply::text("redis")),
         ("version", Reply::text(info::REDIS_VERSION)),
         ("proto", Reply::Integer(2 + i64::from(is_resp3))),
@@ -141,5 +142,8 @@ async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         ("mode", Reply::text(session.shared.kind.mode())),
         ("role", Reply::text(role)),
         ("modules", Reply::Array(Vec::new())),
-    ]))
+    ];
+    Ok(Reply::named(
+        fields.into_iter().chain(zone.map(|it| ("availability_zone", Reply::text(it)))),
+    ))
 }

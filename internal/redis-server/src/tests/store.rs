@@ -93,6 +93,9 @@ impl Environment for MapStore {
     fn databases(&self) -> Databases {
         Databases { mapped: BTreeMap::new(), has_numbered: Some(false) }
     }
+    fn zone(&self) -> String {
+        String::new()
+    }
     fn unix_ms(&self) -> i64 {
         1
     }

@@ -94,10 +94,10 @@ impl View<'_> {
         let is_elsewhere = |store| self.tables.zone(store) != self.tables.zone(to);
         let outgoing = members.voters.difference(&self.wanted).copied();
         let from = outgoing.min_by_key(|it| (is_caught_up(*it), is_elsewhere(*it), it == me));
-        let successor = members.voters.intersection(&self.wanted).find(|it| is_caught_up(**it));
+        let successor = self.region.successor(self.tables, &self.wanted);
         let from = match (from, successor) {
             (Some(from), Some(successor)) if from == *me => {
-                return Ok(Some(Step::TransferLeader(*successor)));
+                return Ok(Some(Step::TransferLeader(successor)));
             }
             // A leader that no other voter can succeed promotes the learner first.
             (from, _) => from.filter(|from| from != me),
@@ -114,7 +114,7 @@ impl View<'_> {
             Some(successor) if voters.len() <= self.wanted.len() => {
                 Err(format!("store {successor} must take over its vote first"))
             }
-            _ => self.region.demote(&self.wanted, store),
+            _ => self.region.demote(self.tables, &self.wanted, store),
         }
     }
 
@@ -124,7 +124,9 @@ impl View<'_> {
         if let Some(replicas) = data_replicas {
             return match replicas.contains(&store) {
                 // It was elected during its own demotion. Its replicas may never learn of their removal.
-                true if store == self.region.me => self.region.demote(&self.wanted, store),
+                true if store == self.region.me => {
+                    self.region.demote(self.tables, &self.wanted, store)
+                }
                 true => Err("the data regions must release it first".to_owned()),
                 false => Ok(Some(Step::RemoveLearner(store))),
             };

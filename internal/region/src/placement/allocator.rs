@@ -19,6 +19,7 @@ pub use observed::{Observed, RegionState, StoreState};
 pub use rescue::awaited_rescues;
 
 use super::{ALL, Role, member, members, spread, voters};
+use crate::leaders::{self, Successor};
 use crate::meta::MetaState;
 use rdb_proto::raft::change_placement::SetVoters;
 use rdb_proto::raft::{PlannedReplica, RegionPlan};
@@ -53,7 +54,7 @@ pub enum Cause {
     Repair,
     /// A store is leaving or no longer votes, or the region needs fewer replicas.
     Drain,
-    /// The voters can be in more zones.
+    /// The voters can be in more zones, or in a preferred one.
     Spread,
     /// The stores' shares differ.
     Balance,
@@ -287,11 +288,11 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Moves a voter out of a zone that has too many.
+    /// Moves a voter out of a zone that has too many, or into a preferred zone that has none.
     fn spread(&mut self, plan: &RegionPlan) {
         let Some(state) = self.steady(plan) else { return };
         let crowding = spread::crowding(self.tables, &state.voters);
-        if crowding == 0 {
+        if crowding == spread::Crowding::default() {
             return;
         }
         let candidates = self.candidates(plan);
@@ -395,7 +396,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Moves leaders to voters that lead at least two fewer data regions.
+    /// Moves leaders to voters that lead at least two fewer data regions, in an equally preferred zone. The leaders
+    /// themselves move to a better one.
     fn balance_leaders(&mut self, plans: &[&RegionPlan]) {
         let plans = plans.iter().filter(|plan| plan.id != RegionId::META.0);
         let mut led: BTreeMap<StoreId, usize> = self.targets.iter().map(|it| (*it, 0)).collect();
@@ -405,12 +407,18 @@ impl<'a> Round<'a> {
                 *count += 1;
             }
         }
+        let preference = |store| self.tables.preference(store);
         for plan in plans {
             let Some(state) = self.steady(plan) else { continue };
             let is_fit = |store: &StoreId| {
-                state.serving.contains(store) && !self.observed.stores[store].is_impaired
+                state.serving.contains(store)
+                    && !self.observed.stores[store].is_impaired
+                    && state.leader.map(preference) == Some(preference(*store))
             };
-            let to = state.voters.iter().copied().filter(is_fit).min_by_key(|store| led[store]);
+            let voters = state.voters.iter().copied().filter(is_fit).rev();
+            let voters =
+                voters.map(|it| Successor { led: led[&it], ..Successor::new(self.tables, it) });
+            let to = leaders::choose(voters).map(|it| it.store);
             if let (Some(from), Some(to)) = (state.leader, to)
                 && led.get(&from).is_some_and(|count| *count > led[&to] + 1)
             {

@@ -157,7 +157,7 @@ impl Cluster {
     fn is_spread(&self) -> bool {
         let mut plans = self.tables.plans.values().filter(|plan| plan.replicas == 3);
         plans.all(|plan| {
-            voters(plan).len() == 3 && spread::crowding(&self.tables, &voters(plan)) == 0
+            voters(plan).len() == 3 && spread::crowding(&self.tables, &voters(plan)).pairs == 0
         })
     }
 }
@@ -174,6 +174,25 @@ fn new_stores_get_their_share_and_then_nothing_moves() {
     let led =
         |store| cluster.observed.regions.values().filter(|it| it.leader == Some(id(store))).count();
     assert!((1..=9).all(|store| (1..=4).contains(&led(store))));
+}
+
+#[test]
+fn every_region_gets_a_voter_in_the_preferred_zones_and_balancing_keeps_its_leader_there() {
+    let mut cluster = Cluster::new(9, 12);
+    cluster.create("single", Some(1)).unwrap();
+    for store in [8, 9] {
+        cluster.tables.stores.get_mut(&id(store)).unwrap().zone = "new".to_owned();
+    }
+    cluster.tables.prefer_zones(&["new", "z1"].map(String::from)).unwrap();
+    cluster.settle();
+    for (region, plan) in &cluster.tables.plans {
+        let there = |zone| voters(plan).into_iter().find(|it| cluster.tables.zone(*it) == zone);
+        assert_eq!(there("z1").is_some(), plan.replicas != 1, "{plan:?}");
+        cluster.observed.regions.get_mut(region).unwrap().leader = Some(there("new").unwrap());
+    }
+    cluster.settle();
+    let leaders = cluster.observed.regions.values().flat_map(|it| it.leader);
+    assert!(BTreeSet::from_iter(leaders).is_subset(&[id(8), id(9)].into()));
 }
 
 #[test]

@@ -7,13 +7,15 @@ use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::placement::RegionInfo;
 use rdb_proto::raft::{MemberState, PlacementSettings};
 use rdb_status::regions::{share, state_name, summary};
-use rdb_status::text::{bytes, replicas};
+use rdb_status::sites::{self, Link, Zone};
+use rdb_status::text::{age, bytes, replicas};
 use rdb_status::view::name;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 const MAX_STORES: usize = 12;
 const MAX_ZONES: usize = 10;
+/// The zones that have a column for the round trip and the lag to them. The JSON has all.
+const MAX_LINKS: usize = 4;
 const MAX_REGIONS: usize = 10;
 
 /// The stores to list, and the number of the others. If there are too many, those with problems or the fullest disks are chosen.
@@ -32,15 +34,17 @@ pub(super) fn notable_stores(answer: &ClusterStatusResponse) -> (Vec<&StoreSumma
 }
 
 pub(super) fn zones(answer: &ClusterStatusResponse, all: &[RegionInfo]) -> String {
-    let mut zones: BTreeMap<&str, Vec<&StoreSummary>> = BTreeMap::new();
-    for store in &answer.stores {
-        zones.entry(&store.zone).or_default().push(store);
-    }
-    let rows = zones.iter().take(MAX_ZONES).map(|(zone, stores)| {
+    let zones = sites::zones(answer);
+    let label = |zone: &Zone| {
+        if zone.name.is_empty() { "(none)".to_owned() } else { cell(zone.name.as_bytes()) }
+    };
+    let linked = || zones.iter().take(if zones.len() > 1 { MAX_LINKS } else { 0 });
+    let rows = zones.iter().take(MAX_ZONES).map(|zone| {
+        let stores = &zone.stores;
         let shares = Vec::from_iter(stores.iter().map(|store| share(all, name(store).0)));
         let disks = stores.iter().filter_map(|store| store.status.as_ref()?.disk);
-        vec![
-            if zone.is_empty() { "(none)".to_owned() } else { cell(zone.as_bytes()) },
+        let mut row = vec![
+            label(zone),
             format!(
                 "{} of {}",
                 stores.iter().filter(|store| store.reachable).count(),
@@ -49,10 +53,21 @@ pub(super) fn zones(answer: &ClusterStatusResponse, all: &[RegionInfo]) -> Strin
             shares.iter().map(|(held, _)| held).sum::<usize>().to_string(),
             shares.iter().map(|(_, led)| led).sum::<usize>().to_string(),
             bytes(disks.map(|disk| disk.free_bytes).sum()),
-        ]
+        ];
+        let links = linked().map(|to| zone.link(to).filter(|_| to.name != zone.name));
+        row.extend(links.map(|it| it.map_or_else(String::new, link)));
+        row
     });
-    let columns = ["ZONE", "REACHABLE", "REPLICAS", "LEADS", "DISK FREE"];
+    let targets = Vec::from_iter(linked().map(|to| format!("TO {}", label(to))));
+    let mut columns = vec!["ZONE", "REACHABLE", "REPLICAS", "LEADS", "DISK FREE"];
+    columns.extend(targets.iter().map(String::as_str));
     section(&columns, rows.collect(), zones.len().saturating_sub(MAX_ZONES), "flaredb member list")
+}
+
+fn link(Link { round_trip_us, lag_ms }: Link) -> String {
+    let trip =
+        round_trip_us.map_or_else(|| "no answer".to_owned(), |us| format!("{} ms", super::ms(&us)));
+    if lag_ms == 0 { trip } else { format!("{trip}, lag {}", age(lag_ms)) }
 }
 
 /// Counts the regions, and lists the worst and then the largest.

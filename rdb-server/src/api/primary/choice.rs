@@ -1,4 +1,4 @@
-//! Chooses the announced primary. No I/O.
+//! Chooses the announced primary, and that of each zone. No I/O.
 //!
 //! Invariant: a primary is replaced only by a better store, because every change disconnects clients. With lease reads,
 //! a stable leader of database 0 is better than its equals.
@@ -23,6 +23,12 @@ pub(super) struct Candidate {
     pub(super) age: Duration,
     /// How many of the two ports it has.
     pub(super) ports: usize,
+    /// Whether it may vote, and so lead.
+    pub(super) votes: bool,
+    /// The position of its zone among the preferred ones.
+    pub(super) preference: usize,
+    /// Whether it would serve eventual namespaces without a quorum.
+    pub(super) serves_eventual: bool,
     /// Whether it leads database 0, which saves each write a hop.
     pub(super) is_leader: bool,
     /// How long it has been the one store that reads database 0 from a lease. Zero for the others.
@@ -34,8 +40,12 @@ impl Candidate {
         self.fitness >= Fitness::Degraded
     }
 
-    fn rank(&self) -> (bool, usize, Fitness) {
+    fn health(&self) -> (bool, usize, Fitness) {
         (self.serves(), self.ports, self.fitness)
+    }
+
+    fn rank(&self) -> impl Ord + Copy + use<> {
+        (self.health(), self.votes, Reverse(self.preference))
     }
 }
 
@@ -48,20 +58,41 @@ pub(super) fn successor(all: &[Candidate], primary: Option<StoreId>) -> Option<&
     others.max_by_key(|it| (it.rank(), it.is_leader, Reverse(it.store)))
 }
 
-/// The store that the meta region's leader should announce now.
-pub(super) fn replacement(all: &[Candidate], primary: Option<StoreId>) -> Option<StoreId> {
+/// The store that the meta region's leader should announce now. A store that is only better placed must have been as
+/// healthy for `return_after`.
+pub(super) fn replacement(
+    all: &[Candidate],
+    primary: Option<StoreId>,
+    return_after: Duration,
+) -> Option<StoreId> {
     let best = successor(all, primary)?;
     // Stores that start or regain a quorum together report it at different times.
-    let is_steady = all.iter().any(|it| it.rank() == best.rank() && it.age >= GRACE);
-    let is_due = match all.iter().find(|it| Some(it.store) == primary) {
-        Some(it) if it.fitness == Fitness::Stopping => true,
-        Some(_) if best.lease_age.min(best.age) >= STABLE_AFTER && best.fitness == Fitness::Fit => {
-            all.iter().all(|it| Some(it.store) != primary || it.age >= GRACE)
-        }
-        Some(it) => is_steady && it.rank() < best.rank() && it.age >= GRACE,
-        None => is_steady,
+    let is_steady = all.iter().any(|it| it.health() == best.health() && it.age >= GRACE);
+    let Some(current) = all.iter().find(|it| Some(it.store) == primary) else {
+        return is_steady.then_some(best.store);
     };
-    is_due.then_some(best.store)
+    let is_unhealthy = current.health() < best.health();
+    if current.fitness == Fitness::Stopping || (is_steady && is_unhealthy && current.age >= GRACE) {
+        return Some(best.store);
+    }
+    let is_due = |it: &&Candidate| {
+        let is_better = it.rank() > current.rank() && it.age >= return_after;
+        let holds_lease = it.lease_age.min(it.age) >= STABLE_AFTER && it.fitness == Fitness::Fit;
+        is_better || holds_lease
+    };
+    let due = Vec::from_iter(all.iter().filter(is_due).chain([current]).copied());
+    successor(&due, primary).filter(|_| current.age >= GRACE).map(|it| it.store)
+}
+
+/// The store to name for a zone, of these in it. Stores that reach each other name the same.
+pub(super) fn of_zone(
+    all: &[Candidate],
+    primary: Option<StoreId>,
+    is_cut_off: bool,
+) -> Option<StoreId> {
+    let serving = all.iter().filter(|it| it.serves() || (is_cut_off && it.serves_eventual));
+    let best = serving.min_by_key(|it| (Reverse(it.fitness), Some(it.store) != primary, it.store));
+    best.map(|it| it.store)
 }
 
 /// The store to name without the meta region's quorum. Stores that reach each other name the same.
@@ -77,6 +108,12 @@ mod tests {
     use super::*;
     use Fitness::{Degraded, Down, Fit, Stopping};
 
+    const RETURN_AFTER: Duration = Duration::from_secs(30);
+
+    fn replacement(all: &[Candidate], primary: Option<StoreId>) -> Option<StoreId> {
+        super::replacement(all, primary, RETURN_AFTER)
+    }
+
     /// Store 3 leads.
     fn stores(fitness: [Fitness; 3]) -> Vec<Candidate> {
         let store = |(id, fitness)| Candidate {
@@ -84,6 +121,9 @@ mod tests {
             fitness,
             age: GRACE,
             ports: 2,
+            votes: true,
+            preference: 0,
+            serves_eventual: false,
             is_leader: id == 3,
             lease_age: Duration::ZERO,
         };
@@ -135,6 +175,40 @@ mod tests {
             all[changed].age = GRACE / 2;
             assert_eq!(replacement(&all, StoreId::new(1)).is_some(), moves);
         }
+    }
+
+    #[test]
+    fn the_primary_moves_to_a_better_placed_store_once_that_has_stayed_healthy() {
+        let (old, new) = (RETURN_AFTER, RETURN_AFTER / 2);
+        for (fitness, ages, votes, primary, next) in [
+            ([Fit, Fit, Fit], [old, old, old], true, 3, 1),
+            ([Fit, Fit, Fit], [new, old, old], true, 3, 2),
+            ([Fit, Fit, Fit], [new, old, old], true, 2, 0),
+            ([Fit, Fit, Fit], [new, old, old], true, 1, 0),
+            ([Degraded, Fit, Fit], [old, new, old], true, 1, 2),
+            ([Degraded, Fit, Fit], [old, old, old], true, 2, 0),
+            ([Fit, Fit, Fit], [old, old, old], false, 1, 2),
+            ([Fit, Down, Down], [new, old, old], false, 2, 1),
+        ] {
+            let mut all = stores(fitness);
+            for (preference, it) in all.iter_mut().enumerate() {
+                (it.preference, it.age) = (preference, ages[preference]);
+            }
+            all[0].votes = votes;
+            assert_eq!(replacement(&all, StoreId::new(primary)), StoreId::new(next), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn a_zone_names_its_fittest_store_and_needs_no_quorum_for_eventual_namespaces() {
+        let name = |all: &[Candidate], primary, is_cut_off| {
+            of_zone(all, StoreId::new(primary), is_cut_off).map_or(0, StoreId::get)
+        };
+        let all = stores([Degraded, Fit, Fit]);
+        assert_eq!([name(&all, 9, false), name(&all, 3, false)], [2, 3]);
+        let mut all = stores([Down; 3]);
+        all[1].serves_eventual = true;
+        assert_eq!([name(&all, 9, false), name(&all, 9, true)], [0, 2]);
     }
 
     #[test]

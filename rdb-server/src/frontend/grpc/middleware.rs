@@ -25,7 +25,7 @@ use rdb_proto::diagnostics::diagnostics_server;
 use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::migrations::migrations_server;
-use rdb_proto::placement::placement_server;
+use rdb_proto::placement::{placement_server, zones_server};
 use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
 use rdb_proto::slowlog::slow_log_server;
@@ -52,7 +52,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 13] = [
+const SERVICES: [&str; 14] = [
+    zones_server::SERVICE_NAME,
     migrations_server::SERVICE_NAME,
     diagnostics_server::SERVICE_NAME,
     placement_server::SERVICE_NAME,

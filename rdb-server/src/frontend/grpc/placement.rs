@@ -1,13 +1,14 @@
-//! The `Placement` gRPC service.
+//! The `Placement` and `Zones` gRPC services.
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
 use rdb_proto::placement::placement_server::Placement;
+use rdb_proto::placement::zones_server::Zones;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
-    MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
-    SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
-    SplitNamespaceRequest, SplitNamespaceResponse,
+    MoveReplicaRequest, MoveReplicaResponse, PreferZonesRequest, PreferZonesResponse,
+    SetPlacementPausedRequest, SetPlacementPausedResponse, SetReplicasRequest, SetReplicasResponse,
+    ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
 };
 use tonic::Request;
 
@@ -67,5 +68,15 @@ service!(impl Placement for Services {
     ) -> Reply<MoveReplicaResponse> {
         let (context, request) = accept(request);
         reply(services.api().placement.move_replica(&context, &request).await)
+    }
+});
+
+service!(impl Zones for Services {
+    async fn prefer_zones(
+        services: &Services,
+        request: Request<PreferZonesRequest>,
+    ) -> Reply<PreferZonesResponse> {
+        let (context, request) = accept(request);
+        reply(services.api().placement.prefer_zones(&context, &request.zones).await)
     }
 });

@@ -15,6 +15,7 @@ use rdb_proto::events::events_server::EventsServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::migrations::migrations_server::MigrationsServer;
 use rdb_proto::placement::placement_server::PlacementServer;
+use rdb_proto::placement::zones_server::ZonesServer;
 use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
@@ -76,6 +77,7 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(PlacementServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(ScrubServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(SlowLogServer::new(all.clone()).max_decoding_message_size(limit));
+    routes.add_service(ZonesServer::new(all.clone()).max_decoding_message_size(limit));
     // A corrupt store hands over its writes here, each with its merge state.
     routes.add_service(JoinServer::new(all).max_decoding_message_size(2 * limit.max(2 << 20)));
     routes.routes()

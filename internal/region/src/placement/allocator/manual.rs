@@ -26,6 +26,7 @@ pub fn manual_move(
     let (before, state) =
         (voters(plan), observed.regions.get(&region).cloned().unwrap_or_default());
     let (after, bytes) = (exchanged(&before, from, to), state.total_bytes());
+    let [spread_before, spread_after] = [&before, &after].map(|it| spread::crowding(tables, it));
     let why = if plan.is_splitting {
         "it is being split off".to_owned()
     } else if !before.contains(&from) {
@@ -43,8 +44,10 @@ pub fn manual_move(
         "its last move has not finished".to_owned()
     } else if !state.serving.contains(&to) && !observed.fits(to, bytes) {
         format!("the disk of store {to} lacks space: a copy of {bytes} bytes needs twice that")
-    } else if spread::crowding(tables, &after) > spread::crowding(tables, &before) {
+    } else if spread_after.pairs > spread_before.pairs {
         format!("zone {:?} would hold too many of its voters", tables.zone(to))
+    } else if spread_after > spread_before {
+        format!("the preferred zone {:?} would have none of its voters", tables.zone(from))
     } else {
         return Ok(SetVoters { pin: to.get().into(), ..command(plan, &after) });
     };
