@@ -4,6 +4,7 @@
 //! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
 
 mod migration;
+mod sites;
 
 use rdb_e2e::repository;
 use std::net::TcpListener;

@@ -50,6 +50,8 @@ pub enum Episode {
     Outage,
     /// A store that neither works nor stops.
     Grey,
+    /// The preferred zones change.
+    Preference,
 }
 
 impl Episode {
@@ -74,6 +76,7 @@ impl Episode {
             Episode::Restart => &[Feature::Restarts],
             Episode::Outage => &[Feature::Placement],
             Episode::Grey => &[Feature::Grey],
+            Episode::Preference => &[Feature::Preferences],
         }
     }
 }
@@ -105,6 +108,7 @@ impl Episodes {
             }
             (Episode::Deletion, _) => self.short_lived_namespace().await,
             (Episode::Restart, _) => self.restart().await,
+            (Episode::Preference, count) => self.prefer_zones(count % 4).await,
             (Episode::Outage, 0..20) => self.fault_of_sleeping_leader().await,
             (Episode::Outage, 20..32) => self.lose_zone().await,
             (Episode::Outage, 32..52) => self.dead_store().await,
@@ -313,6 +317,13 @@ impl Episodes {
     async fn restart(&mut self) -> Option<()> {
         self.pick(self.operator.net.running())?.1.shut_down().await;
         self.counts.exercise(Feature::Restarts);
+        Some(())
+    }
+
+    async fn prefer_zones(&mut self, count: usize) -> Option<()> {
+        let zones = [0, 1, 2].sample(&mut self.rng, count).map(|it| format!("zone-{it}"));
+        self.operator.prefer_zones(zones.collect()).await.ok()?;
+        self.counts.exercise(Feature::Preferences);
         Some(())
     }
 

@@ -77,6 +77,8 @@ pub enum Feature {
     Moves,
     /// Namespaces are deleted and created again.
     Deletions,
+    /// The preferred zones change.
+    Preferences,
     /// Stores restart gracefully.
     Restarts,
     /// Copies of running stores start on other hosts.
@@ -109,7 +111,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases];
+const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases, Preferences];
 
 impl Feature {
     /// Every feature.
@@ -123,6 +125,7 @@ impl Feature {
             Placement => (55, 4, &[]),
             LatePlacement | LostRegion => (30, 4, &[Placement]),
             Zones | Shards | Moves => (60, 4, &[Placement]),
+            Preferences => (60, 4, &[Placement, Zones]),
             Grpc => (20, 1, &[]),
             AutoIds => (18, 4, &[]),
             Copies => (60, 3, &[Grpc]),

@@ -220,6 +220,13 @@ impl Operator {
         .await
     }
 
+    pub(crate) async fn prefer_zones(&self, zones: Vec<String>) -> Done {
+        self.send(self.newest(), ("prefer zones", zones.clone()), |it| async move {
+            it.core.namespaces().prefer_zones(zones, deadline()).await
+        })
+        .await
+    }
+
     pub(crate) async fn set_keyspace_events(
         &self,
         name: &'static str,

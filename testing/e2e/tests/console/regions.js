@@ -20,6 +20,7 @@ run(async (open) => {
   await cluster("kill 3");
   await link(page, "Overview").click();
   await sees(card(page, "Stores"), /Zone[^]*zone-2\s+3 unreachable[^]*3 regions:\s+3 under-replicated/);
+  await sees(card(page, "Stores"), /Round trip\s+Lag\s+zone-0\s+zone-1\s+[\d.]+ [µm]?s[^]*zone-0\s+zone-2\s+no answer/);
   await link(page, "List the regions").click();
   await sees(card(page, "Regions"), /bank\s+under-replicated\s+3\s+1, 2, 3.*\s+store 3 is unavailable/);
 

@@ -1,5 +1,7 @@
 //! Tests the Sentinel and Cluster ports.
 
+mod zones;
+
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::{DISCOVERY_FLAGS, Resp, add_ports_as};
 use rdb_e2e::wait::eventually;
@@ -35,7 +37,14 @@ async fn replies(port: &Port, command: &str, wanted: &str) {
 
 impl Stores {
     async fn start(args: &[&str]) -> Stores {
+        Stores::start_in(["", "", ""], args).await
+    }
+
+    async fn start_in(zones: [&str; 3], args: &[&str]) -> Stores {
         let mut cluster = Cluster::prepare(3, &[STEADY, args].concat());
+        for (store, zone) in zones.into_iter().enumerate().filter(|it| !it.1.is_empty()) {
+            cluster.node_mut(store).set_flag("--zone", zone);
+        }
         let [data, sentinels, nodes] = DISCOVERY_FLAGS.map(|flag| add_ports_as(&mut cluster, flag));
         cluster.add_mesh(Duration::ZERO).await;
         cluster.start_all().await.unwrap();

@@ -154,6 +154,7 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Admin/SetQuota", message!(raft::SetQuota { namespace: "shop" }), ADMIN_ALL),
         ("Placement/EnablePlacement", message!(rdb_proto::placement::EnablePlacementRequest { dry_run: true }), ROOT),
         ("Placement/SetPlacementPaused", vec![], ROOT),
+        ("Zones/PreferZones", vec![], ROOT),
         ("Placement/SetReplicas", message!(rdb_proto::placement::SetReplicasRequest { namespace: "gone" }), ADMIN),
         ("Placement/ShardNamespace", message!(rdb_proto::placement::ShardNamespaceRequest { namespace: "gone" }), ADMIN),
         ("Placement/SplitNamespace", message!(rdb_proto::placement::SplitNamespaceRequest { namespace: "gone" }), ADMIN),

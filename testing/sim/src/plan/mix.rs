@@ -56,6 +56,12 @@ pub(crate) fn plan(seed: u64, features: &Features, stores: u64, ms: Range<u64>) 
     }
     let at_ms = rng.random_range(ms.start..=ms.start + (ms.end - ms.start) / 3);
     planned.push(Planned { at_ms, fault: Fault::Episode(Episode::EnablePlacement, 0) });
+    planned.extend([ms.start, at_ms, ms.start.midpoint(ms.end) + at_ms % 500].map(|time| {
+        Planned {
+            at_ms: time,
+            fault: Fault::Episode(Episode::Preference, (time + pause_ms) as u32),
+        }
+    }));
     planned.retain(|it| it.fault.needs().iter().all(|feature| features.contains(feature)));
     planned.sort_by_key(|it| it.at_ms);
     planned

@@ -150,6 +150,16 @@ fn check_settled(operator: &Operator) -> Result<(), String> {
             });
             return Err(format!("{plan:?}{}", replicas.collect::<String>()));
         }
+        let best =
+            |stores: &BTreeSet<StoreId>| stores.iter().map(|it| tables.preference(*it)).min();
+        let is_intact = replicas.iter().all(|(_, peer)| peer.corruption().first().is_none());
+        if let Some((leader, peer)) = operator.leader(*region).filter(|_| is_intact)
+            && Some(tables.preference(leader))
+                > best(&if is_paused { wanted } else { tables.voters() })
+        {
+            let (zones, why) = (tables.preferred_zones(), peer.report().unmet_preference);
+            return Err(format!("store {leader} leads {plan:?} in spite of {zones:?}: {why}"));
+        }
     }
     for (store, process) in operator.net.running() {
         let peers = process.core.manager().peers();

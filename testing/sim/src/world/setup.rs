@@ -142,6 +142,9 @@ fn tune(config: &mut Config, options: &RunOptions) {
     config.store.zone =
         options.has(Feature::Zones).then(|| format!("zone-{}", config.store.id % 3));
     config.placement.dead_after = Duration::from_millis(DEAD_AFTER_MS);
+    if options.has(Feature::Preferences) {
+        config.placement.return_after = Duration::from_secs(2);
+    }
     config.placement.region_size = ByteSize::from_bytes(2_048 << (seed % 3));
     let declared = namespaces(options).into_iter().filter(|it| it.is_declared);
     config.namespaces.extend(declared.map(|it| (it.name.to_owned(), it.config)));
