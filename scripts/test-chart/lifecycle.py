@@ -64,9 +64,10 @@ class Release:
     # ---- the steps ----
 
     def install_with_the_defaults(self) -> None:
-        self.helm("install", **SMALL, zone={"podLabel": "absent", "byOrdinal": ["x", "y"]})
+        self.helm("install", **SMALL, zone={"podLabel": "absent", "byOrdinal": ["x", "y"], "preferred": ["y", "x"]})
         self.check([1, 2, 3])
         eventually("the listed zones apply", lambda: self.zones() == ["x", "y", ""])
+        assert json.loads(self.flaredb(0, "cluster", "prefer-zones", "-o", "json"))["zones"] == ["y", "x"]
         self.values["zone"] = {}
         assert "helm uninstall" in failure(lambda: self.helm("upgrade", **SECURE))
 

@@ -13,7 +13,7 @@ RULES = "metrics.serviceMonitor.enabled=true,metrics.rules.enabled=true"
 EVERYTHING = (
     f"{RULES},metrics.serviceMonitor.tokenSecret=monitor,tls.certManager.enabled=true,auth.rootTokenSecret=root,"
     "backup.enabled=true,backup.s3=s3://bucket/prefix/,backup.envSecret=aws,ipv6=true,image.pullSecrets={registry},"
-    "redis.sentinel.enabled=true,redis.sentinel.anonymous=true,redis.cluster.enabled=true"
+    "redis.sentinel.enabled=true,redis.sentinel.anonymous=true,redis.cluster.enabled=true,zone.preferred={b,a}"
 )
 
 
@@ -42,6 +42,7 @@ class Rendering(unittest.TestCase):
             ("persistence.size=10GB", "size"),
             ("spread.zones=always", "zones"),
             ("zone.byOrdinal={a b}", "byOrdinal"),
+            ("zone.preferred={a,a}", "preferred"),
             ("redis.sentinel.name=a b", "name"),
             ("redis.enabled=false,redis.sentinel.enabled=true", "set redis.enabled"),
             ("auth.rootTokenSecret=root", "needs TLS"),
@@ -56,7 +57,7 @@ class Rendering(unittest.TestCase):
                 render(values)
 
     def test_any_user_removes_the_ids_from_every_pod(self) -> None:
-        self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 3)
+        self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 4)
         self.assertNotIn(": 10001", render(f"{EVERYTHING},anyUser=true"))
 
     def test_discovery_is_optional(self) -> None:
@@ -65,6 +66,11 @@ class Rendering(unittest.TestCase):
         for values in ["replicas=3", "redis.sentinel=null,redis.cluster=null"]:
             self.assertNotRegex(render(values), "sentinel|resp-cluster|redis-cluster")
         self.assertNotIn("--sentinel-name", render("redis.sentinel.enabled=true,redis.sentinel.name=null"))
+
+    def test_preferred_zones_are_optional(self) -> None:
+        self.assertIn('value: "b,a"', render(EVERYTHING, "zones"))
+        for values in ["replicas=3", "zone.preferred=null"]:
+            self.assertNotIn("prefer-zones", render(values))
 
     def test_encryption_is_optional(self) -> None:
         self.assertIn('value: "age1q,age1p"', render(EVERYTHING + ",backup.encryptTo={age1q,age1p}", "backup"))

@@ -97,6 +97,9 @@ zone:
   # For pods without the label: the zone of each pod, in the order of their ordinals. It does not affect scheduling, so list
   # the zones in which the pods' volumes are.
   byOrdinal: []
+  # The zones for leaders and the Redis primary, the best first. Each install and upgrade waits for the stores, and sets
+  # them. An empty list leaves the cluster's as it is.
+  preferred: []
 
 disruptionBudget:
   enabled: true
@@ -124,7 +127,7 @@ backup:
   # For a cloud's workload identity.
   serviceAccountName: ""
 
-# The resources of the drain and backup jobs.
+# The resources of the jobs.
 jobResources:
   requests:
     cpu: 100m
