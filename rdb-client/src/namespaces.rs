@@ -9,9 +9,11 @@ use crate::client::{Client, with_deadline};
 use crate::cluster_id::PinnedChannel;
 use crate::error::{ClientError, ErrorKind};
 use rdb_proto::admin::{self, admin_client::AdminClient};
+use rdb_proto::policies::Bounds;
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use rdb_proto::{convert, kv};
 use rdb_types::{Atomics, Durability, Mode, Policies, Reads, Reason};
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 /// Changes to some of a namespace's policies. Start from `PolicyChange::default()`, which changes
@@ -83,6 +85,9 @@ fn require_reads(
     Err(too_old(operation, text))
 }
 
+const TOO_OLD_FOR_BOUNDS: &str =
+    "the store is too old for max_staleness and max_unreplicated; upgrade every store";
+
 fn too_old(operation: &'static str, text: String) -> ClientError {
     ClientError {
         kind: ErrorKind::Refused,
@@ -137,6 +142,7 @@ impl Client {
         let (name, replicas) = (request.name.clone(), request.replicas);
         let atomics = convert::atomics(request.policies.as_ref());
         let reads = convert::reads(request.policies.as_ref());
+        let bounds = Bounds::of(request.policies.as_ref());
         let operation = "creating a namespace";
         let made = self
             .raft(Call::declaration(operation, &name), request, |mut client, request| async move {
@@ -148,6 +154,12 @@ impl Client {
                 "namespace {name} exists, but the store is too old for a number of replicas; upgrade every store, enable placement, then set it"
             );
             return Err(too_old(operation, text));
+        }
+        if bounds != Bounds::default() && Bounds::of(made.policies.as_ref()) == Bounds::default() {
+            return Err(too_old(
+                operation,
+                format!("namespace {name} exists, but {TOO_OLD_FOR_BOUNDS}"),
+            ));
         }
         let made = match reads {
             Reads::Lease => require_reads(operation, made, reads)?,
@@ -176,7 +188,7 @@ impl Client {
         self.create_namespace_from(request).await
     }
 
-    /// Replaces all of a namespace's policies except those of atomics and reads. To change only some, use [`Client::change_policies`].
+    /// Replaces all of a namespace's policies except those of atomics and reads, and the bounds. To change only some, use [`Client::change_policies`].
     pub async fn update_namespace(
         &self,
         name: &str,
@@ -243,6 +255,48 @@ impl Client {
                 Err(too_old("updating a namespace", text.to_owned()))
             }
             updated => require_reads("updating a namespace", updated?, reads),
+        }
+    }
+
+    /// Sets how far a Redis read of a strong namespace may be behind after `READONLY`. Zero turns the policy off. Any other
+    /// value needs every store to be newer than 0.4.0.
+    pub async fn set_max_staleness(
+        &self,
+        name: &str,
+        bound: Duration,
+    ) -> Result<raft::Namespace, ClientError> {
+        self.set_bound(name, "max_staleness_ms", |it| &mut it.max_staleness_ms, bound).await
+    }
+
+    /// Makes a replica of an eventual namespace reject writes while it holds one that is older than `bound`, and that no other
+    /// zone has synced. Zero turns the policy off. Any other value needs every store to be newer than 0.4.0.
+    pub async fn set_max_unreplicated(
+        &self,
+        name: &str,
+        bound: Duration,
+    ) -> Result<raft::Namespace, ClientError> {
+        self.set_bound(name, "max_unreplicated_ms", |it| &mut it.max_unreplicated_ms, bound).await
+    }
+
+    async fn set_bound(
+        &self,
+        name: &str,
+        policy: &str,
+        field: fn(&mut raft::Policies) -> &mut Option<i64>,
+        bound: Duration,
+    ) -> Result<raft::Namespace, ClientError> {
+        let current = self.describe_namespace(name).await?;
+        let mut policies = current.policies.clone().unwrap_or_default();
+        // Rounds up, so that a tiny bound is rejected instead of turning the policy off.
+        let ms = i64::try_from(bound.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX);
+        if field(&mut policies).replace(ms).unwrap_or(0) == ms {
+            return Ok(current);
+        }
+        match self.update_policies(name, policies, vec![policy.to_owned()]).await {
+            Err(error) if error.metadata.get("field").is_some_and(|it| it == "only") => {
+                Err(too_old("updating a namespace", TOO_OLD_FOR_BOUNDS.to_owned()))
+            }
+            updated => updated,
         }
     }
 

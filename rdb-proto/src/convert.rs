@@ -2,6 +2,7 @@
 //!
 //! Invalid input yields `None` or an error, never a panic.
 
+use crate::policies::Bounds;
 use crate::{kv, raft};
 use prost::bytes::Bytes;
 use rdb_types::collection::Kind;
@@ -104,7 +105,17 @@ pub fn reads_to_row(reads: Reads) -> String {
     }
 }
 
+/// Like [`atomics_to_row`], for a bound in milliseconds. One that is off is absent.
+pub fn bound_to_row(ms: Option<i64>) -> Option<i64> {
+    ms.filter(|ms| *ms > 0)
+}
+
 impl raft::NamespaceRow {
+    /// The bounds on staleness and on unreplicated writes.
+    pub fn bounds(&self) -> Bounds {
+        Bounds::of(self.policies.as_ref())
+    }
+
     /// The reads policy.
     pub fn reads(&self) -> Reads {
         reads(self.policies.as_ref())
@@ -116,8 +127,8 @@ impl raft::NamespaceRow {
     }
 }
 
-/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics` and
-/// `reads` only if `new` has them, because older clients do not know those fields.
+/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics`,
+/// `reads` and the bounds only if `new` has them, because older clients do not know those fields.
 ///
 /// # Errors
 /// Returns the first name that is not a policy.
@@ -131,6 +142,8 @@ pub fn merge_policies<'n>(
         return Ok(raft::Policies {
             atomics: atomics_to_row(atomics(named(new.atomics.is_empty()))),
             reads: reads_to_row(reads(named(new.reads.is_empty()))),
+            max_staleness_ms: bound_to_row(new.max_staleness_ms.or(old.max_staleness_ms)),
+            max_unreplicated_ms: bound_to_row(new.max_unreplicated_ms.or(old.max_unreplicated_ms)),
             ..new.clone()
         });
     }
@@ -140,15 +153,14 @@ pub fn merge_policies<'n>(
     Ok(old)
 }
 
-/// Encodes policies, without naming those of atomics and reads.
+/// Encodes policies, without naming those of atomics and reads, or the bounds.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {
         durability: policies.durability.as_str().to_owned(),
         max_lag_ms: i64::try_from(policies.max_lag_ms).unwrap_or(i64::MAX),
         ttl_ms: i64::try_from(policies.ttl_ms).unwrap_or(i64::MAX),
         conflict_log_bytes: policies.conflict_log_bytes,
-        atomics: String::new(),
-        reads: String::new(),
+        ..Default::default()
     }
 }
 

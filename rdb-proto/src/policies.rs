@@ -3,13 +3,14 @@
 //! Partial updates, the checks of wire versions, the audit log, the event log and `flaredb ns describe` read the table.
 //! A new policy also needs its field in the protos, and its typed form in the flags and the JSON.
 
-use crate::convert::{atomics, atomics_to_row, reads, reads_to_row};
+use crate::convert::{atomics, atomics_to_row, bound_to_row, reads, reads_to_row};
 use crate::raft::{NamespaceRow, Policies, Quota};
-use crate::{WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES};
+use crate::{WIRE_MINOR_BOUNDS, WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES};
 use Field::{InPolicies, InQuota, Separate};
 use Value::{Count, Millis, Word};
 use rdb_types::Mode::{self, Eventual, Strong};
 use rdb_types::keyspace::Classes;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Every policy.
@@ -22,12 +23,56 @@ pub static POLICIES: &[Policy] = &[
     row("conflict_log_bytes", "64MiB",  None,           None,                      InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
     row("atomics",            "reject", Some(Eventual), None,                      InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
     row("reads",              "quorum", Some(Strong),   Some(WIRE_MINOR_LEASES),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
+    row("max_staleness_ms",   "off",    Some(Strong),   Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_staleness_ms), |to, it| to.max_staleness_ms = bound_to_row(it.max_staleness_ms))),
+    row("max_unreplicated_ms", "off",   Some(Eventual), Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_unreplicated_ms), |to, it| to.max_unreplicated_ms = bound_to_row(it.max_unreplicated_ms))),
     row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
     row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
     row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
     row("evict",              "none",   None,           Some(WIRE_MINOR_EVICTION), InQuota(|it| Word(it.policy().to_owned()))),
     row("keyspace_events",    "none",   None,           Some(WIRE_MINOR_NOTICES),  Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
 ];
+
+const LONGEST_BOUND: Duration = Duration::from_millis(rdb_types::namespace::MAX_LAG_MS);
+/// The values of `max_staleness`. Few replicas could confirm a lower one.
+pub const MAX_STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=LONGEST_BOUND;
+/// The values of `max_unreplicated`. With a lower one, a slow sync or a lost message would reject writes.
+pub const MAX_UNREPLICATED: RangeInclusive<Duration> = Duration::from_secs(1)..=LONGEST_BOUND;
+
+/// The policies that bound how far replicas may be apart. `None` means off.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bounds {
+    /// The age of the data that a local read of a strong namespace may return.
+    pub max_staleness: Option<Duration>,
+    /// The age of an eventual write that no other zone has synced, at which its origin rejects further writes.
+    pub max_unreplicated: Option<Duration>,
+}
+
+impl Bounds {
+    /// Decodes the bounds.
+    pub fn of(wire: Option<&Policies>) -> Bounds {
+        let bound = |ms| bound_to_row(ms).map(|ms| Duration::from_millis(ms.unsigned_abs()));
+        Bounds {
+            max_staleness: bound(wire.and_then(|it| it.max_staleness_ms)),
+            max_unreplicated: bound(wire.and_then(|it| it.max_unreplicated_ms)),
+        }
+    }
+
+    /// Checks the bounds of a request. An error has the field and the reason.
+    pub fn check(wire: &Policies) -> Result<(), (&'static str, String)> {
+        for (field, ms, range) in [
+            ("policies.max_staleness_ms", wire.max_staleness_ms(), MAX_STALENESS),
+            ("policies.max_unreplicated_ms", wire.max_unreplicated_ms(), MAX_UNREPLICATED),
+        ] {
+            if ms != 0
+                && !u64::try_from(ms).is_ok_and(|ms| range.contains(&Duration::from_millis(ms)))
+            {
+                let least = range.start().as_millis();
+                return Err((field, format!("{ms} ms is not between {least} ms and 30 days")));
+            }
+        }
+        Ok(())
+    }
+}
 
 /// A setting of a namespace.
 pub struct Policy {
@@ -56,6 +101,11 @@ enum Value {
     Word(String),
     Count(u64),
     Millis(i64),
+}
+
+/// A duration that a request may leave unnamed.
+fn named(ms: Option<i64>) -> Value {
+    ms.map_or(Word(String::new()), Millis)
 }
 
 const fn row(
@@ -145,6 +195,8 @@ mod tests {
             conflict_log_bytes: 3,
             atomics: "local".into(),
             reads: "lease".into(),
+            max_staleness_ms: Some(4),
+            max_unreplicated_ms: Some(5),
         };
         let mut copied = Policies::default();
         for name in selectable() {
@@ -157,7 +209,31 @@ mod tests {
         assert_eq!(copy("max_keys", &mut copied, &all), None);
         assert_eq!(
             audit_text(Some(&all)),
-            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local reads=lease"
+            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local reads=lease max_staleness_ms=4 max_unreplicated_ms=5"
         );
+    }
+
+    #[test]
+    fn a_full_update_keeps_a_bound_unless_it_names_it() {
+        let with = |max_staleness_ms, max_unreplicated_ms| Policies {
+            max_staleness_ms,
+            max_unreplicated_ms,
+            ..Default::default()
+        };
+        let update =
+            |new| crate::convert::merge_policies(with(Some(100), Some(1000)), &new, &[]).unwrap();
+        assert_eq!(update(with(None, None)), with(Some(100), Some(1000)));
+        assert_eq!(update(with(Some(0), Some(2000))), with(None, Some(2000)));
+        assert_eq!(update(with(Some(200), Some(0))), with(Some(200), None));
+    }
+
+    #[test]
+    fn a_bound_is_off_or_in_its_range() {
+        for (ms, is_valid) in
+            [(0, true), (99, false), (100, true), (-100, false), (i64::MAX, false)]
+        {
+            let wire = Policies { max_staleness_ms: Some(ms), ..Default::default() };
+            assert_eq!(Bounds::check(&wire).is_ok(), is_valid, "{ms}");
+        }
     }
 }

@@ -10,6 +10,7 @@ use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
 use crate::region::{Region, Regions};
 use rdb_proto::convert;
+use rdb_proto::policies::Bounds;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
@@ -91,14 +92,14 @@ impl Namespaces {
     }
 
     /// The names and policies of all namespaces, from the local metadata.
-    pub fn policies(&self) -> BTreeMap<NamespaceId, (String, Policies)> {
+    pub fn policies(&self) -> BTreeMap<NamespaceId, (String, Policies, Bounds)> {
         let tables = self.tables();
         tables
             .rows()
             .filter(|row| !row.deleted)
             .filter_map(|row| {
                 let policies = convert::policies(row.policies.as_ref()).ok()?;
-                Some((NamespaceId(row.id), (row.name.clone(), policies)))
+                Some((NamespaceId(row.id), (row.name.clone(), policies, row.bounds())))
             })
             .collect()
     }
@@ -376,6 +377,14 @@ impl Namespaces {
                 }
                 if !given.reads.is_empty() {
                     create.policies.get_or_insert_default().reads = given.reads;
+                }
+                if given.max_staleness_ms.is_some() {
+                    create.policies.get_or_insert_default().max_staleness_ms =
+                        given.max_staleness_ms;
+                }
+                if given.max_unreplicated_ms.is_some() {
+                    create.policies.get_or_insert_default().max_unreplicated_ms =
+                        given.max_unreplicated_ms;
                 }
             }
         }

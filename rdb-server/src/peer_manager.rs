@@ -291,9 +291,9 @@ impl PeerManager {
     /// The namespaces declared in the current configuration.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
         let tables = self.tables();
-        let with_events = tables.cluster.is_some()
+        let is_complete = tables.cluster.is_some()
             && tables.require_wire_minor(rdb_proto::WIRE_MINOR_DECLARED_EVENTS, "").is_ok();
-        declared_namespaces(&self.context.config.load(), with_events)
+        declared_namespaces(&self.context.config.load(), is_complete)
     }
 
     /// The configured zone, or else the previous one: a forgotten flag must not move replicas.

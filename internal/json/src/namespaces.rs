@@ -37,7 +37,7 @@ pub enum Reads {
 }
 
 /// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
-/// PUT). PUT keeps `atomics` and `reads` too.
+/// PUT). PUT keeps `atomics`, `reads`, `max_staleness_ms` and `max_unreplicated_ms` too.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoliciesChange {
@@ -53,6 +53,12 @@ pub struct PoliciesChange {
     conflict_log_bytes: Option<Number>,
     atomics: Option<Atomics>,
     reads: Option<Reads>,
+    /// How far a Redis read of a strong namespace may be behind after READONLY: at least 100, or 0 for off.
+    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    max_staleness_ms: Option<Number>,
+    /// The age of an eventual write that no other zone has synced, at which its store rejects writes: at least 1000, or 0 for off.
+    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    max_unreplicated_ms: Option<Number>,
 }
 
 impl PoliciesChange {
@@ -79,6 +85,8 @@ impl PoliciesChange {
                 Some(Reads::Quorum) => "quorum".to_owned(),
                 Some(Reads::Lease) => "lease".to_owned(),
             },
+            max_staleness_ms: self.max_staleness_ms.map(|it| signed(Some(it))),
+            max_unreplicated_ms: self.max_unreplicated_ms.map(|it| signed(Some(it))),
         }
     }
 
@@ -91,6 +99,8 @@ impl PoliciesChange {
             self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
             self.atomics.map(|_| "atomics"),
             self.reads.map(|_| "reads"),
+            self.max_staleness_ms.map(|_| "max_staleness_ms"),
+            self.max_unreplicated_ms.map(|_| "max_unreplicated_ms"),
         ];
         given.into_iter().flatten().map(str::to_owned).collect()
     }
@@ -207,6 +217,8 @@ pub struct Policies {
     /// quorum or lease
     #[schema(example = "quorum")]
     reads: &'static str,
+    max_staleness_ms: Digits,
+    max_unreplicated_ms: Digits,
 }
 
 /// A namespace. The counts come from one replica, and `regions` is 0 if none responds.
@@ -247,6 +259,8 @@ impl From<raft::Namespace> for Namespace {
             policies: Policies {
                 atomics: convert::atomics(Some(&policies)).as_str(),
                 reads: convert::reads(Some(&policies)).as_str(),
+                max_staleness_ms: policies.max_staleness_ms().into(),
+                max_unreplicated_ms: policies.max_unreplicated_ms().into(),
                 durability: policies.durability,
                 max_lag_ms: policies.max_lag_ms.into(),
                 ttl_ms: policies.ttl_ms.into(),

@@ -39,6 +39,15 @@ fn duration_or_none(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Like [`duration_or_none`], and also accepts `off`.
+fn duration_or_off(text: &str) -> Result<Duration, String> {
+    if text.trim().eq_ignore_ascii_case("off") {
+        Ok(Duration::ZERO)
+    } else {
+        duration_or_none(text)
+    }
+}
+
 /// Parses a quota. Zero is rejected, because it could mean either no limit or no data.
 fn quota(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, String> {
     match text.trim() {
@@ -201,6 +210,14 @@ pub(crate) struct PolicyArgs {
     /// (lease). A lease assumes that the stores' clocks run at the same rate, within 10%
     #[arg(long, value_parser = reads_parser())]
     reads: Option<Reads>,
+    /// While strong, let Redis connections that sent READONLY read their store's replica, if it is at
+    /// most this far behind: 100ms or more, or off
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_off, allow_hyphen_values = true)]
+    max_staleness: Option<Duration>,
+    /// While eventual, a store rejects writes while it holds an older one that no other zone has
+    /// synced: 1s or more, or off. This gives up availability in a partition
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_off, allow_hyphen_values = true)]
+    max_unreplicated: Option<Duration>,
     /// Quota on the size of keys and values: 512MiB, 10GiB, or none
     #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
     max_bytes: Option<u64>,
@@ -305,12 +322,15 @@ impl Ns {
             Ns::Create(create) => {
                 let policies = create.policies.change().apply_to(Policies::default());
                 let atomics = create.policies.atomics.map(|it| it.to_string()).unwrap_or_default();
+                let ms = |bound: Duration| i64::try_from(bound.as_millis()).unwrap_or(i64::MAX);
                 let request = raft::CreateNamespaceRequest {
                     name: create.name,
                     mode: create.mode.map_or(0, convert::mode_to_wire),
                     policies: Some(raft::Policies {
                         atomics,
                         reads: create.policies.reads.map(|it| it.to_string()).unwrap_or_default(),
+                        max_staleness_ms: create.policies.max_staleness.map(ms),
+                        max_unreplicated_ms: create.policies.max_unreplicated.map(ms),
                         ..convert::policies_to_wire(&policies)
                     }),
                     replicas: create.replicas,
@@ -347,8 +367,18 @@ impl Ns {
                 if sharded {
                     shards::convert(&client, &name, yes).await?;
                 }
+                // The bound needs a second replica, so it is removed before the replicas change, and set afterwards.
+                if policies.max_unreplicated == Some(Duration::ZERO) {
+                    client.set_max_unreplicated(&name, Duration::ZERO).await?;
+                }
                 if let Some(count) = replicas {
                     replicas::change(&client, &name, count).await?;
+                }
+                if let Some(bound) = policies.max_unreplicated {
+                    client.set_max_unreplicated(&name, bound).await?;
+                }
+                if let Some(bound) = policies.max_staleness {
+                    client.set_max_staleness(&name, bound).await?;
                 }
                 if let Some(atomics) = policies.atomics {
                     client.set_atomics(&name, atomics).await?;

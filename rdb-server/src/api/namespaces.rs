@@ -9,7 +9,7 @@ use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::{Query, Stores};
 use rdb_proto::convert;
-use rdb_proto::policies::audit_text;
+use rdb_proto::policies::{Bounds, audit_text};
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::modes::is_switching;
@@ -354,6 +354,11 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
                 .map(|policies| raft::Policies {
                     atomics: convert::atomics_to_row(row.atomics()),
                     reads: convert::reads_to_row(row.reads()),
+                    max_staleness_ms: row.policies.as_ref().and_then(|it| it.max_staleness_ms),
+                    max_unreplicated_ms: row
+                        .policies
+                        .as_ref()
+                        .and_then(|it| it.max_unreplicated_ms),
                     ..convert::policies_to_wire(&policies)
                 })
                 .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
@@ -395,7 +400,7 @@ pub(super) fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
         .map_err(|error| not_applied(Error::invalid("name", error.to_string())))
 }
 
-/// Validates the policies of a request and fills in the defaults. Those of atomics and reads stay unnamed if they are.
+/// Validates the policies of a request and fills in the defaults. Those that it may leave unnamed stay so.
 fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
     let policies = convert::policies(wire).map_err(|(field, why)| Error::invalid(field, why))?;
     policies.check().map_err(|error| {
@@ -403,8 +408,9 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
         let text = format!("policies.{error}");
         Error::invalid(&field, text).with("limit", error.limit)
     })?;
-    let raft::Policies { atomics, reads, .. } = wire.cloned().unwrap_or_default();
-    Ok(raft::Policies { atomics, reads, ..convert::policies_to_wire(&policies) })
+    let wire = wire.cloned().unwrap_or_default();
+    Bounds::check(&wire).map_err(|(field, why)| Error::invalid(field, why))?;
+    Ok(raft::Policies { durability: policies.durability.as_str().to_owned(), ..wire })
 }
 
 fn not_applied(error: Error) -> Error {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, BootstrapConfig, Member, RegionDescriptor};
 use rdb_types::{GlobalKey, NamespaceId, Policies, RegionId};
+use std::time::Duration;
 use uuid::Uuid;
 
 /// Creates a bootstrap config.
@@ -24,11 +25,14 @@ pub(crate) fn new_config(
     }
 }
 
-/// The namespaces that a configuration declares. A store of 0.4.0 would drop their notifications from its rows.
+/// The namespaces that a configuration declares. A store of 0.4.0 would drop their notifications and bounds from its rows, so
+/// those are left out unless `is_complete`.
 pub(crate) fn declared_namespaces(
     config: &Config,
-    with_events: bool,
+    is_complete: bool,
 ) -> Vec<raft::DeclaredNamespace> {
+    let ms =
+        |bound: Option<Duration>| bound.filter(|_| is_complete).map(|it| it.as_millis() as i64);
     let with_mode = config
         .namespaces
         .iter()
@@ -36,10 +40,12 @@ pub(crate) fn declared_namespaces(
     with_mode
         .map(|(name, namespace, mode)| raft::DeclaredNamespace {
             name: name.clone(),
-            keyspace_events: if with_events { namespace.keyspace_events.0 } else { 0 },
+            keyspace_events: if is_complete { namespace.keyspace_events.0 } else { 0 },
             mode: convert::mode_to_wire(mode),
             policies: Some(raft::Policies {
                 atomics: convert::atomics_to_row(namespace.atomics),
+                max_staleness_ms: ms(namespace.max_staleness),
+                max_unreplicated_ms: ms(namespace.max_unreplicated),
                 ..convert::policies_to_wire(&Policies {
                     durability: namespace.durability,
                     max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),

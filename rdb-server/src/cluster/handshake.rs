@@ -153,6 +153,16 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             "store {theirs} is too old for a cluster that was created with declared keyspace_events: upgrade it"
         )));
     }
+    let has_bounds = |it: &rdb_proto::raft::DeclaredNamespace| {
+        rdb_proto::policies::Bounds::of(it.policies.as_ref()) != Default::default()
+    };
+    if them.wire_minor < rdb_proto::WIRE_MINOR_BOUNDS
+        && me.bootstrap.iter().flat_map(|it| &it.namespaces).any(has_bounds)
+    {
+        return Verdict::Refuse(refused(format!(
+            "store {theirs} is too old for a cluster that was created with a declared max_staleness or max_unreplicated: upgrade it"
+        )));
+    }
     if mine == theirs {
         return Verdict::Refuse(refused(format!(
             "both ends say they are store {mine}: give every store an id of its own, and check the addresses of --peer"

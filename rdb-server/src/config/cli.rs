@@ -323,9 +323,12 @@ File:
 
   Keys of a namespace that have no flag:
     namespaces.NAME.ttl           default time to live of writes
+  For strong namespaces:
+    namespaces.NAME.max_staleness  how far Redis reads may be behind after READONLY
   For eventual namespaces:
     namespaces.NAME.durability    sync: acknowledge after the disk sync; relaxed: before
     namespaces.NAME.max_lag       replica lag above this is logged and counted
+    namespaces.NAME.max_unreplicated  reject writes while an older one is in no other zone
     namespaces.NAME.conflict_log  size limit of the conflict log
     namespaces.NAME.atomics       reject conditions and increments, or run them locally (local)
     namespaces.NAME.keyspace_events  notifications for Redis clients, such as KEA

@@ -5,6 +5,7 @@
 //!
 //! Mark a row [`Reload::Live`] only if the server reads the value again on each use.
 
+use rdb_proto::policies::{MAX_STALENESS, MAX_UNREPLICATED};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -303,6 +304,16 @@ pub(crate) static NAMESPACE_KEYS: &[Key<NamespaceConfig>] = &[
         atomics,
         |v: &Value| v.word(parse_atomics, "an atomics policy (reject or local)"),
         text
+    ),
+    namespace_key!(
+        max_staleness,
+        |v: &Value| v.duration(MAX_STALENESS).map(Some),
+        optional_duration
+    ),
+    namespace_key!(
+        max_unreplicated,
+        |v: &Value| v.duration(MAX_UNREPLICATED).map(Some),
+        optional_duration
     ),
     namespace_key!(keyspace_events, Value::classes, text),
 ];

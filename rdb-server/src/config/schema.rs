@@ -171,6 +171,10 @@ pub struct NamespaceConfig {
     pub conflict_log: ByteSize,
     /// Whether an eventual namespace runs conditions, increments and transactions on the receiving store.
     pub atomics: Atomics,
+    /// How far a Redis read of a strong namespace may be behind after `READONLY`; `None` keeps it linearizable.
+    pub max_staleness: Option<Duration>,
+    /// The age of an eventual write that no other zone has synced, at which its store rejects writes; `None` for no bound.
+    pub max_unreplicated: Option<Duration>,
     /// The keyspace notifications for Redis clients.
     pub keyspace_events: Classes,
 }
@@ -512,6 +516,8 @@ impl Default for NamespaceConfig {
             ttl: None,
             conflict_log: ByteSize::from_mib(64),
             atomics: Atomics::Reject,
+            max_staleness: None,
+            max_unreplicated: None,
             keyspace_events: Classes::default(),
         }
     }

@@ -35,6 +35,7 @@ use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
 use parking_lot::{Mutex, RwLock};
 use rdb_diagnostics::timeline;
+use rdb_proto::policies::Bounds;
 use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::SharedTransport;
@@ -68,25 +69,30 @@ const POLL_SLOT_MS: u64 = 250;
 
 /// The policies of namespaces, and their names for log messages. The store keeps it up to date.
 #[derive(Default)]
-pub struct PolicyTable(RwLock<BTreeMap<NamespaceId, (String, Policies)>>);
+pub struct PolicyTable(RwLock<BTreeMap<NamespaceId, (String, Policies, Bounds)>>);
 
 impl PolicyTable {
     /// Returns a namespace's policies, or the defaults if it is unknown.
     pub fn of(&self, namespace: NamespaceId) -> Policies {
         let table = self.0.read();
-        let policies = table.get(&namespace).map(|(_, policies)| policies.clone());
+        let policies = table.get(&namespace).map(|(_, policies, _)| policies.clone());
         policies.unwrap_or_default()
+    }
+
+    /// Returns a namespace's bounds, which are off if it is unknown.
+    pub fn bounds_of(&self, namespace: NamespaceId) -> Bounds {
+        self.0.read().get(&namespace).map(|(.., bounds)| *bounds).unwrap_or_default()
     }
 
     /// Returns a namespace's name, or its id if the name is unknown.
     pub fn name_of(&self, namespace: NamespaceId) -> String {
         let table = self.0.read();
-        let name = table.get(&namespace).map(|(name, _)| name.clone());
+        let name = table.get(&namespace).map(|(name, ..)| name.clone());
         name.unwrap_or_else(|| namespace.to_string())
     }
 
     /// Replaces the table with the current cluster metadata.
-    pub fn set(&self, namespaces: BTreeMap<NamespaceId, (String, Policies)>) {
+    pub fn set(&self, namespaces: BTreeMap<NamespaceId, (String, Policies, Bounds)>) {
         *self.0.write() = namespaces;
     }
 }

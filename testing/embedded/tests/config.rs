@@ -88,6 +88,8 @@ const ALL_KEYS: &[&str] = &[
     "namespaces.logs.ttl",
     "namespaces.logs.conflict_log",
     "namespaces.logs.atomics",
+    "namespaces.logs.max_staleness",
+    "namespaces.logs.max_unreplicated",
     "namespaces.logs.keyspace_events",
     "storage.memory",
     "storage.reserve",
@@ -216,6 +218,8 @@ max_lag = "5s"
 ttl = "7d"
 conflict_log = "1MiB"
 atomics = "local"
+max_staleness = "1s"
+max_unreplicated = "10s"
 keyspace_events = "Ee"
 
 [namespaces."bank.eu-1"]
@@ -317,6 +321,8 @@ fn every_key_can_be_set_in_a_file() {
             ttl: Some(Duration::from_secs(7 * 86_400)),
             conflict_log: ByteSize::from_mib(1),
             atomics: Atomics::Local,
+            max_staleness: Some(Duration::from_secs(1)),
+            max_unreplicated: Some(Duration::from_secs(10)),
             keyspace_events: "Ee".parse().unwrap(),
         }
     );

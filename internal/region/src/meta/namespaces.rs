@@ -1,13 +1,15 @@
 //! The commands that create, update and delete namespaces, and the settings that a new one gets.
 
+use super::map::ALL;
 use super::{MetaState, Rows, WriteRules, modes, not_found, not_initialised, placement, shards};
+use rdb_proto::policies::Bounds;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, NamespaceName, Reason};
 
 impl MetaState {
     /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
-    /// fails unless its settings match. A request that does not name the policy of atomics or reads matches either value.
+    /// fails unless its settings match. A request that does not name the policy of atomics or reads, or a bound, matches any value.
     pub fn create_namespace(
         &mut self,
         command: &raft::CreateNamespaceCommand,
@@ -23,17 +25,16 @@ impl MetaState {
             Some(mode) => mode,
             None => convert::mode(cluster.default_mode).unwrap_or_default(),
         };
-        let atomics = convert::atomics(command.policies.as_ref());
-        let names_atomics = command.policies.as_ref().is_some_and(|it| !it.atomics.is_empty());
-        let reads = convert::reads(command.policies.as_ref());
-        let names_reads = command.policies.as_ref().is_some_and(|it| !it.reads.is_empty());
+        let applied_to = |old: Option<raft::Policies>| {
+            let new = command.policies.as_ref()?;
+            convert::merge_policies(old.unwrap_or_default(), new, &[]).ok()
+        };
         match known {
             Some(row) if !row.deleted => {
                 if command.from_default
                     || row.mode == convert::mode_to_wire(mode)
                         && same_policies(row.policies.as_ref(), command.policies.as_ref())
-                        && (!names_atomics || row.atomics() == atomics)
-                        && (!names_reads || row.reads() == reads)
+                        && applied_to(row.policies.clone()).is_none_or(|it| is_unchanged(row, &it))
                         && command.replicas.is_none_or(|replicas| replicas == row.replicas)
                         && (!command.sharded || row.shard.is_some())
                 {
@@ -71,11 +72,7 @@ impl MetaState {
             name: name.as_str().to_owned(),
             mode: convert::mode_to_wire(mode),
             target: convert::mode_to_wire(mode),
-            policies: command.policies.clone().map(|policies| raft::Policies {
-                atomics: convert::atomics_to_row(atomics),
-                reads: convert::reads_to_row(reads),
-                ..policies
-            }),
+            policies: applied_to(None),
             from_default: convert::mode(command.mode).is_none(),
             first_epoch,
             quota,
@@ -125,17 +122,31 @@ impl MetaState {
     ) -> Result<(raft::NamespaceRow, Rows), Error> {
         let known = self.namespace(&command.name).cloned();
         let known = known.ok_or_else(|| not_found(&command.name))?;
-        let policies = Some(updated_policies(&known, command)?);
-        if same_policies(known.policies.as_ref(), policies.as_ref())
-            && known.atomics() == convert::atomics(policies.as_ref())
-            && known.reads() == convert::reads(policies.as_ref())
-        {
+        let policies = updated_policies(&known, command)?;
+        if is_unchanged(&known, &policies) {
             return Ok((known, Rows::new()));
         }
-        let row = raft::NamespaceRow { policies, ..known };
+        if known.bounds().max_unreplicated.is_none() {
+            self.check_unreplicated(Some(&policies), known.replicas)?;
+        }
+        let row = raft::NamespaceRow { policies: Some(policies), ..known };
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
+    }
+
+    /// Checks that a namespace with `max_unreplicated` has a second replica.
+    pub(super) fn check_unreplicated(
+        &self,
+        policies: Option<&raft::Policies>,
+        replicas: u32,
+    ) -> Result<(), Error> {
+        let copies = if replicas == ALL { self.stores.len() } else { replicas as usize };
+        if copies > 1 || Bounds::of(policies).max_unreplicated.is_none() {
+            return Ok(());
+        }
+        let text = "a namespace with one replica has no other store to sync its writes: give it more replicas, or leave max_unreplicated off";
+        Err(Error::invalid("policies.max_unreplicated_ms", text).outcome(Outcome::NotApplied))
     }
 
     /// Changes the given limits of a namespace.
@@ -252,7 +263,16 @@ pub fn updated_policies(
     })
 }
 
-/// Whether two sets of policies are equivalent, apart from atomics and reads. `None` means the defaults.
+/// Whether `policies` are equivalent to those of a namespace.
+fn is_unchanged(row: &raft::NamespaceRow, policies: &raft::Policies) -> bool {
+    let policies = Some(policies);
+    same_policies(row.policies.as_ref(), policies)
+        && row.atomics() == convert::atomics(policies)
+        && row.reads() == convert::reads(policies)
+        && row.bounds() == Bounds::of(policies)
+}
+
+/// Whether two sets of policies are equivalent, apart from atomics, reads and the bounds. `None` means the defaults.
 fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
     match (convert::policies(a), convert::policies(b)) {
         (Ok(a), Ok(b)) => a == b,

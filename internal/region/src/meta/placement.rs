@@ -154,6 +154,9 @@ impl MetaState {
         let default = default.map(|it| it.default_replicas);
         let default = default.filter(|count| self.check_replicas(*count).is_ok());
         let replicas = command.replicas.or(default).unwrap_or(ALL);
+        if !command.from_default {
+            self.check_unreplicated(command.policies.as_ref(), replicas)?;
+        }
         if replicas == ALL {
             return Ok((ALL, 0));
         }
@@ -217,6 +220,7 @@ impl MetaState {
             return Ok(());
         }
         self.check_replicas(set.replicas)?;
+        self.check_unreplicated(row.policies.as_ref(), set.replicas)?;
         let row = NamespaceRow { replicas: set.replicas, ..row };
         self.put_namespace(rows, row.clone());
         for shard in Vec::from_iter(self.all_shards(&row).cloned()) {

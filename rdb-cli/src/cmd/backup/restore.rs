@@ -22,6 +22,7 @@ use rdb_types::{Mode, Reason};
 use run::Run;
 use serde_json::json;
 use std::io::BufReader;
+use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
 const MAX_BATCH_BYTES: u64 = 256 << 10;
@@ -455,6 +456,9 @@ impl Job<'_> {
         // Before the records, so that few of them have to move.
         let replicas = replicas.filter(|_| exists && namespace.replicas.is_some());
         if let Some(replicas) = replicas.filter(|it| *it != run.target.replicas) {
+            if replicas == 1 {
+                client.set_max_unreplicated(&run.name, Duration::ZERO).await?;
+            }
             client.set_replicas(&run.name, replicas, false).await?;
         }
         if sharded && exists {
@@ -469,6 +473,21 @@ impl Job<'_> {
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
         client.set_reads(&run.name, convert::reads(namespace.policies.as_ref())).await?;
+        let bounds = rdb_proto::policies::Bounds::of(namespace.policies.as_ref());
+        client.set_max_staleness(&run.name, bounds.max_staleness.unwrap_or_default()).await?;
+        match client
+            .set_max_unreplicated(&run.name, bounds.max_unreplicated.unwrap_or_default())
+            .await
+        {
+            // The namespace has only one replica here.
+            Err(error) if error.reason == Some(Reason::InvalidArgument) => {
+                exit::note(&format!(
+                    "flaredb: {} is restored without max_unreplicated: {error}",
+                    run.name
+                ));
+            }
+            result => drop(result?),
+        }
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
             add_libraries(client, &run.name, &namespace.libraries).await?;

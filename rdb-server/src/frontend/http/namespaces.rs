@@ -97,7 +97,7 @@ pub(super) async fn describe(
 
 /// Replace a namespace's policies
 ///
-/// Omitted policies are reset to their defaults, except `atomics` and `reads`. Use `/mode` to change the mode.
+/// Omitted policies are reset to their defaults, except `atomics`, `reads`, `max_staleness_ms` and `max_unreplicated_ms`. Use `/mode` to change the mode.
 #[utoipa::path(
     put,
     path = "/v1/namespaces/{ns}",
