@@ -137,6 +137,7 @@ pub struct PeerContext {
     /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
     pub(crate) removals: Arc<rdb_region::change::Removals>,
+    pub(crate) bounded_reads: Arc<reads::BoundedReadCounts>,
     /// Notified when a split may have created a replica on this store.
     pub(crate) births: Arc<tokio::sync::Notify>,
     /// The corruption that earlier processes found, in the regions that have not been opened yet.
@@ -162,6 +163,7 @@ pub struct Peer {
     held_writes: admission::AdmissionLimiter,
     fences: claims::Claims,
     reads: ReadBarrier,
+    bounded_reads: Arc<reads::BoundedReadCounts>,
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
     disk_levels: Arc<DiskLevels>,
@@ -287,6 +289,7 @@ impl Peer {
             ),
             fences: eventual.fences().clone(),
             reads,
+            bounded_reads: context.bounded_reads.clone(),
             eventual,
             quorum,
             disk_levels: context.disk_levels.clone(),
@@ -330,6 +333,7 @@ impl Peer {
         tasks::spawn_vital(monitor_replica(
             Arc::downgrade(&peer),
             context.clock.clone(),
+            context.policies.clone(),
             takeover::Takeovers::new(context),
             context.fatal.clone(),
             stop.clone(),

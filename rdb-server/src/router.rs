@@ -31,6 +31,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_request::admission::AdmissionLimiter;
+use rdb_request::context::Recency;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::{GlobalKey, NamespaceId, Reason, StoreId};
@@ -58,6 +59,8 @@ pub struct ScanSpec {
     pub options: kv::ReadOptions,
     /// The longest time that the reader may go without taking a page.
     pub reader_timeout: PageTimeout,
+    /// What this store's own replica may serve.
+    pub recency: Recency,
 }
 
 /// Routes requests to regions.

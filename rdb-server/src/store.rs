@@ -309,6 +309,7 @@ impl StoreCore {
             row_indexes: Arc::new(RowIndexes::new(rdb_runtime::host::memory_limit_bytes())),
             births: Arc::default(),
             removals: Arc::default(),
+            bounded_reads: Arc::default(),
             known_corruption: data_dir
                 .as_ref()
                 .map(|it| crate::side_files::known_corruption(it.path()).regions)

@@ -25,8 +25,8 @@
 //! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows. In an eventual
 //!   namespace, a job whose outcome is unknown does not run again.
 //! - A commit applies only in the epoch of its snapshot, because its form depends on the mode.
-//! - No reply is sent before a commit or a read barrier has validated what the job read. Correctness therefore does not
-//!   depend on the executor being the leader.
+//! - No reply is sent before a commit or a read barrier has validated what the job read, unless the job only reads and
+//!   accepts a bound on staleness. Correctness therefore does not depend on the executor being the leader.
 
 mod batch;
 mod blocked;

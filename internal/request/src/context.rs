@@ -97,6 +97,19 @@ pub fn require_tls(has_tls: bool, origin: Option<&Origin>) -> Result<(), Error> 
     Err(Error::new(Reason::Refused, text).outcome(Outcome::NotApplied))
 }
 
+/// How recent the data must be that a read of a strong namespace returns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Recency {
+    /// As its consistency level says.
+    #[default]
+    Latest,
+    /// Within the namespace's `max_staleness`, if it has that policy. A forwarded read is not bounded but linearizable.
+    Bounded {
+        /// The end of the caller's last write. The read includes all that was committed by then.
+        written_at: Option<Instant>,
+    },
+}
+
 /// The caller, deadline and session of a request.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
@@ -118,6 +131,8 @@ pub struct RequestContext {
     pub account: Option<Arc<Account>>,
     /// Collects the positions of its eventual writes, if the caller may wait for their replication.
     pub positions: Option<Arc<Positions>>,
+    /// Applies to gets, scans and snapshots of the Redis server.
+    pub recency: Recency,
 }
 
 impl RequestContext {
@@ -134,6 +149,7 @@ impl RequestContext {
             deadline,
             session: Bytes::new(),
             account: None,
+            recency: Recency::Latest,
         }
     }
 

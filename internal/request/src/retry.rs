@@ -6,6 +6,7 @@ pub use decision::{
     Attempt, Earlier, Effect, SEEN_EPOCH, Source, Step, is_about_replica, is_interrupted, next_step,
 };
 
+use crate::context::Recency;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -26,12 +27,14 @@ pub struct Policy {
     pub may_forward: bool,
     /// Whether the store waits out transient errors.
     pub is_persistent: bool,
+    /// What a read of keys accepts.
+    pub recency: Recency,
 }
 
 impl Policy {
     /// For a client that retries by itself. The store only follows moves, splits and switches.
     pub fn until(deadline: Instant) -> Policy {
-        Policy { deadline, may_forward: true, is_persistent: false }
+        Policy { deadline, may_forward: true, is_persistent: false, recency: Recency::Latest }
     }
 
     /// For a client that cannot retry safely, because its protocol has no request ids.

@@ -271,7 +271,8 @@ impl ForwardedService {
             |get: kv::GetRequest| Read { key: get.key, options: get.read.unwrap_or_default() };
         let reads = Vec::from_iter(reads.reads.into_iter().map(read));
         let _permit = self.router.admit_reads(&reads)?;
-        let found = self.router.read_here(row, &Vec::from_iter(&reads), deadline).await;
+        let found =
+            self.router.read_here(row, &Vec::from_iter(&reads), Policy::until(deadline)).await;
         if let Some(Err(moved)) = found.iter().find(|it| it.as_ref().is_err_and(is_moved)) {
             return Err(moved.clone());
         }

@@ -265,7 +265,8 @@ impl KeyService {
             let kind = usage::of_read(request.read.as_ref());
             let call = Operation::Scan.on(name).range(&prefix, &start, &end);
             let open = |deadline| async move {
-                let spec = self.validate_scan(request, page_timeout)?;
+                let mut spec = self.validate_scan(request, page_timeout)?;
+                spec.recency = context.recency;
                 self.check_rate(name)?;
                 self.router.scan(name, spec, deadline).await
             };

@@ -68,7 +68,8 @@ impl Converter<'_> {
         leader: Option<&Region>,
     ) -> Result<StrayKeys, Error> {
         let (at, deadline) = (ShardRef::of(shard), self.router.default_deadline());
-        let take = || self.router.snapshot_with(&at, Consistency::Stale, deadline);
+        let take =
+            || self.router.snapshot_with(&at, Consistency::Stale, Default::default(), deadline);
         let mut snapshot = Policy::persistent(deadline).here_only().retry(take).await?;
         let range = snapshot.reveal_strays();
         let (mut walk, mut page, mut keys) =

@@ -282,6 +282,10 @@ pub struct Cli {
     /// Reject Redis clients on other hosts while no password is needed [default: false]
     #[arg(long, help_heading = "Redis protocol")]
     pub resp_protected_mode: bool,
+    /// Treat Redis clients as if they had sent READONLY: they read locally from a namespace with
+    /// max_staleness [default: false]
+    #[arg(long, help_heading = "Redis protocol")]
+    pub resp_stale_reads: bool,
     /// Close a Redis connection that is idle for this long; 0 for no limit [default: 0ms]
     #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
     pub resp_timeout: Option<String>,

@@ -256,6 +256,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     ),
     key!(resp.plaintext as resp_plaintext, Live, Value::boolean, bare),
     key!(resp.protected_mode as resp_protected_mode, Live, Value::boolean, bare),
+    key!(resp.stale_reads as resp_stale_reads, Live, Value::boolean, bare),
     key!(
         resp.timeout as resp_timeout,
         Live,

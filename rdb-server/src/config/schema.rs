@@ -310,6 +310,8 @@ pub struct RespConfig {
     pub plaintext: bool,
     /// Whether other hosts are rejected while no password is needed.
     pub protected_mode: bool,
+    /// Whether connections read as after `READONLY`, until they send `READWRITE`.
+    pub stale_reads: bool,
     /// How long a connection may be idle. Zero means no limit.
     pub timeout: Duration,
     /// A batch of commands that takes this long is a sample of `LATENCY`. Zero records none.
@@ -348,6 +350,7 @@ impl Default for RespConfig {
             cluster_advertise_addr: None,
             plaintext: false,
             protected_mode: false,
+            stale_reads: false,
             timeout: Duration::ZERO,
             latency_threshold: Duration::ZERO,
             directives: Directives::default(),

@@ -5,6 +5,7 @@
 
 use super::Peer;
 use super::corruption::ReadKind;
+use super::eventual::PolicyTable;
 use super::sleep::DORMANT_INTERVAL;
 use super::takeover::Takeovers;
 use rdb_proto::raft;
@@ -164,6 +165,7 @@ impl Peer {
 pub(super) async fn monitor_replica(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
+    policies: Arc<PolicyTable>,
     mut takeovers: Takeovers,
     fatal: watch::Sender<Option<Ending>>,
     stop: CancellationToken,
@@ -173,7 +175,7 @@ pub(super) async fn monitor_replica(
     let leader_at_start = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut was_logged, mut stepped_down_at, mut is_abstaining) = (false, None, false);
     let (mut iteration, mut warned_of_space) = (0u32, false);
-    let mut retention = LogRetention::default();
+    let (mut retention, mut staleness_bound) = (LogRetention::default(), None);
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
     let (mut is_ticking, mut activity) = (true, ClientActivity { requests: 0, at: None });
@@ -199,6 +201,12 @@ pub(super) async fn monitor_replica(
             peer.abstain_if_due(&mut is_abstaining).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
+        }
+        if iteration % 50 == 1 || was_asleep {
+            staleness_bound = peer.tightest_bound(&policies);
+        }
+        if let Some(bound) = staleness_bound {
+            peer.reads.keep_within(bound);
         }
         if iteration.is_multiple_of(50) || (was_asleep && pacer.was_asleep()) {
             // Confirms freshness once a second, so that a stale read during a partition can report its bound.

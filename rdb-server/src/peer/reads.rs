@@ -6,6 +6,7 @@
 //! reader accepts that: it assumes bounded clock drift. Such reads start a round to renew the lease before it ends.
 //!
 //! [`ReadBarrier`] is the readers' handle. `rounds` runs the rounds, and `progress` holds what they have learned.
+//! `bounded` has the reads that skip the barrier.
 //!
 //! A lagging replica fails fast. If it has not applied what was committed [`TIMEOUT`] ago, it rejects reads with
 //! `STALE_REPLICA` so that another store can serve them. After [`BEHIND_AFTER`] the store reports itself not ready. Both
@@ -13,9 +14,11 @@
 //!
 //! Invariant: a read is answered only by a round that began, or a lease that held, after the read arrived.
 
+mod bounded;
 mod progress;
 mod rounds;
 
+pub use bounded::BoundedReadCounts;
 use parking_lot::Mutex;
 use progress::{PendingIndex, RoundState};
 use rdb_proto::raft::ReadIndexRequest;
@@ -55,7 +58,7 @@ impl ReadBarrier {
     /// Starts the region's loop. It ends when the last handle is dropped.
     pub fn start(core: ReadCore) -> ReadBarrier {
         let (sender, receiver) = mpsc::channel(READS_PER_ROUND);
-        let round_state = Arc::<Mutex<RoundState>>::default();
+        let round_state = Arc::new(Mutex::new(RoundState::opened_at(Instant::now())));
         let reads = ReadBarrier {
             region: core.region,
             me: core.me,

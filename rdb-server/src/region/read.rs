@@ -14,6 +14,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::shards;
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};
 use rdb_region::state::Summary;
+use rdb_request::context::Recency;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
 use std::collections::BTreeMap;
@@ -141,7 +142,18 @@ impl Region {
         waits: &mut Waits,
     ) -> Result<ReadBarrier, Error> {
         let (peer, namespace) = (&route.peer, NamespaceId(row.id));
-        let linearizable = !is_stale(options) && (route.mode == Mode::Strong || route.sealing);
+        let bounded_age = match (waits.recency, row.bounds().max_staleness) {
+            (Recency::Bounded { written_at }, Some(bound))
+                if route.mode == Mode::Strong
+                    && options.consistency() == Consistency::default() =>
+            {
+                peer.age_within(bound, written_at)
+            }
+            _ => None,
+        };
+        let linearizable = !is_stale(options)
+            && bounded_age.is_none()
+            && (route.mode == Mode::Strong || route.sealing);
         if linearizable {
             let region = peer.id().0;
             if let std::collections::btree_map::Entry::Vacant(entry) = waits.barriers.entry(region)
@@ -173,7 +185,7 @@ impl Region {
         // Computed before the data is read: the bound may be too large, but never too small.
         let staleness_ms = match route.mode {
             Mode::Strong if linearizable => 0,
-            Mode::Strong => bound_ms(peer.staleness()),
+            Mode::Strong => bound_ms(bounded_age.or_else(|| peer.staleness())),
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
         };
         Ok(ReadBarrier { staleness_ms, token })
@@ -282,10 +294,15 @@ pub(crate) struct Waits {
     /// The deadline for a seal to end.
     pub(super) hold_limit: Instant,
     pub(super) deadline: Instant,
+    recency: Recency,
 }
 
 impl Waits {
     pub(crate) fn until(deadline: Instant) -> Waits {
+        Waits::accepting(Recency::Latest, deadline)
+    }
+
+    pub(crate) fn accepting(recency: Recency, deadline: Instant) -> Waits {
         let now = Instant::now();
         Waits {
             barriers: BTreeMap::new(),
@@ -294,6 +311,7 @@ impl Waits {
             caught_up: BTreeMap::new(),
             hold_limit: hold_limit(now, deadline),
             deadline,
+            recency,
         }
     }
 }

@@ -26,6 +26,13 @@ impl Regions {
         region.check_serving(row.region_id != 0).map(|()| region)
     }
 
+    /// Records that another replica has served a read of a namespace, so that bounded reads here do not go back.
+    pub(crate) fn note_read_elsewhere(&self, row: &NamespaceRow) {
+        let local =
+            self.of_namespace(row).into_iter().flatten().chain(self.get(self.region_of(row)));
+        local.for_each(|region| region.peer.note_read_elsewhere());
+    }
+
     /// The session token of everything that this store has applied to a namespace. It is empty if this store has no
     /// replica: it never had one, or the other replicas had its writes before it was deleted.
     ///

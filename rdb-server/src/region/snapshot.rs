@@ -124,6 +124,11 @@ impl Snapshot {
         self.parts.iter().all(|part| convert::mode(part.receipt.mode) == Some(Mode::Strong))
     }
 
+    /// Whether it was taken of a strong namespace without a barrier.
+    pub(crate) fn may_lag(&self) -> bool {
+        self.is_strong() && self.parts.iter().any(|part| part.receipt.staleness_bound_ms > 0)
+    }
+
     /// The epoch of the region that holds a key.
     pub(crate) fn epoch(&self, key: &[u8]) -> u64 {
         self.part(key).1.receipt.epoch

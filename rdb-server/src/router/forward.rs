@@ -327,7 +327,8 @@ impl Router {
         doubt_through_ms: u64,
         deadline: Instant,
     ) -> Result<(Answer, Option<StoreId>), TransportError> {
-        let lane = if Shape::of(&request).is_bulk { Lane::Bulk } else { Lane::Forward };
+        let shape = Shape::of(&request);
+        let lane = if shape.is_bulk { Lane::Bulk } else { Lane::Forward };
         let message = peer_request::Body::Forward(Forward {
             namespace_id: row.id,
             row: row.encode_to_vec().into(),
@@ -341,6 +342,9 @@ impl Router {
         let response =
             self.regions.call(store, lane, self.regions.region_of(row), message, timeout);
         let reply = answer::reply_of(response.await?)?;
+        if !shape.writes && store != self.me {
+            self.regions.note_read_elsewhere(row);
+        }
         let is_strong = reply.mode() == kv::Mode::Strong;
         if reply.mode() != kv::Mode::Unspecified {
             let state = &mut *affinity.state.lock();

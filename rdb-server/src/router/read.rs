@@ -79,13 +79,13 @@ impl Router {
         &self,
         row: &NamespaceRow,
         reads: &[&Read],
-        deadline: Instant,
+        policy: Policy,
     ) -> Results<Found> {
         let key = |read: &&Read| GlobalKey::new(NamespaceId(row.id), &read.key);
         let loaded =
             prefetch(&self.regions.context().engine, &mut reads.iter().map(key), Readers::One);
         loaded.during(Phase::Disk).await;
-        let mut waits = Waits::until(deadline);
+        let mut waits = Waits::accepting(policy.recency, policy.deadline);
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
         for read in reads {
             let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
@@ -153,7 +153,7 @@ impl Operation for PointReads<'_> {
             if let Err(error) = self.check_size() {
                 return (vec![Err(error); reads.len()], None);
             }
-            (self.counted(self.router.read_here(row, &reads, self.policy.deadline).await), None)
+            (self.counted(self.router.read_here(row, &reads, self.policy).await), None)
         }))
     }
 

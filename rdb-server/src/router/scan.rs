@@ -61,7 +61,8 @@ impl Router {
         spec: &ScanSpec,
         deadline: Instant,
     ) -> Result<Pages, Error> {
-        let parts = self.parts(row, spec, &mut Waits::until(deadline), deadline).await?;
+        let mut waits = Waits::accepting(spec.recency, deadline);
+        let parts = self.parts(row, spec, &mut waits, deadline).await?;
         let permit = self.scan_permit()?;
         let open = |parts| ScanCursor::open(parts, spec.shape());
         let mut cursor = match parts.len() {
@@ -174,6 +175,7 @@ impl ScanSpec {
             knows_types: request.knows_types,
             options: request.read.unwrap_or_default(),
             reader_timeout: PageTimeout(Duration::from_millis(scan.reader_timeout_ms)),
+            ..ScanSpec::default()
         }
     }
 

@@ -3,12 +3,13 @@
 //! A snapshot is of this store's replica. Without one that serves, the error is `Kind::Moved`, and the caller forwards
 //! its whole request.
 //!
-//! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
+//! Invariant: in a strong namespace, a snapshot that is neither stale nor bounded holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
+use rdb_request::context::Recency;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::clock::SkewState;
@@ -17,16 +18,13 @@ use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
 
 impl Router {
-    /// Takes a snapshot of a namespace, or of the keys that a shard has. With `needs_strong`, an eventual namespace is an error.
+    /// Takes a snapshot of a namespace, or of the keys that a shard has.
     pub(crate) async fn snapshot(
         &self,
         shard: &ShardRef,
-        needs_strong: bool,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        let consistency =
-            if needs_strong { kv::Consistency::Linearizable } else { Default::default() };
-        self.snapshot_with(shard, consistency, deadline).await
+        self.snapshot_with(shard, kv::Consistency::default(), Recency::Latest, deadline).await
     }
 
     /// Like [`Router::snapshot`], at any consistency level.
@@ -34,9 +32,10 @@ impl Router {
         &self,
         shard: &ShardRef,
         consistency: kv::Consistency,
+        recency: Recency,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        let mut spec = ScanSpec::default();
+        let mut spec = ScanSpec { recency, ..ScanSpec::default() };
         spec.options.set_consistency(consistency);
         let snapshot = self.take_snapshot(shard, (&spec, true), deadline).await?;
         // Redis commands compute deadlines. An eventual namespace must not wait for other stores.
@@ -65,7 +64,8 @@ impl Router {
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
         let row = self.namespace_to_read(shard, &spec.options, deadline).await?;
-        let mut parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
+        let mut waits = Waits::accepting(spec.recency, deadline);
+        let mut parts = self.parts(&row, spec, &mut waits, deadline).await?;
         parts.iter_mut().for_each(|part| part.is_whole = is_whole);
         Snapshot::take(NamespaceId(row.id), parts)
     }

@@ -114,6 +114,14 @@ impl Job {
         self.commands.iter().any(|(command, _)| command.writes)
     }
 
+    /// Whether it neither writes, watches nor waits.
+    pub(crate) fn only_reads(&self) -> bool {
+        let has_block =
+            |(_, args): &(_, Args)| args.iter().any(|it| it.eq_ignore_ascii_case(b"block"));
+        let may_wait = self.may_block && self.commands.iter().any(has_block);
+        !self.may_write() && !self.is_linked && !may_wait && self.watched.is_empty()
+    }
+
     /// The keys that the arguments name. A script may use others too.
     pub(super) fn keys(&self) -> BTreeSet<Bytes> {
         let named = self.commands.iter().map(|(command, args)| command.keys_of(args));

@@ -192,6 +192,7 @@ impl Redis {
             };
             let is_strong = snapshot.is_strong();
             if let Some(key) = changes.overdue.as_ref().filter(|_| !has_advanced_time && is_strong)
+                && !snapshot.may_lag()
             {
                 has_advanced_time = true;
                 // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances

@@ -51,11 +51,21 @@ pub(super) fn client(session: &Session) -> Client {
     }
 }
 
+/// Like [`client`], with the recency that `job` accepts.
+fn client_of(session: &Session, job: &Job) -> Client {
+    let mut client = client(session);
+    if job.only_reads() {
+        client.context.recency = session.recency();
+    }
+    client
+}
+
 /// The keys that a job may write.
 #[derive(Default)]
 pub(super) struct Writes {
     keys: Vec<Bytes>,
     is_any: bool,
+    only_reads: bool,
     /// The time of the connection's tracker when the job started.
     started: u64,
 }
@@ -63,7 +73,7 @@ pub(super) struct Writes {
 /// Runs a job, and records the keys that it may have written.
 async fn submit(session: &mut Session, mut job: Job) -> Result<Done, Error> {
     let writes = prepare(session, &mut job).await;
-    let done = session.shared.redis.run_job(&client(session), job).await;
+    let done = session.shared.redis.run_job(&client_of(session, &job), job).await;
     record(session, writes, &done);
     done
 }
@@ -76,7 +86,7 @@ pub(super) async fn submit_all(
     let (redis, mut all_writes, mut runs) = (session.shared.redis.clone(), Vec::new(), Vec::new());
     for (shard, mut job) in jobs {
         all_writes.push(prepare(session, &mut job).await);
-        let (redis, mut client) = (&redis, client(session));
+        let (redis, mut client) = (&redis, client_of(session, &job));
         client.shard = shard.unwrap_or(client.shard);
         let shared =
             std::mem::replace(&mut client.reservation, Arc::new(session.reservation.sibling()));
@@ -101,7 +111,7 @@ pub(super) async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
     let has_script = job.commands.iter().any(|(it, _)| it.is_script() || it.is_fcall());
     job.database = (has_script && is_numbered()).then_some(session.database);
     job.is_monitored = session.shared.redis.monitors.is_active();
-    let mut writes = Writes::default();
+    let mut writes = Writes { only_reads: job.only_reads(), ..Writes::default() };
     if let Some(tracking) = &session.tracking {
         (job.is_tracked, job.writer) = (tracking.is_wanted(), session.writer());
         writes.started = tracking.tracker.now(&session.namespace);
@@ -132,6 +142,9 @@ pub(super) async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
 
 /// Notes the effects of a job that has ended.
 pub(super) fn record(session: &mut Session, writes: Writes, done: &Result<Done, Error>) {
+    if !writes.only_reads {
+        session.require_latest();
+    }
     if done.as_ref().is_ok_and(|done| done.has_written) {
         writes.keys.iter().for_each(|key| {
             session.shared.redis.invalidate_early(&session.namespace, key, session.writer())

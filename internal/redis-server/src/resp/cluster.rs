@@ -65,7 +65,7 @@ impl Shared {
 impl Session {
     /// Redirects a command to the primary. This store could run it, but then the client would keep its outdated map.
     pub(super) fn check_slot(&self, command: &Command, args: &[Bytes]) -> Outcome<()> {
-        if (command.writes || !self.reads_replicas)
+        if (command.writes || self.is_readonly != Some(true))
             && let Some((host, port)) = self.shared.replica_of()
             && let Some(key) = command.first_key(args)
         {
@@ -74,7 +74,7 @@ impl Session {
         Ok(())
     }
 
-    /// Runs `CLUSTER`, `ASKING` or `READWRITE`.
+    /// Runs `CLUSTER` or `ASKING`.
     pub(super) async fn cluster(&mut self, name: &str, args: &[Bytes]) -> Outcome {
         if self.shared.kind != Port::Cluster {
             return err(format_args!(
@@ -83,7 +83,6 @@ impl Session {
             ));
         }
         if name != "cluster" {
-            self.reads_replicas &= name != "readwrite";
             return Ok(Reply::ok());
         }
         let (me, topology) = (self.shared.redis.store_id, self.shared.redis.await_topology().await);

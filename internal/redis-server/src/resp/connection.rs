@@ -183,6 +183,7 @@ pub(super) async fn serve(
             }
             Some(reply) = OptionFuture::from(blocked.as_mut()) => {
                 (blocked, active_at) = (None, Instant::now());
+                session.require_latest();
                 match reply {
                     Some(reply) => session.send(reply.unwrap_or_else(|it| Failure::Api(it).into())),
                     None => session.is_closing = true,

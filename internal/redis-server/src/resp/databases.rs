@@ -91,6 +91,8 @@ impl Session {
             return atomic::run_one(self, command, args).await;
         }
         let to = args[2].clone();
+        // The source of a write must not be stale.
+        self.require_latest();
         let source = atomic::run_one(self, &across::READ, args).await?;
         let Some(args) = across::write_args(&to, replaces, &source) else {
             return Ok(if source == Reply::Nil { false.into() } else { source });

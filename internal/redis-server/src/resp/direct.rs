@@ -40,6 +40,7 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
     }
     let count = writes.len();
     let results = redis.store.write_all(&session.context(), &session.namespace, writes).await;
+    session.require_latest();
     for (args, result) in commands.drain(..count).zip(&results) {
         if result.as_ref().err().is_none_or(Error::is_unknown) {
             session.record_write(&args[1]);
@@ -58,7 +59,8 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
     let redis = &session.shared.redis;
     let mut keys: Vec<_> = commands.iter().take(count).map(|args| args[1].clone()).collect();
     let records = loop {
-        let mut records = redis.store.get_all(&session.context(), &session.namespace, &keys).await;
+        let mut records =
+            redis.store.get_all(&session.read_context(), &session.namespace, &keys).await;
         if let Some(read) = records
             .iter()
             .position(|it| it.as_ref().is_err_and(|it| it.metadata.contains_key(UNREAD)))

@@ -16,12 +16,16 @@ impl Session {
             "scan" => self.scan(Scan::parse(args)?).await,
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
-                let keys = self.keyspace(&self.namespace).matching(&pattern).await?;
+                let keys = self.readable_keyspace().matching(&pattern).await?;
                 Ok(Reply::bulks(keys.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
-                let keys =
-                    self.shared.redis.store.count_keys(&self.context(), &self.namespace).await?;
+                let keys = self
+                    .shared
+                    .redis
+                    .store
+                    .count_keys(&self.read_context(), &self.namespace)
+                    .await?;
                 Ok((keys as usize).into())
             }
             _ => {
@@ -36,6 +40,10 @@ impl Session {
         Keyspace { redis, context: self.context(), namespace, reservation }
     }
 
+    fn readable_keyspace(&self) -> Keyspace<'_> {
+        Keyspace { context: self.read_context(), ..self.keyspace(&self.namespace) }
+    }
+
     async fn scan(&self, scan: Scan) -> Outcome {
         let redis = &self.shared.redis;
         let from = match scan.cursor {
@@ -46,7 +54,7 @@ impl Session {
                 .map_or_else(unknown_cursor, Ok)?,
         };
         let (keys, next) =
-            self.keyspace(&self.namespace).page(&scan.pattern.prefix(), from, scan.count()).await?;
+            self.readable_keyspace().page(&scan.pattern.prefix(), from, scan.count()).await?;
         let cursor = next.map_or(0, |key| {
             let id = rdb_redis::cursors::new_id(&mut tasks::random());
             redis.save_cursor((id, key), scan.cursor, &self.namespace);

@@ -19,7 +19,11 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "acl" => session.acl(args).await,
         "auth" => auth(session, args).await,
         "client" => session.client(args).await,
-        "asking" | "cluster" | "readwrite" => session.cluster(name, args).await,
+        "asking" | "cluster" => session.cluster(name, args).await,
+        "readwrite" => {
+            session.is_readonly = Some(false);
+            Ok(Reply::ok())
+        }
         "command" => command_info::run(args),
         "config" => config::run(session, args).await,
         "flushall" => session.flush_all(args).await,

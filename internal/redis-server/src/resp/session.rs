@@ -1,5 +1,6 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
+mod bounded;
 mod calls;
 pub(super) mod flights;
 mod multi;
@@ -58,8 +59,10 @@ pub(super) struct Session {
     pub(super) flights: flights::Flights,
     pub(super) is_resp3: bool,
     pub(super) replies: Replies,
-    /// Whether a Cluster client has sent `READONLY`.
-    pub(super) reads_replicas: bool,
+    /// Whether `READONLY` or `READWRITE` was the last of the two.
+    pub(super) is_readonly: Option<bool>,
+    /// The end of the last command that may have written, or read at the leader.
+    written_at: Option<Instant>,
     /// Whether this store may still be relaying messages of this connection.
     pub(super) has_published: bool,
     /// Encoded replies that the connection has not taken yet.
@@ -145,7 +148,8 @@ impl Session {
             is_described: false,
             is_resp3: false,
             replies: Replies::ON,
-            reads_replicas: false,
+            is_readonly: None,
+            written_at: None,
             has_published: false,
             output: Output::default(),
             reservation,
@@ -376,7 +380,12 @@ impl Session {
         if let Some(args) = commands.pop_front() {
             self.unmerged = self.unmerged.saturating_sub(1);
             self.merged.pop_front();
+            let may_write =
+                args.first().and_then(|it| table::named(it)).is_some_and(|it| it.writes);
             let outcome = Box::pin(self.dispatch(args)).await;
+            if may_write {
+                self.require_latest();
+            }
             match outcome {
                 _ if self.blocked.is_some() => {}
                 // `SYNC` and `SHUTDOWN` have no reply.
@@ -438,7 +447,7 @@ impl Session {
                 Ok(Reply::ok())
             }
             (Handler::Plain(_), None) if command.name == "readonly" => {
-                self.reads_replicas = true;
+                self.is_readonly = Some(true);
                 Ok(Reply::ok())
             }
             (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
@@ -507,6 +516,7 @@ impl Session {
                     has_logged_in: self.has_logged_in,
                     arrival: self.arrival.clone(),
                     written: std::mem::take(&mut self.written),
+                    written_at: self.written_at,
                     calls: std::mem::take(&mut self.calls),
                     ..fresh
                 };

@@ -19,6 +19,11 @@ pub trait Snapshot: Storage + AsRef<ReadBudget> + Send + Sync {
     /// The epoch of the region that holds a key, or 0 if the namespace does not exist.
     fn epoch(&self, key: &[u8]) -> u64;
 
+    /// Whether it was taken of a strong namespace without a barrier.
+    fn may_lag(&self) -> bool {
+        false
+    }
+
     /// Whether the namespace's mode and policy allow commands of this level.
     fn offers(&self, needs: Needs) -> bool;
 

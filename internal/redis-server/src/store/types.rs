@@ -31,6 +31,8 @@ pub struct Settings {
     pub allows_plaintext: bool,
     /// `resp.protected_mode`.
     pub is_protected: bool,
+    /// `resp.stale_reads`.
+    pub allows_stale_reads: bool,
     /// `resp.timeout`. Zero means none.
     pub idle_timeout: Duration,
     /// Whether small commands are applied in steps too. For the simulator.

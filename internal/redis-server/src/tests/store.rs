@@ -86,6 +86,7 @@ impl Environment for MapStore {
             is_durable: false,
             allows_plaintext: false,
             is_protected: true,
+            allows_stale_reads: false,
             idle_timeout: Duration::ZERO,
             divides_eagerly: false,
         }

@@ -234,7 +234,7 @@ impl KeyService {
             return Ok(());
         }
         let shard = self.router.shard_for(&ShardRef::whole(&row.name), &write.key);
-        let take = || self.router.snapshot(&shard, false, policy.deadline);
+        let take = || self.router.snapshot(&shard, policy.deadline);
         let stored = match policy.here_only().retry(take).await {
             // Without a replica of the shard on this store, the whole growth counts.
             Err(error) if is_moved(&error) => return Ok(()),

@@ -243,9 +243,10 @@ impl KeyService {
     ) -> Vec<Slot<OpOutput>> {
         let errors = Vec::from_iter(checked.iter().map(|op| op.as_ref().err().cloned()));
         let group = Group::from_operations(shard, checked.into_iter().flatten());
+        let policy = Policy { recency: context.recency, ..Policy::persistent(deadline) };
         let results = match group.ids() {
             [] => Vec::new(),
-            _ => self.execute(context, caller, group, Policy::persistent(deadline)).await,
+            _ => self.execute(context, caller, group, policy).await,
         };
         context.record_positions(positions_of(&results));
         let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));

@@ -15,7 +15,7 @@ use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::{cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::access::{Authorize, Principal};
-use rdb_request::context::RequestContext;
+use rdb_request::context::{Recency, RequestContext};
 use rdb_request::locate::is_moved;
 use rdb_request::operation::Operation;
 use rdb_request::read_budget::ReadBudget;
@@ -72,7 +72,9 @@ impl KeyService {
             if !context.is_forwarded {
                 self.check_rate(shard.name())?;
             }
-            let take = || self.router.snapshot(shard, needs_strong, deadline);
+            let consistency =
+                if needs_strong { Consistency::Linearizable } else { Consistency::default() };
+            let take = || self.router.snapshot_with(shard, consistency, context.recency, deadline);
             let records = match Policy::persistent(deadline).here_only().retry(take).await {
                 Err(error) if error.reason == Reason::NamespaceNotFound => None,
                 taken => Some(taken?),
@@ -104,7 +106,7 @@ impl KeyService {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency = if needs_barrier { Consistency::default() } else { Consistency::Stale };
-        let taken = self.router.snapshot_with(shard, consistency, deadline);
+        let taken = self.router.snapshot_with(shard, consistency, Recency::Latest, deadline);
         let records = match taken.await {
             Err(error) if error.reason == Reason::NamespaceNotFound => None,
             taken => Some(taken?),

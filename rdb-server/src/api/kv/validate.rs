@@ -187,6 +187,7 @@ impl KeyService {
             knows_types: scan.knows_types,
             options,
             reader_timeout: page_timeout.map(PageTimeout).unwrap_or_default(),
+            ..ScanSpec::default()
         })
     }
 

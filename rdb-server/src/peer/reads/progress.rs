@@ -11,6 +11,10 @@ pub(super) const MIN_OVERLAPPED_ROUND_TRIP: Duration = Duration::from_millis(4);
 pub(super) struct RoundState {
     /// The start of the last round that succeeded.
     pub(super) fresh_as_of: Option<Instant>,
+    /// The last time at which this store's clients may have read from another replica.
+    pub(super) overtaken_at: Option<Instant>,
+    /// When a round was last started only to keep the replica within a bound.
+    refresh_asked_at: Option<Instant>,
     /// The oldest read index that was still unapplied when last checked.
     pending: Option<PendingIndex>,
     /// The shortest recent time to obtain a read index. A busy store takes longer, but that is no reason for more rounds.
@@ -26,6 +30,32 @@ pub(super) struct PendingIndex {
 }
 
 impl RoundState {
+    pub(super) fn opened_at(now: Instant) -> RoundState {
+        RoundState { overtaken_at: Some(now), ..RoundState::default() }
+    }
+
+    /// The replica's age, if it is below `bound`, and the replica has all that a connection has written or read.
+    pub(super) fn age_within(
+        &self,
+        bound: Duration,
+        written_at: Option<Instant>,
+        now: Instant,
+    ) -> Option<Duration> {
+        let fresh_as_of =
+            self.fresh_as_of.filter(|at| Some(*at) > written_at.max(self.overtaken_at))?;
+        Some(now.saturating_duration_since(fresh_as_of)).filter(|age| *age < bound)
+    }
+
+    /// Whether `interval` has passed without a round. The caller must then start one.
+    pub(super) fn take_refresh(&mut self, interval: Duration, now: Instant) -> bool {
+        let is_due =
+            self.fresh_as_of.max(self.refresh_asked_at).is_none_or(|at| at + interval <= now);
+        if is_due {
+            self.refresh_asked_at = Some(now);
+        }
+        is_due
+    }
+
     pub(super) fn record_round_trip(&mut self, took: Duration) {
         self.round_trip = Some(self.round_trip.map_or(took, |known| {
             took.min(known + took.saturating_sub(known).min(MIN_OVERLAPPED_ROUND_TRIP) / 32)
@@ -65,6 +95,38 @@ impl RoundState {
 mod tests {
     use super::*;
     use crate::peer::reads::TIMEOUT;
+
+    #[test]
+    fn a_read_is_local_within_the_bound_and_after_all_that_it_must_include() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let age_ms = |state: &RoundState, written_ms: Option<u64>, now_ms| {
+            let age = state.age_within(Duration::from_secs(1), written_ms.map(at), at(now_ms));
+            age.map(|it| it.as_millis())
+        };
+        let mut state = RoundState::opened_at(at(100));
+        assert_eq!(age_ms(&state, None, 200), None, "no round has succeeded");
+        state.fresh_as_of = Some(at(50));
+        assert_eq!(age_ms(&state, None, 200), None, "an earlier replica may have been ahead");
+        state.fresh_as_of = Some(at(300));
+        assert_eq!([1299, 1300].map(|now| age_ms(&state, None, now)), [Some(999), None]);
+        assert_eq!([299, 300].map(|write| age_ms(&state, Some(write), 400)), [Some(100), None]);
+        state.overtaken_at = Some(at(350));
+        assert_eq!(age_ms(&state, None, 400), None);
+    }
+
+    #[test]
+    fn a_refresh_is_due_once_per_interval_without_other_rounds() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let (mut state, interval) = (RoundState::default(), Duration::from_millis(250));
+        assert_eq!(
+            [0, 249, 250].map(|ms| state.take_refresh(interval, at(ms))),
+            [true, false, true]
+        );
+        state.fresh_as_of = Some(at(400));
+        assert_eq!([500, 650].map(|ms| state.take_refresh(interval, at(ms))), [false, true]);
+    }
 
     #[test]
     fn oldest_read_index_stays_pending_until_applied() {

@@ -92,6 +92,8 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_clock_max_skew_ms", Gauge, &[]),
     metric("flaredb_connections", Gauge, &["kind"]),
     metric("flaredb_connections_refused_total", Counter, &[]),
+    metric("flaredb_local_reads_total", Counter, &[]),
+    metric("flaredb_local_read_fallbacks_total", Counter, &[]),
     metric("flaredb_peer_requests_total", Counter, &[]),
     metric("flaredb_task_polls_total", Counter, &[]),
     metric("flaredb_watch_streams", Gauge, &[]),

@@ -16,6 +16,7 @@ use rdb_runtime::host::Process;
 use rdb_runtime::permits::{Kind, Permits};
 use rdb_storage::EngineStats;
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 /// Collects engine, clock, connection and process metrics.
@@ -218,7 +219,18 @@ fn encode_counters(
     process: &Process,
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
-    let rows: [(&str, &str, u64); 11] = [
+    let bounded = &manager.context().bounded_reads;
+    let rows: [(&str, &str, u64); 13] = [
+        (
+            "local_reads",
+            "Reads that were served within max_staleness, without a barrier",
+            bounded.local.load(Relaxed),
+        ),
+        (
+            "local_read_fallbacks",
+            "Reads that accepted max_staleness, but took the barrier",
+            bounded.fallbacks.load(Relaxed),
+        ),
         (
             "peer_requests",
             "Requests made of other stores",

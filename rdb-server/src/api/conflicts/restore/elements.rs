@@ -35,8 +35,7 @@ impl Restore<'_> {
             }
             let (whole, policy) =
                 (ShardRef::whole(&logs.namespace.name), Policy::until(self.deadline));
-            let snapshot =
-                router.snapshot(&ShardRef::of(&logs.namespace), false, self.deadline).await?;
+            let snapshot = router.snapshot(&ShardRef::of(&logs.namespace), self.deadline).await?;
             let writes = self.plan(&snapshot, std::mem::take(&mut rows))?;
             drop(snapshot);
             if writes.is_empty() {

@@ -42,7 +42,7 @@ impl Restore<'_> {
         part: &Element,
     ) -> Result<Option<&'static str>, Error> {
         let snapshot =
-            self.router.snapshot(&ShardRef::of(&self.logs.namespace), false, self.deadline).await?;
+            self.router.snapshot(&ShardRef::of(&self.logs.namespace), self.deadline).await?;
         let obstacles = [
             (self.if_untouched, STRAY),
             (is_due(row.expires_at_ms, self.router.unix_ms()), "it has expired"),

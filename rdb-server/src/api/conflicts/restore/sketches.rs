@@ -27,7 +27,7 @@ impl Restore<'_> {
         let increments =
             router.namespaces().tables().require_wire_minor(WIRE_MINOR_SKETCHES, "").is_ok();
         for _ in 0..ATTEMPTS {
-            let snapshot = router.snapshot(&shard, false, self.deadline).await?;
+            let snapshot = router.snapshot(&shard, self.deadline).await?;
             if snapshot.bounds().check_key(&key).is_err() {
                 self.skip(&merged, "a split has moved its key; try again");
                 return Ok(None);

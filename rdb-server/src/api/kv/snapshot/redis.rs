@@ -25,6 +25,10 @@ impl store::Snapshot for Snapshot {
         self.records.as_ref().map_or(0, |records| records.epoch(key))
     }
 
+    fn may_lag(&self) -> bool {
+        self.records.as_ref().is_some_and(|records| records.may_lag())
+    }
+
     fn offers(&self, needs: Needs) -> bool {
         let is_local = || {
             let tables = self.service.namespaces.tables();
