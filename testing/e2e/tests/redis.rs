@@ -1,6 +1,7 @@
 //! Tests the Redis protocol with real stores.
 
 mod blocking;
+mod bounded;
 mod caches;
 mod clients;
 mod combining;

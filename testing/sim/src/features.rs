@@ -60,6 +60,8 @@ pub enum Feature {
     Fields,
     /// Leaders read from leases.
     Leases,
+    /// Redis connections read locally, within `max_staleness`.
+    BoundedReads,
 
     /// Backups of several regions.
     Backups,
@@ -109,7 +111,7 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases];
+const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads];
 
 impl Feature {
     /// Every feature.
@@ -136,6 +138,7 @@ impl Feature {
             Caches | Sketches | Feeds | Fields => (30, 1, &[]),
             Commands | Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Leases => (40, 2, &[]),
+            BoundedReads => (60, 2, &[Keys]),
             Journal => (75, 1, &[]),
             Thresholds | Tokens | Bank | Keys | Merging | Waiters | Backups | Restores
             | Deletions | Corruption => (25, 1, &[]),

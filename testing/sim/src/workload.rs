@@ -11,6 +11,7 @@
 //! | [`switched`] | a namespace that switches modes |
 //! | [`library`] | the operations of [`strong`], through `rdb-client` |
 //! | [`keys`], [`watches`] | write-once and expiring keys in any mode, and watches of them |
+//! | [`bounded`] | Redis reads of those keys within `max_staleness` |
 //! | [`waiters`] | blocked Redis clients |
 //! | [`caches`] | a namespace that evicts |
 //! | [`feeds`] | keyspace notifications and client-side caching |
@@ -27,6 +28,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod bank;
+pub(crate) mod bounded;
 pub(crate) mod caches;
 pub(crate) mod chain;
 pub(crate) mod commands;

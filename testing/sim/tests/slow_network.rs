@@ -1,5 +1,6 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
 
+mod bounded;
 mod disks;
 mod large;
 mod left_out;

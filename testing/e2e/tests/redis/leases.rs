@@ -10,7 +10,7 @@ use rdb_types::{Policies, Reads};
 use std::cell::Cell;
 
 /// Runs `flaredb`, and returns its output.
-async fn flaredb(cluster: &Cluster, line: &str) -> String {
+pub(super) async fn flaredb(cluster: &Cluster, line: &str) -> String {
     let mut command = tokio::process::Command::new(rdb_e2e::process::cli());
     command.env("FLAREDB_ENDPOINTS", cluster.endpoints().join(",")).args(line.split(' '));
     let output = command.output().await.unwrap();

@@ -221,6 +221,10 @@ pub enum Bug {
     ConfirmationAssumed,
     /// A leader's lease outlasts the promises of its followers.
     LeaseOutlastsPromise,
+    /// A replica serves bounded reads however old its data is.
+    StalenessUnbounded,
+    /// A connection's bounded reads do not wait for its writes.
+    ConnectionForgetsWrites,
 }
 
 impl Bug {

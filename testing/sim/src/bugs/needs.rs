@@ -33,6 +33,7 @@ impl Bug {
             _ if self.is_about_placement() => &[Keys, Shards],
             ConfirmationAssumed => &[Registers],
             LeaseOutlastsPromise => &[Registers, Leases],
+            StalenessUnbounded | ConnectionForgetsWrites => &[BoundedReads],
             _ => &[Registers, Grpc],
         };
         let stores = match self {

@@ -93,6 +93,31 @@ impl KeyLedger {
         puts.filter(|_| !self.accepts_missing).map(|(_, value, ..)| *value).collect()
     }
 
+    /// Records the start of another workload's put of a new key, whose version stays unknown. Returns its value.
+    pub(crate) fn begin_once(&self, namespace: &'static str, began_ms: u64) -> u64 {
+        let mut shared = self.shared.lock();
+        shared.next_value += 1;
+        let (value, ended) = (shared.next_value, WriteOutcome::Unknown);
+        let write = Write { value: Some(value), ttl_ms: 0, relaxed: false, ended, began_ms };
+        shared.writes.began((namespace, format!("{ONCE}{value}").into()), write);
+        value
+    }
+
+    /// Records that the put of a new key was acknowledged.
+    pub(crate) fn end_once(
+        &self,
+        namespace: &'static str,
+        value: u64,
+        (began_ms, ended_ms): (u64, u64),
+    ) {
+        self.shared.lock().once.push((namespace, value, began_ms, ended_ms));
+    }
+
+    /// The value of the newest put, which may be in flight.
+    pub(crate) fn last_value(&self) -> u64 {
+        self.shared.lock().next_value
+    }
+
     /// Checks a whole namespace, as a store returned it after all writes.
     pub(crate) fn check(
         &self,
@@ -229,7 +254,7 @@ impl Keys {
         let version = written.response.as_ref().map(|response| response.version);
         self.end(client, (&request.key, at), version, written.maybe_applied);
         let response = written.response.filter(|_| prefix == ONCE)?;
-        self.ledger.shared.lock().once.push((self.namespace, value, began_ms, client.now_ms()));
+        self.ledger.end_once(self.namespace, value, (began_ms, client.now_ms()));
         let session = response.receipt?.session;
         Some(Acknowledged { store, request, version: response.version, session })
     }

@@ -5,6 +5,7 @@ use crate::client::{Environment, Profile, pace};
 use crate::features::Feature;
 use crate::invariants::Findings;
 use crate::workload::bank::Bank;
+use crate::workload::bounded::{BOUNDED, BoundedReads};
 use crate::workload::caches::Caches;
 use crate::workload::commands::namespace::Switcher;
 use crate::workload::commands::round::Rounds;
@@ -112,6 +113,13 @@ impl World {
                 let client = env.client(&keys::PROFILE, number, Duration::from_millis(5));
                 tasks.spawn(client.run(watches::KeyWatch::new(namespace, self.keys.clone())));
             }
+        }
+        let readers = (60..68).zip(BOUNDED.into_iter().cycle());
+        for (number, namespace) in readers.filter(|_| options.has(Feature::BoundedReads)) {
+            let client = env.client(&keys::PROFILE, number, Duration::from_millis(200));
+            let workload =
+                BoundedReads::new(options, namespace, self.keys.clone(), self.operator.clone());
+            tasks.spawn_local(client.run(workload));
         }
         if options.has(Feature::Backups) {
             chain::spawn(&mut tasks, env, &self.keys);

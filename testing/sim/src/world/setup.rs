@@ -10,6 +10,7 @@ use crate::network::sockets::address;
 use crate::operator::{Done, Operator, eventually};
 use crate::store::SimStore;
 use crate::workload::bank::BANK;
+use crate::workload::bounded;
 use crate::workload::caches::CACHE;
 use crate::workload::chain::CHAIN;
 use crate::workload::commands::namespace::{self as commands, NARROW_SECRET, WORK};
@@ -94,6 +95,7 @@ pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
         if name == FIELDS || (options.has(Feature::Merging) && [MERGED, SWITCHED].contains(&name)) {
             config.atomics = Atomics::Local;
         }
+        config.max_staleness = bounded::max_staleness(options, name);
         if WORK.contains(&name) {
             let drawn = commands::Policies::draw(options.seed, name);
             (config.atomics, config.durability, config.ttl) =
@@ -202,6 +204,7 @@ pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) 
             let policies = Policies {
                 durability,
                 atomics,
+                max_staleness_ms: config.max_staleness.map(|it| it.as_millis() as i64),
                 ttl_ms: config.ttl.map_or(0, |it| it.as_millis() as i64),
                 ..rdb_proto::convert::policies_to_wire(&Default::default())
             };
