@@ -285,6 +285,10 @@ pub struct Cli {
     /// Reject Redis clients on other hosts while no password is needed [default: false]
     #[arg(long, help_heading = "Redis protocol")]
     pub resp_protected_mode: bool,
+    /// Treat Redis clients as if they had sent READONLY: they read locally from a namespace with
+    /// max_staleness [default: false]
+    #[arg(long, help_heading = "Redis protocol")]
+    pub resp_stale_reads: bool,
     /// Close a Redis connection that is idle for this long; 0 for no limit [default: 0ms]
     #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
     pub resp_timeout: Option<String>,
@@ -326,9 +330,12 @@ File:
 
   Keys of a namespace that have no flag:
     namespaces.NAME.ttl           default time to live of writes
+  For strong namespaces:
+    namespaces.NAME.max_staleness  how far Redis reads may be behind after READONLY
   For eventual namespaces:
     namespaces.NAME.durability    sync: acknowledge after the disk sync; relaxed: before
     namespaces.NAME.max_lag       replica lag above this is logged and counted
+    namespaces.NAME.max_unreplicated  reject writes while an older one is in no other zone
     namespaces.NAME.conflict_log  size limit of the conflict log
     namespaces.NAME.atomics       reject conditions and increments, or run them locally (local)
     namespaces.NAME.keyspace_events  notifications for Redis clients, such as KEA

@@ -171,6 +171,10 @@ pub struct NamespaceConfig {
     pub conflict_log: ByteSize,
     /// Whether an eventual namespace runs conditions, increments and transactions on the receiving store.
     pub atomics: Atomics,
+    /// How far a Redis read of a strong namespace may be behind after `READONLY`; `None` keeps it linearizable.
+    pub max_staleness: Option<Duration>,
+    /// The age of an eventual write that no other zone has synced, at which its store rejects writes; `None` for no bound.
+    pub max_unreplicated: Option<Duration>,
     /// The keyspace notifications for Redis clients.
     pub keyspace_events: Classes,
 }
@@ -306,6 +310,8 @@ pub struct RespConfig {
     pub plaintext: bool,
     /// Whether other hosts are rejected while no password is needed.
     pub protected_mode: bool,
+    /// Whether connections read as after `READONLY`, until they send `READWRITE`.
+    pub stale_reads: bool,
     /// How long a connection may be idle. Zero means no limit.
     pub timeout: Duration,
     /// A batch of commands that takes this long is a sample of `LATENCY`. Zero records none.
@@ -344,6 +350,7 @@ impl Default for RespConfig {
             cluster_advertise_addr: None,
             plaintext: false,
             protected_mode: false,
+            stale_reads: false,
             timeout: Duration::ZERO,
             latency_threshold: Duration::ZERO,
             directives: Directives::default(),
@@ -515,6 +522,8 @@ impl Default for NamespaceConfig {
             ttl: None,
             conflict_log: ByteSize::from_mib(64),
             atomics: Atomics::Reject,
+            max_staleness: None,
+            max_unreplicated: None,
             keyspace_events: Classes::default(),
         }
     }
