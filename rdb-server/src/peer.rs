@@ -133,6 +133,8 @@ pub struct PeerContext {
     pub queue_budgets: admission::QueueBudgets,
     /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
+    /// The cluster metadata that those policies came from.
+    pub(crate) tables: Arc<arc_swap::ArcSwap<rdb_region::meta::MetaState>>,
     /// The desired mode of each namespace, from the cluster metadata.
     pub desired_state: Arc<DesiredState>,
     /// Metrics for eventual writes.
@@ -263,6 +265,7 @@ impl Peer {
                 transport: context.transport.clone(),
                 config: context.config.clone(),
                 policies: context.policies.clone(),
+                tables: context.tables.clone(),
                 counters: context.counters.clone(),
                 corruption: corruption.clone(),
                 fatal: context.fatal.clone(),

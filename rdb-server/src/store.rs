@@ -270,7 +270,7 @@ impl StoreCore {
         let (failed, _) = watch::channel(None);
         tasks.report_panics_to(failed.clone());
         let (policies, metrics) = (Arc::<PolicyTable>::default(), Metrics::new());
-        let desired_state = Arc::<DesiredState>::default();
+        let (desired_state, tables) = (Arc::<DesiredState>::default(), Arc::default());
         let context = PeerContext {
             me,
             events: EventLog::new(me, incarnation, clock.clone()),
@@ -283,7 +283,7 @@ impl StoreCore {
             disk_levels: Arc::default(),
             io,
             disk_health: Arc::default(),
-            leadership: crate::peer::leadership::Leadership::new(live_config.clone()),
+            leadership: crate::peer::leadership::Leadership::new(live_config.clone(), Arc::clone(&tables)),
             is_stopping: false.into(),
             rebuild_obstacle: Default::default(),
             reserve,
@@ -316,6 +316,7 @@ impl StoreCore {
                 .unwrap_or_default()
                 .into(),
             policies: policies.clone(),
+            tables,
             desired_state: desired_state.clone(),
             counters: metrics.clone(),
         };
@@ -488,6 +489,8 @@ impl StoreCore {
             }
             if peer.id() == RegionId::META {
                 self.learn_of_missed_switches(&peer).await;
+                // A data region accepts writes as soon as it is open.
+                self.publish_policies();
             }
         }
         self.follow_meta_clock();

@@ -3,7 +3,7 @@
 //! - [`applier`] accepts, merges, expires and garbage-collects writes.
 //! - [`state`], [`conflicts`], [`listing`], [`live_keys`] and [`checkpoints`] hold and read a replica's per-namespace state.
 //!   [`crate::layout::eventual`] defines its keys.
-//! - [`reports`] evaluates the version vectors of the other replicas.
+//! - [`reports`] evaluates the version vectors of the other replicas, and [`unreplicated`] the age of what they lack.
 //! - [`outbox`], [`window`] and [`shares`] decide what to send to each replica. [`tail`] keeps the newest entries in
 //!   memory for that.
 //!
@@ -29,6 +29,7 @@ pub mod reports;
 pub mod shares;
 pub mod state;
 pub mod tail;
+pub mod unreplicated;
 pub mod window;
 
 #[cfg(test)]

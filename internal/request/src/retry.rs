@@ -8,7 +8,7 @@ pub use decision::{
 
 use crate::context::Recency;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -79,14 +79,15 @@ impl Backoff {
         Backoff { pause: FIRST_PAUSE, deadline }
     }
 
-    /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
+    /// `NO_QUORUM` and [`Kind::Unreplicated`] come after a wait of their own, so they are retried only to resolve an unknown
+    /// outcome.
     pub fn may_retry(&self, error: &Error) -> bool {
         self.may_retry_at(error, Instant::now())
     }
 
     fn may_retry_at(&self, error: &Error, now: Instant) -> bool {
-        let is_final =
-            (error.reason == Reason::NoQuorum && !error.is_unknown()) || is_unrecorded(error);
+        let has_waited = error.reason == Reason::NoQuorum || error.kind == Some(Kind::Unreplicated);
+        let is_final = (has_waited && !error.is_unknown()) || is_unrecorded(error);
         error.is_transient() && !is_final && now + 2 * self.pause < self.deadline
     }
 

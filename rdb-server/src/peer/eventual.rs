@@ -1,6 +1,6 @@
 //! Runs a region's eventual namespaces: accepts, replicates, repairs and garbage-collects writes.
 //!
-//! - [`writer`] applies client writes and pushes from other stores.
+//! - [`writer`] applies client writes and pushes from other stores. [`unreplicated`] rejects those beyond their bound.
 //! - [`link`] sends to one other replica, and [`lag`] measures how far behind it is.
 //! - [`anti_entropy`] catches up or repairs a replica.
 //! - [`maintenance`] runs the periodic work.
@@ -28,11 +28,13 @@ mod reporting;
 mod requests;
 mod sealing;
 mod steps;
+mod unreplicated;
 mod writer;
 
 use super::corruption::Corruption;
 use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
+use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use rdb_diagnostics::timeline;
 use rdb_proto::policies::Bounds;
@@ -40,8 +42,10 @@ use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::SharedTransport;
 use rdb_region::eventual::tail::{Tail, TailBudget};
+use rdb_region::eventual::unreplicated::Arrivals;
 use rdb_region::eventual::{EventualState, Reports};
 use rdb_region::machine::SummaryCell;
+use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_request::admission::{AdmissionLimiter, QueueBudgets};
 use rdb_runtime::clock::StoreClock;
@@ -139,6 +143,8 @@ pub struct EventualCore {
     pub config: LiveConfig,
     /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
+    /// The cluster metadata, for the zones and roles of the replicas.
+    pub tables: Arc<ArcSwap<MetaState>>,
     /// Metrics.
     pub counters: Arc<dyn Counters>,
     /// The corruption found in the region's data.
@@ -184,6 +190,7 @@ struct Shared {
     /// The newest synced entries of this store's origin logs. No other lock is taken while this one is held.
     tail: Mutex<Tail>,
     reports: Mutex<Reports>,
+    arrivals: Mutex<BTreeMap<NamespaceId, Arrivals>>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
     write_limiter: AdmissionLimiter,
@@ -262,6 +269,7 @@ impl Eventual {
             synced: watch::channel(0).0,
             tail,
             reports: Mutex::default(),
+            arrivals: Mutex::default(),
             held: Mutex::default(),
             sender,
             write_limiter,
@@ -468,6 +476,7 @@ impl Shared {
             self.written.write().remove(&namespace);
             self.durable.write().remove(&namespace);
             self.reports.lock().drop_namespace(namespace);
+            self.arrivals.lock().remove(&namespace);
         }
         self.held.lock().retain(|(id, _), hold| {
             let served = self.serving_state(*id);

@@ -33,20 +33,15 @@ struct Health {
 /// What the replicas of a store know of the other stores.
 pub(crate) struct Leadership {
     config: LiveConfig,
-    tables: ArcSwap<MetaState>,
+    tables: Arc<ArcSwap<MetaState>>,
     health: Mutex<BTreeMap<StoreId, Health>>,
     /// The starts of the transfers to a preferred zone in the last second.
     moves: Mutex<VecDeque<Instant>>,
 }
 
 impl Leadership {
-    pub(crate) fn new(config: LiveConfig) -> Arc<Leadership> {
-        let (tables, health, moves) = Default::default();
-        Arc::new(Leadership { config, tables, health, moves })
-    }
-
-    pub(crate) fn set_tables(&self, tables: Arc<MetaState>) {
-        self.tables.store(tables);
+    pub(crate) fn new(config: LiveConfig, tables: Arc<ArcSwap<MetaState>>) -> Arc<Leadership> {
+        Arc::new(Leadership { config, tables, health: Mutex::default(), moves: Mutex::default() })
     }
 
     /// Records a store's answer to a probe, or `None` if the probe failed.

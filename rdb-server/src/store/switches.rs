@@ -96,11 +96,15 @@ impl StoreCore {
                 .detect_changes(self.me, &tables.stores, |store| self.manager.contact_age(store));
             neighbours::log_changes(&tables.stores, changes);
             self.update_roster();
-            self.manager.context().leadership.set_tables(tables);
-            self.policies.set(self.namespaces.policies());
+            self.publish_policies();
             self.desired_state.set(self.namespaces.desired_state());
             self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;
         }
+    }
+
+    pub(super) fn publish_policies(&self) {
+        self.manager.context().tables.store(self.namespaces.tables());
+        self.policies.set(self.namespaces.policies());
     }
 
     /// Completes or aborts running switches while this store leads the meta region.

@@ -23,7 +23,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use rdb_proto::raft::{LatencyBucket, ServedRequests};
 use rdb_region::meta::MetaState;
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Kind};
 use rdb_runtime::permits::Permits;
 use rdb_types::{Mode, NamespaceId, NamespaceName, Reason, StoreId};
 use regions::Regions;
@@ -85,6 +85,7 @@ pub struct Metrics {
     seconds: Series<LatencyLabels, Latency>,
     quorum_rejections: Series<NamespaceLabel, Counter>,
     no_space_rejections: Series<NamespaceLabel, Counter>,
+    unreplicated_rejections: Series<NamespaceLabel, Counter>,
     quota_rejections: Series<QuotaLabels, Counter>,
     convergence: Series<NamespaceLabel, Histogram>,
     conflicts: Series<NamespaceLabel, Counter>,
@@ -156,6 +157,7 @@ impl Metrics {
             seconds: Series::new(Latency::default),
             quorum_rejections: Series::new(Counter::default),
             no_space_rejections: Series::new(Counter::default),
+            unreplicated_rejections: Series::new(Counter::default),
             quota_rejections: Series::new(Counter::default),
             convergence: Series::new(convergence_histogram),
             conflicts: Series::new(Counter::default),
@@ -188,6 +190,11 @@ impl Metrics {
             "no_space_rejections",
             "Requests rejected because this store's disk is full or no quorum has disk space",
             self.no_space_rejections.clone(),
+        );
+        registry.register(
+            "unreplicated_rejections",
+            "Writes rejected because a replica was beyond the namespace's max_unreplicated",
+            self.unreplicated_rejections.clone(),
         );
         registry.register(
             "quota_rejections",
@@ -283,6 +290,7 @@ impl Metrics {
             for counter in [
                 &self.quorum_rejections,
                 &self.no_space_rejections,
+                &self.unreplicated_rejections,
                 &self.conflicts,
                 &self.clock_skew_errors,
                 &self.repairs,
@@ -305,6 +313,7 @@ impl Metrics {
         for counter in [
             &self.quorum_rejections,
             &self.no_space_rejections,
+            &self.unreplicated_rejections,
             &self.conflicts,
             &self.clock_skew_errors,
             &self.repairs,
@@ -355,6 +364,9 @@ impl Metrics {
                 Some(error) => {
                     refused += 1;
                     let counter = match error.reason {
+                        _ if error.kind == Some(Kind::Unreplicated) => {
+                            Some(&self.unreplicated_rejections)
+                        }
                         Reason::NoQuorum => Some(&self.quorum_rejections),
                         Reason::NoSpace => Some(&self.no_space_rejections),
                         Reason::ClockSkew => Some(&self.clock_skew_errors),

@@ -61,6 +61,7 @@ fn describe(error: &Error) -> String {
             "NOAUTH Authentication required. Send AUTH with a password, or a token's secret."
                 .to_owned()
         }
+        _ if error.kind == Some(Kind::Unreplicated) => format!("NOREPLICAS {text}"),
         _ if error.kind == Some(Kind::CrossGroup) => format!("CROSSSLOT {text}"),
         _ if error.kind == Some(Kind::WrongType) => {
             "WRONGTYPE Operation against a key holding the wrong kind of value".to_owned()

@@ -122,6 +122,8 @@ pub struct EventualApplier<'a> {
     /// The request id table of the region's Raft log.
     log_ids: Option<IdTable>,
     cell: Option<&'a SummaryCell>,
+    /// See [`EventualApplier::reject_with`].
+    rejection: Option<rdb_runtime::error::Error>,
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
@@ -185,6 +187,7 @@ impl<'a> EventualApplier<'a> {
             ids,
             log_ids: None,
             cell: None,
+            rejection: None,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
             fresh_rows: BTreeMap::new(),

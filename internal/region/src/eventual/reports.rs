@@ -302,6 +302,25 @@ impl Reports {
         lag_of(&replica_vector, &known, &skipped)
     }
 
+    /// The writes that at least one of `stores` has synced. `local` is this replica's vector.
+    pub fn synced_by(
+        &self,
+        namespace: NamespaceId,
+        stores: &BTreeSet<StoreId>,
+        local: &VersionVector,
+    ) -> VersionVector {
+        let mut synced = VersionVector::new();
+        for store in stores {
+            // An origin syncs its writes before it sends them.
+            synced.raise(*store, local.get(*store));
+            if let Some(received) = self.0.get(&namespace).and_then(|it| it.by_store.get(store)) {
+                synced.join(&received.report.vector);
+                received.acknowledged.iter().for_each(|(vector, _)| synced.join(vector));
+            }
+        }
+        synced
+    }
+
     /// Records this replica's vector, and advances freshness for the reports that it now covers.
     pub fn applied(&mut self, namespace: NamespaceId, local: &VersionVector) {
         let Some(namespace_reports) = self.0.get_mut(&namespace) else {

@@ -30,6 +30,8 @@ pub enum Kind {
     Busy,
     /// The write did not fit in its batch. The router sends it again.
     Postponed,
+    /// The replica holds a write that has stayed unreplicated for longer than `max_unreplicated`.
+    Unreplicated,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -58,6 +60,12 @@ static FORMS: &[Form] = &[
         kind: Kind::Postponed,
         marker: ("postponed", "true"),
         code: Code::ResourceExhausted,
+        name: None,
+    },
+    Form {
+        kind: Kind::Unreplicated,
+        marker: ("unreplicated", "true"),
+        code: Code::Unavailable,
         name: None,
     },
     denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),

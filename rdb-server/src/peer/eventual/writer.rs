@@ -205,6 +205,7 @@ async fn do_batch(
 ) -> Result<(), String> {
     // No namespace moves to or from the Raft log's ownership until this batch is readable.
     let _owner = shared.core.cell.lock_owner().await;
+    let began = Instant::now();
     let count: u64 = jobs.iter().map(Job::timestamps).sum();
     let records = jobs.iter().map(Job::records).sum();
     let bytes = jobs.iter().map(Job::bytes).sum();
@@ -342,6 +343,7 @@ async fn do_batch(
     (writer_state.ids, writer_state.checkpoints) = (applied.ids, applied.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
+        shared.with_arrivals(*namespace, |arrivals, _| arrivals.record(state, began));
         // Conflicts dropped by the size limit still count as detected.
         let total_conflicts = |state: &EventualState| state.conflicts + state.conflicts_dropped;
         let before = total_conflicts(&shared.state(*namespace));

@@ -72,6 +72,7 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_request_seconds", Histogram, &["method", "mode"]),
     metric("flaredb_quorum_rejections_total", Counter, &["namespace"]),
     metric("flaredb_no_space_rejections_total", Counter, &["namespace"]),
+    metric("flaredb_unreplicated_rejections_total", Counter, &["namespace"]),
     metric("flaredb_conflicts_total", Counter, &["namespace"]),
     metric("flaredb_conflicts_listed", Gauge, &["namespace"]),
     metric("flaredb_conflicts_dropped_total", Counter, &["namespace"]),

@@ -61,6 +61,11 @@ pub(super) fn entry(key: Bytes, write: WriteId, epoch: Epoch) -> OriginEntry {
 }
 
 impl EventualApplier<'_> {
+    /// Sets the error for the next requests that would write. A retry of an applied one still gets its response.
+    pub fn reject_with(&mut self, rejection: Option<Error>) {
+        self.rejection = rejection;
+    }
+
     /// Accepts a client's write. `timestamp` must exceed every timestamp applied here, because the entry claims to have
     /// seen those writes. A transaction also uses the next timestamp.
     /// A TTL counts from the later of `timestamp` and `now_ms`. The inner `Err` is for the client.
@@ -131,6 +136,9 @@ impl EventualApplier<'_> {
             Err(Failure::Rejected(error)) => return Ok(Err(error.outcome(Outcome::NotApplied))),
             Err(Failure::Storage(error)) => return Err(error),
         };
+        if let Some(rejection) = self.rejection.as_ref().filter(|_| !writes.is_empty()) {
+            return Ok(Err(rejection.clone()));
+        }
         // The last entry carries the id, so that a replica answers a retry only once it has the whole write.
         if let Some((.., last)) = writes.last_mut().filter(|_| recorded.is_some())
             && applied.txn.len() <= MAX_REPLICATED_RESPONSE_BYTES

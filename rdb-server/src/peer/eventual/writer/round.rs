@@ -8,6 +8,7 @@
 //! - A rejected job adds nothing to the batch, except for the entries before the rejected one.
 //! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
+use super::super::unreplicated::is_bounded;
 use super::super::{Hold, ServingState, Shared, shutting_down};
 use super::job::{Job, JobOutcome, SealWork, SyncPiece, timestamps_of};
 use bytes::Bytes;
@@ -194,7 +195,9 @@ impl Round<'_, '_> {
         let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
         let (mut results, bounds) =
             (Vec::with_capacity(ops.len()), self.shared.core.cell.bounds(namespace));
+        let unreplicated = served.and_then(|_| self.shared.unreplicated_error(namespace));
         for op in ops {
+            self.applier.reject_with(unreplicated.clone().filter(|_| is_bounded(op)));
             let outcome =
                 match bounds.check_write(op).and_then(|()| self.admit(op, namespace, served)) {
                     Err(error) => Err(error),

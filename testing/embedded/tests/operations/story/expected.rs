@@ -25,6 +25,8 @@ pub(super) const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     // The log is a file here. log_reader.rs covers an unread pipe.
     ("flaredb_log_dropped_lines_total", &["0"]),
     ("flaredb_conflicts_dropped_total", &["0"]),
+    // redis/unreplicated.rs covers max_unreplicated.
+    ("flaredb_unreplicated_rejections_total", &["0"]),
     // full_disk.rs covers full disks.
     ("flaredb_no_space_rejections_total", &["0"]),
     ("flaredb_storage_room_level", &["0"]),
