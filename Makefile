@@ -2,7 +2,7 @@
 #
 #   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
 #   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
-#   release     what users run: install, cluster, bench, bench-failover
+#   release     what users run: install, cluster, bench, bench-failover, bench-sites
 #   tuned       release, with LTO and PGO for rdb-server (scripts/tune.sh): deb, deb-test, dist, image
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
@@ -11,7 +11,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down cluster demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-bugs sim-coverage sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
-.PHONY: tuned dist image image-test chart-test scale-test bench-failover
+.PHONY: tuned dist image image-test chart-test scale-test bench-failover bench-sites
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -33,8 +33,8 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, api-check, sim-bugs, sim-coverage, chaos, fuzz-parsers and image'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, api-check, image-test, chart-test, sim and chaos'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, bench-sites, api-check, sim-bugs, sim-coverage, chaos, fuzz-parsers and image'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, bench-sites, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
@@ -100,6 +100,11 @@ bench-failover: release ## measure a Redis client's lost writes and pauses in a 
 	$(call build,$(release_flags) --bin rdb-bench)
 	@scripts/test-setup.sh --failover
 	"$(release_bin)/rdb-bench" redis-failover $(ARGS)
+
+bench-sites: release ## measure a Redis client in three zones that are 40 ms apart, beside Valkey
+	$(call build,$(release_flags) --bin rdb-bench)
+	@scripts/test-setup.sh --failover
+	"$(release_bin)/rdb-bench" sites $(ARGS)
 
 bench-heal: release chaos-build ## time the healing of a partition with 1M divergent keys a side
 	"$(bin)/rdb-chaos" heal $(if $(findstring --rdb-server,$(ARGS)),,--rdb-server "$(release_bin)/rdb-server") $(ARGS)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the tools of `make test`, and reports the tests that will be skipped. See scripts/install.sh.
-# With --failover, installs only those of `make bench-failover`.
+# With --failover, installs only those of `make bench-failover` and `make bench-sites`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

@@ -5,6 +5,7 @@
 //! | [`suite`] | the default run and its sections |
 //! | [`eventual`], [`failover`], [`switching`] | eventual writes and their delay, failover time, mode switch pauses |
 //! | [`redis_failover`] | lost writes and pauses of Sentinel and Cluster clients, beside Valkey |
+//! | [`sites`] | latency in three distant zones and a change of the preferred one, beside Valkey |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
 //! | [`import`] | the rate of an import from Valkey |
@@ -39,6 +40,7 @@ pub mod redis_failover;
 mod report;
 mod resp;
 pub mod scale;
+pub mod sites;
 pub mod suite;
 mod summary;
 pub mod switching;

@@ -7,8 +7,8 @@
 
 use clap::Parser;
 use rdb_bench::{
-    backup, churn, console, eventual, failover, import, memory, redis_failover, scale, suite,
-    switching,
+    backup, churn, console, eventual, failover, import, memory, redis_failover, scale, sites,
+    suite, switching,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -63,6 +63,11 @@ enum Command {
     ///
     /// FlareDB only, with placement enabled. Network bytes need ss, from iproute2.
     Scale(scale::Args),
+    /// Measure redis-py's latency in three distant zones, and its failed writes when the preferred zone changes
+    ///
+    /// Needs flaredb next to the rdb-server. make bench-sites installs redis-py and Valkey. Exits with 1
+    /// if a write fails.
+    Sites(sites::Args),
     /// Measure write pauses while a namespace switches to strong and back under load
     ///
     /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
@@ -96,6 +101,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Memory(args)) => memory::measure(args, print).await,
         Some(Command::RedisFailover(args)) => redis_failover::measure(args).await,
         Some(Command::Scale(args)) => scale::measure(args).await,
+        Some(Command::Sites(args)) => sites::measure(args).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
     }

@@ -4,7 +4,7 @@
 //! The fault is FlareDB's worst case: the store also leads both regions, and is one of the Sentinels.
 //! Valkey's Sentinels all stay up.
 
-mod valkey;
+pub(crate) mod valkey;
 
 use crate::flaredb::Server;
 use crate::{NODES, host};
@@ -242,7 +242,7 @@ async fn start_flaredb(server: &Server, system: System) -> Result<Deployment, Er
 }
 
 /// Runs a command, whose arguments are separated by spaces, on a new connection.
-async fn ask<T: FromRedisValue>(addr: SocketAddr, command: &str) -> Result<T, String> {
+pub(crate) async fn ask<T: FromRedisValue>(addr: SocketAddr, command: &str) -> Result<T, String> {
     let reply = async {
         let client = redis::Client::open(format!("redis://{addr}"))?;
         let mut connection = client.get_multiplexed_async_connection().await?;

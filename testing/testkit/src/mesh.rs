@@ -48,13 +48,13 @@ impl Mesh {
 
     /// Starts proxies for servers that give all their peers the same address, as Valkey does. Each node must announce its
     /// [`Mesh::host`], where both of its ports are proxied, and connect from it. Needs Linux's loopback range.
-    pub async fn by_source(nodes: &[Node]) -> Result<Mesh, Error> {
+    pub async fn by_source(nodes: &[Node], delay: Duration) -> Result<Mesh, Error> {
         let mut mesh = Mesh::default();
         for (to, node) in nodes.iter().enumerate() {
             let mut links = BTreeMap::new();
             for from in 0..nodes.len() {
                 let (control, blocked) = watch::channel(false);
-                links.insert(Mesh::host(from), Link { delay: Duration::ZERO, blocked });
+                links.insert(Mesh::host(from), Link { delay, blocked });
                 mesh.links.insert((from, to), control);
             }
             for target in [node.addr(), node.http_addr()] {

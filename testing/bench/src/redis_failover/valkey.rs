@@ -11,8 +11,9 @@ use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
-pub(super) const PROGRAM: &str = "valkey-server";
+pub(crate) const PROGRAM: &str = "valkey-server";
 const DETECTION_MS: u32 = 1000;
 const DURABLE: &str = "save \"\"\nappendonly yes\nappendfsync always\nrepl-diskless-sync-delay 0";
 const REPLICAS: [usize; 2] = [1, 2];
@@ -23,7 +24,7 @@ const SHARDS: [(usize, &str); 3] = [(0, "0 5460"), (3, "5461 10922"), (4, "10923
 pub(super) async fn start(system: System) -> Result<Deployment, Error> {
     let count = if system.is_cluster() { 5 } else { 6 };
     let mut cluster = Cluster::prepare(Path::new(PROGRAM), count, &[])?;
-    let mesh = Mesh::by_source(&cluster.nodes).await?;
+    let mesh = Mesh::by_source(&cluster.nodes, Duration::ZERO).await?;
     let seeds = if system.is_cluster() {
         start_cluster(&mut cluster).await?;
         NODES
@@ -48,7 +49,8 @@ pub(super) async fn wait_for_one_primary(cluster: &Cluster) -> Result<(), Error>
     .await
 }
 
-async fn start_sentinel(cluster: &mut Cluster, min_replicas: u8) -> Result<(), Error> {
+/// Starts the primary and its replicas.
+pub(crate) async fn start_replicated(cluster: &mut Cluster, min_replicas: u8) -> Result<(), Error> {
     let primary = announced(cluster, 0);
     for node in NODES {
         let role = if node == 0 { String::new() } else { format!("replicaof {primary}") };
@@ -59,7 +61,12 @@ async fn start_sentinel(cluster: &mut Cluster, min_replicas: u8) -> Result<(), E
         );
         launch(cluster, node, &config, &[]).await?;
     }
-    expect(cluster, 0, "INFO replication", "state=online", REPLICAS.len()).await?;
+    expect(cluster, 0, "INFO replication", "state=online", REPLICAS.len()).await
+}
+
+async fn start_sentinel(cluster: &mut Cluster, min_replicas: u8) -> Result<(), Error> {
+    start_replicated(cluster, min_replicas).await?;
+    let primary = announced(cluster, 0);
     for node in SENTINELS {
         // With the default failover-timeout, a split vote would delay the failover by six minutes.
         let config = format!(
