@@ -283,7 +283,10 @@ impl StoreCore {
             disk_levels: Arc::default(),
             io,
             disk_health: Arc::default(),
-            leadership: crate::peer::leadership::Leadership::new(live_config.clone(), Arc::clone(&tables)),
+            leadership: crate::peer::leadership::Leadership::new(
+                live_config.clone(),
+                Arc::clone(&tables),
+            ),
             is_stopping: false.into(),
             rebuild_obstacle: Default::default(),
             reserve,

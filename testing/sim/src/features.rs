@@ -62,6 +62,8 @@ pub enum Feature {
     Leases,
     /// Redis connections read locally, within `max_staleness`.
     BoundedReads,
+    /// Namespaces have a bound on unreplicated writes.
+    Unreplicated,
 
     /// Backups of several regions.
     Backups,
@@ -113,7 +115,8 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] = &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads, Preferences];
+const SEPARATE: &[Feature] =
+    &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads, Unreplicated, Preferences];
 
 impl Feature {
     /// Every feature.
@@ -135,7 +138,7 @@ impl Feature {
             Votes => (60, 1, &[Switched]),
             Switches | Crashes => (70, 1, &[]),
             AcceptMissing => (40, 3, &[Switches]),
-            Members | Restarts => (30, 3, &[]),
+            Members | Restarts | Unreplicated => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks | Grey => (30, 3, &[]),
             Caches | Sketches | Feeds | Fields => (30, 1, &[]),

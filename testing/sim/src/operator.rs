@@ -227,6 +227,16 @@ impl Operator {
         .await
     }
 
+    pub(crate) async fn bound_unreplicated(&self, name: &'static str, bound: Duration) -> Done {
+        self.send(self.newest(), ("max_unreplicated", name), move |it| async move {
+            let max_unreplicated_ms = Some(bound.as_millis() as i64);
+            let policies = Policies { max_unreplicated_ms, ..Default::default() };
+            let only = ["max_unreplicated_ms".to_owned()];
+            it.core.namespaces().update(name, policies, &only, deadline()).await.map(drop)
+        })
+        .await
+    }
+
     pub(crate) async fn set_keyspace_events(
         &self,
         name: &'static str,

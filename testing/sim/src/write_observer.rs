@@ -4,7 +4,9 @@
 
 use crate::bugs::placement::Planted;
 use crate::features::{Counts, Feature};
+use crate::invariants::bounded_loss::BoundedLoss;
 use crate::invariants::{Findings, entries_fixed};
+use crate::operator::Operator;
 use crate::store::EngineObserver;
 use crate::workload::keys;
 use crate::world::RunOptions;
@@ -44,6 +46,7 @@ pub(crate) struct Written {
     findings: Findings,
     counts: Counts,
     observations: Arc<Mutex<Observations>>,
+    bounded_loss: Option<Arc<Mutex<BoundedLoss>>>,
 }
 
 /// Returns the timestamp that `known` has for `key`, if it is another. A write that is `durable` becomes known.
@@ -69,12 +72,15 @@ impl Written {
     pub(crate) fn new(
         options: &RunOptions,
         planted: Arc<Planted>,
+        operator: Operator,
         findings: Findings,
         counts: Counts,
     ) -> Written {
         let accepts_missing = options.has(Feature::AcceptMissing) || options.plan.is_some();
         let forwards = options.has(Feature::Placement);
+        let bounded_loss = BoundedLoss::new(operator, findings.clone(), counts.clone());
         Written {
+            bounded_loss: options.has(Feature::Unreplicated).then(|| Arc::new(bounded_loss.into())),
             accepts_missing,
             forwards,
             planted,
@@ -165,6 +171,7 @@ impl Written {
 
 impl EngineObserver for Written {
     fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
+        self.bounded_loss.iter().for_each(|it| it.lock().started(store));
         Arc::new(ObservedEngine { store, inner, written: self.clone() })
     }
 }
@@ -193,11 +200,14 @@ impl Engine for ObservedEngine {
         for op in batch.ops() {
             self.written.check(self.store, op);
         }
+        self.written.bounded_loss.iter().for_each(|it| it.lock().written(self.store, batch));
         Ok(())
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        self.inner.sync()
+        self.inner.sync()?;
+        self.written.bounded_loss.iter().for_each(|it| it.lock().synced(self.store));
+        Ok(())
     }
 
     fn snapshot(&self) -> Arc<dyn View> {

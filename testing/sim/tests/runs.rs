@@ -119,6 +119,11 @@ fn keys_and_backups_survive_moves_and_splits() {
 }
 
 #[test]
+fn unreplicated_writes_stay_bounded_in_partitions_freezes_moves_and_switches() {
+    check(1, 6, &[Unreplicated, Keys, Sessions, Zones, Moves, Switches, Partitions, Grey]);
+}
+
+#[test]
 fn waiters_and_restores_survive_splits_and_a_lost_region_blocks_nothing() {
     check(1, 5, &[Waiters, Restores, Shards, AcceptMissing, LostRegion]);
 }
@@ -159,6 +164,7 @@ fn planted_bugs_are_caught() {
         Bug::TombstoneDroppedEarly,
         Bug::GapAccepted,
         Bug::AnswerToWrongCall,
+        Bug::UnansweredPushCounted,
     ] {
         let is_caught =
             (1..=10).any(|seed| !run(&bug.options(seed)).unwrap().violations.is_empty());

@@ -48,7 +48,7 @@ pub(crate) fn all_states() -> KeyRange {
 }
 
 /// Parses the key of a [`state`].
-pub(crate) fn state_of(key: &[u8]) -> Option<(RegionId, NamespaceId)> {
+pub fn state_of(key: &[u8]) -> Option<(RegionId, NamespaceId)> {
     owner_of(key.strip_prefix(&all_states().start[..])?)
 }
 

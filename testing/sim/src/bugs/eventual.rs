@@ -5,7 +5,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert::{vector, vector_to_wire};
-use rdb_proto::raft::{EventualReport, EventualRow, OriginEntry, PushOrigins};
+use rdb_proto::raft::{
+    EventualReport, EventualRow, NamespaceVector, OriginEntry, PushOrigins, PushOriginsReply,
+    VectorPart,
+};
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, KeyRange, MemoryEngine, Op, View, WriteBatch};
 use rdb_types::{NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
@@ -156,6 +159,16 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, is_sel
             }
         }
     }
+}
+
+/// The response of a replica that has synced a whole push.
+pub(super) fn acknowledge(push: &PushOrigins) -> PushOriginsReply {
+    let vectors = push.runs.iter().filter_map(|run| {
+        let sequence = OriginEntry::decode(run.entries.last()?.clone()).ok()?.sequence;
+        let vector = vec![VectorPart { origin: run.origin, sequence }];
+        Some(NamespaceVector { namespace_id: run.namespace_id, epoch: run.epoch, vector })
+    });
+    PushOriginsReply { vectors: vectors.collect() }
 }
 
 /// The last version vector that each replica reported.

@@ -225,6 +225,8 @@ pub enum Bug {
     StalenessUnbounded,
     /// A connection's bounded reads do not wait for its writes.
     ConnectionForgetsWrites,
+    /// A push to a silent store counts as synced there, so `max_unreplicated` rejects nothing in a partition.
+    UnansweredPushCounted,
 }
 
 impl Bug {

@@ -34,6 +34,7 @@ impl Bug {
             ConfirmationAssumed => &[Registers],
             LeaseOutlastsPromise => &[Registers, Leases],
             StalenessUnbounded | ConnectionForgetsWrites => &[BoundedReads],
+            UnansweredPushCounted => &[Sessions, Unreplicated],
             _ => &[Registers, Grpc],
         };
         let stores = match self {
@@ -48,7 +49,7 @@ impl Bug {
             | BackupHoldUnconfirmed
             | FollowerNeverWakes
             | VotesCountedTwice => &[],
-            RetryAtOtherReplica => &[Partitions],
+            RetryAtOtherReplica | UnansweredPushCounted => &[Partitions],
             _ if own.contains(&Shards) => &[Weather],
             DrainSkipped | AbandonedCountsAsDrained | RemovalNotAnnounced => &[Weather],
             _ => &[Partitions, Weather, Crashes],

@@ -8,9 +8,12 @@ use rdb_raft::transport::TransportError;
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::time::{Duration, Instant};
 
 /// One in this many messages is forged, for bugs that would stall the cluster if all were.
 const FORGE_ONE_IN: u64 = 40;
+/// A store that has answered nothing for this long is silent.
+const SILENT_AFTER: Duration = Duration::from_millis(600);
 
 /// Forges messages.
 pub(super) struct Forger {
@@ -20,6 +23,8 @@ pub(super) struct Forger {
     newest: Mutex<BTreeMap<RegionId, raft::Vote>>,
     /// The last read index that each replica was sent.
     read_indexes: Mutex<BTreeMap<(RegionId, StoreId), u64>>,
+    /// The time of the last response, by requester and responder.
+    answered_at: Mutex<BTreeMap<(StoreId, StoreId), Instant>>,
     reported: super::eventual::LastReported,
     seals: super::switching::Reported,
     promises: super::promises::Promises,
@@ -33,6 +38,7 @@ impl Forger {
             message_count: AtomicU64::new(0),
             newest: Mutex::default(),
             read_indexes: Mutex::default(),
+            answered_at: Mutex::default(),
             reported: super::eventual::LastReported::default(),
             seals: super::switching::Reported::default(),
             promises: super::promises::Promises::new(disks),
@@ -60,6 +66,11 @@ impl Forger {
 
 impl Tap for Forger {
     fn intercept(&self, envelope: &Envelope) -> Option<Answer> {
+        if let peer_request::Body::PushOrigins(push) = &envelope.body
+            && self.answered_at.lock().get(&(envelope.from, envelope.to))?.elapsed() > SILENT_AFTER
+        {
+            return Some(Ok(peer_response::Body::PushOrigins(super::eventual::acknowledge(push))));
+        }
         let only_confirms =
             matches!(&envelope.body, peer_request::Body::Append(it) if it.only_confirms);
         (self.bug == Bug::ConfirmationAssumed && only_confirms)
@@ -149,6 +160,9 @@ impl Tap for Forger {
             }
             (Bug::LeaseOutlastsPromise, Ok(peer_response::Body::Append(reply))) => {
                 reply.lease_ms *= 8;
+            }
+            (Bug::UnansweredPushCounted, _) => {
+                self.answered_at.lock().insert((envelope.from, envelope.to), Instant::now());
             }
             (Bug::VotesCountedTwice, answer) => self.votes.answer(envelope, answer),
             (Bug::FenceSkipped | Bug::PromiseNotBinding, answer) => {

@@ -30,6 +30,7 @@
 //! | [`kept`] | the final state reflects acknowledged writes and deletes |
 //! | [`sessions`] | session guarantees hold at every replica |
 //! | [`accepted`] | an isolated store accepts writes |
+//! | [`bounded_loss`] | under `max_unreplicated`, it stops in time |
 //! | [`synced_first`] | entries, vectors and records are synced before they are sent |
 //! | [`entries_fixed`] | origin logs are immutable and have no gaps |
 //! | [`clocks_bounded`] | skewed timestamps do not reach other stores' disks |
@@ -57,6 +58,7 @@
 pub mod accepted;
 pub mod answered_once;
 pub mod applied;
+pub(crate) mod bounded_loss;
 pub mod clocks_bounded;
 
 pub mod committed;

@@ -6,6 +6,7 @@ use super::RunOptions;
 use crate::client::CALL_TIMEOUT;
 use crate::clock::MachineClock;
 use crate::features::Feature;
+use crate::invariants::bounded_loss;
 use crate::network::sockets::address;
 use crate::operator::{Done, Operator, eventually};
 use crate::store::SimStore;
@@ -185,6 +186,10 @@ pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
     }
     for namespace in namespaces(options).iter().filter(|_| options.has(Feature::Leases)) {
         eventually(limit, || operator.use_leases(namespace.name)).await?;
+    }
+    for namespace in namespaces(options).iter().filter(|_| options.has(Feature::Unreplicated)) {
+        eventually(limit, || operator.bound_unreplicated(namespace.name, bounded_loss::BOUND))
+            .await?;
     }
     if options.has(Feature::Tokens) {
         let grants = WORK.map(|it| [format!("write:{it}/b"), format!("read:{it}")]).concat();
