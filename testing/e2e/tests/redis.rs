@@ -34,6 +34,7 @@ mod steps;
 mod storage;
 mod tracking;
 mod transactions;
+mod unreplicated;
 
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, Resp};
