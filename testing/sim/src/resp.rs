@@ -30,6 +30,7 @@ pub(crate) fn rejection(reply: &Frame) -> Option<Error> {
     let reason = match text.split(' ').next()? {
         "TRYAGAIN" => Reason::DeadlineExceeded,
         "CROSSSLOT" => Reason::InvalidArgument,
+        "NOREPLICAS" => Reason::NotReady,
         "NOAUTH" | "NOPERM" | "NOSCRIPT" | "EXECABORT" => Reason::Refused,
         _ if text == "ERR Function not found" => Reason::Refused,
         code => *Reason::ALL.iter().find(|it| it.as_str().replace('_', "") == code)?,
