@@ -95,7 +95,7 @@ pub fn witnesses(
     tables: &MetaState,
     (region, me): (RegionId, StoreId),
     others: BTreeSet<StoreId>,
-    voters: &BTreeSet<StoreId>,
+    voters: &[StoreId],
 ) -> BTreeSet<StoreId> {
     let is_new = |store: &StoreId| {
         let is_joining = |row: &rdb_proto::raft::StoreRow| row.state() == MemberState::Joining;
@@ -192,7 +192,7 @@ mod tests {
         // The zone, the planned role and whether it votes, for stores 2 and up. Store 1 is in zone `a`.
         let of = |replicas: &[(&str, Role, bool)]| {
             let (mut tables, mut plan) = (MetaState::default(), RegionPlan::default());
-            let (mut others, mut voters) = (BTreeSet::new(), BTreeSet::new());
+            let (mut others, mut voters) = (BTreeSet::new(), Vec::new());
             let row = |zone: &str| StoreRow { zone: zone.to_owned(), ..StoreRow::default() };
             tables.stores.insert(store(1), row("a"));
             for (store_id, (zone, role, votes)) in (2..).zip(replicas) {
