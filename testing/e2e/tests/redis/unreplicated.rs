@@ -78,9 +78,12 @@ async fn an_isolated_store_rejects_every_kind_of_write_until_it_has_replicated()
 
     let mut redis = stores.select(0, "1").await;
     let script = "EVAL return(redis.call('set',KEYS[1],1)) 1 new";
+    let metric = r#"flaredb_unreplicated_rejections_total{namespace="cart"}"#;
     for command in ["MSET new 1 b 2", "INCR new", "HSET new f v", "DEL first", "FLUSHDB", script] {
+        let before = cluster.metric(0, metric).await.unwrap();
         let reply = redis.run(command).await;
         assert!(reply.starts_with(REJECTED), "{command}: {reply}");
+        assert!(cluster.metric(0, metric).await.unwrap() > before, "{command} is not counted");
     }
     redis.expect(&[("MULTI", "+OK"), ("SET new 1", "+QUEUED")]).await;
     assert!(redis.run("EXEC").await.starts_with(REJECTED));
@@ -94,8 +97,6 @@ async fn an_isolated_store_rejects_every_kind_of_write_until_it_has_replicated()
 
     assert_eq!(plain.put_as(put).await.unwrap().version, version, "a retry gets its response");
     redis.expect(&[("EXISTS first", ":1"), ("EXISTS new", ":0")]).await;
-    let metric = r#"flaredb_unreplicated_rejections_total{namespace="cart"}"#;
-    assert_eq!(cluster.metric(0, metric).await, Ok(10.0));
     // The client begins with the isolated store.
     cluster.client().put("cart", "elsewhere", "v", Default::default()).await.unwrap();
     redis.expect(&[("EXISTS elsewhere", ":0")]).await;
@@ -154,10 +155,10 @@ async fn a_switch_to_strong_ends_the_rejections_and_each_shard_has_its_own_bound
     stores.until_reply(0, "SET z v", REJECTED).await;
     // The other shard has been idle for longer than the bound.
     stores.select(0, "1").await.expect(&[("SET a v", "+OK")]).await;
-    flaredb(cluster, "ns set-mode cart strong --accept-missing 3 --yes").await;
+    flaredb(cluster, "ns set-mode cart strong --accept-missing 3").await;
     stores.until_reply(0, "SET z strong", "+OK").await;
 
-    flaredb(cluster, "ns set-mode cart eventual --yes").await;
+    flaredb(cluster, "ns set-mode cart eventual").await;
     stores.until_reply(0, "SET z v", REJECTED).await;
     cluster.mesh().heal();
     stores.until_reply(0, "SET z v", "+OK").await;
