@@ -130,6 +130,7 @@ const ALL_KEYS: &[&str] = &[
     "resp.cluster_advertise_addr",
     "resp.plaintext",
     "resp.protected_mode",
+    "resp.stale_reads",
     "resp.timeout",
     "resp.latency_threshold",
     "log.level",
@@ -283,6 +284,7 @@ sentinel_advertise_addr = "db1.example:1"
 cluster_advertise_addr = "[::1]:2"
 plaintext = true
 protected_mode = true
+stale_reads = true
 timeout = "5m"
 latency_threshold = "10ms"
 

@@ -19,6 +19,9 @@ pub(super) const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     // redis/indexes.rs covers large collections.
     ("flaredb_storage_collection_index_bytes", &["0"]),
     ("flaredb_storage_collection_cache_bytes", &[]),
+    // redis/bounded.rs covers max_staleness.
+    ("flaredb_local_reads_total", &["0"]),
+    ("flaredb_local_read_fallbacks_total", &["0"]),
     // tampered.rs covers diverged replicas.
     ("flaredb_replica_repairs_total", &["0"]),
     ("flaredb_connections_refused_total", &["0"]),
