@@ -112,7 +112,11 @@ fn the_help_shows_the_real_defaults() {
                 ("store", "id")
                 | ("cluster", "name")
                 | ("log" | "slowlog", _)
-                | ("resp", "plaintext" | "protected_mode" | "timeout" | "latency_threshold") => {
+                | (
+                    "resp",
+                    "plaintext" | "protected_mode" | "stale_reads" | "timeout"
+                    | "latency_threshold",
+                ) => {
                     format!("--{section}-{} ", name.replace('_', "-"))
                 }
                 _ => format!("--{} ", name.replace('_', "-")),
