@@ -262,8 +262,8 @@ key = "/certs/store-2.key"
 [auth]
 root_token_file = "/certs/root.token"
 max_grant_age = "1h"
-requirepass = "secret"
-users = ["app on >pw ~app:* +@all"]
+requirepass_file = "/certs/password"
+aclfile = "/certs/users.acl"
 
 [audit]
 file = "/logs/audit.log"
@@ -526,7 +526,7 @@ fn the_environment_can_set_every_key() {
     assert_eq!(config.cluster.bootstrap_split.len(), 2);
 
     // Covers every key: an invalid value is rejected with the name of its variable. A password may have any bytes.
-    for key in ALL_KEYS.iter().filter(|key| **key != "auth.requirepass") {
+    for key in ALL_KEYS.iter().filter(|key| !["auth.requirepass", "auth.users"].contains(key)) {
         let variable = format!("FLAREDB_{}", key.replace('.', "__").to_uppercase());
         let expected_prefix = format!("{variable}: ");
         let errors = errors("", &[(&variable, "\0")], &[]).join("\n");

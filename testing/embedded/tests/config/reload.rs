@@ -65,8 +65,9 @@ fn every_key_is_in_the_diff() {
     let mut full = config(FULL, &[], &[]);
     // A file with a peer list cannot set these.
     (full.cluster.bootstrap_expect, full.cluster.replace_lost) = (Some(3), true);
-    // Nor can one with a password and users.
-    (full.auth.requirepass_file, full.auth.aclfile) = (Some("password".into()), Some("acl".into()));
+    // It has these in other files.
+    full.auth.requirepass = Some("secret".to_owned().into());
+    full.auth.users = vec!["app on".to_owned().into()];
     let (live, restart) = Config::default().diff_reloadable(&full);
     let changed: Vec<&str> =
         live.iter().chain(&restart).map(|change| change.key.as_str()).collect();
