@@ -31,7 +31,7 @@ impl Stores {
     }
 
     async fn prefer(&self, zones: &str) {
-        self.cluster.cli_says(1, &["cluster", "prefer-zones", zones], zones).await;
+        self.cluster.cli_says(1, &["cluster", "prefer-zones", zones, "-o", "raw"], zones).await;
     }
 }
 
@@ -107,7 +107,12 @@ async fn each_zone_has_a_primary_also_in_a_partition() {
         ])
         .await;
     let mut old = connect(&stores.data[primary]).await;
-    old.expect(&[("PING", "+PONG")]).await;
+    eventually(START, "it is older than the Sentinels can disagree for", async || {
+        let info = old.run("CLIENT INFO").await;
+        let age = info.split(" age=").nth(1).and_then(|it| it.split(' ').next()?.parse().ok());
+        ensure(age > Some(6u64), info)
+    })
+    .await;
 
     stores.cluster.mesh().isolate(far);
     replies(&stores.sentinels[far], super::ASK, "-IDONTKNOW").await;
