@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/admin.proto",
         "src/auth.proto",
         "src/backup.proto",
+        "src/archive.proto",
         "src/scrub.proto",
         "src/slowlog.proto",
         "src/events.proto",

@@ -4,9 +4,11 @@
 //! complete and durable.
 
 mod encryption;
+mod folder;
 mod s3;
 
-pub(crate) use encryption::{Identities, Input, Recipients};
+pub(crate) use encryption::{Cipher, Identities, Input, Keys, Recipients, decrypt};
+pub(crate) use folder::{Folder, NewFile};
 
 use crate::exit::Error;
 use crate::signals::Signals;
@@ -247,7 +249,7 @@ async fn unless_interrupted<T>(
 pub(crate) struct Writer<'a> {
     location: &'a Location,
     sink: Sink,
-    cipher: Option<encryption::Cipher>,
+    cipher: Option<Cipher>,
 }
 
 impl Writer<'_> {

@@ -5,10 +5,12 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::cluster_id::PinnedChannel;
 use crate::error::ClientError;
+use rdb_proto::archive::{self, archive_client::ArchiveClient};
 use rdb_proto::backup::{self, backup_client::BackupClient};
 use tonic::{Request, Response, Status, Streaming};
 
 const CREATING: &str = "creating a backup";
+const ARCHIVING: &str = "taking a point of an archive";
 
 /// The blocks of a backup. It is complete only if the last one is a trailer.
 #[derive(Debug)]
@@ -25,7 +27,35 @@ impl BackupBlocks {
     }
 }
 
+/// The parts of an archive's point. `archive.proto` describes their order.
+#[derive(Debug)]
+pub struct PointParts(Streaming<archive::Part>);
+
+impl PointParts {
+    /// Returns the next part, or `None` at the end.
+    ///
+    /// # Errors
+    /// The stream was interrupted. Ask for the point again.
+    pub async fn next(&mut self) -> Result<Option<archive::Part>, ClientError> {
+        self.0.message().await.map_err(|status| ClientError::of_stream(ARCHIVING, &status))
+    }
+}
+
 impl Client {
+    /// Starts the next point of a continuous backup. The request timeout covers only the start.
+    pub async fn take_point(
+        &self,
+        request: archive::PointRequest,
+    ) -> Result<PointParts, ClientError> {
+        let connect =
+            |channel| ArchiveClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        let send = |mut client: ArchiveClient<PinnedChannel>, request| async move {
+            client.take_point(request).await
+        };
+        let call = Call::read(ARCHIVING, "", None);
+        self.call_service(call, connect, request, send).await.map(PointParts)
+    }
+
     /// Starts a backup of these namespaces, or of all if there are none. The request timeout covers
     /// only the start. It fails if there are collections: see [`Client::start_backup`].
     pub async fn create_backup(

@@ -61,7 +61,7 @@ mod tokens;
 mod txn;
 mod watch;
 
-pub use backup::BackupBlocks;
+pub use backup::{BackupBlocks, PointParts};
 pub use client::Client;
 pub use collections::{ExportPages, PageOptions};
 pub use conflicts::Conflicts;

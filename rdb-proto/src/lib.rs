@@ -63,6 +63,11 @@ mod flaredb {
             tonic::include_proto!("defaults/flaredb.auth.v1");
         }
     }
+    pub mod archive {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.archive.v1");
+        }
+    }
     pub mod backup {
         pub mod v1 {
             tonic::include_proto!("flaredb.backup.v1");
@@ -77,6 +82,8 @@ mod flaredb {
 
 /// `flaredb.admin.v1`: the operator API.
 pub use flaredb::admin::v1 as admin;
+/// `flaredb.archive.v1`: continuous backup, and the contents of an archive's files.
+pub use flaredb::archive::v1 as archive;
 /// `flaredb.auth.v1`: authentication and tokens.
 pub use flaredb::auth::v1 as auth;
 /// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
@@ -185,6 +192,8 @@ pub const WIRE_MINOR_BOUNDS: u32 = 9;
 pub const WIRE_MINOR_PREDECESSORS: u32 = 9;
 /// The first minor version whose stores keep `Quota.evict_order`.
 pub const WIRE_MINOR_EVICTION_ORDER: u32 = 9;
+/// The first minor version whose stores supply the points of an archive.
+pub const WIRE_MINOR_POINTS: u32 = 9;
 /// The first minor version whose stores apply `SetUsers`, and keep and enforce the passwords and rules of a token.
 pub const WIRE_MINOR_USERS: u32 = 9;
 /// The first minor version whose stores apply `PreferZones`.

@@ -147,6 +147,8 @@ pub struct PeerContext {
     pub(crate) known_corruption: Mutex<BTreeMap<u64, String>>,
     /// The indexes of collections.
     pub row_indexes: Arc<RowIndexes>,
+    /// The keys that have changed since the latest points of archives.
+    pub(crate) changes: Arc<rdb_region::archive::ChangeList>,
     /// The cluster's event log.
     pub(crate) events: Arc<EventLog>,
 }

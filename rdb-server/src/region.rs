@@ -11,6 +11,7 @@
 //! | Redis jobs | [`Region::ask_leader`], and the rest of [`leader`] |
 //! | a replica on another store | [`Search`], and [`Regions::serving`] to tell whether one is needed |
 //! | one point in time in several regions | [`cut`] |
+//! | the points of an archive | [`changes`] |
 //! | administration | [`control`] |
 //!
 //! Requests and results are plain data. A scan or a watch returns an opaque cursor, which yields plain data.
@@ -18,6 +19,7 @@
 //!
 //! Invariant: no `Peer`, and no reference into one, leaves this module.
 
+mod changes;
 mod control;
 mod cut;
 mod leader;
@@ -35,6 +37,7 @@ mod table;
 mod watch;
 mod write;
 
+pub(crate) use changes::list_changes;
 pub(crate) use cut::{Cut, Leaders, WriteHold};
 pub(crate) use leader::ChangedKeys;
 #[cfg(test)]

@@ -310,6 +310,7 @@ impl StoreCore {
             tail_budget: Default::default(),
             queue_budgets: QueueBudgets::new(rdb_runtime::host::memory_limit_bytes()),
             row_indexes: Arc::new(RowIndexes::new(rdb_runtime::host::memory_limit_bytes())),
+            changes: crate::region::list_changes(&committer),
             births: Arc::default(),
             removals: Arc::default(),
             bounded_reads: Arc::default(),

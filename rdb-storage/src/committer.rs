@@ -79,13 +79,13 @@ pub(crate) struct Shared {
     pub(crate) groups: AtomicU64,
     /// Whether the next group is blocked by a full disk.
     stalled: AtomicBool,
-    observer: RwLock<Option<Observer>>,
+    observers: RwLock<Vec<Observer>>,
 }
 
 impl Shared {
     /// Must precede each attempt to write a batch.
     pub(crate) fn before_write(&self, batch: &WriteBatch) {
-        self.observer.read().iter().for_each(|observe| observe(batch));
+        self.observers.read().iter().for_each(|observe| observe(batch));
     }
 
     fn close(&self) {
@@ -268,10 +268,10 @@ impl Committer {
         }
     }
 
-    /// Sets the function that sees each batch just before it is written, in order and on the writing thread. It sees a
+    /// Adds a function that sees each batch just before it is written, in order and on the writing thread. It sees a
     /// batch again if the write has to be repeated, possibly together with later ones.
     pub fn observe(&self, observer: Observer) {
-        *self.handle.shared.observer.write() = Some(observer);
+        self.handle.shared.observers.write().push(observer);
     }
 
     /// Whether writes are blocked by a full disk.

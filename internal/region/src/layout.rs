@@ -229,6 +229,16 @@ pub(crate) fn chunk(region: RegionId, namespace: NamespaceId, upload: u64, subke
     key.freeze()
 }
 
+/// All of a namespace's chunks of deferred rows.
+pub(crate) fn all_chunks(region: RegionId, namespace: NamespaceId) -> KeyRange {
+    KeyRange::prefix(&index_prefix(region, namespace, DEFERRED, 0))
+}
+
+/// The namespace of a [`chunk`]. `None` for the key of any other index row.
+pub(crate) fn namespace_of_chunk(key: &[u8]) -> Option<NamespaceId> {
+    namespace_of(key).filter(|_| key.get(12) == Some(&DEFERRED))
+}
+
 /// The end of the global key space. The last namespace id is never assigned.
 const KEY_SPACE_END: &[u8] = &[0xff; 4];
 

@@ -21,6 +21,7 @@
 //! | | [`session`] | what a read with a session token must wait for |
 //! | | [`row_index`] | in-memory indexes of the rows of collections |
 //! | | [`deferred`] | the rows of large writes, until they are in place |
+//! | | [`live_records`], [`archive`] | the records of a backup, and the changed rows of a continuous one |
 //! | | [`rewrites`] | how many large values one batch stores again |
 //! | | [`eviction`] | which keys a cache removes |
 //! | | [`scrub`], [`audit`] | reading all rows to find corruption, and rows that contradict each other |
@@ -39,6 +40,7 @@
 //! - Apply is deterministic. It uses no clock, RNG or hash-map order: the entry holds all of its inputs.
 
 pub mod apply;
+pub mod archive;
 pub mod audit;
 mod cell;
 pub mod change;
@@ -53,6 +55,7 @@ mod install;
 pub mod inventory;
 pub mod layout;
 pub mod leaders;
+pub mod live_records;
 pub mod machine;
 pub mod member_steps;
 pub mod members;

@@ -78,6 +78,8 @@ operations! {
     DismissConflicts: Need::Keys(Write), audited;
     CreateBackup: Need::Root, audited;
     BackUpNamespace: Need::Keys(Read), audited;
+    ArchiveAll: Need::Root;
+    ArchiveNamespace: Need::Keys(Read);
     ConfirmBackup: Need::Root, audited;
     ReadLimits: Need::AnyToken;
     RecordImport: Need::Keys(Write);
@@ -223,7 +225,12 @@ impl Operation {
         self.accesses_keys()
             || matches!(
                 self,
-                Self::RestoreConflict | Self::CreateBackup | Self::BackUpNamespace | Self::Restore
+                Self::RestoreConflict
+                    | Self::CreateBackup
+                    | Self::BackUpNamespace
+                    | Self::ArchiveAll
+                    | Self::ArchiveNamespace
+                    | Self::Restore
             )
     }
 

@@ -1,5 +1,6 @@
-//! `flaredb backup`: creates, verifies and restores backups.
+//! `flaredb backup`: creates, verifies and restores backups, and archives a cluster continuously.
 
+mod archive;
 mod contents;
 mod create;
 mod format;
@@ -10,6 +11,7 @@ use crate::cmd::status::fetch;
 use crate::exit::{self, Error};
 use crate::location::{Identities, Input, Location};
 use crate::output;
+use archive::replay::At;
 use clap::{Args, Subcommand};
 use contents::Contents;
 pub(crate) use format::MAGIC;
@@ -24,10 +26,20 @@ pub(crate) enum Backup {
     ///
     /// An earlier backup in FILE is replaced only once the new one is complete.
     Create(create::Create),
-    /// Check a backup and list its contents, without a cluster
+    /// Archive every change of all namespaces, or of the one given with -n, until it is stopped
+    ///
+    /// `backup restore ARCHIVE --at TIME` then restores any moment. It continues an existing archive
+    /// of the same cluster, and retries while the cluster or the archive is unavailable.
+    Follow(archive::follow::Follow),
+    /// Show the times that an archive can restore, its gaps, and sudden drops in keys
+    List(archive::list::List),
+    /// Check a backup, or a time of an archive, and list its contents, without a cluster
     Verify {
         /// A path, - for stdin, or s3://BUCKET/KEY
+        #[arg(value_parser = Location::of_folder)]
         file: Location,
+        #[command(flatten)]
+        at: At,
         #[command(flatten)]
         missing: Missing,
         #[command(flatten)]
@@ -45,8 +57,11 @@ impl Backup {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match self {
             Backup::Create(create) => create.run(shared).await?,
-            Backup::Verify { file, missing, identities } => {
-                let contents = verify(&file, &file.open(&identities).await?)?;
+            Backup::Follow(follow) => follow.run(shared).await?,
+            Backup::List(list) => list.run(shared).await?,
+            Backup::Verify { file, at, missing, identities } => {
+                let needs = (shared.given_namespace(), missing.accept_missing);
+                let contents = verify(&file, &at.open(&file, &identities, needs).await?)?;
                 output::line(&report(shared, &contents))?;
                 missing.check(&contents, None, "is intact")?;
             }
@@ -58,7 +73,7 @@ impl Backup {
 
 #[derive(Args, Debug)]
 pub(crate) struct Missing {
-    /// Exit with code 0 even if a stale backup lacks namespaces or key ranges
+    /// Exit with code 0 even if a stale backup lacks namespaces or key ranges, and use a partial point of an archive
     #[arg(long)]
     accept_missing: bool,
 }

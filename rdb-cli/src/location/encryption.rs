@@ -20,7 +20,7 @@ use std::sync::Arc;
 const MAGIC: [&[u8]; 2] = [b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----"];
 const MAX_IDENTITY_BYTES: u64 = 16 << 20;
 
-type Keys = Vec<Box<dyn age::Identity + Send + Sync>>;
+pub(crate) type Keys = Vec<Box<dyn age::Identity + Send + Sync>>;
 
 #[derive(Args, Debug, Default, PartialEq)]
 pub(crate) struct Recipients {
@@ -42,7 +42,14 @@ impl Recipients {
         self.encrypt_to.is_empty()
     }
 
-    pub(super) fn cipher(&self, file: &Location) -> Result<Option<Cipher>, Error> {
+    /// Tells whether two files have the same recipients. 0 without any.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let hashes =
+            self.encrypt_to.iter().map(|it| xxhash_rust::xxh3::xxh3_64(it.trim().as_bytes()));
+        hashes.fold(0, u64::wrapping_add)
+    }
+
+    pub(crate) fn cipher(&self, file: &Location) -> Result<Option<Cipher>, Error> {
         if self.is_empty() {
             if file.to_string().to_lowercase().ends_with(".age") {
                 return Err(Error::Usage(format!(
@@ -87,24 +94,24 @@ impl Write for Output {
     }
 }
 
-pub(super) struct Cipher {
+pub(crate) struct Cipher {
     stream: StreamWriter<Output>,
     output: Output,
 }
 
 impl Cipher {
-    pub(super) fn encrypt(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    pub(crate) fn encrypt(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         self.stream.write_all(bytes).map(|()| std::mem::take(&mut *self.output.0.lock()))
     }
 
     /// Without these last bytes, the file does not decrypt.
-    pub(super) fn finish(self) -> io::Result<Vec<u8>> {
+    pub(crate) fn finish(self) -> io::Result<Vec<u8>> {
         self.stream.finish().map(|it| std::mem::take(&mut *it.0.lock()))
     }
 }
 
 impl Identities {
-    pub(super) fn load(&self) -> Result<Keys, Error> {
+    pub(crate) fn load(&self) -> Result<Keys, Error> {
         let mut keys = Keys::new();
         for path in &self.identity {
             if path.to_string_lossy().starts_with("AGE-SECRET-KEY-") {
@@ -142,7 +149,7 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    pub(super) fn new(file: File, keys: Keys) -> Result<Input, String> {
+    pub(crate) fn new(file: File, keys: Keys) -> Result<Input, String> {
         let mut head = Vec::new();
         (&file).take(64).read_to_end(&mut head).map_err(|error| error.to_string())?;
         let input = Input { file, keys: is_encrypted(&head).then_some(keys) };
@@ -154,18 +161,26 @@ impl Input {
     pub(crate) fn reader(&self) -> Result<Box<dyn Read + '_>, String> {
         (&self.file).rewind().map_err(|error| error.to_string())?;
         let Some(keys) = &self.keys else { return Ok(Box::new(&self.file)) };
-        match Decryptor::new_buffered(ArmoredReader::new(&self.file))
-            .and_then(|it| it.decrypt(keys.iter().map(|it| &**it as _)))
-        {
-            Ok(reader) => Ok(Box::new(reader)),
-            Err(_) if keys.is_empty() => {
-                Err("it is encrypted with age: give the file of its secret key with --identity"
-                    .to_owned())
-            }
-            Err(DecryptError::NoMatchingKeys) => {
-                Err("it is encrypted to other keys than those of --identity".to_owned())
-            }
-            Err(error) => Err(format!("it cannot be decrypted: {error}")),
+        decrypt(&self.file, keys)
+    }
+}
+
+/// The plaintext of `input`. Errors are messages for the user.
+pub(crate) fn decrypt<'r>(
+    input: impl Read + 'r,
+    keys: &Keys,
+) -> Result<Box<dyn Read + 'r>, String> {
+    match Decryptor::new_buffered(ArmoredReader::new(input))
+        .and_then(|it| it.decrypt(keys.iter().map(|it| &**it as _)))
+    {
+        Ok(reader) => Ok(Box::new(reader)),
+        Err(_) if keys.is_empty() => {
+            Err("it is encrypted with age: give the file of its secret key with --identity"
+                .to_owned())
         }
+        Err(DecryptError::NoMatchingKeys) => {
+            Err("it is encrypted to other keys than those of --identity".to_owned())
+        }
+        Err(error) => Err(format!("it cannot be decrypted: {error}")),
     }
 }

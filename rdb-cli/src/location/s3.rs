@@ -3,7 +3,9 @@
 mod settings;
 
 use super::Existing;
+use bytes::Bytes;
 use futures::TryStreamExt;
+use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{
     GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayloadMut,
@@ -12,11 +14,12 @@ use settings::Settings;
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// S3 allows 10,000 parts, so an object can have 156 GiB.
-const PART_BYTES: usize = 16 << 20;
+pub(super) const PART_BYTES: usize = 16 << 20;
 const PARTS_IN_FLIGHT: usize = 3;
 const MAX_KEY_BYTES: usize = 1024;
 /// A service that has stopped responding must not delay the exit for long.
@@ -110,12 +113,61 @@ impl Object {
     }
 
     pub(super) async fn upload(&self) -> io::Result<Upload> {
-        let client = Settings::from_env()?.client(&self.bucket)?;
-        Ok(Upload {
-            upload: client.put_multipart(&self.key).await?,
-            part: PutPayloadMut::new(),
-            in_flight: JoinSet::new(),
-        })
+        Upload::begin(&Settings::from_env()?.client(&self.bucket)?, &self.key).await
+    }
+}
+
+/// The objects under a prefix, with one client for all of them.
+#[derive(Clone)]
+pub(crate) struct Prefix {
+    client: Arc<AmazonS3>,
+    bucket: String,
+    path: Path,
+}
+
+impl Prefix {
+    pub(super) fn new(object: &Object) -> io::Result<Prefix> {
+        let client = Arc::new(Settings::from_env()?.client(&object.bucket)?);
+        Ok(Prefix { client, bucket: object.bucket.clone(), path: object.key.clone() })
+    }
+
+    fn key(&self, name: &str) -> Path {
+        Path::from_iter(self.path.parts().chain(name.split('/').map(Into::into)))
+    }
+
+    /// Calls `visit` with each name and size.
+    pub(super) async fn list(&self, mut visit: impl FnMut(&str, u64)) -> io::Result<()> {
+        let (mut objects, prefix) = (self.client.list(Some(&self.path)), format!("{}/", self.path));
+        while let Some(object) = objects.try_next().await? {
+            if let Some(name) = object.location.as_ref().strip_prefix(&prefix) {
+                visit(name, object.size);
+            }
+        }
+        Ok(())
+    }
+
+    /// The first `bytes` of an object that has at least as many.
+    pub(super) async fn get(&self, name: &str, bytes: u64) -> io::Result<Bytes> {
+        if bytes == 0 {
+            return Ok(Bytes::new());
+        }
+        Ok(self.client.get_range(&self.key(name), 0..bytes).await?)
+    }
+
+    pub(super) async fn download(&self, name: &str, out: &mut impl Write) -> io::Result<()> {
+        Object { bucket: self.bucket.clone(), key: self.key(name) }.download(out).await
+    }
+
+    pub(super) async fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        Ok(self.client.put(&self.key(name), bytes.into()).await.map(drop)?)
+    }
+
+    pub(super) async fn upload(&self, name: &str) -> io::Result<Upload> {
+        Upload::begin(&self.client, &self.key(name)).await
+    }
+
+    pub(super) async fn remove(&self, name: &str) -> io::Result<()> {
+        Ok(self.client.delete(&self.key(name)).await?)
     }
 }
 
@@ -129,6 +181,11 @@ pub(super) struct Upload {
 }
 
 impl Upload {
+    async fn begin(client: &AmazonS3, key: &Path) -> io::Result<Upload> {
+        let upload = client.put_multipart(key).await?;
+        Ok(Upload { upload, part: PutPayloadMut::new(), in_flight: JoinSet::new() })
+    }
+
     pub(super) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         // Some services require all parts but the last to have the same size.
         while let Some((head, rest)) =

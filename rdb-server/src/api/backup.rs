@@ -1,7 +1,7 @@
 //! Streams a backup from the stores that hold its namespaces, and records when one was stored.
 //!
 //! The store that the client calls coordinates. [`plan`] chooses a source for each namespace, and [`start`] has the sources
-//! pin their [`views`]. [`source`] is the other end.
+//! pin their [`views`]. [`source`] is the other end. [`point`] streams the points of an archive through the same sessions.
 //!
 //! # Invariants
 //!
@@ -14,6 +14,7 @@
 mod export;
 mod local;
 mod plan;
+mod point;
 mod records;
 mod report;
 mod source;
@@ -37,11 +38,12 @@ use crate::store::local::LocalStore;
 use crate::stores::Stores;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
-use rdb_region::meta::shards;
+use rdb_region::meta::{MetaState, shards};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
@@ -132,22 +134,82 @@ impl BackupService {
                 tasks::spawn(sender.run(header, started, report.clone()));
                 Ok(ReceiverStream::new(receiver).boxed())
             };
-            let mut calls: Vec<_> =
-                names.iter().map(|name| Operation::BackUpNamespace.on(name)).collect();
-            let call = calls
-                .pop()
-                .map_or(Operation::CreateBackup.into(), |call| call.detail(names.join(" ")));
-            for other in &calls {
-                self.gate.admit(context, other).map_err(ApiError::idempotent)?;
-            }
-            let operation = call.operation;
             let reported = |deadline| async move {
                 let started = work(deadline).await;
                 started.inspect_err(|error| report.failed(error))
             };
-            let (caller, blocks) = self.gate.run_as(context, call, reported).await?;
-            Ok(self.access.guard(context, (operation, caller), blocks).boxed())
+            let operations = (Operation::CreateBackup, Operation::BackUpNamespace);
+            self.stream_as(context, operations, names, reported).await
         })
+    }
+
+    /// Starts a stream under the operation on all namespaces, or under that on each of `names`.
+    async fn stream_as<T: Send + 'static, F>(
+        &self,
+        context: &RequestContext,
+        (on_all, on_one): (Operation, Operation),
+        names: &[String],
+        work: impl FnOnce(Instant) -> F + Send,
+    ) -> ApiResult<ApiStream<T>>
+    where
+        F: Future<Output = Result<ApiStream<T>, Error>> + Send,
+    {
+        let mut calls: Vec<_> = names.iter().map(|name| on_one.on(name)).collect();
+        let call = calls.pop().map_or(on_all.into(), |call| call.detail(names.join(" ")));
+        for other in &calls {
+            self.gate.admit(context, other).map_err(ApiError::idempotent)?;
+        }
+        let operation = call.operation;
+        let (caller, items) = self.gate.run_as(context, call, work).await?;
+        Ok(self.access.guard(context, (operation, caller), items).boxed())
+    }
+
+    /// A namespace's settings, without its revision.
+    fn settings_of(&self, tables: &MetaState, row: &NamespaceRow) -> backup::Namespace {
+        backup::Namespace {
+            name: row.name.clone(),
+            mode: row.mode,
+            policies: self.catalog.describe(row).policies,
+            revision: 0,
+            quota: row.quota,
+            libraries: tables.libraries_of(&row.name).to_vec(),
+            keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events).to_string(),
+            replicas: tables.placement().map(|_| row.replicas),
+            sharded: row.shard.is_some(),
+        }
+    }
+
+    /// The conflicts of a shard, in blocks.
+    fn conflicts_of<'a>(
+        &self,
+        row: &NamespaceRow,
+        missed: &'a BTreeSet<StoreId>,
+    ) -> BoxStream<'a, Result<backup::Conflicts, Error>> {
+        let logs = ConflictLogs::of(row.clone(), &self.namespaces.tables(), &self.regions);
+        let blocks = |rows| {
+            stream::try_unfold(StreamExt::fuse(rows), async |mut rows| {
+                let (mut conflicts, mut bytes) = (Vec::new(), 0);
+                while bytes < BLOCK_BYTES
+                    && let Some(row) = TryStreamExt::try_next(&mut rows).await?
+                {
+                    let row: raft::ConflictRow = row;
+                    bytes += row.encoded_len();
+                    conflicts.push(backup::Conflict {
+                        key: row.key,
+                        value: row.value,
+                        deletion: row.deletion,
+                        version: row.timestamp,
+                        winner_version: row.winner_timestamp,
+                        expires_at_ms: row.expires_at_ms,
+                        quarantined: row.quarantined,
+                        reason: row.reason,
+                        is_field_expiry: row.is_field_expiry,
+                    });
+                }
+                Ok((!conflicts.is_empty()).then_some((backup::Conflicts { conflicts }, rows)))
+            })
+        };
+        logs.rows(missed).map_ok(blocks).try_flatten_stream().boxed()
     }
 
     /// Checks that the backup is of use to its caller, and describes it.
@@ -244,15 +306,8 @@ impl Sender {
             let row = &shards[0].0;
             let is_skipped = started.skipped.contains(&row.name);
             let namespace = backup::Namespace {
-                name: row.name.clone(),
-                mode: row.mode,
-                policies: self.service.catalog.describe(row).policies,
                 revision: shards.iter().map(|(.., pinned)| pinned.revision).max().unwrap_or(0),
-                quota: row.quota,
-                libraries: started.tables.libraries_of(&row.name).to_vec(),
-                keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events).to_string(),
-                replicas: started.tables.placement().map(|_| row.replicas),
-                sharded: row.shard.is_some(),
+                ..self.service.settings_of(&started.tables, row)
             };
             if !is_skipped {
                 self.totals.namespaces += 1;
@@ -304,46 +359,26 @@ impl Sender {
         row: &NamespaceRow,
         missed: &BTreeSet<StoreId>,
     ) -> Result<(), Error> {
-        let logs =
-            ConflictLogs::of(row.clone(), &self.service.namespaces.tables(), &self.service.regions);
-        let mut rows = logs.rows(missed).await?;
-        loop {
-            let (mut conflicts, mut bytes) = (Vec::new(), 0);
-            while bytes < BLOCK_BYTES
-                && let Some(row) = rows.try_next().await?
-            {
-                bytes += row.encoded_len();
-                conflicts.push(backup::Conflict {
-                    key: row.key,
-                    value: row.value,
-                    deletion: row.deletion,
-                    version: row.timestamp,
-                    winner_version: row.winner_timestamp,
-                    expires_at_ms: row.expires_at_ms,
-                    quarantined: row.quarantined,
-                    reason: row.reason,
-                    is_field_expiry: row.is_field_expiry,
-                });
-            }
-            if !conflicts.is_empty() {
-                self.totals.conflicts += conflicts.len() as u64;
-                self.send(Kind::Conflicts(backup::Conflicts { conflicts })).await?;
-            }
-            if bytes < BLOCK_BYTES {
-                return Ok(());
-            }
+        let mut blocks = self.service.conflicts_of(row, missed);
+        while let Some(block) = blocks.try_next().await? {
+            self.totals.conflicts += block.conflicts.len() as u64;
+            self.send(Kind::Conflicts(block)).await?;
         }
+        Ok(())
     }
 
     async fn send(&self, kind: Kind) -> Result<(), Error> {
-        let block = Ok(Block { kind: Some(kind) });
-        self.blocks.send_timeout(block, READER_TIMEOUT.0).await.map_err(|error| match error {
-            SendTimeoutError::Closed(_) => Error::new(Reason::NotReady, "the reader is gone"),
-            SendTimeoutError::Timeout(_) => {
-                let limit = format!("{}s", READER_TIMEOUT.0.as_secs());
-                let text = format!("it was read too slowly: no block was taken for {limit}");
-                Error::new(Reason::Overloaded, text).with("limit", limit)
-            }
-        })
+        send(&self.blocks, Block { kind: Some(kind) }).await
     }
+}
+
+async fn send<T>(reader: &mpsc::Sender<ApiResult<T>>, item: T) -> Result<(), Error> {
+    reader.send_timeout(Ok(item), READER_TIMEOUT.0).await.map_err(|error| match error {
+        SendTimeoutError::Closed(_) => Error::new(Reason::NotReady, "the reader is gone"),
+        SendTimeoutError::Timeout(_) => {
+            let limit = format!("{}s", READER_TIMEOUT.0.as_secs());
+            let text = format!("it was read too slowly: no block was taken for {limit}");
+            Error::new(Reason::Overloaded, text).with("limit", limit)
+        }
+    })
 }

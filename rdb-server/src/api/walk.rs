@@ -7,8 +7,7 @@ use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Record;
 
-/// A page is full at this size.
-pub(super) const PAGE_BYTES: usize = 1 << 20;
+pub(super) use rdb_region::live_records::PAGE_BYTES;
 
 /// A page that is being filled.
 pub(super) trait Page {

@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Diagnostics`, `Events`, `Join`, `Migrations`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Archive`, `Auth`, `Backup`, `Collections`, `Diagnostics`, `Events`, `Join`, `Migrations`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 

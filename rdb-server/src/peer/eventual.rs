@@ -358,6 +358,11 @@ impl Eventual {
     /// the next result.
     pub fn staleness(&self, namespace: NamespaceId) -> Option<Duration> {
         self.0.core.sleep.wake();
+        self.last_staleness(namespace)
+    }
+
+    /// Like [`Self::staleness`], but lets the replica sleep.
+    pub(crate) fn last_staleness(&self, namespace: NamespaceId) -> Option<Duration> {
         let others = self.0.other_replicas();
         let reports = self.0.reports.lock();
         reports.staleness(namespace, &others, Instant::now())

@@ -323,7 +323,7 @@ pub(super) struct ReadBarrier {
     pub(super) token: Option<SessionToken>,
 }
 
-fn bound_ms(age: Option<Duration>) -> u64 {
+pub(super) fn bound_ms(age: Option<Duration>) -> u64 {
     age.map_or(STALENESS_UNKNOWN_MS, |age| age.as_millis() as u64 + 1)
 }
 

@@ -6,7 +6,8 @@
 //! - A cursor yields at least one page, so an empty result also has a receipt.
 //! - Pages end at the same records whether or not [`ScanCursor::read_inline`] began the first.
 
-use super::route::{capture_visibility, expiry_time};
+use super::read::{ReadBarrier, bound_ms};
+use super::route::{Route, capture_visibility, expiry_time, resolve_route};
 use super::{Region, Waits};
 use crate::peer::Peer;
 use crate::peer::corruption::ReadKind;
@@ -66,10 +67,32 @@ impl Region {
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<Part, Error> {
-        let namespace = NamespaceId(row.id);
         let merged = super::merged::merged_token(regions, row, &options.session);
         let (route, readable) =
             self.wait_until_readable(merged.as_ref(), row, options, waits).await?;
+        let part = Part::of(route, NamespaceId(row.id), range, readable)?;
+        Ok(Part { has_session: !options.session.is_empty(), ..part })
+    }
+
+    /// Like a stale [`Region::scan`], but it neither waits nor keeps the region awake.
+    pub(crate) fn scan_as_is(&self, row: &NamespaceRow, range: KeyRange) -> Result<Part, Error> {
+        let (route, namespace) = (resolve_route(self.peer.clone(), row, 0)?, NamespaceId(row.id));
+        // The replicas of a sleeping region agree.
+        let age = match route.mode == Mode::Strong || self.peer.is_asleep() {
+            true => self.peer.staleness(),
+            false => self.peer.eventual().last_staleness(namespace),
+        };
+        Part::of(route, namespace, range, ReadBarrier { staleness_ms: bound_ms(age), token: None })
+    }
+}
+
+impl Part {
+    fn of(
+        route: Route,
+        namespace: NamespaceId,
+        range: KeyRange,
+        readable: ReadBarrier,
+    ) -> Result<Part, Error> {
         let installs = match route.mode {
             Mode::Strong => route.peer.begin_read()?,
             Mode::Eventual => route.peer.begin_eventual_read(namespace)?,
@@ -90,7 +113,7 @@ impl Region {
             token: visibility.token,
             since: visibility.since,
             complete_through: visibility.complete_through,
-            has_session: !options.session.is_empty(),
+            has_session: false,
             bound_computed_at: Instant::now(),
             peer: route.peer,
         })
@@ -103,32 +126,37 @@ pub(super) fn take_view<'p>(
 ) -> Result<Arc<dyn View>, Error> {
     let mut parts = parts.peekable();
     let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
-    for part in parts {
-        part.peer.check_holds(part.namespace).map_err(Error::without_outcome)?;
-        part.peer.end_read(part.installs)?;
-        part.busy_keys.extend(part.peer.eventual().steps().keys(part.namespace));
-        part.bounds = part.peer.cell().bounds(part.namespace);
-        if !part.bounds.start.is_empty() {
-            let start = GlobalKey::new(part.namespace, &part.bounds.start).into_bytes();
-            let start = part.range.end.iter().cloned().fold(start, Ord::min);
-            part.range.start = start.max(part.range.start.clone());
+    parts.try_for_each(|part| part.bind(&*view))?;
+    Ok(view)
+}
+
+impl Part {
+    /// Checks that the part can be read from a view that was just taken, and adopts that view's state.
+    pub(super) fn bind(&mut self, view: &dyn View) -> Result<(), Error> {
+        self.peer.check_holds(self.namespace).map_err(Error::without_outcome)?;
+        self.peer.end_read(self.installs)?;
+        self.busy_keys.extend(self.peer.eventual().steps().keys(self.namespace));
+        self.bounds = self.peer.cell().bounds(self.namespace);
+        if !self.bounds.start.is_empty() {
+            let start = GlobalKey::new(self.namespace, &self.bounds.start).into_bytes();
+            let start = self.range.end.iter().cloned().fold(start, Ord::min);
+            self.range.start = start.max(self.range.start.clone());
         }
-        if !part.is_whole && !part.bounds.end.is_empty() {
-            let end = part.range.end.clone().and_then(GlobalKey::from_bytes);
-            let end = end.filter(|end| end.namespace() == part.namespace).map(|end| end.user_key());
-            check_range_end(&part.bounds.end, end.as_deref()).map_err(Error::without_outcome)?;
+        if !self.is_whole && !self.bounds.end.is_empty() {
+            let end = self.range.end.clone().and_then(GlobalKey::from_bytes);
+            let end = end.filter(|end| end.namespace() == self.namespace).map(|end| end.user_key());
+            check_range_end(&self.bounds.end, end.as_deref()).map_err(Error::without_outcome)?;
         }
         // Check expiry against the snapshot's own time.
-        if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            let region = region_row(part.peer.id(), view.as_ref())?;
-            (part.now, part.revision) = (Timestamp(region.last_timestamp), region.revision);
+        if self.receipt.mode == convert::mode_to_wire(Mode::Strong) {
+            let region = region_row(self.peer.id(), view)?;
+            (self.now, self.revision) = (Timestamp(region.last_timestamp), region.revision);
             if region.has_deferred_rows {
-                part.deferred =
-                    namespace_row(part.peer.id(), part.namespace, view.as_ref())?.deferred;
+                self.deferred = namespace_row(self.peer.id(), self.namespace, view)?.deferred;
             }
         }
+        Ok(())
     }
-    Ok(view)
 }
 
 /// The piece of a scan that lies in one region.

@@ -1,5 +1,6 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
+mod copying;
 mod indexed;
 mod rows;
 
@@ -17,7 +18,6 @@ use rdb_region::history::ring::Keys;
 use rdb_region::layout::{global_range, user_ranges};
 use rdb_region::sharding::{Bounds, overlap};
 use rdb_region::state;
-use rdb_region::sweep::PendingSweeps;
 use rdb_region::txn::{self, Commit, Entries, Records};
 use rdb_request::read_budget::ReadBudget;
 use rdb_runtime::error::Error;
@@ -101,12 +101,6 @@ impl Snapshot {
                 state::collections(part.peer.descriptor(), self.namespace, self.view.as_ref());
             Ok(part.peer.corruption().check(ReadKind::Record, count)? > 0 || found)
         })
-    }
-
-    /// The sweeps of rows that have not finished.
-    pub(crate) fn pending_sweeps(&self) -> Result<PendingSweeps, Error> {
-        let pending = PendingSweeps::read(self.view.as_ref(), self.namespace);
-        self.parts[0].peer.corruption().check(ReadKind::Scan, pending)
     }
 
     /// Evaluates a transaction that writes nothing. Its keys must be in one region.

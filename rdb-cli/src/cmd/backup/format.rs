@@ -30,7 +30,6 @@ pub(super) struct Encoder {
 impl Encoder {
     /// Returns the bytes to append for `block`.
     pub(super) fn encode(&mut self, block: &Block) -> io::Result<Vec<u8>> {
-        let compressed = zstd::bulk::compress(&block.encode_to_vec(), ZSTD_LEVEL)?;
         let mut out = match self.checksum {
             None => {
                 let version = match &block.kind {
@@ -41,33 +40,32 @@ impl Encoder {
             }
             Some(_) => Vec::new(),
         };
-        let checksum = xxh3_64_with_seed(&compressed, self.checksum.unwrap_or(0));
-        self.checksum = Some(checksum);
-        out.extend(u32::try_from(compressed.len()).map_err(io::Error::other)?.to_be_bytes());
-        out.extend(checksum.to_be_bytes());
-        out.extend(compressed);
+        out.extend(frame(block, self.checksum.get_or_insert(0))?);
         Ok(out)
     }
 }
 
+/// Encodes the frame that follows the one with `checksum`, and updates that.
+pub(super) fn frame(message: &impl Message, checksum: &mut u64) -> io::Result<Vec<u8>> {
+    let compressed = zstd::bulk::compress(&message.encode_to_vec(), ZSTD_LEVEL)?;
+    let length = u32::try_from(compressed.len()).map_err(io::Error::other)?;
+    *checksum = xxh3_64_with_seed(&compressed, *checksum);
+    Ok([&length.to_be_bytes()[..], &checksum.to_be_bytes(), &compressed].concat())
+}
+
 /// Reads the blocks of a file. Errors are messages for the user.
 pub(super) struct Decoder<R> {
-    input: R,
+    frames: Frames<R>,
     version: u32,
-    offset: u64,
-    checksum: u64,
 }
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Result<Decoder<R>, String> {
-        let mut decoder = Decoder { input, version: 0, offset: 0, checksum: 0 };
-        if decoder.read(MAGIC.len())? != MAGIC {
-            return Err("it is not a FlareDB backup; if it was compressed or encrypted afterwards, undo that first".to_owned());
-        }
-        let version = decoder.read(4)?.try_into().map_err(|_| decoder.truncated())?;
-        match u32::from_be_bytes(version) {
-            version @ 1..=VERSION => Ok(Decoder { version, ..decoder }),
-            other => Err(format!(
+        let mut frames = Frames::new(input);
+        match frames.version_after(MAGIC)? {
+            None => Err("it is not a FlareDB backup; if it was compressed or encrypted afterwards, undo that first".to_owned()),
+            Some(version @ 1..=VERSION) => Ok(Decoder { frames, version }),
+            Some(other) => Err(format!(
                 "it has format version {other}, and this flaredb reads versions 1 to {VERSION}: use a newer one"
             )),
         }
@@ -75,8 +73,53 @@ impl<R: Read> Decoder<R> {
 
     /// Returns the next block, or `None` at the end of the file.
     pub(super) fn next(&mut self) -> Result<Option<Kind>, String> {
+        let start = self.frames.offset;
+        match self.frames.next::<Block>()?.map(|block| block.kind) {
+            Some(None) => Err(corrupt(start, "the block is of an unknown kind")),
+            Some(Some(Kind::Header(header))) if header.format.max(1) != self.version => {
+                Err(corrupt(start, "the header has another format version"))
+            }
+            kind => Ok(kind.flatten()),
+        }
+    }
+}
+
+fn corrupt(offset: u64, why: &str) -> String {
+    format!("it is corrupt at byte {offset}: {why}")
+}
+
+/// Reads the frames of a file. Errors are messages for the user.
+pub(super) struct Frames<R> {
+    input: R,
+    offset: u64,
+    checksum: u64,
+}
+
+impl<R: Read> Frames<R> {
+    pub(super) fn new(input: R) -> Frames<R> {
+        Frames { input, offset: 0, checksum: 0 }
+    }
+
+    /// Reads the start of a file. `None` if it has another magic.
+    pub(super) fn version_after(&mut self, magic: &[u8]) -> Result<Option<u32>, String> {
+        if self.read(magic.len())? != magic {
+            return Ok(None);
+        }
+        Ok(Some(u32::from_be_bytes(self.read(4)?.try_into().map_err(|_| self.truncated())?)))
+    }
+
+    /// Reads the remaining frames through another reader.
+    pub(super) fn through<O>(
+        self,
+        wrap: impl FnOnce(R) -> Result<O, String>,
+    ) -> Result<Frames<O>, String> {
+        Ok(Frames { input: wrap(self.input)?, offset: self.offset, checksum: self.checksum })
+    }
+
+    /// Returns the next message, or `None` at the end of the file.
+    pub(super) fn next<M: Message + Default>(&mut self) -> Result<Option<M>, String> {
         let start = self.offset;
-        let corrupt = |why: &str| format!("it is corrupt at byte {start}: {why}");
+        let corrupt = |why: &str| corrupt(start, why);
         let head = self.read(12)?;
         let Some((length, checksum)) = head.split_first_chunk() else {
             return if head.is_empty() { Ok(None) } else { Err(self.truncated()) };
@@ -99,15 +142,9 @@ impl<R: Read> Decoder<R> {
         let size = size.ok_or_else(|| corrupt("the block has no valid size"))?;
         let encoded = zstd::bulk::decompress(&compressed, size as usize)
             .map_err(|error| corrupt(&error.to_string()))?;
-        let block = Block::decode(bytes::Bytes::from(encoded))
-            .map_err(|error| corrupt(&error.to_string()))?;
-        match block.kind {
-            None => Err(corrupt("the block is of an unknown kind")),
-            Some(Kind::Header(header)) if header.format.max(1) != self.version => {
-                Err(corrupt("the header has another format version"))
-            }
-            kind => Ok(kind),
-        }
+        M::decode(bytes::Bytes::from(encoded))
+            .map(Some)
+            .map_err(|error| corrupt(&error.to_string()))
     }
 
     /// Reads `count` bytes, or fewer at the end of the file.

@@ -7,7 +7,7 @@ mod run;
 
 use super::contents::{Contents, Summary};
 use super::format::Decoder;
-use super::{Missing, client_of_one_cluster, unusable, verify, warn};
+use super::{At, Missing, client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::{Identities, Location};
@@ -33,8 +33,10 @@ const RESTORED: &[&str] = &["NAMESPACE", "MODE", "RECORDS", "EXPIRED", "CONFLICT
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
     /// A path, - for stdin, or s3://BUCKET/KEY
-    #[arg(required_unless_present = "abort")]
+    #[arg(required_unless_present = "abort", value_parser = Location::of_folder)]
     file: Option<Location>,
+    #[command(flatten)]
+    at: At,
     /// Restore the namespace given with -n under this name
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
@@ -45,7 +47,7 @@ pub(crate) struct Restore {
     #[arg(long, conflicts_with_all = ["tokens", "new_name"])]
     tokens_only: bool,
     /// Delete what unfinished restores have loaded, and open their namespaces again; -n selects one
-    #[arg(long, conflicts_with_all = ["file", "new_name", "tokens", "tokens_only"])]
+    #[arg(long, conflicts_with_all = ["file", "at", "new_name", "tokens", "tokens_only"])]
     abort: bool,
     #[command(flatten)]
     missing: Missing,
@@ -65,7 +67,8 @@ impl Restore {
         if self.new_name.is_some() && shared.given_namespace().is_none() {
             return Err(Error::Usage("--as renames one namespace: name it with -n".to_owned()));
         }
-        let file = location.open(&self.identities).await?;
+        let needs = (shared.given_namespace(), self.missing.accept_missing);
+        let file = self.at.open(location, &self.identities, needs).await?;
         let contents = verify(location, &file)?;
         warn(&contents);
         let client = client_of_one_cluster(shared).await?;

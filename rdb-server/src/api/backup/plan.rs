@@ -1,5 +1,6 @@
 //! Decides which store supplies each namespace of a backup, and which leaders must pause. No I/O.
 
+use rdb_proto::archive::Position;
 use rdb_proto::kv;
 use rdb_proto::raft::backup_step::{Open, Report};
 use rdb_proto::raft::{
@@ -9,6 +10,7 @@ use rdb_region::meta::MetaState;
 use rdb_region::placement::{ALL, member};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::region::Leaders;
@@ -113,6 +115,57 @@ impl Plan {
         }
         Ok(plan)
     }
+}
+
+/// Chooses the source of each shard of a point, and names the leaders of the strong ones. `history` gives a shard's last
+/// position, and how often each store has just failed it.
+///
+/// A strong shard is read from its leader, which is the least stale. Any other stays with its source, because a new one
+/// must send it whole.
+pub(super) fn point_sources<'p>(
+    me: StoreId,
+    tables: &MetaState,
+    rows: &[&NamespaceRow],
+    statuses: &Statuses,
+    history: impl Fn(&NamespaceRow) -> (Option<&'p Position>, Failures),
+) -> (Vec<Option<StoreId>>, Leaders) {
+    let mut replicas: BTreeMap<RegionId, Vec<(StoreId, &RegionReport)>> = BTreeMap::new();
+    for (store, status) in statuses {
+        for replica in status.iter().flat_map(|status| &status.regions) {
+            replicas.entry(RegionId(replica.region_id)).or_default().push((*store, replica));
+        }
+    }
+    let replicas_of = |region: &RegionId| replicas.get(region).into_iter().flatten();
+    let leader_of = |region: &RegionId| {
+        let leading = replicas_of(region).filter(|(store, it)| it.leader == u32::from(store.get()));
+        leading.max_by_key(|(_, it)| it.term).map(|(store, _)| *store)
+    };
+    let mut strong_regions = BTreeSet::new();
+    let sources = Vec::from_iter(rows.iter().map(|row| {
+        let (regions, (last, failures)) = (tables.own_regions(row), history(row));
+        let (region, is_strong) = (regions.first()?, row.mode() == kv::Mode::Strong);
+        strong_regions.extend(regions.iter().copied().filter(|_| is_strong));
+        let (holders, leader) = (tables.holders(*region), leader_of(region));
+        let preferred = match last.filter(|last| last.epoch == 0 || !is_strong) {
+            Some(last) => StoreId::new(last.store_id.into()),
+            None => leader,
+        };
+        let held = replicas_of(region).filter(|(store, _)| holders.contains(store));
+        let best = held.min_by_key(|(store, it)| {
+            // One failure may be a race with the map.
+            let failures = failures.get(store).map_or(0, |count| count / 2);
+            let progress = (Some(*store) != leader, Reverse(it.applied_index));
+            (failures, it.resyncing, Some(*store) != preferred, progress, *store != me)
+        });
+        best.map(|(store, _)| *store)
+    }));
+    let mut leaders = Leaders::new();
+    for region in strong_regions {
+        if let Some(leader) = leader_of(&region) {
+            leaders.entry(leader).or_default().push(region);
+        }
+    }
+    (sources, leaders)
 }
 
 /// Whether a store is joining, or got its replica by a move. It then has no data before its first snapshot.

@@ -5,7 +5,9 @@
 //! - All pages of a session come from one storage view. It outlives a split, move or deletion of its replicas.
 //! - A session ends, and releases its view, [`IDLE_TIMEOUT`] after its last step.
 
-use super::records::Reader;
+mod changes;
+
+use super::records::{Reader, next_page};
 use crate::api::walk::Walk;
 use crate::region::{Cut, Region, Snapshot, Waits};
 use crate::router::{PageTimeout, Pages, Router};
@@ -22,7 +24,7 @@ use rdb_region::sharding::overlap;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -53,6 +55,13 @@ impl Sessions {
             Some(Step::Close(_)) | None => {
                 sessions.remove(&(from, id));
                 drop(reply.send(Ok(BackupReply::default())));
+            }
+            Some(Step::MarkForMs(keep_ms)) => {
+                let regions = router.regions().clone();
+                router.regions().context().tasks.spawn(async move {
+                    let marked = regions.mark_and_label(id, Duration::from_millis(keep_ms)).await;
+                    drop(reply.send(marked.map(|()| BackupReply::default())));
+                });
             }
             Some(Step::Open(open)) => {
                 sessions.retain(|_, session| !session.is_closed());
@@ -92,6 +101,8 @@ struct Session {
     is_stale: bool,
     skips_restoring: bool,
     export_prefix: Option<Bytes>,
+    /// Set for the point of an archive.
+    point: Option<changes::Point>,
     pinned: Option<(Cut, Pages<BackupReply>)>,
     pages_read: u64,
     /// Kept for a coordinator whose connection broke.
@@ -107,6 +118,7 @@ impl Session {
             is_stale: false,
             skips_restoring: false,
             export_prefix: None,
+            point: None,
             pinned: None,
             pages_read: 0,
             last_page: None,
@@ -120,7 +132,9 @@ impl Session {
                 Step::Pin(_) => self.pin(deadline).await,
                 Step::Confirm(_) => self.confirm(deadline).await,
                 Step::Read(number) => self.read(number).await,
-                Step::KeepAlive(_) | Step::Close(_) => Ok(BackupReply::default()),
+                Step::KeepAlive(_) | Step::Close(_) | Step::MarkForMs(_) => {
+                    Ok(BackupReply::default())
+                }
             };
             let has_failed = result.is_err();
             // The coordinator may have given up.
@@ -135,8 +149,14 @@ impl Session {
         (self.is_stale, self.skips_restoring) = (open.stale, open.skips_restoring);
         self.export_prefix = open.export_prefix;
         for row in open.namespaces {
-            let regions = self.router.regions().holding(&row)?;
+            let regions = match self.router.regions().holding(&row) {
+                Err(_) if open.changes.is_some() => Vec::new(),
+                regions => regions?,
+            };
             self.namespaces.push((row, regions));
+        }
+        if let Some(changes) = open.changes {
+            self.point = Some(changes::Point::mark(self.router.regions(), changes).await?);
         }
         let regions = self.regions_to_wait_for(|_| true);
         try_join_all(regions.iter().map(|region| region.barrier(deadline))).await?;
@@ -162,6 +182,12 @@ impl Session {
     async fn pin(&mut self, deadline: Instant) -> Result<BackupReply, Error> {
         let strong = self.regions_to_wait_for(|row| row.mode() == kv::Mode::Strong);
         let cut = Cut::of(strong, deadline).await?;
+        if let Some(point) = self.point.take() {
+            let (regions, shards) = (self.router.regions(), std::mem::take(&mut self.namespaces));
+            let (changes, readers) = point.pin(regions, &shards).await?;
+            self.start_reading(cut, readers)?;
+            return Ok(BackupReply { changes, ..BackupReply::default() });
+        }
         // The barriers are done.
         let mut options = kv::ReadOptions::default();
         options.set_consistency(kv::Consistency::Stale);
@@ -204,15 +230,22 @@ impl Session {
                 has_collections: snapshot.has_collections()?,
             });
         }
-        let walks = snapshots
-            .into_iter()
-            .zip(&namespaces)
-            .map(|(snapshot, (row, _))| Walk::new(snapshot, keys_of(row)));
-        let mut reader = Reader::new(walks.collect(), self.export_prefix.is_some());
-        // This store's turn may come hours later. The end of the session ends the stream.
-        let pages = self.router.stream(move || reader.next(), PageTimeout(Duration::MAX))?;
-        self.pinned = Some((cut, pages));
+        let readers = snapshots.into_iter().zip(&namespaces).map(|(snapshot, (row, _))| {
+            if self.export_prefix.is_some() {
+                return Reader::Export(Walk::new(snapshot, keys_of(row)));
+            }
+            let records = snapshot.live_records(snapshot.shard(&keys_of(row)));
+            Reader::Backup(snapshot, records)
+        });
+        self.start_reading(cut, readers.collect())?;
         Ok(BackupReply { pinned, ..BackupReply::default() })
+    }
+
+    fn start_reading(&mut self, cut: Cut, mut readers: VecDeque<Reader>) -> Result<(), Error> {
+        // This store's turn may come hours later. The end of the session ends the stream.
+        let timeout = PageTimeout(Duration::MAX);
+        self.pinned = Some((cut, self.router.stream(move || next_page(&mut readers), timeout)?));
+        Ok(())
     }
 
     async fn confirm(&mut self, deadline: Instant) -> Result<BackupReply, Error> {

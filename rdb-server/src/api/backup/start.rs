@@ -249,7 +249,10 @@ impl Started {
 }
 
 /// The named namespaces, or all if there are no names, in the order of their ids.
-fn select<'t>(tables: &'t MetaState, names: &[String]) -> Result<Vec<&'t NamespaceRow>, Error> {
+pub(super) fn select<'t>(
+    tables: &'t MetaState,
+    names: &[String],
+) -> Result<Vec<&'t NamespaceRow>, Error> {
     tables.cluster.as_ref().ok_or_else(Error::joining)?;
     let mut roots = BTreeMap::new();
     for name in names {

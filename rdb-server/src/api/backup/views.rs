@@ -68,6 +68,15 @@ impl Views {
         }
     }
 
+    /// Has every store mark its list of changed keys, without waiting for them. Returns the mark.
+    pub(super) fn mark(stores: &Stores, all: impl Iterator<Item = StoreId>, keep_ms: u64) -> u64 {
+        let mut views = Views::new(stores.clone(), all.collect());
+        views.notify(&Step::MarkForMs(keep_ms));
+        // There is no session to close.
+        views.sources.clear();
+        views.id
+    }
+
     fn notify(&self, step: &Step) {
         for store in &self.sources {
             drop(self.send(*store, step.clone(), IDLE_TIMEOUT));
@@ -82,7 +91,10 @@ impl Views {
         timeout: Duration,
     ) -> impl Future<Output = Result<BackupReply, TransportError>> + use<> {
         // Writes are paused during a pin and its confirmation, so those must not queue behind a snapshot.
-        let is_urgent = matches!(step, Step::Pin(_) | Step::Confirm(_) | Step::KeepAlive(_));
+        let is_urgent = matches!(
+            step,
+            Step::Pin(_) | Step::Confirm(_) | Step::KeepAlive(_) | Step::MarkForMs(_)
+        );
         let lane = if is_urgent { Lane::Control } else { Lane::Bulk };
         let request = peer_request::Body::Backup(BackupStep { id: self.id, step: Some(step) });
         self.stores.send(store, lane, request, timeout).map(|response| match response? {

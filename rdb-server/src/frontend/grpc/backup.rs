@@ -1,7 +1,8 @@
-//! The `Backup` gRPC service.
+//! The `Backup` and `Archive` gRPC services.
 
 use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
+use rdb_proto::archive::{self, archive_server::Archive};
 use rdb_proto::backup::{self, backup_server::Backup};
 use tonic::{Request, Response};
 
@@ -36,5 +37,14 @@ type CreateStream = ReplyStream<backup::Block>;
     ) -> Reply<backup::RestoreResponse> {
         let (context, request) = accept(request);
         reply(services.api().restore.restore(&context, request).await)
+    }
+});
+
+service!(impl Archive for Services {
+type TakePointStream = ReplyStream<archive::Part>;
+
+    async fn take_point(services: &Services, request: Request<archive::PointRequest>) -> Reply<ReplyStream<archive::Part>> {
+        let (context, request) = accept(request);
+        reply_stream(services.api().backup.take_point(&context, &request).await)
     }
 });

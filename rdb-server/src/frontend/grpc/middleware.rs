@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::PROBE_HEADER;
 use rdb_proto::admin::admin_server;
+use rdb_proto::archive::archive_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::collections::{collections_server, functions_server};
@@ -52,13 +53,14 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 14] = [
+const SERVICES: [&str; 15] = [
     zones_server::SERVICE_NAME,
     migrations_server::SERVICE_NAME,
     diagnostics_server::SERVICE_NAME,
     placement_server::SERVICE_NAME,
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
+    archive_server::SERVICE_NAME,
     collections_server::SERVICE_NAME,
     functions_server::SERVICE_NAME,
     scrub_server::SERVICE_NAME,
@@ -70,7 +72,7 @@ const SERVICES: [&str; 14] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 24] = [
+const READS: [&str; 25] = [
     "ListDatabases",
     "ListLibraries",
     "GetStoreReport",
@@ -84,6 +86,7 @@ const READS: [&str; 24] = [
     "Poll",
     "ListSlowRequests",
     "Create",
+    "TakePoint",
     "Inspect",
     "Get",
     "Scan",

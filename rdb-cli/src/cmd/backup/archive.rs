@@ -1,0 +1,72 @@
+//! An archive: a folder with one file for each point of a continuous backup. `docs/reference/backup.md` specifies it.
+//!
+//! [`follow`] writes it, [`list`] describes it, and [`replay`] turns one of its points into an ordinary backup.
+
+mod drops;
+mod file;
+pub(super) mod follow;
+mod index;
+pub(super) mod list;
+mod name;
+pub(super) mod replay;
+mod time;
+
+use crate::exit::Error;
+use crate::location::{Folder, Location};
+use index::Index;
+use name::Entry;
+use rdb_proto::archive::Point;
+
+/// The size of the first read of a point's description.
+const HEAD_BYTES: u64 = 16 << 10;
+
+#[derive(Clone)]
+struct Archive {
+    location: Location,
+    folder: Folder,
+}
+
+impl Archive {
+    fn open(location: &Location) -> Result<Archive, Error> {
+        Ok(Archive { location: location.clone(), folder: location.folder()? })
+    }
+
+    async fn index(&self) -> Result<Index, Error> {
+        let entries = self.folder.list(Entry::parse).await;
+        let failed = |error| Error::Io(format!("cannot list {}: {error}", self.location));
+        entries.map(Index::new).map_err(failed)
+    }
+
+    /// The index of an archive that has points, all of one cluster.
+    async fn index_to_read(&self) -> Result<Index, Error> {
+        let (index, location) = (self.index().await?, &self.location);
+        let Some(first) = index.entries().first() else {
+            return Err(Error::Io(format!(
+                "{location} has no points: check the name, or write some with `flaredb backup follow`"
+            )));
+        };
+        match index.other_than(first.source) {
+            None => Ok(index),
+            Some(other) => Err(Error::Io(format!(
+                "{location} mixes two archives, such as {first} and {other}: move the files of one elsewhere. The part after the time tells them apart"
+            ))),
+        }
+    }
+
+    /// Reads only the description of a point, which needs no secret key. Errors are messages for the user.
+    async fn head(&self, entry: &Entry) -> Result<Point, String> {
+        let (name, mut bytes) = (entry.to_string(), HEAD_BYTES);
+        loop {
+            let start = self.folder.start_of(&name, bytes.min(entry.bytes)).await;
+            let start = start.map_err(|error| error.to_string())?;
+            match file::head_bytes(&start).filter(|it| *it > bytes && bytes < entry.bytes) {
+                Some(needed) => bytes = needed,
+                None => return file::read_head(&start[..], entry).map(|(point, _)| point),
+            }
+        }
+    }
+
+    fn path_of(&self, name: impl std::fmt::Display) -> String {
+        format!("{}/{name}", self.location.to_string().trim_end_matches('/'))
+    }
+}

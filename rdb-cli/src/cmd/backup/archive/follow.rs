@@ -1,0 +1,274 @@
+//! `flaredb backup follow`: asks for a point at every interval, stores it, and prunes the archive.
+//!
+//! [`Taker`] reads points from the cluster into a bounded queue, and [`Follower::store_all`] writes them, so points continue
+//! during a long upload. After a failed write, both start again from the last point that was stored.
+//!
+//! # Invariants
+//!
+//! - A file is written only after its parent.
+//! - No file is replaced, and only those of this cluster are removed. Two followers therefore just write two chains.
+
+mod chain;
+mod taker;
+
+use super::Archive;
+use super::name::{Entry, source_of};
+use crate::args::{self, Shared};
+use crate::cmd::import::write::now_ms;
+use crate::exit::{self, Error};
+use crate::location::{Location, NewFile, Recipients};
+use crate::signals::Signals;
+use chain::{Schedule, Tip};
+use clap::Args;
+use futures::{StreamExt, TryStreamExt, stream};
+use rdb_status::text::{bytes, utc};
+use rdb_types::Reason;
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::time::Duration;
+use taker::{Taken, Taker};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{sleep, timeout};
+
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const MAX_QUEUED_POINTS: usize = 100_000;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the queued points may delay the exit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVALS_IN_FLIGHT: usize = 16;
+
+#[derive(Args, Debug)]
+pub(crate) struct Follow {
+    /// A directory, or s3://BUCKET/PREFIX
+    #[arg(value_parser = Location::of_folder)]
+    archive: Location,
+    /// The time between points
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = args::duration)]
+    every: Duration,
+    /// Keep every time restorable for this long, and remove the files that only earlier times need
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = args::duration)]
+    keep: Duration,
+    /// Once a minute, pause writes briefly to read all strong namespaces at one instant
+    #[arg(long)]
+    aligned: bool,
+    #[command(flatten)]
+    recipients: Recipients,
+}
+
+struct Follower<'a> {
+    options: &'a Follow,
+    shared: &'a Shared,
+    archive: Archive,
+    schedule: Schedule,
+    /// The last point that was stored.
+    stored: RefCell<Option<Tip>>,
+    /// The source of the files that were there at the start.
+    source: Cell<Option<u32>>,
+    /// Whether this process has stored a point. Until then, most errors are final.
+    has_begun: Cell<bool>,
+    wants_pruning: Notify,
+    /// The lasting failures of taking, storing and pruning.
+    troubles: [Trouble; 3],
+}
+
+impl Follow {
+    pub(crate) async fn run(self, shared: &Shared) -> Result<(), Error> {
+        if !(MIN_INTERVAL..=MAX_INTERVAL).contains(&self.every) {
+            return Err(Error::Usage("--every must be between 50ms and 1d".to_owned()));
+        }
+        if self.keep < self.every {
+            return Err(Error::Usage("--keep must be at least as long as --every".to_owned()));
+        }
+        self.recipients.cipher(&self.archive)?;
+        let follower = Follower {
+            options: &self,
+            shared,
+            archive: Archive::open(&self.archive)?,
+            schedule: Schedule::new(self.every, self.keep, self.aligned),
+            stored: RefCell::default(),
+            source: Cell::default(),
+            has_begun: Cell::default(),
+            wants_pruning: Notify::new(),
+            troubles: Default::default(),
+        };
+        follower.resume().await?;
+        tokio::select! {
+            ended = follower.follow(Signals::listen()?) => ended,
+            failed = follower.prune_regularly() => failed.map(|never| match never {}),
+        }
+    }
+}
+
+impl Follower<'_> {
+    /// Continues from the latest point whose chain is complete.
+    async fn resume(&self) -> Result<(), Error> {
+        let index = self.archive.index().await?;
+        if let Some(first) = index.entries().first() {
+            self.source.set(Some(first.source));
+            index.other_than(first.source).map_or(Ok(()), |_| Err(self.foreign()))?;
+        }
+        let Some(last) = index.restorable().next_back() else { return Ok(()) };
+        match self.archive.head(last).await {
+            Ok(point) => {
+                self.check_source(source_of(&point.cluster_id, self.shared.given_namespace()))?;
+                self.stored.replace(Some(Tip::of_chain(&index.chain(last), point)));
+            }
+            Err(why) => exit::note(&format!(
+                "flaredb: starting with a full point, because {} is unusable: {why}",
+                self.archive.path_of(last)
+            )),
+        }
+        Ok(())
+    }
+
+    fn check_source(&self, source: u32) -> Result<(), Error> {
+        if self.source.get().is_some_and(|it| it != source) { Err(self.foreign()) } else { Ok(()) }
+    }
+
+    fn foreign(&self) -> Error {
+        Error::Stopped(format!(
+            "{} is the archive of another cluster, or was written with another -n. It is unchanged: choose a new place",
+            self.archive.location
+        ))
+    }
+
+    /// Runs until a signal arrives, or until an error that a retry cannot end.
+    async fn follow(&self, mut signals: Signals) -> Result<(), Error> {
+        loop {
+            let (queue, taken) = mpsc::channel(MAX_QUEUED_POINTS);
+            let mut storing = std::pin::pin!(self.store_all(taken));
+            let stopped = tokio::select! {
+                failed = Taker::new(self).run(queue) => return failed.map(|never| match never {}),
+                stored = &mut storing => Some(stored),
+                _ = signals.next() => None,
+            };
+            let Some(Err(error)) = stopped else {
+                return timeout(DRAIN_TIMEOUT, storing).await.unwrap_or(Ok(()));
+            };
+            self.troubles[1].report(self.unless_final(error)?);
+            tokio::select! {
+                () = sleep(RETRY_INTERVAL) => {}
+                _ = signals.next() => return Ok(()),
+            }
+        }
+    }
+
+    /// Returns the error as a value if a retry may help.
+    fn unless_final(&self, error: Error) -> Result<Error, Error> {
+        let is_final = match &error {
+            Error::Stopped(_) | Error::Usage(_) => true,
+            Error::Client(it) if it.is_denied() || it.reason == Some(Reason::Refused) => true,
+            _ => !self.has_begun.get() && exit::code(&error) != exit::UNAVAILABLE,
+        };
+        if is_final { Err(error) } else { Ok(error) }
+    }
+
+    /// Writes the points in order. Returns when the queue has closed.
+    async fn store_all(&self, mut queue: mpsc::Receiver<Taken>) -> Result<(), Error> {
+        while let Some(taken) = queue.recv().await {
+            let (point, entry) = (taken.point.clone(), taken.entry);
+            let entry = match entry {
+                Some(entry) => Some(Entry { bytes: self.store(&entry, taken).await?, ..entry }),
+                None => None,
+            };
+            if let Some(entry) = entry.filter(|it| it.parent == 0 || !self.has_begun.get()) {
+                self.claim(&entry).await?;
+                let kind = if entry.parent == 0 { "a full point" } else { "a point" };
+                let (time, size) = (utc(entry.time_ms), bytes(entry.bytes));
+                exit::note(&format!("flaredb: stored {kind} of {time}, {size}"));
+                self.has_begun.set(true);
+                self.wants_pruning.notify_one();
+            }
+            self.stored.replace_with(|tip| Tip::after(tip.take(), point, entry));
+            self.troubles[1].end("storing points");
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the file.
+    async fn store(&self, entry: &Entry, mut taken: Taken) -> Result<u64, Error> {
+        let failed = |error| Error::Io(format!("cannot write {}: {error}", self.archive.location));
+        self.check_source(entry.source)?;
+        let mut file = self.archive.folder.create(&entry.to_string()).map_err(failed)?;
+        let mut copy = async |file: &mut NewFile| {
+            let mut size = 0;
+            while let Some(bytes) = taken.next_bytes().await? {
+                file.write(&bytes).await.map_err(failed)?;
+                size += bytes.len() as u64;
+            }
+            Ok(size)
+        };
+        let copied = copy(&mut file).await;
+        match copied {
+            Ok(_) => file.finish().await.map_err(failed)?,
+            Err(_) => file.discard().await,
+        }
+        copied
+    }
+
+    /// Gives up a new archive if another cluster has begun it at the same time. Of two such followers, at least one sees the
+    /// other's file.
+    async fn claim(&self, first: &Entry) -> Result<(), Error> {
+        if self.source.get().is_none()
+            && self.archive.index().await?.other_than(first.source).is_some()
+        {
+            drop(self.archive.folder.remove(&first.to_string()).await);
+            return Err(self.foreign());
+        }
+        self.source.set(Some(first.source));
+        Ok(())
+    }
+
+    async fn prune_regularly(&self) -> Result<Infallible, Error> {
+        self.wants_pruning.notified().await;
+        loop {
+            match self.prune().await {
+                Ok(()) => self.troubles[2].end("pruning"),
+                Err(error) => self.troubles[2].report(self.unless_final(error)?),
+            }
+            drop(timeout(self.schedule.pruning_interval(), self.wants_pruning.notified()).await);
+        }
+    }
+
+    async fn prune(&self) -> Result<(), Error> {
+        let Some(last) = self.stored.borrow().as_ref().map(|tip| tip.file) else { return Ok(()) };
+        let index = self.archive.index().await?;
+        if !index.is_restorable(&last) {
+            exit::note(
+                "flaredb: files of the archive have disappeared, so the next point is a full one",
+            );
+            self.stored.borrow_mut().iter_mut().for_each(|tip| tip.break_chain(&last));
+            return Ok(());
+        }
+        // One wrong clock must not empty the archive.
+        let cutoff_ms = last.time_ms.min(now_ms()).saturating_sub(self.schedule.keep_ms);
+        let mut expired = index.expired(cutoff_ms);
+        expired.retain(|entry| entry.source == last.source);
+        let folder = &self.archive.folder;
+        let removals = stream::iter(expired).map(async |it| folder.remove(&it.to_string()).await);
+        let removed = removals.buffered(REMOVALS_IN_FLIGHT).try_collect::<()>().await;
+        let removed = removed.and(folder.remove_partial_files().await);
+        removed
+            .map_err(|error| Error::Io(format!("cannot prune {}: {error}", self.archive.location)))
+    }
+}
+
+/// A failure that is retried. It is printed when it begins, then once a minute, and when it ends.
+#[derive(Default)]
+struct Trouble(Cell<Option<std::time::Instant>>);
+
+impl Trouble {
+    fn report(&self, error: Error) {
+        if self.0.get().is_none_or(|printed| printed.elapsed() > Duration::from_secs(60)) {
+            exit::note(&format!("flaredb: retrying: {error}"));
+            self.0.set(Some(std::time::Instant::now()));
+        }
+    }
+
+    fn end(&self, what: &str) {
+        if self.0.take().is_some() {
+            exit::note(&format!("flaredb: {what} works again"));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Reads points from the cluster, and encodes them.
+
+use super::Follower;
+use super::chain::{Tip, Wanted};
+use crate::cmd::backup::archive::file::Encoder;
+use crate::cmd::backup::archive::name::{Entry, source_of};
+use crate::cmd::backup::client_of_one_cluster;
+use crate::exit::Error;
+use rdb_client::{Client, PointParts};
+use rdb_proto::archive::{End, Point, PointRequest, part::Kind};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+/// The rest of a larger point is read only while its file is written.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
+const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// About what a queued point takes for each of its shards, beside its file.
+const BYTES_PER_SHARD: usize = 256;
+/// A store that sends no part for this long has hung.
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
+/// After points that were this far behind for this long, another store is asked. This one may be cut off.
+const MAX_LAG: Duration = Duration::from_secs(3);
+
+/// A point on its way to the archive.
+pub(super) struct Taken {
+    pub(super) point: Point,
+    /// `None` if it needs no file.
+    pub(super) entry: Option<Entry>,
+    buffered: Vec<u8>,
+    rest: Option<(PointParts, Encoder)>,
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+fn invalid(why: &str) -> Error {
+    Error::Io(format!("the store did not send a valid point: {why}"))
+}
+
+fn unencodable(error: std::io::Error) -> Error {
+    Error::Io(format!("cannot encode a point: {error}"))
+}
+
+async fn next_part(parts: &mut PointParts) -> Result<Kind, Error> {
+    let part =
+        timeout(PART_TIMEOUT, parts.next()).await.map_err(|_| invalid("it stopped sending"))?;
+    let part = part?.ok_or_else(|| invalid("it is incomplete"))?;
+    part.kind.ok_or_else(|| invalid("it has an unknown part; use a newer flaredb"))
+}
+
+impl Taken {
+    /// The next bytes of the file.
+    pub(super) async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        if self.buffered.is_empty() {
+            return self.read().await;
+        }
+        Ok(Some(std::mem::take(&mut self.buffered)))
+    }
+
+    async fn read(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        let Some((parts, encoder)) = &mut self.rest else { return Ok(None) };
+        let part =
+            if self.point.is_unchanged { Kind::End(End {}) } else { next_part(parts).await? };
+        let is_last = matches!(part, Kind::End(_));
+        let bytes = encoder.encode(part).map_err(unencodable)?;
+        self.rest.take_if(|_| is_last);
+        Ok(Some(bytes))
+    }
+}
+
+pub(super) struct Taker<'f> {
+    follower: &'f Follower<'f>,
+    tip: Option<Tip>,
+    client: Option<Client>,
+    /// The number of times that another store was chosen.
+    turns: usize,
+    lags_since: Option<Instant>,
+}
+
+impl<'f> Taker<'f> {
+    pub(super) fn new(follower: &'f Follower<'f>) -> Taker<'f> {
+        let tip = follower.stored.borrow().clone();
+        Taker { follower, tip, client: None, turns: 0, lags_since: None }
+    }
+
+    pub(super) async fn run(mut self, queue: mpsc::Sender<Taken>) -> Result<Infallible, Error> {
+        let (follower, memory) = (self.follower, Arc::new(Semaphore::new(MAX_QUEUED_BYTES)));
+        let mut ticks = interval(follower.options.every);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let taken = match self.take().await {
+                Ok(taken) => taken,
+                Err(error) => {
+                    follower.troubles[0].report(follower.unless_final(error)?);
+                    self.note_lag(true)?;
+                    ticks.reset_after(follower.options.every.min(super::RETRY_INTERVAL));
+                    continue;
+                }
+            };
+            follower.troubles[0].end("taking points");
+            self.note_lag(
+                taken.point.through_ms + (MAX_LAG.as_millis() as u64) < taken.point.time_ms,
+            )?;
+            self.tip = Tip::after(self.tip.take(), taken.point.clone(), taken.entry);
+            let shards: usize = taken.point.namespaces.iter().map(|it| it.shards.len()).sum();
+            let bytes = (taken.buffered.len() + shards * BYTES_PER_SHARD).min(MAX_QUEUED_BYTES);
+            let permit = memory.clone().acquire_many_owned(bytes as u32).await.ok();
+            // The queue closes only together with this task.
+            drop(queue.send(Taken { _memory: permit, ..taken }).await);
+        }
+    }
+
+    /// Turns to the next endpoint if the points have lagged for a while.
+    fn note_lag(&mut self, lags: bool) -> Result<(), Error> {
+        self.lags_since = lags.then(|| self.lags_since.unwrap_or_else(Instant::now));
+        if self.client.is_some() && self.lags_since.take_if(|it| it.elapsed() > MAX_LAG).is_some() {
+            let mut endpoints = self.follower.shared.endpoints.clone();
+            self.turns += 1;
+            let turns = self.turns % endpoints.len().max(1);
+            endpoints.rotate_left(turns);
+            self.client = Some(self.follower.shared.client_of(endpoints)?);
+        }
+        Ok(())
+    }
+
+    async fn take(&mut self) -> Result<Taken, Error> {
+        let Follower { options, shared, schedule, stored, .. } = self.follower;
+        let client = match &self.client {
+            Some(client) => client,
+            None => self.client.insert(client_of_one_cluster(shared).await?),
+        };
+        let (tip, recipients) = (self.tip.as_ref(), options.recipients.fingerprint());
+        let wanted = tip.map_or(Wanted::NewChain, |it| {
+            schedule.wanted(it, stored.borrow().as_ref(), recipients)
+        });
+        let request = PointRequest {
+            namespaces: Vec::from_iter(shared.given_namespace().map(str::to_owned)),
+            last: tip.filter(|_| wanted != Wanted::NewChain).map(|it| it.point.clone()),
+            is_full: wanted == Wanted::Full,
+            is_aligned: schedule.wants_aligned(tip),
+            every_ms: options.every.as_millis() as u64,
+            wants_checksums: false,
+        };
+        let mut parts = client.take_point(request).await?;
+        let Kind::Point(mut point) = next_part(&mut parts).await? else {
+            return Err(invalid("it has no description"));
+        };
+        let parent = tip.filter(|it| it.file.id == point.parent);
+        if point.id == 0 || (point.parent != 0 && parent.is_none()) {
+            return Err(invalid("it does not continue the last one"));
+        }
+        point.parent_file = parent.map(|it| it.file.to_string()).unwrap_or_default();
+        point.recipients = recipients;
+        let source = source_of(&point.cluster_id, shared.given_namespace());
+        let entry = schedule.file_of(&point, tip, source);
+        let mut taken = Taken { point, entry, buffered: Vec::new(), rest: None, _memory: None };
+        if entry.is_some() {
+            let cipher = options.recipients.cipher(&options.archive)?;
+            let (encoder, head) = Encoder::new(&taken.point, cipher).map_err(unencodable)?;
+            (taken.buffered, taken.rest) = (head, Some((parts, encoder)));
+        }
+        while taken.buffered.len() < MAX_BUFFERED_BYTES
+            && let Some(bytes) = taken.read().await?
+        {
+            taken.buffered.extend(bytes);
+        }
+        Ok(taken)
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads a snapshot for a backup, or for the point of an archive.
+
+use super::Snapshot;
+use crate::peer::corruption::ReadKind;
+use crate::region::Part;
+use rdb_proto::archive::{Extent, Position, Shard, Upload};
+use rdb_region::archive::{Delta, Listed};
+use rdb_region::deferred::is_committed;
+use rdb_region::live_records::LiveRecords;
+use rdb_region::state::{namespace_row, region_row};
+use rdb_runtime::error::Error;
+use rdb_storage::{KeyRange, StorageError};
+use rdb_types::NamespaceId;
+
+impl Snapshot {
+    /// Like [`Snapshot::take_all`], but each namespace fails alone.
+    pub(crate) fn take_each(
+        all: Vec<(NamespaceId, Result<Vec<Part>, Error>)>,
+    ) -> Vec<Result<Snapshot, Error>> {
+        let first = all.iter().find_map(|(_, parts)| parts.as_ref().ok()?.first());
+        let view = first.map(|part| part.peer.snapshot());
+        let take = |(namespace, parts): (_, Result<Vec<Part>, Error>)| {
+            let (mut parts, view) = (parts?, view.clone().ok_or_else(Error::joining)?);
+            parts.iter_mut().try_for_each(|part| part.bind(&*view))?;
+            Ok(Snapshot::of(namespace, view, parts))
+        };
+        all.into_iter().map(take).collect()
+    }
+
+    /// What a reader of the stored rows must know about the keys in `keys`.
+    pub(crate) fn shard(&self, keys: &KeyRange) -> Shard {
+        let extent = |part: &Part| Extent {
+            start: part.range.start.clone(),
+            home_id: part.peer.home().0,
+            now: part.now.0,
+            uploads: Vec::from_iter(part.deferred.iter().filter(|it| is_committed(it)).map(|it| {
+                let (key, start) = (it.key.clone(), it.start.clone());
+                Upload { id: it.id, key, timestamp: it.timestamp, start }
+            })),
+        };
+        Shard {
+            id: self.namespace.0,
+            start: keys.start.clone().max(self.bounds().start.clone()),
+            end: keys.end.clone().unwrap_or_default(),
+            // A part's own flag may lag the view.
+            has_rows: self.parts.iter().any(|it| it.has_rows || it.peer.has_rows(self.namespace)),
+            extents: self.parts.iter().map(extent).collect(),
+            ..Shard::default()
+        }
+    }
+
+    /// The records of a backup.
+    pub(crate) fn live_records(&self, shard: Shard) -> LiveRecords {
+        LiveRecords::new(self.view.clone(), shard, &KeyRange::all())
+    }
+
+    /// Where the view stands. It also gives a strong shard its digest.
+    pub(crate) fn position(&self, shard: &mut Shard) -> Result<Position, Error> {
+        let mut position =
+            Position { shard_id: self.namespace.0, keys: self.count()?, ..Position::default() };
+        if let [part] = &self.parts[..] {
+            let (region, view) = (part.peer.id(), self.view.as_ref());
+            // The receipt may be from before a switch that the view has.
+            let row = self.checked(namespace_row(region, self.namespace, view))?;
+            if row.mode() == rdb_proto::kv::Mode::Strong && row.split.is_none() {
+                let applied = self.checked(region_row(region, view))?.applied;
+                (position.region_id, position.epoch) = (region.0, row.epoch);
+                position.index = applied.map_or(0, |it| it.index);
+                (shard.digest, shard.expired_through_ms) = (row.digest, row.expired_through_ms);
+            }
+        }
+        Ok(position)
+    }
+
+    /// The rows that have changed between the first position and this view.
+    pub(crate) fn delta(
+        &self,
+        shard: &Shard,
+        listed: &Listed,
+        positions: (Option<&Position>, &Position),
+    ) -> Delta {
+        Delta::new(self.view.clone(), shard, listed, positions)
+    }
+
+    /// An upper bound on the age of the data.
+    pub(crate) fn staleness_ms(&self) -> u64 {
+        self.parts.iter().map(|part| part.receipt.staleness_bound_ms).max().unwrap_or(0)
+    }
+
+    /// Reports corruption that a reader of this snapshot has met.
+    pub(crate) fn checked<T>(&self, read: Result<T, StorageError>) -> Result<T, Error> {
+        self.parts[0].peer.corruption().check(ReadKind::Scan, read)
+    }
+}
