@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`scenario`] | the sequence of steps |
 //! | [`cluster`], [`node`] | the embedded stores, with real TCP and disks |
-//! | [`load`], [`partition`], [`cart`], [`hash`], [`switching`], [`replacement`], [`view`] | workloads and observations |
+//! | [`load`], [`partition`], [`cart`], [`hash`], [`switching`], [`replacement`], [`accident`], [`view`] | workloads and observations |
 //! | [`checks`] | the results table |
 //! | [`screen`], [`prompt`] | output, and the prompt of `--keep` |
 //!
@@ -14,6 +14,7 @@
 //!   or a violation exits with 1 and keeps the data and log. SIGINT exits with 130, SIGTERM with 143.
 //! - No store runs after the demo ends. A temporary directory is kept only after a failure.
 
+mod accident;
 mod cart;
 mod checks;
 mod cluster;
@@ -123,9 +124,10 @@ impl Demo {
     ) -> Result<Ended, Error> {
         screen.plain("FlareDB demo: three stores under load and faults\n")?;
         screen.say(format!("data in {}", data_dir.path().display()))?;
-        let evidence = scenario::run(screen, cluster, Duration::from_secs(self.seconds))
-            .await
-            .map_err(as_failure)?;
+        let evidence =
+            scenario::run(screen, cluster, data_dir.path(), Duration::from_secs(self.seconds))
+                .await
+                .map_err(as_failure)?;
         let checked = tokio::task::spawn_blocking(move || checks::check(&evidence)).await;
         let findings = checked.map_err(|error| failed(format!("the checker failed: {error}")))?;
         screen.clear();

@@ -42,6 +42,7 @@ fn demo_passes_all_checks_and_cleans_up() {
         "eventual: a hash keeps the fields of both sides",
         "store 4 replaced store 3",
         "a replacement for a lost disk has all the data",
+        "an archive undoes an accident",
         "Every promise held.",
     ] {
         assert!(out.contains(part), "{part} is missing in\n{out}");

@@ -9,6 +9,7 @@ mod switching;
 #[cfg(test)]
 mod tests;
 
+use super::accident::Undone;
 use super::cart::Cart;
 use super::partition::{Isolated, StaleRead};
 use super::replacement::Replaced;
@@ -43,6 +44,7 @@ pub(super) struct Evidence {
     pub(super) cart: Cart,
     pub(super) switched: Switched,
     pub(super) replaced: Replaced,
+    pub(super) undone: Undone,
     pub(super) quorum_timeout: Duration,
     /// The write outage after the leader was killed. `None` if writes never resumed.
     pub(super) leader_lost: Option<Duration>,
@@ -76,7 +78,10 @@ pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
     let eventual = cart::check(&evidence.cart);
     let switches = switching::check(&evidence.switched);
     let findings = strong.into_iter().chain(eventual);
-    findings.chain(switches).chain([replaced(&evidence.replaced)]).collect()
+    findings
+        .chain(switches)
+        .chain([replaced(&evidence.replaced), undone(&evidence.undone)])
+        .collect()
 }
 
 fn finding(promise: &'static str, seen: String, broken: Option<String>) -> Finding {
@@ -237,6 +242,14 @@ fn majority_available(isolated: &Isolated) -> Finding {
             finding(PROMISE, "no write".to_owned(), Some(why))
         }
     }
+}
+
+fn undone(Undone { before, after, took }: &Undone) -> Finding {
+    let (found, all) = (grouped(after.len()), grouped(before.len()));
+    let broken = (before.is_empty() || before != after)
+        .then(|| "the restored records are not those from before the accident".to_owned());
+    let seen = format!("{found} of {all} keys restored in {}", spent(*took));
+    finding("an archive undoes an accident", seen, broken)
 }
 
 fn replaced(replaced: &Replaced) -> Finding {

@@ -34,6 +34,7 @@ const LOADERS: usize = 256;
 pub(super) async fn run(
     screen: &Screen,
     cluster: &mut Cluster,
+    dir: &std::path::Path,
     phase: Duration,
 ) -> Result<Evidence, Error> {
     let client = begin(screen, cluster).await?;
@@ -58,6 +59,7 @@ pub(super) async fn run(
         "stopped the clients after {} writes and read everything back from each store",
         grouped(observed.acks.count())
     ))?;
+    let undone = super::accident::undo_an_accident(screen, cluster, dir).await?;
     screen.doing("checking the histories");
     Ok(Evidence {
         calls,
@@ -71,6 +73,7 @@ pub(super) async fn run(
         cart,
         switched,
         replaced,
+        undone,
         quorum_timeout: Config::default().consistency.quorum_timeout,
         leader_lost,
         replicas,

@@ -5,6 +5,7 @@
 //! | [`suite`] | the default run and its sections |
 //! | [`eventual`], [`failover`], [`switching`] | eventual writes and their delay, failover time, mode switch pauses |
 //! | [`redis_failover`] | lost writes and pauses of Sentinel and Cluster clients, beside Valkey |
+//! | [`archive`] | the cost, lag and size of a continuous backup, and its restore |
 //! | [`sites`] | latency in three distant zones and a change of the preferred one, beside Valkey |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
@@ -21,6 +22,7 @@
 //! so systems are measured alternately and compared within each round.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
+pub mod archive;
 pub mod backup;
 pub mod churn;
 pub mod console;

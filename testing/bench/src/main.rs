@@ -7,8 +7,8 @@
 
 use clap::Parser;
 use rdb_bench::{
-    backup, churn, console, eventual, failover, import, memory, redis_failover, scale, sites,
-    suite, switching,
+    archive, backup, churn, console, eventual, failover, import, memory, redis_failover, scale,
+    sites, suite, switching,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -30,6 +30,10 @@ struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
+    /// Measure the cost, lag and size of `flaredb backup follow`, and a restore beside that of a full backup
+    ///
+    /// Needs flaredb next to the rdb-server.
+    Archive(archive::Args),
     /// Measure the time and memory of a backup, a join and a restore, and put latency during a backup
     ///
     /// Needs flaredb next to the rdb-server.
@@ -93,6 +97,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
     let print = |line| println!("{line}");
     match &args.command {
         None => args.suite.measure().await,
+        Some(Command::Archive(args)) => archive::measure(args, print).await,
         Some(Command::Backup(args)) => backup::measure(args, print).await,
         Some(Command::Churn(plan)) => churn::measure(plan, print).await,
         Some(Command::Console(args)) => console::measure(args, print).await,

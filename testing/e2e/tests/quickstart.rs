@@ -5,6 +5,7 @@
 
 mod migration;
 mod sites;
+mod undo;
 
 use rdb_e2e::repository;
 use std::net::TcpListener;

@@ -69,6 +69,8 @@ pub enum Feature {
     Backups,
     /// Restores that are interrupted and run again, and exports.
     Restores,
+    /// A continuous backup of all namespaces.
+    Archives,
     /// Requests to switch modes, and to cancel a switch.
     Switches,
     /// Switches that the config files start.
@@ -116,7 +118,7 @@ const WORKLOADS: [Feature; 8] =
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
 const SEPARATE: &[Feature] =
-    &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads, Unreplicated, Preferences];
+    &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads, Unreplicated, Preferences, Archives];
 
 impl Feature {
     /// Every feature.
@@ -141,7 +143,7 @@ impl Feature {
             Members | Restarts | Unreplicated => (30, 3, &[]),
             Partitions | Weather => (60, 2, &[]),
             Clocks | Grey => (30, 3, &[]),
-            Caches | Sketches | Feeds | Fields => (30, 1, &[]),
+            Caches | Sketches | Feeds | Fields | Archives => (30, 1, &[]),
             Commands | Registers | Sessions | Switched | DiskFaults => (40, 1, &[]),
             Leases => (40, 2, &[]),
             BoundedReads => (60, 2, &[Keys]),

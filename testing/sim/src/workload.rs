@@ -17,7 +17,7 @@
 //! | [`feeds`] | keyspace notifications and client-side caching |
 //! | [`fields`] | the expiry of a hash's fields in both modes |
 //! | [`sketches`] | HyperLogLog in both modes |
-//! | [`chain`], [`restores`] | backups, restores and exports |
+//! | [`chain`], [`restores`], [`archive`] | backups, restores, exports and archives |
 //! | [`ledger`], [`registers`] | the history of strong clients |
 //! | [`requests`], [`jobs`] | calls, keys and values |
 //! | [`audit`] | the calls of the final checks |
@@ -26,6 +26,7 @@
 //! [`Workload`](crate::client::Workload), and start its clients in `World::spawn_clients`. [`bank`] is the shortest
 //! example.
 
+pub(crate) mod archive;
 pub(crate) mod audit;
 pub(crate) mod bank;
 pub(crate) mod bounded;

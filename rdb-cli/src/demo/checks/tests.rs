@@ -204,6 +204,11 @@ fn good() -> Evidence {
         },
         cart: good_cart(),
         switched: good_switches(),
+        undone: Undone {
+            before: vec![("k".into(), "v".into())],
+            after: vec![("k".into(), "v".into())],
+            took: MS * 900,
+        },
         replaced: Replaced {
             took: MS * 2500,
             writes: 40,
@@ -265,6 +270,7 @@ fn every_violation_is_found_and_named() {
         (|e| e.replaced.found = Ok(names(&["order/2"])), "order/1"),
         (|e| e.replaced.found = Err("gone".into()), "gone"),
         (|e| e.replaced.carts[1].scan = Ok(Vec::new()), "store 4"),
+        (|e| e.undone.after[0].1 = "other".into(), "before the accident"),
         (|e| e.replaced.writes = 0, "during the replacement"),
         (|e| e.replaced.acknowledged.clear(), "proves nothing"),
     ];

@@ -2,6 +2,7 @@
 //!
 //! Every command gets a loopback endpoint and static keys, so the S3 client contacts nothing else.
 
+mod archive;
 mod faults;
 
 use super::real_stores::{client, endpoints, put_all, records, start};

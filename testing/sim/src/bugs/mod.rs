@@ -227,6 +227,12 @@ pub enum Bug {
     ConnectionForgetsWrites,
     /// A push to a silent store counts as synced there, so `max_unreplicated` rejects nothing in a partition.
     UnansweredPushCounted,
+    /// A point of an archive leaves out the rows that were deleted.
+    PointWithoutDeletes,
+    /// A point's new source continues from its own index, and not from that of the last point.
+    PointContinuedTooLate,
+    /// A point's source ignores the slices of its list from before the point began.
+    PointSkipsSlices,
 }
 
 impl Bug {

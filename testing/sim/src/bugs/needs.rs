@@ -35,6 +35,8 @@ impl Bug {
             LeaseOutlastsPromise => &[Registers, Leases],
             StalenessUnbounded | ConnectionForgetsWrites => &[BoundedReads],
             UnansweredPushCounted => &[Sessions, Unreplicated],
+            PointContinuedTooLate => &[Registers, Archives],
+            PointWithoutDeletes | PointSkipsSlices => &[Commands, Archives],
             _ => &[Registers, Grpc],
         };
         let stores = match self {

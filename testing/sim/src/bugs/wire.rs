@@ -29,6 +29,7 @@ pub(super) struct Forger {
     seals: super::switching::Reported,
     promises: super::promises::Promises,
     votes: super::votes::Reported,
+    disks: super::promises::Disks,
 }
 
 impl Forger {
@@ -41,9 +42,15 @@ impl Forger {
             answered_at: Mutex::default(),
             reported: super::eventual::LastReported::default(),
             seals: super::switching::Reported::default(),
-            promises: super::promises::Promises::new(disks),
+            promises: super::promises::Promises::new(disks.clone()),
+            disks,
             votes: super::votes::Reported::default(),
         }
+    }
+
+    fn applied(&self, store: StoreId, region: u64) -> Option<u64> {
+        let disk = self.disks.lock().get(&store)?.clone();
+        Some(rdb_region::state::region_row(RegionId(region), &*disk).ok()?.applied?.index)
     }
 
     fn forge_transfer(&self, op: &mut raft::WriteOp) {
@@ -86,6 +93,24 @@ impl Tap for Forger {
             (Bug::ReadIndexSkipped, peer_request::Body::ReadIndex(_)) => {
                 let reply = raft::ReadIndexReply { index: 0 };
                 Some(Ok(peer_response::Body::ReadIndex(reply)))
+            }
+            (
+                Bug::PointContinuedTooLate | Bug::PointSkipsSlices,
+                peer_request::Body::Backup(raft::BackupStep {
+                    step: Some(raft::backup_step::Step::Open(open)),
+                    ..
+                }),
+            ) => {
+                let changes = open.changes.as_mut()?;
+                for last in &mut changes.last {
+                    match self.bug {
+                        Bug::PointSkipsSlices => last.own_mark = changes.shared_mark,
+                        _ => {
+                            last.index = last.index.max(self.applied(envelope.to, last.region_id)?)
+                        }
+                    }
+                }
+                None
             }
             (Bug::AcknowledgeWithoutStoring, peer_request::Body::Append(append))
                 if !append.entries.is_empty() && self.is_selected() =>
@@ -160,6 +185,9 @@ impl Tap for Forger {
             }
             (Bug::LeaseOutlastsPromise, Ok(peer_response::Body::Append(reply))) => {
                 reply.lease_ms *= 8;
+            }
+            (Bug::PointWithoutDeletes, Ok(peer_response::Body::Backup(reply))) => {
+                reply.rows.iter_mut().for_each(|page| page.rows.retain(|row| row.value.is_some()));
             }
             (Bug::UnansweredPushCounted, _) => {
                 self.answered_at.lock().insert((envelope.from, envelope.to), Instant::now());

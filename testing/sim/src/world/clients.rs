@@ -4,6 +4,7 @@ use super::{RunOptions, World};
 use crate::client::{Environment, Profile, pace};
 use crate::features::Feature;
 use crate::invariants::Findings;
+use crate::workload::archive::Archive;
 use crate::workload::bank::Bank;
 use crate::workload::bounded::{BOUNDED, BoundedReads};
 use crate::workload::caches::Caches;
@@ -149,6 +150,9 @@ impl World {
                 operator,
                 may_switch: options.has(Feature::Switches),
             }));
+        }
+        for client in clients(Feature::Archives, &chain::PROFILE, 1, 4) {
+            tasks.spawn_local(client.run(Archive::new(self.operator.clone(), self.counts.clone())));
         }
         for client in clients(Feature::Restores, &keys::PROFILE, 1, 4) {
             tasks

@@ -36,6 +36,7 @@ const MAX_QUEUED_POINTS: usize = 100_000;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the queued points may delay the exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REMOVALS_IN_FLIGHT: usize = 16;
 
 #[derive(Args, Debug)]
@@ -227,7 +228,25 @@ impl Follower<'_> {
                 Ok(()) => self.troubles[2].end("pruning"),
                 Err(error) => self.troubles[2].report(self.unless_final(error)?),
             }
-            drop(timeout(self.schedule.pruning_interval(), self.wants_pruning.notified()).await);
+            tokio::select! {
+                () = sleep(self.schedule.pruning_interval()) => {}
+                () = self.wants_pruning.notified() => {}
+                () = self.full_point_disappears() => {}
+            }
+        }
+    }
+
+    /// Notices sooner than a listing that the archive was emptied or unmounted.
+    async fn full_point_disappears(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let full = self.stored.borrow().as_ref().map(|tip| tip.full.to_string());
+            if let Some(name) = full
+                && let Err(error) = self.archive.folder.start_of(&name, 1).await
+                && error.kind() == std::io::ErrorKind::NotFound
+            {
+                return;
+            }
         }
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Tip {
     pub(super) point: Point,
     pub(super) file: Entry,
     /// The full point of the chain.
-    full: Entry,
+    pub(super) full: Entry,
     /// The size of the files after that.
     changed_bytes: u64,
     aligned_ms: u64,
