@@ -88,6 +88,8 @@ fn require_reads(
 const TOO_OLD_FOR_BOUNDS: &str =
     "the store is too old for max_staleness and max_unreplicated; upgrade every store";
 
+const TOO_OLD_TO_PROTECT: &str = "the store is too old to protect a namespace; upgrade every store";
+
 fn too_old(operation: &'static str, text: String) -> ClientError {
     ClientError {
         kind: ErrorKind::Refused,
@@ -143,6 +145,7 @@ impl Client {
         let atomics = convert::atomics(request.policies.as_ref());
         let reads = convert::reads(request.policies.as_ref());
         let bounds = Bounds::of(request.policies.as_ref());
+        let protects = request.policies.as_ref().is_some_and(raft::Policies::protect);
         let operation = "creating a namespace";
         let made = self
             .raft(Call::declaration(operation, &name), request, |mut client, request| async move {
@@ -159,6 +162,12 @@ impl Client {
             return Err(too_old(
                 operation,
                 format!("namespace {name} exists, but {TOO_OLD_FOR_BOUNDS}"),
+            ));
+        }
+        if protects && !made.policies.as_ref().is_some_and(raft::Policies::protect) {
+            return Err(too_old(
+                operation,
+                format!("namespace {name} exists, but {TOO_OLD_TO_PROTECT}"),
             ));
         }
         let made = match reads {
@@ -188,7 +197,7 @@ impl Client {
         self.create_namespace_from(request).await
     }
 
-    /// Replaces all of a namespace's policies except those of atomics and reads, and the bounds. To change only some, use [`Client::change_policies`].
+    /// Replaces all of a namespace's policies except `atomics`, `reads`, `protect` and the bounds. To change only some, use [`Client::change_policies`].
     pub async fn update_namespace(
         &self,
         name: &str,
@@ -278,6 +287,24 @@ impl Client {
         self.set_bound(name, "max_unreplicated_ms", |it| &mut it.max_unreplicated_ms, bound).await
     }
 
+    /// Sets whether a namespace refuses a flush, a delete of the whole key range, and its deletion. Protection needs every
+    /// store to be newer than 0.4.0.
+    ///
+    /// Protecting an eventual namespace fails while a store does not respond, although the other stores apply the policy.
+    pub async fn set_protected(
+        &self,
+        name: &str,
+        protect: bool,
+    ) -> Result<raft::Namespace, ClientError> {
+        let current = self.describe_namespace(name).await?;
+        let mut policies = current.policies.clone().unwrap_or_default();
+        if !policies.protect() && !protect {
+            return Ok(current);
+        }
+        policies.protect = Some(protect);
+        self.update_new_policy(name, policies, "protect", TOO_OLD_TO_PROTECT).await
+    }
+
     async fn set_bound(
         &self,
         name: &str,
@@ -292,9 +319,20 @@ impl Client {
         if field(&mut policies).replace(ms).unwrap_or(0) == ms {
             return Ok(current);
         }
+        self.update_new_policy(name, policies, policy, TOO_OLD_FOR_BOUNDS).await
+    }
+
+    /// Updates a policy that an older store does not know.
+    async fn update_new_policy(
+        &self,
+        name: &str,
+        policies: raft::Policies,
+        policy: &str,
+        if_unknown: &str,
+    ) -> Result<raft::Namespace, ClientError> {
         match self.update_policies(name, policies, vec![policy.to_owned()]).await {
             Err(error) if error.metadata.get("field").is_some_and(|it| it == "only") => {
-                Err(too_old("updating a namespace", TOO_OLD_FOR_BOUNDS.to_owned()))
+                Err(too_old("updating a namespace", if_unknown.to_owned()))
             }
             updated => updated,
         }

@@ -111,6 +111,11 @@ pub fn bound_to_row(ms: Option<i64>) -> Option<i64> {
 }
 
 impl raft::NamespaceRow {
+    /// Whether it has the policy `protect`.
+    pub fn is_protected(&self) -> bool {
+        self.policies.as_ref().is_some_and(raft::Policies::protect)
+    }
+
     /// The bounds on staleness and on unreplicated writes.
     pub fn bounds(&self) -> Bounds {
         Bounds::of(self.policies.as_ref())
@@ -128,7 +133,7 @@ impl raft::NamespaceRow {
 }
 
 /// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics`,
-/// `reads` and the bounds only if `new` has them, because older clients do not know those fields.
+/// `reads`, `protect` and the bounds only if `new` has them, because older clients do not know those fields.
 ///
 /// # Errors
 /// Returns the first name that is not a policy.
@@ -144,6 +149,7 @@ pub fn merge_policies<'n>(
             reads: reads_to_row(reads(named(new.reads.is_empty()))),
             max_staleness_ms: bound_to_row(new.max_staleness_ms.or(old.max_staleness_ms)),
             max_unreplicated_ms: bound_to_row(new.max_unreplicated_ms.or(old.max_unreplicated_ms)),
+            protect: new.protect.or(old.protect).filter(|on| *on),
             ..new.clone()
         });
     }
@@ -153,7 +159,7 @@ pub fn merge_policies<'n>(
     Ok(old)
 }
 
-/// Encodes policies, without naming those of atomics and reads, or the bounds.
+/// Encodes policies, without naming `atomics`, `reads`, `protect` or the bounds.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {
         durability: policies.durability.as_str().to_owned(),

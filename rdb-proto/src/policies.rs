@@ -5,7 +5,10 @@
 
 use crate::convert::{atomics, atomics_to_row, bound_to_row, reads, reads_to_row};
 use crate::raft::{NamespaceRow, Policies, Quota};
-use crate::{WIRE_MINOR_BOUNDS, WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES};
+use crate::{
+    WIRE_MINOR_BOUNDS, WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES,
+    WIRE_MINOR_PROTECTION,
+};
 use Field::{InPolicies, InQuota, Separate};
 use Value::{Count, Millis, Word};
 use rdb_types::Mode::{self, Eventual, Strong};
@@ -25,6 +28,7 @@ pub static POLICIES: &[Policy] = &[
     row("reads",              "quorum", Some(Strong),   Some(WIRE_MINOR_LEASES),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
     row("max_staleness_ms",   "off",    Some(Strong),   Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_staleness_ms), |to, it| to.max_staleness_ms = bound_to_row(it.max_staleness_ms))),
     row("max_unreplicated_ms", "off",   Some(Eventual), Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_unreplicated_ms), |to, it| to.max_unreplicated_ms = bound_to_row(it.max_unreplicated_ms))),
+    row("protect",            "off",    None,           Some(WIRE_MINOR_PROTECTION), InPolicies(|it| on_or_off(it.protect), |to, it| to.protect = it.protect.filter(|on| *on))),
     row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
     row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
     row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
@@ -106,6 +110,11 @@ enum Value {
 /// A duration that a request may leave unnamed.
 fn named(ms: Option<i64>) -> Value {
     ms.map_or(Word(String::new()), Millis)
+}
+
+/// A flag that a request may leave unnamed.
+fn on_or_off(flag: Option<bool>) -> Value {
+    Word(flag.map_or("", |is_on| if is_on { "on" } else { "off" }).to_owned())
 }
 
 const fn row(
@@ -197,6 +206,7 @@ mod tests {
             reads: "lease".into(),
             max_staleness_ms: Some(4),
             max_unreplicated_ms: Some(5),
+            protect: Some(true),
         };
         let mut copied = Policies::default();
         for name in selectable() {
@@ -209,7 +219,7 @@ mod tests {
         assert_eq!(copy("max_keys", &mut copied, &all), None);
         assert_eq!(
             audit_text(Some(&all)),
-            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local reads=lease max_staleness_ms=4 max_unreplicated_ms=5"
+            "durability=relaxed max_lag_ms=1 ttl_ms=2 conflict_log_bytes=3 atomics=local reads=lease max_staleness_ms=4 max_unreplicated_ms=5 protect=on"
         );
     }
 

@@ -196,6 +196,25 @@ impl TxnRequest {
             && is_owner(owner)
     }
 
+    /// Whether the range deletes of one list cover all keys. Applications often end such a range at the byte 0xff, so the
+    /// keys from there on do not count.
+    pub fn deletes_all_keys(&self) -> bool {
+        [&self.success, &self.failure].into_iter().any(|ops| {
+            let mut ranges = Vec::from_iter(ops.iter().filter_map(|op| match &op.op {
+                Some(Op::DeleteRange(range)) => Some(range.bounds()),
+                _ => None,
+            }));
+            ranges.sort_unstable();
+            let (mut first_kept, last) = (Bytes::from_static(&[0]), Bytes::from_static(&[0xff]));
+            for (start, end) in ranges {
+                if start <= first_kept {
+                    first_kept = first_kept.max(end.unwrap_or_else(|| last.clone()));
+                }
+            }
+            first_kept >= last
+        })
+    }
+
     /// The operations of both lists.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         self.success.iter().chain(&self.failure).flat_map(|op| &op.op)

@@ -147,7 +147,7 @@ interface Namespace {
   missing_regions: number;
   replicas: number | "all";
   sharded: boolean;
-  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string; reads: string; max_staleness_ms: string; max_unreplicated_ms: string };
+  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string; reads: string; max_staleness_ms: string; max_unreplicated_ms: string; protect: boolean };
   keyspace_events?: string;
   quota: { max_bytes: string; max_keys: string; max_rate: string; evict: string };
 }

@@ -184,6 +184,31 @@ impl Namespaces {
         }
     }
 
+    /// Fails if a namespace is protected, according to current metadata. Call it before deleting all of its keys.
+    ///
+    /// An eventual namespace must stay writable without a quorum, so the local metadata then decides. That is safe because
+    /// protecting such a namespace succeeds only once every store has applied the change. A crash can undo that, so the
+    /// metadata must have been confirmed since the start.
+    pub(crate) async fn check_unprotected(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        const EVENTUAL_TIMEOUT: Duration = Duration::from_millis(500);
+        let (name, meta) = (Self::parse(name)?, self.meta_region()?);
+        let is_local_enough = self.local_row(&name).is_some_and(|row| may_be_eventual(&row))
+            && meta.staleness().is_some();
+        let until = if is_local_enough {
+            deadline.min(Instant::now() + EVENTUAL_TIMEOUT)
+        } else {
+            deadline
+        };
+        let refreshed = meta.barrier(until).await;
+        self.tables().check_unprotected(name.as_str())?;
+        refreshed
+            .or_else(|error| if is_local_enough { Ok(()) } else { Err(write_not_applied(error)) })
+    }
+
     /// Reports a flush to the namespace's exports. The flush goes ahead even if this fails, as it must without a quorum.
     pub(crate) async fn note_flush(&self, name: &str, deadline: Instant) {
         const TIMEOUT: Duration = Duration::from_secs(1);
@@ -392,6 +417,9 @@ impl Namespaces {
                     create.policies.get_or_insert_default().max_unreplicated_ms =
                         given.max_unreplicated_ms;
                 }
+                if given.protect.is_some() {
+                    create.policies.get_or_insert_default().protect = given.protect;
+                }
             }
         }
         let wanted = NamespaceRow { policies: create.policies.clone(), ..Default::default() };
@@ -434,7 +462,9 @@ impl Namespaces {
         let tables = self.refresh(deadline).await;
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
         let target_id = tables.namespace(&name).map(|row| NamespaceId(row.id));
-        let deletable = tables.namespace(&name).filter(|_| name != NamespaceName::DEFAULT);
+        let deletable = tables
+            .namespace(&name)
+            .filter(|row| name != NamespaceName::DEFAULT && !row.is_protected());
         if let Some(row) = deletable.filter(|row| is_rolling_back(row)) {
             // The rollback may wait for a region that is lost, and every release rejects a deletion until it has ended. If the
             // deletion then fails, the regions still follow the row's target, and serve nothing until they have.
@@ -467,6 +497,11 @@ impl Namespaces {
         let row = tables.namespaces.get(&id?)?;
         row.deleted.then(|| row.clone())
     }
+}
+
+/// Whether a namespace is eventual, or is switching.
+pub(crate) fn may_be_eventual(row: &NamespaceRow) -> bool {
+    [row.mode, row.target].contains(&convert::mode_to_wire(Mode::Eventual))
 }
 
 /// Explains an unknown outcome in terms of the creation. The meta region's error describes only a generic command.

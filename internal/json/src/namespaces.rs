@@ -37,7 +37,7 @@ pub enum Reads {
 }
 
 /// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
-/// PUT). PUT keeps `atomics`, `reads`, `max_staleness_ms` and `max_unreplicated_ms` too.
+/// PUT). PUT keeps `atomics`, `reads`, `max_staleness_ms`, `max_unreplicated_ms` and `protect` too.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoliciesChange {
@@ -59,6 +59,8 @@ pub struct PoliciesChange {
     /// The age of an eventual write that no other zone has synced, at which its store rejects writes: at least 1000, or 0 for off.
     #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
     max_unreplicated_ms: Option<Number>,
+    /// Refuses a flush, a delete of the whole key range, and the deletion of the namespace.
+    protect: Option<bool>,
 }
 
 impl PoliciesChange {
@@ -87,6 +89,7 @@ impl PoliciesChange {
             },
             max_staleness_ms: self.max_staleness_ms.map(|it| signed(Some(it))),
             max_unreplicated_ms: self.max_unreplicated_ms.map(|it| signed(Some(it))),
+            protect: self.protect,
         }
     }
 
@@ -101,6 +104,7 @@ impl PoliciesChange {
             self.reads.map(|_| "reads"),
             self.max_staleness_ms.map(|_| "max_staleness_ms"),
             self.max_unreplicated_ms.map(|_| "max_unreplicated_ms"),
+            self.protect.map(|_| "protect"),
         ];
         given.into_iter().flatten().map(str::to_owned).collect()
     }
@@ -219,6 +223,7 @@ pub struct Policies {
     reads: &'static str,
     max_staleness_ms: Digits,
     max_unreplicated_ms: Digits,
+    protect: bool,
 }
 
 /// A namespace. The counts come from one replica, and `regions` is 0 if none responds.
@@ -261,6 +266,7 @@ impl From<raft::Namespace> for Namespace {
                 reads: convert::reads(Some(&policies)).as_str(),
                 max_staleness_ms: policies.max_staleness_ms().into(),
                 max_unreplicated_ms: policies.max_unreplicated_ms().into(),
+                protect: policies.protect(),
                 durability: policies.durability,
                 max_lag_ms: policies.max_lag_ms.into(),
                 ttl_ms: policies.ttl_ms.into(),

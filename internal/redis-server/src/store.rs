@@ -211,12 +211,15 @@ pub trait Keys {
         namespace: &'a str,
     ) -> Pending<'a, ()>;
 
-    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
+    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys, and none is protected.
     fn check_flush<'a>(
         &'a self,
         context: &'a RequestContext,
         namespaces: BTreeSet<String>,
     ) -> Pending<'a, BTreeSet<String>>;
+
+    /// Fails if the namespace is protected against a flush. It checks no grant.
+    fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()>;
 }
 
 /// Snapshots, commits and changes of this store's replica. Without one, the error is `Kind::Moved`.

@@ -113,6 +113,8 @@ pub struct Changes {
     pub rows: BTreeMap<Bytes, Rows>,
     /// The keys among `writes` that were only incremented or given an expiry, and the collections that were given one.
     pub edits: BTreeMap<Bytes, Edit>,
+    /// Whether a transaction has run `FLUSHDB`, even one that was rolled back. A protected namespace must not commit that.
+    pub has_flushed: bool,
     /// Whether an eventual namespace may commit the writes in several steps.
     pub may_divide: bool,
     /// The highest level that the latest transaction has asked for, in either mode.

@@ -146,7 +146,8 @@ pub(crate) enum Ns {
     },
     /// Delete a namespace and all of its data
     ///
-    /// This cannot be undone. On a terminal, asks for confirmation.
+    /// This cannot be undone. On a terminal, asks for confirmation. A protected namespace first
+    /// needs `ns update --no-protect`.
     Delete {
         /// The namespace
         name: String,
@@ -218,6 +219,12 @@ pub(crate) struct PolicyArgs {
     /// synced: 1s or more, or off. This gives up availability in a partition
     #[arg(long, value_name = "DURATION", value_parser = duration_or_off, allow_hyphen_values = true)]
     max_unreplicated: Option<Duration>,
+    /// Refuse FLUSHDB, FLUSHALL, a delete of the whole key range and `ns delete`, from any caller
+    #[arg(long, conflicts_with = "no_protect")]
+    protect: bool,
+    /// Allow what --protect refuses
+    #[arg(long)]
+    no_protect: bool,
     /// Quota on the size of keys and values: 512MiB, 10GiB, or none
     #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
     max_bytes: Option<u64>,
@@ -303,6 +310,10 @@ impl PolicyArgs {
         Ok(updated)
     }
 
+    fn protection(&self) -> Option<bool> {
+        (self.protect || self.no_protect).then_some(self.protect)
+    }
+
     fn change(&self) -> PolicyChange {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let mut change = PolicyChange::default();
@@ -331,6 +342,7 @@ impl Ns {
                         reads: create.policies.reads.map(|it| it.to_string()).unwrap_or_default(),
                         max_staleness_ms: create.policies.max_staleness.map(ms),
                         max_unreplicated_ms: create.policies.max_unreplicated.map(ms),
+                        protect: create.policies.protection(),
                         ..convert::policies_to_wire(&policies)
                     }),
                     replicas: create.replicas,
@@ -387,7 +399,12 @@ impl Ns {
                     client.set_reads(&name, reads).await?;
                 }
                 let updated = client.change_policies(&name, policies.change()).await?;
-                show_namespace(shared, &policies.set_others(&client, updated).await?)?;
+                let mut updated = policies.set_others(&client, updated).await?;
+                // Last, because it can fail after taking effect.
+                if let Some(protect) = policies.protection() {
+                    updated = client.set_protected(&name, protect).await?;
+                }
+                show_namespace(shared, &updated)?;
             }
             Ns::Delete { name, yes } => {
                 if !yes && !exit::confirmed(&format!("Delete {name} and all of its data?")) {

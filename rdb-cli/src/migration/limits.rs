@@ -22,6 +22,7 @@ pub(crate) struct Limits {
     pub(crate) cluster: InspectResponse,
     is_eventual: bool,
     pub(super) has_default_ttl: bool,
+    pub(super) is_protected: bool,
     pub(crate) quota: Quota,
     pub(super) keyspace_events: String,
 }
@@ -54,6 +55,7 @@ impl Limits {
             found => found?,
         };
         let mut notes = Vec::new();
+        let is_protected = found.policies.as_ref().is_some_and(|it| it.protect());
         let has_default_ttl = found.policies.is_some_and(|it| it.ttl_ms > 0);
         if has_default_ttl {
             notes.push(format!(
@@ -86,6 +88,7 @@ impl Limits {
                 cluster: limits,
                 is_eventual,
                 has_default_ttl,
+                is_protected,
                 quota,
                 keyspace_events: found.keyspace_events,
             },

@@ -191,6 +191,16 @@ impl Host for Setup {
         let (limits, mut notes) =
             wait(Limits::inspect(&shared.bulk_client()?, &name, counts[0], *dry_run))?;
         notes.retain(|_| self.is_import() && !mode.verify);
+        if self.is_import()
+            && limits.is_protected
+            && mode.delete
+            && self.migration.yes
+            && !mode.verify
+        {
+            return Err(Error::Usage(format!(
+                "namespace {name} is protected, and --delete with --yes could empty it. Leave out one of them, or run `flaredb ns update {name} --no-protect`"
+            )));
+        }
         if self.is_import() && limits.has_default_ttl {
             let why = format!(
                 "namespace {name} has a default TTL, so the copy of a key without an expiry expires, and differs from the source. Remove it for the migration with `flaredb ns update {name} --ttl none`"

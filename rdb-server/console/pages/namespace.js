@@ -116,6 +116,7 @@ const policiesView = ({ policies, replicas, sharded, keyspace_events }) =>
     ["Reads while strong", policies.reads],
     ["Staleness bound while strong", Number(policies.max_staleness_ms) ? duration(policies.max_staleness_ms) : "off"],
     ["Unreplicated bound while eventual", Number(policies.max_unreplicated_ms) ? duration(policies.max_unreplicated_ms) : "off"],
+    ["Protected from flush and deletion", policies.protect ? "yes" : "no"],
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],
     ["Default time to live", Number(policies.ttl_ms) ? duration(policies.ttl_ms) : "none"],
     ["Conflict log", Number(policies.conflict_log_bytes) ? size(policies.conflict_log_bytes) : "default size"],

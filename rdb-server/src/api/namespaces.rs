@@ -5,7 +5,7 @@ mod redis_settings;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::{ApiResult, placement, replication};
-use crate::namespace::Namespaces;
+use crate::namespace::{Namespaces, may_be_eventual};
 use crate::region::Regions;
 use crate::stores::{Query, Stores};
 use rdb_proto::convert;
@@ -21,7 +21,7 @@ use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
 use rdb_types::keyspace::Classes;
-use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId, StoreId};
+use rdb_types::{Mode, NamespaceId, NamespaceName, Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -110,7 +110,12 @@ impl NamespaceService {
         }
         let work = |deadline| async move {
             let policies = policies_of(policies.as_ref()).map_err(not_applied)?;
+            let protects =
+                policies.protect() && (only.is_empty() || only.iter().any(|it| it == "protect"));
             let row = self.namespaces.update(name, policies, only, deadline).await?;
+            if protects {
+                self.confirm_protection(&row).await?;
+            }
             Ok(self.describe_anywhere(&row).await)
         };
         let call = Operation::UpdateNamespace.on(name).detail(format!(
@@ -119,6 +124,20 @@ impl NamespaceService {
             audit_text(policies.as_ref())
         ));
         self.gate.run(context, call, work).await
+    }
+
+    /// Fails if a store that lacks a quorum could still flush the namespace. See [`Namespaces::check_unprotected`].
+    async fn confirm_protection(&self, row: &NamespaceRow) -> Result<(), Error> {
+        let behind = self.sync_stores().await;
+        if behind.is_empty() || !may_be_eventual(row) {
+            return Ok(());
+        }
+        let text = format!(
+            "namespace {} is now protected, except on {}, which did not respond. A store that is cut off can flush an eventual namespace until it reconnects. Repeat the request to confirm",
+            row.name,
+            text::stores(&behind)
+        );
+        Err(Error::new(Reason::Refused, text).with("namespace", &row.name))
     }
 
     /// Changes the given limits of a namespace.
@@ -359,6 +378,7 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
                         .policies
                         .as_ref()
                         .and_then(|it| it.max_unreplicated_ms),
+                    protect: row.is_protected().then_some(true),
                     ..convert::policies_to_wire(&policies)
                 })
                 .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),

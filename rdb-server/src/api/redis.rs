@@ -317,6 +317,10 @@ impl Keys for RedisStore {
     ) -> Pending<'a, BTreeSet<String>> {
         Box::pin(self.check_flush(context, namespaces))
     }
+
+    fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()> {
+        Box::pin(self.namespaces.check_unprotected(namespace, deadline))
+    }
 }
 
 impl Replica for RedisStore {

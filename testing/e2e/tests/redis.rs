@@ -23,6 +23,7 @@ mod monitoring;
 mod notifications;
 mod one_server;
 mod pipelines;
+mod protection;
 mod protocol;
 mod pubsub;
 mod restores;

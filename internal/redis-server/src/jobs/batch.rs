@@ -202,6 +202,9 @@ impl Batch {
         if self.jobs.is_empty() {
             return Ok(());
         }
+        if changes.has_flushed {
+            redis.store.check_unprotected(shard.name(), deadline).await?;
+        }
         if let Some(key) = changes.overdue.as_ref().filter(|_| is_strong && !self.has_advanced_time)
         {
             self.has_advanced_time = true;

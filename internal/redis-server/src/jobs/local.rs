@@ -190,6 +190,9 @@ impl Redis {
                 }
                 evaluated => evaluated?,
             };
+            if changes.has_flushed {
+                self.store.check_unprotected(shard.name(), deadline).await?;
+            }
             let is_strong = snapshot.is_strong();
             if let Some(key) = changes.overdue.as_ref().filter(|_| !has_advanced_time && is_strong)
                 && !snapshot.may_lag()

@@ -30,6 +30,9 @@ impl Session {
             }
             _ => {
                 check_flush_options(args)?;
+                let store = &self.shared.redis.store;
+                let (_, deadline) = store.admit_retrying(&self.context(), &self.namespace).await?;
+                store.check_unprotected(&self.namespace, deadline).await?;
                 Ok(self.keyspace(&self.namespace).flush().await.map(|()| Reply::ok())?)
             }
         }

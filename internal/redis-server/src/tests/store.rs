@@ -201,6 +201,9 @@ impl Keys for MapStore {
     ) -> Pending<'a, BTreeSet<String>> {
         unreachable!()
     }
+    fn check_unprotected<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, ()> {
+        ready(Ok(()))
+    }
 }
 
 impl Replica for MapStore {

@@ -104,6 +104,7 @@ pub(crate) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
 
 pub(crate) fn flushdb(db: &mut Db, args: &[Bytes]) -> Outcome {
     check_flush_options(args)?;
+    db.changes.has_flushed = true;
     for key in db.keys(&Bytes::new(), |_| true)? {
         db.delete(&key)?;
     }

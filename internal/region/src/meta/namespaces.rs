@@ -9,7 +9,7 @@ use rdb_types::{NamespaceId, NamespaceName, Reason};
 
 impl MetaState {
     /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
-    /// fails unless its settings match. A request that does not name the policy of atomics or reads, or a bound, matches any value.
+    /// fails unless its settings match. A request that does not name `atomics`, `reads`, `protect` or a bound matches any value.
     pub fn create_namespace(
         &mut self,
         command: &raft::CreateNamespaceCommand,
@@ -198,6 +198,7 @@ impl MetaState {
             )
             .outcome(Outcome::NotApplied));
         }
+        self.check_unprotected(&known.name)?;
         if modes::is_switching(&known) {
             let mut error = modes::in_progress(&known);
             error.message.push_str("; then delete it");
@@ -207,6 +208,20 @@ impl MetaState {
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
+    }
+
+    /// Fails if a namespace has the policy `protect`.
+    pub fn check_unprotected(&self, name: &str) -> Result<(), Error> {
+        if !self.namespace(name).is_some_and(raft::NamespaceRow::is_protected) {
+            return Ok(());
+        }
+        let text = format!(
+            "namespace {name} is protected, so it cannot be emptied or deleted; nothing was applied. To allow that, run `flaredb ns update {name} --no-protect`"
+        );
+        Err(Error::new(Reason::Refused, text)
+            .with("namespace", name)
+            .with("protected", true)
+            .outcome(Outcome::NotApplied))
     }
 
     /// The mode that a namespace would get from its first write.
@@ -270,9 +285,10 @@ fn is_unchanged(row: &raft::NamespaceRow, policies: &raft::Policies) -> bool {
         && row.atomics() == convert::atomics(policies)
         && row.reads() == convert::reads(policies)
         && row.bounds() == Bounds::of(policies)
+        && row.is_protected() == policies.is_some_and(raft::Policies::protect)
 }
 
-/// Whether two sets of policies are equivalent, apart from atomics, reads and the bounds. `None` means the defaults.
+/// Whether two sets of policies are equivalent, apart from those that a request may leave unnamed. `None` means the defaults.
 fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
     match (convert::policies(a), convert::policies(b)) {
         (Ok(a), Ok(b)) => a == b,

@@ -204,6 +204,20 @@ fn a_declaration_applies_only_if_all_members_agree() {
 }
 
 #[test]
+fn a_protected_namespace_is_not_deleted_until_an_update_names_the_policy() {
+    let mut state = MetaState::default();
+    state.init_cluster(&bootstrap_config());
+    for (protect, is_deleted) in [(Some(true), false), (None, false), (Some(false), true)] {
+        let policies = Some(raft::Policies { protect, ..Default::default() });
+        let update =
+            raft::UpdateNamespaceCommand { name: "logs".into(), policies, only: Vec::new() };
+        state.update_namespace(&update).unwrap();
+        let deleted = state.delete_namespace(&raft::DeleteNamespaceCommand { name: "logs".into() });
+        assert_eq!(deleted.is_ok(), is_deleted, "{protect:?}");
+    }
+}
+
+#[test]
 fn a_recreated_name_starts_with_a_higher_epoch() {
     let mut state = MetaState::default();
     state.init_cluster(&bootstrap_config());

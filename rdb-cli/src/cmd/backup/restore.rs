@@ -488,6 +488,10 @@ impl Job<'_> {
             }
             result => drop(result?),
         }
+        // A restore never removes protection.
+        if namespace.policies.as_ref().is_some_and(raft::Policies::protect) {
+            client.set_protected(&run.name, true).await?;
+        }
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
             add_libraries(client, &run.name, &namespace.libraries).await?;

@@ -75,6 +75,9 @@ impl KeyService {
     ) -> Result<TxnResponse, Error> {
         check_lengths(&request)?;
         self.check_txn(context, caller, &request.namespace, &request)?;
+        if request.deletes_all_keys() {
+            Box::pin(self.namespaces.check_unprotected(&request.namespace, deadline)).await?;
+        }
         if let Some((one, other)) = crossing.filter(|_| self.catalog.is_sharded(&request.namespace))
         {
             return Err(sharding::cross_group("a transaction", &one, &other));

@@ -63,16 +63,26 @@ impl NamespaceService {
                 self.namespaces.find_or_create(name, |_| true, deadline).await?;
             }
             propose(deadline).await?;
-            let (tables, me) = (self.namespaces.tables(), self.regions.context().me);
-            let stores =
-                tables.stores.keys().filter(|it| **it == me || !self.regions.is_silent(**it));
-            let request = || peer_request::Body::SyncSettings(SyncSettings {});
-            join_all(stores.map(|it| {
-                self.stores.ask(*it, Lane::Forward, RegionId(0), request(), SYNC_TIMEOUT)
-            }))
-            .await;
+            self.sync_stores().await;
+            let tables = self.namespaces.tables();
             Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };
         self.gate.run(context, Operation::UpdateNamespace.on(name).detail(detail), work).await
+    }
+
+    /// Makes the reachable stores apply the current metadata. Returns the serving stores that have not confirmed it.
+    pub(super) async fn sync_stores(&self) -> Vec<u32> {
+        let (tables, me) = (self.namespaces.tables(), self.regions.context().me);
+        let behind = join_all(tables.stores.iter().map(|(&store, row)| async move {
+            let request = peer_request::Body::SyncSettings(SyncSettings {});
+            let is_synced = (store == me || !self.regions.is_silent(store))
+                && self
+                    .stores
+                    .ask(store, Lane::Forward, RegionId(0), request, SYNC_TIMEOUT)
+                    .await
+                    .is_ok();
+            (!is_synced && row.state() == raft::MemberState::Up).then_some(store.get().into())
+        }));
+        behind.await.into_iter().flatten().collect()
     }
 }

@@ -73,7 +73,7 @@ impl RedisStore {
         replies.collect()
     }
 
-    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
+    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys, and none is protected.
     pub(crate) async fn check_flush(
         &self,
         context: &RequestContext,
@@ -84,6 +84,7 @@ impl RedisStore {
         namespaces.retain(|name| tables.namespace(name).is_some());
         for name in &namespaces {
             self.access.check(context, &caller, &Operation::Delete.on(name))?;
+            tables.check_unprotected(name)?;
         }
         Ok(namespaces)
     }

@@ -97,7 +97,7 @@ pub(super) async fn describe(
 
 /// Replace a namespace's policies
 ///
-/// Omitted policies are reset to their defaults, except `atomics`, `reads`, `max_staleness_ms` and `max_unreplicated_ms`. Use `/mode` to change the mode.
+/// Omitted policies are reset to their defaults, except `atomics`, `reads`, `max_staleness_ms`, `max_unreplicated_ms` and `protect`. Use `/mode` to change the mode.
 #[utoipa::path(
     put,
     path = "/v1/namespaces/{ns}",
@@ -236,6 +236,7 @@ pub(super) async fn set_notifications(
     params(super::openapi::NamespacePath),
     responses(
         (status = 204, description = "The namespace was deleted"),
+        (status = 409, description = "The namespace is protected, or is switching", body = Document, content_type = "application/problem+json"),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         CommonErrors,
     )

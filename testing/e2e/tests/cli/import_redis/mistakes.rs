@@ -83,6 +83,18 @@ async fn two_sources_share_a_namespace_unless_one_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_does_not_empty_a_protected_namespace() {
+    let Some(source) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    store.expect(&[("SET k v", "+OK")]).await;
+    json(&at, &["ns", "update", "default", "--protect"]);
+    expect(&at, &["import", &source.url(), "--delete"], 2, "would remove 1");
+    expect(&at, &["import", &source.url(), "--delete", "--yes"], 2, "--no-protect");
+    store.expect(&[("DBSIZE", ":1")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_stops_when_the_application_has_moved() {
     in_both_directions(async |it| {
         let follower = it.follow(&["--delete"]).await;

@@ -1,0 +1,182 @@
+//! Tests `--protect`.
+
+use super::Redis;
+use super::leases::flaredb;
+use crate::placement::{outsider, settled, shards::split};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
+use rdb_proto::backup::{Begin, Record, Records, RestoreRequest, restore_request::Step};
+use rdb_proto::kv::txn_op::{Op, Range};
+use rdb_proto::kv::{TxnOp, TxnRequest};
+use rdb_testkit::http;
+use rdb_testkit::wait::ensure;
+use rdb_types::{Policies, Reason};
+
+const SCRIPT: &str = "redis.call('set','new',1); redis.pcall('flushdb')";
+
+#[track_caller]
+fn assert_protected(text: &str, name: &str) {
+    assert!(text.contains(&format!("flaredb ns update {name} --no-protect")), "{text}");
+}
+
+/// Tries every form of `FLUSHDB`. The namespace must have the key `k`.
+async fn assert_refuses_flushes(redis: &mut Resp, name: &str) {
+    for command in ["FLUSHDB", "FLUSHDB ASYNC", "FLUSHALL"] {
+        assert_protected(&redis.run(command).await, name);
+    }
+    assert_protected(&redis.call(&["EVAL", SCRIPT, "0"]).await, name);
+    let library =
+        format!("#!lua name=lib\nredis.register_function('wipe', function() {SCRIPT} end)");
+    assert_eq!(redis.call(&["FUNCTION", "LOAD", "REPLACE", &library]).await, r#""lib""#);
+    assert_protected(&redis.run("FCALL wipe 0").await, name);
+    redis.expect(&[("MULTI", "+OK"), ("SET new 1", "+QUEUED"), ("FLUSHDB", "+QUEUED")]).await;
+    assert_protected(&redis.run("EXEC").await, name);
+    redis.expect(&[("EXISTS k", ":1"), ("EXISTS new", ":0")]).await;
+}
+
+fn delete_range(start: &'static [u8], end: &'static [u8]) -> TxnOp {
+    Op::DeleteRange(Range { start: start.into(), end: end.into(), ..Default::default() }).into()
+}
+
+async fn is_protected(cluster: &Cluster, name: &str) -> bool {
+    let described = flaredb(cluster, &format!("-o json ns describe {name}")).await;
+    let described: serde_json::Value = serde_json::from_str(&described).unwrap();
+    described["policies"]["protect"].as_bool().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_empties_a_protected_namespace_in_either_mode() {
+    let stores = Redis::start(1, &[]).await;
+    let (cluster, client) = (&stores.cluster, stores.cluster.client());
+    let (mut other, mut redis) = (stores.connect(0).await, stores.select(0, "1").await);
+    other.expect(&[("SET k v", "+OK")]).await;
+    redis.expect(&[("SET k v", "+OK")]).await;
+    flaredb(cluster, "ns update cart --protect").await;
+    // Without local atomics, a blind transaction does not run in a batch.
+    redis.expect(&[("MULTI", "+OK"), ("FLUSHDB", "+QUEUED")]).await;
+    assert_protected(&redis.run("EXEC").await, "cart");
+
+    for change in ["ns update cart --atomics local", "ns set-mode cart strong"] {
+        flaredb(cluster, change).await;
+        assert_refuses_flushes(&mut redis, "cart").await;
+        for request in [
+            TxnRequest::of([delete_range(b"\0", b"")]),
+            TxnRequest::of([delete_range(b"", b"\xff")]),
+            TxnRequest::of([delete_range(b"m", b""), delete_range(b"", b"m")]),
+            TxnRequest::of([]).or_else([delete_range(b"\0", b"")]),
+        ] {
+            let error = client.txn("cart", request, Default::default()).await.unwrap_err();
+            assert_protected(&error.message, "cart");
+            assert_eq!(
+                (error.reason, &*error.metadata["outcome"]),
+                (Some(Reason::Refused), "not_applied")
+            );
+        }
+        let part = TxnRequest::of([delete_range(b"", b"a"), delete_range(b"m", b"")]);
+        client.txn("cart", part, Default::default()).await.unwrap();
+        assert_protected(&client.delete_namespace("cart").await.unwrap_err().message, "cart");
+    }
+    let send = async |method, path, body: &[u8]| {
+        let json = [("content-type".to_owned(), "application/json".to_owned())];
+        http::send(cluster.http_addr(0), method, path, &json, body).await.unwrap().status
+    };
+    assert_eq!(send("DELETE", "/v1/namespaces/cart", b"").await, 409);
+    other.expect(&[("EXISTS k", ":1"), ("FLUSHDB", "+OK")]).await;
+    redis.expect(&[("EXISTS k", ":1")]).await;
+
+    let body = br#"{"policies":{"protect":false}}"#;
+    assert_eq!(send("PATCH", "/v1/namespaces/cart", body).await, 200);
+    redis.expect(&[("FLUSHALL", "+OK"), ("DBSIZE", ":0")]).await;
+    client.delete_namespace("cart").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protection_survives_an_older_client_and_a_restore() {
+    let cluster = Cluster::start(1, &[]).await;
+    let file = cluster.dir().join("all.backup").display().to_string();
+    for line in [
+        "ns create shop --mode eventual --protect",
+        "ns create empty --protect",
+        "-n shop put k v",
+        "put k v",
+        &format!("backup create {file}"),
+        &format!("backup restore {file} -n shop --as copy"),
+    ] {
+        flaredb(&cluster, line).await;
+    }
+    let records = vec![Record { key: "left".into(), ..Default::default() }];
+    for step in [Step::Begin(Begin { source: 1, revision: 0 }), Step::Records(Records { records })]
+    {
+        let request = RestoreRequest {
+            namespace: "empty".into(),
+            restore_id: 1,
+            step: Some(step),
+            only_lost: false,
+        };
+        cluster.client().restore_step(request).await.unwrap();
+    }
+    flaredb(&cluster, "backup restore --abort").await;
+    assert_eq!(cluster.client().describe_namespace("empty").await.unwrap().keys, 0);
+    flaredb(&cluster, &format!("backup restore {file} -n default --as empty")).await;
+    // This is how the clients of earlier releases update a namespace.
+    cluster.client().update_namespace("shop", Policies::default()).await.unwrap();
+    for name in ["shop", "copy", "empty"] {
+        assert!(is_protected(&cluster, name).await, "{name}");
+        assert_eq!(flaredb(&cluster, &format!("-n {name} get k")).await.trim(), "v");
+    }
+    flaredb(&cluster, "ns update copy --no-protect").await;
+    assert!(!is_protected(&cluster, "copy").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_misses_the_change_refuses_a_flush_or_is_named() {
+    let stores = Redis::start(3, &["--request-timeout", "2s"]).await;
+    let (cluster, client) = (&stores.cluster, stores.cluster.client().on_endpoint(0));
+    let (mut strong, mut eventual) = (stores.connect(2).await, stores.select(2, "1").await);
+    strong.expect(&[("SET k v", "+OK")]).await;
+    eventual.expect(&[("SET k v", "+OK")]).await;
+    cluster.move_leader(1, 0).await;
+    cluster.mesh().isolate(2);
+    // A namespace without protection stays available.
+    eventual.expect(&[("FLUSHDB", "+OK"), ("SET k v", "+OK")]).await;
+
+    client.set_protected("default", true).await.unwrap();
+    assert!(strong.run("FLUSHDB").await.starts_with('-'));
+    let error = client.set_protected("cart", true).await.unwrap_err();
+    assert!(error.message.contains("now protected, except on store 3"), "{error}");
+
+    cluster.mesh().heal();
+    eventually(START, "every store confirms", async || {
+        client.set_protected("cart", true).await.map_err(|error| error.to_string())
+    })
+    .await;
+    cluster.mesh().isolate(2);
+    assert_protected(&eventual.run("FLUSHDB").await, "cart");
+    stores.connect(0).await.expect(&[("EXISTS k", ":1")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_without_a_replica_refuses_and_so_does_a_sharded_namespace() {
+    let stores = Redis::start(3, &["--resp-db", "2=shop"]).await;
+    let (cluster, client) = (&stores.cluster, stores.cluster.client());
+    client.enable_placement(Default::default()).await.unwrap();
+    flaredb(cluster, "ns create shop --replicas 1 --protect").await;
+    let store = outsider(cluster, &settled(&client, "shop").await) as usize - 1;
+    let mut redis = stores.select(store, "2").await;
+    redis.expect(&[("MSET k v z v", "+OK")]).await;
+    assert_refuses_flushes(&mut redis, "shop").await;
+
+    client.shard_namespace("shop", false).await.unwrap();
+    settled(&client, "shop").await;
+    split(&client, "shop", "x").await;
+    assert_protected(&redis.run("FLUSHDB").await, "shop");
+    assert!(redis.call(&["EVAL", "redis.call('flushdb')", "1", "z"]).await.starts_with('-'));
+    eventually(START, "both shards have their key", async || {
+        let size = redis.run("DBSIZE").await;
+        ensure(size == ":2", size)
+    })
+    .await;
+    flaredb(cluster, "ns update shop --no-protect").await;
+    redis.expect(&[("FLUSHDB", "+OK"), ("EXISTS k z", ":0")]).await;
+}
