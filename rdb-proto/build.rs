@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/placement.proto",
         "src/diagnostics.proto",
         "src/migrations.proto",
+        "src/archives.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

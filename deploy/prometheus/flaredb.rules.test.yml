@@ -834,6 +834,38 @@ tests:
               summary: 'The last backup of flaredb is over 26 hours old'
               description: 'No backup of all namespaces of flaredb has completed for over 26 hours.'
               runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbbackupoverdue
+  # FlareDBArchiveBehind: one follower has stopped, one is hourly, and one only seems behind to a store that is cut off.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_archive_lag_seconds{archive="/stopped",instance="s1:50061",job="flaredb"}'
+        values: '0+60x20'
+      - series: 'flaredb_archive_interval_seconds{archive="/stopped",instance="s1:50061",job="flaredb"}'
+        values: '1x20'
+      - series: 'flaredb_archive_lag_seconds{archive="/hourly",instance="s1:50061",job="flaredb"}'
+        values: '1800+60x20'
+      - series: 'flaredb_archive_interval_seconds{archive="/hourly",instance="s1:50061",job="flaredb"}'
+        values: '3600x20'
+      - series: 'flaredb_archive_lag_seconds{archive="/current",instance="s1:50061",job="flaredb"}'
+        values: '1x20'
+      - series: 'flaredb_archive_lag_seconds{archive="/current",instance="s2:50061",job="flaredb"}'
+        values: '0+60x20'
+      - series: 'flaredb_archive_interval_seconds{archive="/current",instance="s1:50061",job="flaredb"}'
+        values: '1x20'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: FlareDBArchiveBehind
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: FlareDBArchiveBehind
+        exp_alerts:
+          - exp_labels:
+              archive: '/stopped'
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'The archive /stopped of flaredb is behind'
+              description: 'The changes of the last 10m 0s cannot be restored from /stopped.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbarchivebehind
   - interval: 5m
     input_series:
       - series: 'flaredb_tls_expiry_timestamp_seconds{certificate="store",instance="s1:50061",job="flaredb"}'

@@ -378,6 +378,16 @@ groups:
           summary: '{{ $labels.job }} has never been backed up'
           description: 'No backup of all namespaces of {{ $labels.job }} has ever completed.'
           runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbbackupmissing
+      # A store that is cut off has an old record, so the lowest lag counts.
+      - alert: FlareDBArchiveBehind
+        expr: 'min by (job, archive) (flaredb_archive_lag_seconds) > 60 + 3 * max by (job, archive) (flaredb_archive_interval_seconds)'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The archive {{ $labels.archive }} of {{ $labels.job }} is behind'
+          description: 'The changes of the last {{ $value | humanizeDuration }} cannot be restored from {{ $labels.archive }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbarchivebehind
       - alert: FlareDBCertificateExpiring
         expr: 'flaredb_tls_expiry_timestamp_seconds - time() < 14 * 86400'
         labels:

@@ -25,6 +25,7 @@
 //! pure retry policy), `endpoints` (routing) and `batch` (the shared stream).
 
 mod address;
+mod archive_lag;
 mod backup;
 mod batch;
 mod cache;

@@ -23,6 +23,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.raft.v1");
         }
     }
+    pub mod archives {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.archives.v1");
+        }
+    }
     pub mod migrations {
         pub mod v1 {
             tonic::include_proto!("flaredb.migrations.v1");
@@ -77,6 +82,8 @@ mod flaredb {
 
 /// `flaredb.admin.v1`: the operator API.
 pub use flaredb::admin::v1 as admin;
+/// `flaredb.archives.v1`: the progress of continuous backups.
+pub use flaredb::archives::v1 as archives;
 /// `flaredb.auth.v1`: authentication and tokens.
 pub use flaredb::auth::v1 as auth;
 /// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
@@ -125,7 +132,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 0 to 6 | releases 0.1.0 and 0.2.0, whose log entries are still applied |
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, copied conflicts, the record of migrations, lease reads, bounds on staleness and on unreplicated writes, protected namespaces, commits with predecessors, passwords and users, and the LFU and random eviction policies |
+/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, copied conflicts, the records of migrations and archives, lease reads, bounds on staleness and on unreplicated writes, protected namespaces, commits with predecessors, passwords and users, and the LFU and random eviction policies |
 pub const WIRE_MINOR: u32 = 9;
 /// The oldest minor version that a peer may speak: that of release 0.3.0.
 pub const OLDEST_WIRE_MINOR: u32 = 7;
@@ -177,6 +184,8 @@ pub const WIRE_MINOR_LONG_KEYS: u32 = 9;
 pub const WIRE_MINOR_REWRITE_BUDGET: u32 = 9;
 /// The first minor version whose stores record migrations.
 pub const WIRE_MINOR_MIGRATIONS: u32 = 9;
+/// The first minor version whose stores record the progress of archives.
+pub const WIRE_MINOR_ARCHIVE_REPORTS: u32 = 9;
 /// The first minor version whose stores keep `Policies.reads`, and grant leases.
 pub const WIRE_MINOR_LEASES: u32 = 9;
 /// The first minor version whose stores keep and enforce `Policies.max_staleness_ms` and `Policies.max_unreplicated_ms`.

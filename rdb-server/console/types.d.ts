@@ -47,10 +47,20 @@ interface TokenChange {
   pending_stores: number[];
 }
 
+interface Archive {
+  archive: string;
+  namespace: string;
+  through_ms: string;
+  every_ms: string;
+  lag_ms: string;
+  behind: boolean;
+}
+
 interface Status {
   cluster_id: string;
   answered_by: number;
   last_backup_ms: string;
+  archives: Archive[];
   redis_primary: { store_id: number } | null;
   verdict: "healthy" | "degraded" | "no quorum" | "no space";
   findings: string[];

@@ -15,6 +15,7 @@
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`backup`], [`restore`] | stream a backup, and load one |
+//! | [`archives`] | record the progress of continuous backups |
 //! | [`migrations`] | record imports from Redis servers, and exports to them |
 //! | [`scrub`] | check a namespace on the disks of its stores |
 //! | [`slow`] | list and reset slow requests |
@@ -33,6 +34,7 @@
 
 mod access;
 mod admin;
+mod archives;
 mod audit;
 mod backup;
 mod bounds;
@@ -104,6 +106,7 @@ pub struct Api {
     pub(crate) primary: Arc<primary::PrimaryService>,
     pub(crate) loads: Arc<load::LoadService>,
     pub(crate) migrations: Arc<migrations::MigrationService>,
+    pub(crate) archives: Arc<archives::ArchiveService>,
     pub(crate) forwarded: Arc<forwarded::ForwardedService>,
     /// Runs Redis commands.
     pub redis: Arc<Redis>,
@@ -155,6 +158,7 @@ impl Api {
         let conflicts = conflicts::ConflictService::new(handles, &gate, &catalog, &redis);
         let loads = load::LoadService::new(handles, &gate, &keys, &redis);
         let migrations = migrations::MigrationService::new(handles, &gate, &redis);
+        let archives = archives::ArchiveService::new(handles, &gate);
         let forwarded = forwarded::ForwardedService::new(handles, &keys, &conflicts, &redis);
 
         let dispatcher = Arc::new(Dispatcher {
@@ -205,6 +209,7 @@ impl Api {
             probes,
             loads,
             migrations,
+            archives,
             forwarded,
             redis,
             primary,

@@ -274,6 +274,12 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RecordMigration(request)) => {
                 self.meta(|meta| meta.record_migration(request).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::RecordArchive(report)) => {
+                self.meta(|meta| meta.record_archive(report).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::ForgetArchive(forget)) => {
+                self.meta(|meta| Ok((done(), meta.forget_archive(forget))))?
+            }
             Some(command::Kind::NoteFlush(name)) => {
                 self.meta(|meta| Ok((done(), meta.note_flush(name))))?
             }

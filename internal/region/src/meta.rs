@@ -10,6 +10,7 @@
 //! - A name refers to at most one live namespace.
 //! - Initialisation is idempotent.
 
+mod archives;
 pub mod auth;
 pub(crate) mod invariants;
 mod libraries;
@@ -30,6 +31,7 @@ pub use namespaces::updated_policies;
 
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::archives::Archive;
 use rdb_proto::migrations::Migration;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
@@ -65,6 +67,8 @@ pub struct MetaState {
     pub libraries: BTreeMap<NamespaceId, Arc<[raft::Library]>>,
     /// The imports and exports of Redis databases, by id.
     pub migrations: Arc<BTreeMap<u64, Migration>>,
+    /// The progress of continuous backups, by location and namespace.
+    pub archives: Arc<BTreeMap<(String, String), Archive>>,
     /// The tokens.
     pub auth: Arc<auth::AuthState>,
 }
@@ -75,7 +79,7 @@ pub type Rows = Vec<(Bytes, Bytes)>;
 /// Whether an entry of [`Rows`] deletes its row.
 pub(crate) fn deletes(key: &[u8], value: &[u8]) -> bool {
     value.is_empty()
-        && [placement::PLAN, NAMESPACE, libraries::ROW, migrations::ROW]
+        && [placement::PLAN, NAMESPACE, libraries::ROW, migrations::ROW, archives::ROW]
             .iter()
             .any(|it| key.starts_with(it))
 }
@@ -129,6 +133,8 @@ impl MetaState {
         } else if key.starts_with(migrations::ROW) {
             let row = Migration::decode(value)?;
             Arc::make_mut(&mut self.migrations).insert(row.id, row);
+        } else if key.starts_with(archives::ROW) {
+            self.insert_archive(Archive::decode(value)?);
         } else if key == auth::AUTH {
             Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
         } else if key.starts_with(auth::TOKEN) {

@@ -79,6 +79,9 @@ operations! {
     CreateBackup: Need::Root, audited;
     BackUpNamespace: Need::Keys(Read), audited;
     ConfirmBackup: Need::Root, audited;
+    ReportArchive: Need::Root;
+    ReportNamespaceArchive: Need::Keys(Read);
+    ForgetArchive: Need::AnyToken, audited;
     ReadLimits: Need::AnyToken;
     RecordImport: Need::Keys(Write);
     RecordExport: Need::Keys(Read);

@@ -126,6 +126,14 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
         "cluster_id": answer.cluster_id,
         "answered_by": answer.answered_by,
         "last_backup_ms": answer.last_backup_ms.to_string(),
+        "archives": Vec::from_iter(answer.archives.iter().map(|it| json!({
+            "archive": it.archive,
+            "namespace": it.namespace,
+            "through_ms": it.through_ms.to_string(),
+            "every_ms": it.every_ms.to_string(),
+            "lag_ms": it.lag_ms.to_string(),
+            "behind": crate::archives::is_behind(it),
+        }))),
         "redis_primary": answer.redis_primary.as_ref().map(|it| json!({
             "store_id": it.store_id,
             "epoch": it.epoch.to_string(),

@@ -7,10 +7,12 @@
 //! | [`view`], [`lag`] | one view of each region, namespace and switch; replication lag |
 //! | [`regions`] | the replicas and moves of each region |
 //! | [`sites`] | the stores of each zone, and the round trips and lag between zones |
+//! | [`archives`] | the lag of continuous backups |
 //! | [`verdict`], [`zones`] | problems and advice |
 //! | [`json`] | the JSON document |
 //! | [`text`] | sizes, durations, times and modes as text |
 
+pub mod archives;
 pub mod json;
 pub mod lag;
 pub mod regions;

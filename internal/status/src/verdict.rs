@@ -12,6 +12,7 @@
 //! - every store has applied the cluster's modes and no switch is stuck;
 //! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged;
 //! - all stores accept each other's certificates, and none trusts a removed CA;
+//! - no archive is far behind;
 //! - no namespace is at or near a quota, and no token or certificate is about to expire.
 
 mod discovery;
@@ -27,7 +28,7 @@ mod trust;
 
 use crate::text::{age, bytes};
 use crate::view::{Region, name, now_ms, reports, switches};
-use crate::{lag, regions};
+use crate::{archives, lag, regions};
 use members::{voting, voting_in};
 use namespaces::{
     Findings, Kind, conflict_findings, mode_findings, replica_findings, switch_findings,
@@ -92,6 +93,7 @@ impl Verdict {
         verdict.check_restores(answer);
         verdict.check_security(answer);
         verdict.check_backup(answer);
+        verdict.check_archives(answer);
         verdict.note_migrations(answer);
         verdict.check_discovery(answer);
         verdict.note_unmet_preference(answer);
@@ -296,6 +298,21 @@ impl Verdict {
                 "the last backup is {} old: check the backup timer, or run `flaredb backup create`",
                 age(age_ms)
             ));
+        }
+    }
+
+    fn check_archives(&mut self, answer: &ClusterStatusResponse) {
+        let mut behind = answer.archives.iter().filter(|it| archives::is_behind(it));
+        self.degraded.extend(behind.by_ref().take(MAX_LISTED_PER_KIND).map(|it| {
+            format!(
+                "{}: check that `flaredb backup follow` is running, and read its log. If it was stopped for good, run `flaredb backup forget {}`",
+                archives::describe(it),
+                shell_word(&it.archive)
+            )
+        }));
+        if let further @ 1.. = behind.count() {
+            self.degraded
+                .push(format!("{further} more archives are behind: `flaredb status -o json`"));
         }
     }
 
@@ -566,6 +583,14 @@ fn why_unreachable(store: &StoreSummary) -> &str {
     match store.error.as_str() {
         "" => "no answer",
         error => error.strip_prefix(&known).unwrap_or(error),
+    }
+}
+
+/// Quotes a client's text for a command that an operator may paste.
+fn shell_word(text: &str) -> String {
+    match text.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

@@ -121,6 +121,9 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if answer.last_backup_ms > 0 {
         text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
+    for archive in &answer.archives {
+        text += &format!("\n{}", rdb_status::archives::describe(archive));
+    }
     if !answer.preferred_zones.is_empty() {
         text += &format!("\npreferred zones: {}", answer.preferred_zones.join(", "));
     }

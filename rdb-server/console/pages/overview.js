@@ -10,7 +10,7 @@ import { newNamespaceDialog } from "../parts/new-namespace.js";
 import { META_REGION, linkTable, regionSummary, zoneTable } from "../parts/placement.js";
 import { topology } from "../parts/topology.js";
 import { trafficCharts } from "../parts/traffic.js";
-import { badge, button, card, modeBadge, notice, poll, prose } from "../parts/widgets.js";
+import { badge, button, card, modeBadge, notice, poll, prose, table } from "../parts/widgets.js";
 
 /** A store waits 1 s for an unreachable one, so a partition shows within 1.5 s. */
 const PAUSE_MS = 500;
@@ -24,20 +24,31 @@ export function overviewPage() {
 }
 
 function clusterOverview() {
-  const [verdict, diagram, charts] = [h("div"), h("div", { class: "stack grow" }), h("div", { class: "stack" })];
+  const [verdict, archives, diagram, charts] = [h("div"), h("div"), h("div", { class: "stack grow" }), h("div", { class: "stack" })];
   const namespaces = namespaceTable(["Namespace", "Mode", ">Keys", ">Size", ">Lag", ">Conflicts", "Mismatches"]);
   const history = new StoreHistory((moments) => update(charts, trafficCharts(moments)));
   let pauseMs = PAUSE_MS;
-  const banner = poll(() => pauseMs, [verdict, diagram, charts, namespaces.view], async () => {
+  const banner = poll(() => pauseMs, [verdict, archives, diagram, charts, namespaces.view], async () => {
     /** @type {Status} */
     const status = await call("/v1/status");
     update(verdict, verdictView(status));
     update(diagram, storesView(status));
+    archives.hidden = status.archives.length === 0;
+    update(archives, !archives.hidden && archivesCard(status.archives));
     pauseMs = Math.max(PAUSE_MS, PAUSE_PER_STORE_MS * status.stores.length);
     history.add(status.stores);
     namespaces.set(status.namespaces.map((namespace) => namespaceRow(namespace, status)));
   });
-  return [banner, verdict, h("div", { class: "columns" }, card("Stores", diagram), card("Requests", history.controls, charts)), namespaces.card];
+  return [banner, verdict, h("div", { class: "columns" }, card("Stores", diagram), card("Requests", history.controls, charts)), namespaces.card, archives];
+}
+
+/** @param {Archive[]} archives */
+function archivesCard(archives) {
+  const rows = archives.map(({ archive, namespace, through_ms, every_ms, lag_ms, behind }) => {
+    const lag = Number(through_ms) ? duration(lag_ms) : `no point after ${duration(lag_ms)}`;
+    return { key: `${namespace}/${archive}`, cells: [archive, namespace || "all", duration(every_ms), behind ? badge("warn", lag) : lag] };
+  });
+  return card("Archives", table("Continuous backups", ["Archive", "Namespaces", ">Interval", ">Lag"], rows));
 }
 
 /**

@@ -116,6 +116,7 @@ impl AdminService {
         admin::ClusterStatusResponse {
             token_expiries: expiries.collect(),
             migrations: migrations.map(super::migrations::redacted).collect(),
+            archives: tables.archives_at(now_ms).collect(),
             cluster_id: cluster.cluster_id,
             stores: stores.collect(),
             removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
@@ -370,6 +371,7 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
         last_backup_ms: 0,
         redis_primary: None,
         migrations: Vec::new(),
+        archives: Vec::new(),
         token_expiries: Vec::new(),
         plans: Vec::new(),
         ..status

@@ -1,9 +1,10 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Diagnostics`, `Events`, `Join`, `Migrations`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Archives`, `Auth`, `Backup`, `Collections`, `Diagnostics`, `Events`, `Join`, `Migrations`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
 mod admin;
 mod admission;
+mod archives;
 mod auth;
 mod backup;
 mod cluster_id;

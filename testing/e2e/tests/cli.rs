@@ -1,5 +1,6 @@
 //! Runs `flaredb` against a mock store and checks stdout, stderr and the exit code.
 
+mod archive_lag;
 mod backup;
 mod bench;
 mod caches;

@@ -135,6 +135,10 @@ async fn play(
             ["split", name, key] => {
                 while !client.split_namespace(name, key.to_owned()).await.unwrap().is_finished {}
             }
+            ["report", archive] => client
+                .report_archive(archive, "", 1, std::time::Duration::from_secs(1))
+                .await
+                .unwrap(),
             ["backup"] => {
                 // The store replaces a time in the future with its own.
                 let header = Header {

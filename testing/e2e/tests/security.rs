@@ -1,5 +1,6 @@
 //! Tests TLS, tokens, quotas, the audit log and the browser checks with real stores.
 
+mod archives;
 mod bounds;
 mod browsers;
 mod diagnostics;

@@ -149,6 +149,26 @@ fn an_overdue_backup_is_a_note() {
 }
 
 #[test]
+fn an_archive_far_behind_its_interval_is_a_finding() {
+    for (archive, every_ms, lag_ms, finding) in [
+        ("s3://b/prod", 1000, 60_000, ""),
+        ("s3://b/prod", HOUR, 2 * HOUR, ""),
+        ("s3://b/prod", 1000, 70_000, "archive s3://b/prod is 70s behind"),
+        ("/a b", 1000, 70_000, "`flaredb backup forget '/a b'`"),
+    ] {
+        let (mut answer, archive) = (cluster(3, |_| {}), archive.to_owned());
+        answer.archives.push(rdb_proto::archives::Archive {
+            archive,
+            through_ms: 1,
+            every_ms,
+            lag_ms,
+            ..Default::default()
+        });
+        assert_reports(&answer, finding, "");
+    }
+}
+
+#[test]
 fn a_dead_store_whose_address_is_taken_is_to_be_removed() {
     let mut answer = cluster(2, |_| {});
     let taken = name(&answer.stores[0]).1.to_owned();

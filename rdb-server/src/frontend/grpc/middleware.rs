@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::PROBE_HEADER;
 use rdb_proto::admin::admin_server;
+use rdb_proto::archives::archives_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::collections::{collections_server, functions_server};
@@ -52,7 +53,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 14] = [
+const SERVICES: [&str; 15] = [
+    archives_server::SERVICE_NAME,
     zones_server::SERVICE_NAME,
     migrations_server::SERVICE_NAME,
     diagnostics_server::SERVICE_NAME,

@@ -6,6 +6,7 @@
 
 use crate::api::Api;
 use rdb_proto::admin::admin_server::AdminServer;
+use rdb_proto::archives::archives_server::ArchivesServer;
 use rdb_proto::auth::auth_server::AuthServer;
 use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::collections::collections_server::CollectionsServer;
@@ -67,6 +68,7 @@ pub(crate) fn routes(api: Arc<Api>, limit: usize) -> Routes {
     routes.add_service(KvServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(RaftServiceServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(AdminServer::new(all.clone()).max_decoding_message_size(limit));
+    routes.add_service(ArchivesServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(AuthServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(BackupServer::new(all.clone()).max_decoding_message_size(limit));
     routes.add_service(CollectionsServer::new(all.clone()).max_decoding_message_size(limit));

@@ -88,6 +88,8 @@ pub const CATALOG: &[Exported] = &[
     metric("flaredb_mode_switch_under_way_seconds", Gauge, &["namespace", "from", "to"]),
     metric("flaredb_store_contact_age_seconds", Gauge, &["store"]),
     metric("flaredb_last_backup_timestamp_seconds", Gauge, &[]),
+    metric("flaredb_archive_lag_seconds", Gauge, &["archive"]),
+    metric("flaredb_archive_interval_seconds", Gauge, &["archive"]),
     metric("flaredb_clock_off", Gauge, &[]),
     metric("flaredb_clock_skew_ms", Gauge, &[]),
     metric("flaredb_clock_max_skew_ms", Gauge, &[]),

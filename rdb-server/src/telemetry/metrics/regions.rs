@@ -9,6 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
+use rdb_proto::archives::Archive;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow};
 use rdb_redis_server::pubsub;
 use rdb_region::meta::MetaState;
@@ -117,6 +118,29 @@ impl Totals {
     fn may_list_conflicts(&self) -> bool {
         self.is_eventual() || self.epoch > Epoch::FIRST.0 || self.conflicts > 0
     }
+}
+
+/// A location with several records shows the one that lags most.
+fn encode_archives(
+    encoder: &mut DescriptorEncoder<'_>,
+    tables: &MetaState,
+    now_ms: u64,
+) -> fmt::Result {
+    let mut archives = Vec::from_iter(tables.archives_at(now_ms));
+    archives.sort_by(|a, b| (&a.archive, b.lag_ms).cmp(&(&b.archive, a.lag_ms)));
+    archives.dedup_by(|a, b| a.archive == b.archive);
+    let rows = |ms: fn(&Archive) -> u64| {
+        archives.iter().map(move |it| {
+            // The encoder does not escape the value of a label.
+            let location = it.archive.replace('\\', r"\\").replace('"', "\\\"");
+            (vec![("archive", location)], Duration::from_millis(ms(it)))
+        })
+    };
+    let help =
+        "Age of a continuous backup's last complete point, or of its first report if it has none";
+    seconds(encoder, "archive_lag", help, rows(|it| it.lag_ms))?;
+    let help = "Interval between the points of a continuous backup";
+    seconds(encoder, "archive_interval", help, rows(|it| it.every_ms))
 }
 
 fn encode_watches(encoder: &mut DescriptorEncoder<'_>, watches: &Watches) -> fmt::Result {
@@ -334,6 +358,7 @@ impl Collector for Regions {
             unit,
             last_backup.metric_type(),
         )?)?;
+        encode_archives(&mut encoder, &tables, manager.context().clock.unix_ms())?;
         let mut totals: BTreeMap<&str, Totals> = BTreeMap::new();
         for namespace in reports.iter().flat_map(|(report, _)| &report.namespaces) {
             let row = tables.namespaces.get(&NamespaceId(namespace.namespace_id));

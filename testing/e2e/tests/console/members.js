@@ -32,6 +32,9 @@ run(async (open) => {
   await sees(page.locator("main"), new RegExp(`Auth is off[^]*brief[^]*${inTokyo(token.expires_at_ms)} expired`));
   await link(page, "Overview").click();
   await sees(card(page, "Health"), new RegExp(`brief expired.*${inTokyo(token.expires_at_ms)}`));
+  await cluster("report s3://b/prod");
+  await sees(card(page, "Archives"), /s3:\/\/b\/prod\s+all\s+1 s\s+[\d,]+ days/);
+  await sees(card(page, "Health"), /flaredb backup forget s3:/);
   const namespaces = card(page, "Namespaces");
   await sees(namespaces, /1 to 25 of 3\d/);
   await button(namespaces, "Next").click();

@@ -411,10 +411,19 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
         let labels = story.seen.labels(it.name);
         let expected: Vec<String> = it.labels.iter().map(|label| (*label).to_owned()).collect();
         // A stream is held only after a clock jump at run time, or one recorded on disk: see tampered.rs. security.rs
-        // covers certificates, quotas and tokens, redis.rs covers pub/sub, and the CLI's tests cover placement and caches.
-        if ["_held_streams", "_tls_", "_quota_", "_token_", "_pubsub_", "_placement_", "_evicts"]
-            .iter()
-            .any(|part| it.name.contains(part))
+        // covers certificates, quotas and tokens, redis.rs covers pub/sub, and the CLI's tests cover placement, caches and archives.
+        if [
+            "_held_streams",
+            "_tls_",
+            "_quota_",
+            "_token_",
+            "_pubsub_",
+            "_placement_",
+            "_evicts",
+            "_archive_",
+        ]
+        .iter()
+        .any(|part| it.name.contains(part))
         {
             continue;
         }
