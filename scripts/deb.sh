@@ -27,7 +27,7 @@ mkdir -p "$output" "$bin" "$doc" "$root"/{DEBIAN,etc/flaredb,usr/lib/systemd/sys
   "$share"/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 
 install -s "${BUILT:-$target/tuned}"/{rdb-server,flaredb} "$bin/"
-cp deploy/systemd/flaredb{.service,-backup.*} "$root/usr/lib/systemd/system/"
+cp deploy/systemd/flaredb{.service,-archive.service,-backup.*} "$root/usr/lib/systemd/system/"
 "$bin/flaredb" completion bash >"$share/bash-completion/completions/flaredb"
 "$bin/flaredb" completion zsh >"$share/zsh/vendor-completions/_flaredb"
 "$bin/flaredb" completion fish >"$share/fish/vendor_completions.d/flaredb.fish"

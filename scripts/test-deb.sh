@@ -350,6 +350,13 @@ runs_the_unit() {
   rm "$root/etc/flaredb/backup.env"
   ok "systemd: the backup service waits for the store and writes a backup"
 
+  on systemctl start flaredb-archive
+  until_true "the archive has a point" on sh -c 'flaredb status | grep -q "^archive .* behind"'
+  on systemctl stop flaredb-archive
+  [[ $(on systemctl show --value -p Result flaredb-archive) == success ]]
+  on flaredb backup forget /var/lib/flaredb-archive >/dev/null
+  ok "systemd: the archive service follows the store, and stops cleanly"
+
   store=$(unit MainPID)
   cp -a "$config" "$config.good"
   echo '[nonsense]' >>"$config"

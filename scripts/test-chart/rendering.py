@@ -13,6 +13,7 @@ RULES = "metrics.serviceMonitor.enabled=true,metrics.rules.enabled=true"
 EVERYTHING = (
     f"{RULES},metrics.serviceMonitor.tokenSecret=monitor,tls.certManager.enabled=true,auth.rootTokenSecret=root,"
     "backup.enabled=true,backup.s3=s3://bucket/prefix/,backup.envSecret=aws,ipv6=true,image.pullSecrets={registry},"
+    "archive.enabled=true,archive.existingClaim=archive,"
     "redis.sentinel.enabled=true,redis.sentinel.anonymous=true,redis.cluster.enabled=true,zone.preferred={b,a}"
 )
 
@@ -48,6 +49,8 @@ class Rendering(unittest.TestCase):
             ("auth.rootTokenSecret=root", "needs TLS"),
             ("tls.secretName=tls,tls.certManager.enabled=true", "not both"),
             ("backup.enabled=true", "one destination"),
+            ("archive.enabled=true", "archive needs one destination"),
+            ("archive.every=often", "every"),
             ("backup.encryptTo={AGE-SECRET-KEY-1Q}", "encryptTo"),
             ("backup.enabled=true,backup.s3=s3://bucket,backup.existingClaim=claim", "one destination"),
             (f"{RULES},tls.secretName=tls,auth.rootTokenSecret=root", "monitor grant"),
@@ -57,7 +60,7 @@ class Rendering(unittest.TestCase):
                 render(values)
 
     def test_any_user_removes_the_ids_from_every_pod(self) -> None:
-        self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 4)
+        self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 5)
         self.assertNotIn(": 10001", render(f"{EVERYTHING},anyUser=true"))
 
     def test_discovery_is_optional(self) -> None:
@@ -75,6 +78,15 @@ class Rendering(unittest.TestCase):
     def test_encryption_is_optional(self) -> None:
         self.assertIn('value: "age1q,age1p"', render(EVERYTHING + ",backup.encryptTo={age1q,age1p}", "backup"))
         self.assertNotIn("name: BACKUP_ENCRYPT_TO", render(EVERYTHING + ",backup.encryptTo=null", "backup"))
+
+    def test_an_archive_has_one_follower(self) -> None:
+        values = "archive.enabled=true,archive.s3=s3://bucket/prod/,archive.keep=30d,archive.encryptTo={age1q}"
+        follower = render(values, "archive")
+        for part in ["replicas: 1", "type: Recreate", '"s3://bucket/prod"', '"1s"', '"30d"', '"age1q"']:
+            self.assertIn(part, follower)
+        self.assertRegex(render(EVERYTHING, "archive"), r'(?s)"/backups/archive".*root.token.*claimName: "archive"')
+        for values in ["replicas=3", "archive=null"]:
+            self.assertNotIn("kind: Deployment", render(values))
 
     def test_the_longest_release_name_fits_a_cron_job(self) -> None:
         name = re.findall(r"(?m)^  name: (.*)", render(EVERYTHING, "backup", release="x" * 53))[0]

@@ -127,7 +127,22 @@ backup:
   # For a cloud's workload identity.
   serviceAccountName: ""
 
-# The resources of the jobs.
+# A continuous backup, which can be restored to any of its points.
+archive:
+  enabled: false
+  # Set one of these: s3://BUCKET/PREFIX, or the name of a PersistentVolumeClaim, which gets the directory `archive`.
+  s3: ""
+  existingClaim: ""
+  # The interval between points, and how long they are kept.
+  every: 1s
+  keep: 7d
+  # As in `backup`.
+  encryptTo: []
+  envSecret: ""
+  env: []
+  serviceAccountName: ""
+
+# The resources of the jobs, and of the archive's follower.
 jobResources:
   requests:
     cpu: 100m

@@ -135,3 +135,64 @@ command:
             - {key: token, path: root.token}
       {{- end }}
 {{- end -}}
+
+{{/* The pod template of the backup job and of the follower. The argument is (list ROOT COMPONENT VALUES VARIABLES). */}}
+{{- define "flaredb.backupPod" -}}
+{{- $component := index . 1 -}}
+{{- $backup := index . 2 -}}
+{{- $env := index . 3 -}}
+{{- with first . -}}
+{{- $hasTls := include "flaredb.tlsSecret" . -}}
+metadata:
+  labels:
+    {{- include "flaredb.releaseLabels" . | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
+spec:
+  {{- include "flaredb.pod" . | nindent 2 }}
+  restartPolicy: {{ eq $component "backup" | ternary "Never" "Always" }}
+  {{- with $backup.serviceAccountName }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  containers:
+    - name: {{ $component }}
+      {{- include "flaredb.container" (list . $component) | nindent 6 }}
+      {{- with $backup.envSecret }}
+      envFrom:
+        - secretRef: {name: {{ quote . }}}
+      {{- end }}
+      env:
+        {{- range $name, $value := $env }}
+        - name: {{ $name }}
+          value: {{ $value | replace "$" "$$" | quote }}
+        {{- end }}
+        {{- with $backup.encryptTo }}
+        - name: BACKUP_ENCRYPT_TO
+          value: {{ join "," . | quote }}
+        {{- end }}
+        - name: FLAREDB_ENDPOINTS
+          value: {{ include "flaredb.addresses" . }}
+        {{- include "flaredb.credentialsEnv" . | trim | nindent 8 }}
+        {{- with $backup.env }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      resources: {{- toYaml .Values.jobResources | nindent 8 }}
+      volumeMounts:
+        {{- if $backup.existingClaim }}
+        - {name: backups, mountPath: /backups}
+        {{- end }}
+        {{- if $hasTls }}
+        - {name: secrets, mountPath: /etc/flaredb/secrets, readOnly: true}
+        {{- end }}
+        - {name: tmp, mountPath: /tmp}
+  volumes:
+    {{- with $backup.existingClaim }}
+    - name: backups
+      persistentVolumeClaim: {claimName: {{ quote . }}}
+    {{- end }}
+    {{- if $hasTls }}
+    {{- include "flaredb.secretsVolume" (list . $component) | nindent 4 }}
+    {{- end }}
+    - name: tmp
+      emptyDir: {}
+{{- end -}}
+{{- end -}}

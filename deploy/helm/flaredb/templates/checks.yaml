@@ -17,6 +17,10 @@
 {{- fail "a backup needs one destination: set either backup.s3 or backup.existingClaim" -}}
 {{- end -}}
 
+{{- if and (.Values.archive).enabled (eq (empty (.Values.archive).s3) (empty (.Values.archive).existingClaim)) -}}
+{{- fail "an archive needs one destination: set either archive.s3 or archive.existingClaim" -}}
+{{- end -}}
+
 {{- with .Values.metrics.serviceMonitor -}}
 {{- if and .enabled $.Values.auth.rootTokenSecret (not .tokenSecret) -}}
 {{- fail "with auth, Prometheus needs a token with the monitor grant: set metrics.serviceMonitor.tokenSecret" -}}

@@ -1,0 +1,10 @@
+# shellcheck shell=sh
+# Backs up all namespaces continuously.
+#
+#   ARCHIVE_TO         a directory or s3://BUCKET/PREFIX
+#   ARCHIVE_EVERY      the interval between points
+#   ARCHIVE_KEEP       how long a point is kept
+#   BACKUP_ENCRYPT_TO  public keys of age, separated by commas; optional
+set -eu
+
+exec flaredb backup follow "$ARCHIVE_TO" --every "$ARCHIVE_EVERY" --keep "$ARCHIVE_KEEP" ${BACKUP_ENCRYPT_TO:+"--encrypt-to=$BACKUP_ENCRYPT_TO"}
