@@ -47,10 +47,20 @@ interface TokenChange {
   pending_stores: number[];
 }
 
+interface Archive {
+  archive: string;
+  namespace: string;
+  through_ms: string;
+  every_ms: string;
+  lag_ms: string;
+  behind: boolean;
+}
+
 interface Status {
   cluster_id: string;
   answered_by: number;
   last_backup_ms: string;
+  archives: Archive[];
   redis_primary: { store_id: number } | null;
   verdict: "healthy" | "degraded" | "no quorum" | "no space";
   findings: string[];
@@ -147,7 +157,7 @@ interface Namespace {
   missing_regions: number;
   replicas: number | "all";
   sharded: boolean;
-  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string; reads: string; max_staleness_ms: string; max_unreplicated_ms: string };
+  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string; reads: string; max_staleness_ms: string; max_unreplicated_ms: string; protect: boolean };
   keyspace_events?: string;
   quota: { max_bytes: string; max_keys: string; max_rate: string; evict: string };
 }

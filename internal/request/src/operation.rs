@@ -81,6 +81,9 @@ operations! {
     ArchiveAll: Need::Root;
     ArchiveNamespace: Need::Keys(Read);
     ConfirmBackup: Need::Root, audited;
+    ReportArchive: Need::Root;
+    ReportNamespaceArchive: Need::Keys(Read);
+    ForgetArchive: Need::AnyToken, audited;
     ReadLimits: Need::AnyToken;
     RecordImport: Need::Keys(Write);
     RecordExport: Need::Keys(Read);

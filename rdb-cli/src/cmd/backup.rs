@@ -33,6 +33,12 @@ pub(crate) enum Backup {
     Follow(archive::follow::Follow),
     /// Show the times that an archive can restore, its gaps, and sudden drops in keys
     List(archive::list::List),
+    /// Stop reporting the lag of an archive that is no longer followed; its files stay
+    Forget {
+        /// The archive, as `flaredb status` names it
+        #[arg(value_parser = Location::of_folder)]
+        archive: Location,
+    },
     /// Check a backup, or a time of an archive, and list its contents, without a cluster
     Verify {
         /// A path, - for stdin, or s3://BUCKET/KEY
@@ -58,6 +64,17 @@ impl Backup {
         match self {
             Backup::Create(create) => create.run(shared).await?,
             Backup::Follow(follow) => follow.run(shared).await?,
+            Backup::Forget { archive } => {
+                let name = archive::reported_name(&archive);
+                exit::note(
+                    &match client_of_one_cluster(shared).await?.forget_archive(&name).await? {
+                        true => format!("flaredb: the lag of {name} is no longer reported"),
+                        false => format!(
+                            "flaredb: the cluster knows no archive {name}; `flaredb status` lists them"
+                        ),
+                    },
+                );
+            }
             Backup::List(list) => list.run(shared).await?,
             Backup::Verify { file, at, missing, identities } => {
                 let needs = (shared.given_namespace(), missing.accept_missing);

@@ -1,6 +1,7 @@
 //! Runs `flaredb` against a mock store and checks stdout, stderr and the exit code.
 
 mod archive;
+mod archive_lag;
 mod backup;
 mod bench;
 mod caches;

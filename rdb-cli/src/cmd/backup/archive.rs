@@ -20,6 +20,16 @@ use rdb_proto::archive::Point;
 /// The size of the first read of a point's description.
 const HEAD_BYTES: u64 = 16 << 10;
 
+/// The name by which the cluster reports an archive's lag.
+pub(super) fn reported_name(location: &Location) -> String {
+    let absolute = match location {
+        Location::Path(path) => std::path::absolute(path).ok(),
+        _ => None,
+    };
+    let name = absolute.map_or_else(|| location.to_string(), |path| path.display().to_string());
+    name.trim_end_matches('/').replace(char::is_control, "?")
+}
+
 #[derive(Clone)]
 struct Archive {
     location: Location,

@@ -186,7 +186,13 @@ async fn a_missing_or_damaged_file_is_named_before_anything_is_written() {
     shell.settle().await;
     put_all(&client, "default", numbered(100)).await;
     shell.settle().await;
+    let is_reported = async || {
+        let status = shell.run("status").await;
+        ensure(status.out().contains("/archive is "), status.out())
+    };
+    eventually(TIMEOUT, "the lag is reported", is_reported).await.unwrap();
     follower.kill().await.unwrap();
+    shell.expect("backup forget ARCHIVE/", 0, "no longer reported").await;
     let files = shell.files();
     let [.., earlier, lost, _] = &files[..] else { panic!("{files:?}") };
     let (name, bytes) = (lost.file_name().unwrap().to_str().unwrap(), std::fs::read(lost).unwrap());

@@ -21,6 +21,7 @@ use crate::signals::Signals;
 use chain::{Schedule, Tip};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
+use rdb_client::Client;
 use rdb_status::text::{bytes, utc};
 use rdb_types::Reason;
 use std::cell::{Cell, RefCell};
@@ -37,6 +38,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the queued points may delay the exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Each report is a write to the meta region.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const REMOVALS_IN_FLIGHT: usize = 16;
 
 #[derive(Args, Debug)]
@@ -68,9 +72,14 @@ struct Follower<'a> {
     source: Cell<Option<u32>>,
     /// Whether this process has stored a point. Until then, most errors are final.
     has_begun: Cell<bool>,
+    /// The client of the last point.
+    client: RefCell<Option<Client>>,
     wants_pruning: Notify,
-    /// The lasting failures of taking, storing and pruning.
-    troubles: [Trouble; 3],
+    wants_reporting: Notify,
+    taking: Trouble,
+    storing: Trouble,
+    pruning: Trouble,
+    reporting: Trouble,
 }
 
 impl Follow {
@@ -91,11 +100,17 @@ impl Follow {
             source: Cell::default(),
             has_begun: Cell::default(),
             wants_pruning: Notify::new(),
-            troubles: Default::default(),
+            wants_reporting: Notify::new(),
+            client: RefCell::default(),
+            taking: Trouble::default(),
+            storing: Trouble::default(),
+            pruning: Trouble::default(),
+            reporting: Trouble::default(),
         };
         follower.resume().await?;
         tokio::select! {
             ended = follower.follow(Signals::listen()?) => ended,
+            never = follower.report_regularly() => match never {},
             failed = follower.prune_regularly() => failed.map(|never| match never {}),
         }
     }
@@ -147,7 +162,7 @@ impl Follower<'_> {
             let Some(Err(error)) = stopped else {
                 return timeout(DRAIN_TIMEOUT, storing).await.unwrap_or(Ok(()));
             };
-            self.troubles[1].report(self.unless_final(error)?);
+            self.storing.report(self.unless_final(error)?);
             tokio::select! {
                 () = sleep(RETRY_INTERVAL) => {}
                 _ = signals.next() => return Ok(()),
@@ -182,7 +197,8 @@ impl Follower<'_> {
                 self.wants_pruning.notify_one();
             }
             self.stored.replace_with(|tip| Tip::after(tip.take(), point, entry));
-            self.troubles[1].end("storing points");
+            self.storing.end("storing points");
+            self.wants_reporting.notify_one();
         }
         Ok(())
     }
@@ -221,12 +237,28 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// Tells the cluster how far the archive is complete. A follower that fails at its start leaves no record to alert on.
+    async fn report_regularly(&self) -> Infallible {
+        let name = super::reported_name(&self.archive.location);
+        let namespace = self.shared.given_namespace().unwrap_or_default();
+        loop {
+            drop(timeout(MAX_REPORT_INTERVAL, self.wants_reporting.notified()).await);
+            let through_ms = self.stored.borrow().as_ref().map_or(0, |tip| tip.point.through_ms);
+            let Some(client) = self.client.borrow().clone() else { continue };
+            match client.report_archive(&name, namespace, through_ms, self.options.every).await {
+                Ok(()) => self.reporting.end("reporting the lag"),
+                Err(error) => self.reporting.report(error.into()),
+            }
+            sleep(MIN_REPORT_INTERVAL).await;
+        }
+    }
+
     async fn prune_regularly(&self) -> Result<Infallible, Error> {
         self.wants_pruning.notified().await;
         loop {
             match self.prune().await {
-                Ok(()) => self.troubles[2].end("pruning"),
-                Err(error) => self.troubles[2].report(self.unless_final(error)?),
+                Ok(()) => self.pruning.end("pruning"),
+                Err(error) => self.pruning.report(self.unless_final(error)?),
             }
             tokio::select! {
                 () = sleep(self.schedule.pruning_interval()) => {}

@@ -93,13 +93,13 @@ impl<'f> Taker<'f> {
             let taken = match self.take().await {
                 Ok(taken) => taken,
                 Err(error) => {
-                    follower.troubles[0].report(follower.unless_final(error)?);
+                    follower.taking.report(follower.unless_final(error)?);
                     self.note_lag(true)?;
                     ticks.reset_after(follower.options.every.min(super::RETRY_INTERVAL));
                     continue;
                 }
             };
-            follower.troubles[0].end("taking points");
+            follower.taking.end("taking points");
             self.note_lag(
                 taken.point.through_ms + (MAX_LAG.as_millis() as u64) < taken.point.time_ms,
             )?;
@@ -144,6 +144,7 @@ impl<'f> Taker<'f> {
             wants_checksums: false,
         };
         let mut parts = client.take_point(request).await?;
+        self.follower.client.replace(Some(client.clone()));
         let Kind::Point(mut point) = next_part(&mut parts).await? else {
             return Err(invalid("it has no description"));
         };
