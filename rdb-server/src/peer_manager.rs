@@ -188,6 +188,11 @@ impl PeerManager {
         all.into_iter().find(|(applies, _)| *applies).map(|(_, text)| text)
     }
 
+    fn silent_stores(&self) -> Vec<u32> {
+        let tables = self.tables();
+        tables.stores.keys().filter(|it| self.is_silent(**it)).map(|it| it.get().into()).collect()
+    }
+
     fn lagging_regions(&self) -> Vec<u64> {
         let peers = self.peers.load();
         let lagging = peers.iter().filter(|(_, it)| it.is_resyncing() || it.behind().is_some());
@@ -399,6 +404,7 @@ impl PeerHandler for PeerManager {
                 impairment: self.impairment().unwrap_or_default().to_owned(),
                 uptime_ms: self.uptime().as_millis() as u64,
                 lagging_regions: self.lagging_regions(),
+                silent_stores: self.silent_stores(),
             };
             let measured = self.this.upgrade().filter(|_| body.measures_disk);
             return Box::pin(async move {

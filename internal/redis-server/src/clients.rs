@@ -111,6 +111,7 @@ pub(crate) struct Settings {
 
 /// What decides whether a connection is shed.
 pub(crate) struct Shedding {
+    pub(crate) only_reads_locally: bool,
     pub(crate) port: Port,
     pub(crate) connected: Instant,
     pub(crate) namespace: String,
@@ -131,6 +132,9 @@ struct Client {
     /// Ends its wait for those commands.
     abort: CancellationToken,
     settings_changed: Notify,
+    is_retiring: AtomicBool,
+    /// Whether its last read accepted `max_staleness`, and it has never written.
+    only_reads_locally: AtomicBool,
     is_killed: AtomicBool,
     activity: Arc<pause::Activity>,
     gauges: Gauges,
@@ -246,6 +250,8 @@ impl Clients {
             stop,
             abort: CancellationToken::new(),
             settings_changed: Notify::new(),
+            is_retiring: AtomicBool::new(false),
+            only_reads_locally: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
             activity: Arc::default(),
             gauges: Gauges::default(),
@@ -298,6 +304,19 @@ impl Clients {
 
     /// Closes connections after their current commands. `is_wanted` gets the port and the namespace of each.
     pub(crate) fn shed(&self, is_wanted: impl Fn(&Shedding) -> bool) {
+        self.for_each(is_wanted, |client| client.stop.cancel());
+    }
+
+    /// Closes connections just after their next reply, or once they are idle. A distant client's command may be on its way,
+    /// and would fail if the connection closed now.
+    pub(crate) fn retire(&self, is_wanted: impl Fn(&Shedding) -> bool) {
+        self.for_each(is_wanted, |client| {
+            client.is_retiring.store(true, Ordering::Relaxed);
+            client.settings_changed.notify_one();
+        });
+    }
+
+    fn for_each(&self, is_wanted: impl Fn(&Shedding) -> bool, act: impl Fn(&Client)) {
         let clients: Vec<Arc<Client>> = self.registry.lock().clients.values().cloned().collect();
         for client in clients {
             let (namespace, is_subscriber) = {
@@ -305,8 +324,15 @@ impl Clients {
                 (settings.namespace.clone(), settings.subscriptions != [0; 3])
             };
             let (port, connected) = (client.port, client.connected);
-            if is_wanted(&Shedding { port, connected, namespace, is_subscriber }) {
-                client.stop.cancel();
+            let only_reads_locally = client.only_reads_locally.load(Ordering::Relaxed);
+            if is_wanted(&Shedding {
+                only_reads_locally,
+                port,
+                connected,
+                namespace,
+                is_subscriber,
+            }) {
+                act(&client);
             }
         }
     }
@@ -347,6 +373,15 @@ impl Listing {
     /// Resolves after [`Clients::wake_all`].
     pub(crate) async fn settings_changed(&self) {
         self.client.settings_changed.notified().await;
+    }
+
+    pub(crate) fn set_only_reads_locally(&self, is_so: bool) {
+        self.client.only_reads_locally.store(is_so, Ordering::Relaxed);
+    }
+
+    /// See [`Clients::retire`].
+    pub(crate) fn is_retiring(&self) -> bool {
+        self.client.is_retiring.load(Ordering::Relaxed)
     }
 
     /// Resolves after [`Clients::abort_shed`].

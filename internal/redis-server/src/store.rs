@@ -296,6 +296,9 @@ pub trait Routing {
     /// Whether the namespace exists and is eventual, as far as this store knows.
     fn is_eventual(&self, shard: &ShardRef) -> bool;
 
+    /// Whether the namespace has a `max_staleness`, and this store's replica is within it.
+    fn is_within_staleness(&self, shard: &ShardRef) -> bool;
+
     /// The features that the whole cluster has.
     fn support(&self) -> Support;
 

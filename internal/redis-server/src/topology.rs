@@ -192,7 +192,10 @@ impl Redis {
                 Port::Sentinel => !has_primary && (it.is_subscriber || !has_answers),
                 port if now.is_withdrawn => is_announced(port),
                 port => {
-                    is_announced(port) && !self.store.is_eventual(&ShardRef::whole(&it.namespace))
+                    let shard = ShardRef::whole(&it.namespace);
+                    let is_served = self.store.is_eventual(&shard)
+                        || (it.only_reads_locally && self.store.is_within_staleness(&shard));
+                    is_announced(port) && !is_served
                 }
             });
         }
@@ -226,7 +229,7 @@ impl Redis {
             // A zone's name did not bring the older connections. Other Sentinels may have named this store a little sooner.
             let since =
                 since.checked_sub(2 * topology.down_after).filter(|_| name != topology.name);
-            self.clients.shed(|it| it.port == Port::Data && Some(it.connected) >= since);
+            self.clients.retire(|it| it.port == Port::Data && Some(it.connected) >= since);
         }
     }
 

@@ -30,6 +30,8 @@ pub struct Replica {
     pub held: Vec<HeldStream>,
     /// Whether another replica has the same vector but a different digest.
     pub differs: bool,
+    /// Whether it rejects writes because of `max_unreplicated`.
+    pub rejects_writes: bool,
 }
 
 /// The namespaces that are eventual, each with its replicas.
@@ -92,6 +94,7 @@ fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> 
             let Some(report) = report else { continue };
             replica.conflicts += report.conflicts;
             replica.conflicts_dropped += report.conflicts_dropped;
+            replica.rejects_writes |= report.is_beyond_unreplicated;
             replica.held.extend(report.held.iter().cloned());
             replica.differs |= reports.values().any(|other| differ(report, other));
         }

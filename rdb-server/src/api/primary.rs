@@ -85,8 +85,10 @@ fn zone_primaries(
         let has_port = tables.stores[&it.store].redis.iter().any(|it| !it.data.is_empty());
         zones.entry(tables.zone(it.store)).and_modify(|zone| zone.extend(has_port.then_some(*it)));
     }
+    let primary = all.iter().find(|it| Some(it.store) == announced(tables) && !is_cut_off);
+    let has_fit_primary = primary.is_some_and(|it| it.fitness == Fitness::Fit);
     let choose = |(zone, stores): (&str, Vec<Candidate>)| {
-        (zone.to_owned(), choice::of_zone(&stores, announced(tables), is_cut_off))
+        (zone.to_owned(), choice::of_zone(&stores, announced(tables), has_fit_primary))
     };
     zones.into_iter().map(choose).collect()
 }
@@ -202,12 +204,15 @@ impl PrimaryService {
         raft::FitnessReply { fitness: own.fitness.into(), serves_eventual: own.serves_eventual }
     }
 
-    /// Whether this store is down only for strong namespaces, and there are eventual ones.
+    /// Whether this store is down only for strong namespaces, and there are eventual ones, or bounded reads.
     fn serves_eventual(&self, tables: &MetaState, own: Fitness) -> bool {
-        let is_eventual =
-            |row: &NamespaceRow| !row.deleted && convert::mode(row.mode) == Some(Mode::Eventual);
+        let is_served = |row: &NamespaceRow| {
+            !row.deleted
+                && (convert::mode(row.mode) == Some(Mode::Eventual)
+                    || self.regions.is_within_staleness(tables, row))
+        };
         own == Fitness::Down
-            && tables.namespaces.values().any(is_eventual)
+            && tables.namespaces.values().any(is_served)
             && self.health.serves_eventual()
     }
 

@@ -191,6 +191,8 @@ struct Shared {
     tail: Mutex<Tail>,
     reports: Mutex<Reports>,
     arrivals: Mutex<BTreeMap<NamespaceId, Arrivals>>,
+    /// When `max_unreplicated` rejected the last write of each namespace.
+    rejected_at: Mutex<BTreeMap<NamespaceId, Instant>>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
     write_limiter: AdmissionLimiter,
@@ -270,6 +272,7 @@ impl Eventual {
             tail,
             reports: Mutex::default(),
             arrivals: Mutex::default(),
+            rejected_at: Mutex::default(),
             held: Mutex::default(),
             sender,
             write_limiter,
@@ -482,6 +485,7 @@ impl Shared {
             self.durable.write().remove(&namespace);
             self.reports.lock().drop_namespace(namespace);
             self.arrivals.lock().remove(&namespace);
+            self.rejected_at.lock().remove(&namespace);
         }
         self.held.lock().retain(|(id, _), hold| {
             let served = self.serving_state(*id);

@@ -133,10 +133,15 @@ impl Peer {
         let (_, lacks_since) = self.commits.lock().missing(matched);
         let is_behind = matched.is_none() || lacks_since.is_some_and(|at| at.elapsed() > max_lag);
         let period = self.leadership.config.load().placement.return_after;
+        let mut reached = self.quorum.voters().to_vec();
+        reached.retain(|it| *it != self.me && !self.is_silent(*it));
         let mut all = self.leadership.health.lock();
         let Health { reading, healthy_since } = all.entry(store).or_default();
+        let unreached = reached.iter().find(|it| reading.silent_stores.contains(&it.get().into()));
         if !reading.impairment.is_empty() {
             Some(Obstacle::Impaired(reading.impairment.clone()))
+        } else if let Some(voter) = unreached {
+            Some(Obstacle::Impaired(format!("cannot reach store {voter}")))
         } else if is_leaving {
             Some(Obstacle::Leaving)
         } else if is_behind || reading.lagging_regions.contains(&self.id().0) {
@@ -158,9 +163,11 @@ impl Peer {
 
     /// Hands over to a voter in a better zone. If that fails, or the leadership comes back, it waits before it tries again.
     pub(super) async fn move_to_preferred_zone(&self, last: &mut LastMove) {
+        last.take_if(|(zones, _, at)| {
+            zones != self.leadership.tables.load().preferred_zones()
+                || at.elapsed() >= self.leadership.config.load().placement.return_after
+        });
         let Some(tables) = self.tables_if_misplaced() else { return };
-        let period = self.leadership.config.load().placement.return_after;
-        last.take_if(|(zones, _, at)| zones != tables.preferred_zones() || at.elapsed() >= period);
         let mut all = self.successors();
         all.retain(|it| last.as_ref().is_none_or(|(_, store, _)| *store != it.store));
         let Some(target) = leaders::preferred(&tables, self.me, all) else { return };

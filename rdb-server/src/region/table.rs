@@ -76,6 +76,14 @@ impl Regions {
         Some(parts.into_iter().map(|(peer, part)| (Region { peer }, part)).collect())
     }
 
+    /// Whether a namespace has a `max_staleness`, and a local replica of it is within that.
+    pub(crate) fn is_within_staleness(&self, tables: &MetaState, root: &NamespaceRow) -> bool {
+        root.bounds().max_staleness.is_some_and(|bound| {
+            let mut local = tables.regions_of(root).into_iter().filter_map(|id| self.get(id));
+            local.any(|region| region.staleness().is_some_and(|age| age < bound))
+        })
+    }
+
     /// Whether a local replica has dropped this deleted namespace.
     pub(crate) fn has_dropped(&self, row: &NamespaceRow) -> bool {
         self.manager.has_dropped(row)

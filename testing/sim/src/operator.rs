@@ -237,6 +237,15 @@ impl Operator {
         .await
     }
 
+    pub(crate) async fn protect(&self, name: &'static str, protects: bool) -> Done {
+        self.send(self.newest(), ("protect", name, protects), move |it| async move {
+            let policies = Policies { protect: Some(protects), ..Default::default() };
+            let only = ["protect".to_owned()];
+            it.core.namespaces().update(name, policies, &only, deadline()).await.map(drop)
+        })
+        .await
+    }
+
     pub(crate) async fn set_keyspace_events(
         &self,
         name: &'static str,

@@ -38,6 +38,8 @@ const READ_BYTES: usize = 16 << 10;
 /// How long a connection may take to authenticate, where that is required.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for delivering the last replies. Closing a socket with unread input would discard them.
+/// A retiring connection that has been idle for this long has no command on its way.
+const RETIRE_IDLE: Duration = Duration::from_millis(500);
 const LINGER: Duration = Duration::from_secs(1);
 /// The same for a client that is shed, which has done nothing wrong and may have many replies to read.
 const SHED_LINGER: Duration = Duration::from_secs(30);
@@ -122,6 +124,9 @@ pub(super) async fn serve(
             active_at = Instant::now();
             if connection.commands.is_empty() {
                 arrival.0.hold();
+                if listing.is_retiring() {
+                    stop.cancel();
+                }
             }
             sender.send().now_or_never().transpose()?;
             if evicted.as_mut().now_or_never().is_some() {
@@ -165,6 +170,7 @@ pub(super) async fn serve(
         if is_waiting || !sender.is_flushed {
             active_at = Instant::now();
         }
+        let retire_at = active_at + if is_waiting { Duration::ZERO } else { RETIRE_IDLE };
         let read = poll_fn(|context| {
             arrival.0.poll_read(context, |it| std::pin::pin!(reader.read_buf(input)).poll(it))
         });
@@ -191,6 +197,7 @@ pub(super) async fn serve(
             }
             () = session.message_arrived(), if sender.is_flushed => {}
             () = listing.settings_changed() => {}
+            () = sleep_until(retire_at), if listing.is_retiring() && !stop.is_cancelled() => stop.cancel(),
             () = sleep_until(active_at + idle_timeout), if !idle_timeout.is_zero() && !is_waiting && sender.is_flushed => break,
         }
     }

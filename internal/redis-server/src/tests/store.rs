@@ -306,6 +306,9 @@ impl Routing for MapStore {
     fn is_eventual(&self, _: &ShardRef) -> bool {
         false
     }
+    fn is_within_staleness(&self, _: &ShardRef) -> bool {
+        false
+    }
     fn support(&self) -> Support {
         Support::Predecessors
     }

@@ -104,7 +104,9 @@ pub fn witnesses(
                 || tables.stores.get(store).is_none_or(is_joining))
     };
     let far = others.iter().copied().filter(|store| tables.zone(*store) != tables.zone(me));
-    let choices = [far.collect(), others];
+    // A store without a zone may be in the same site.
+    let choices =
+        [far.clone().filter(|it| !tables.zone(*it).is_empty()).collect(), far.collect(), others];
     choices.into_iter().find(|stores| !stores.iter().all(is_new)).unwrap_or_default()
 }
 
@@ -211,6 +213,7 @@ mod tests {
         assert_eq!(of(&[near, far, new]), [3, 4]);
         assert_eq!(of(&[near, ("b", Role::Learner, false)]), [3]);
         assert_eq!(of(&[near, ("b", Role::Leaving, false)]), [3]);
+        assert_eq!(of(&[("", Role::Voter, true), far]), [3]);
         assert_eq!(of(&[near, near]), [2, 3]);
         assert_eq!(of(&[near, new]), [2, 3]);
         assert!(of(&[new]).is_empty());

@@ -19,6 +19,7 @@ pub(super) enum Kind {
     Follows,
     Stuck,
     Differs,
+    Unreplicated,
     Held,
     Lags,
     QuotaFull,
@@ -47,6 +48,7 @@ impl Kind {
             }
             Kind::Stuck => "namespaces with a stuck switch: `flaredb ns modes`",
             Kind::Differs => "replicas that have diverged: `flaredb verify NAME`",
+            Kind::Unreplicated => "replicas that reject writes because of max_unreplicated",
             Kind::Held => "replication streams that are held back: `flaredb status -o json`",
             Kind::Lags => "replicas that are further behind than max_lag: `flaredb status -o json`",
             Kind::QuotaFull => "quotas that are reached: `flaredb ns describe NAME`",
@@ -181,6 +183,16 @@ pub(super) fn replica_findings(row: &NamespaceRow, replica: &lag::Replica) -> Fi
                 "store {store} has diverged in namespace {name} from a replica with the same \
                  writes, which indicates a bug or disk corruption; repair is automatic, and \
                  `flaredb verify {name}` shows when it is done"
+            ),
+        ));
+    }
+    if replica.rejects_writes {
+        found.push((
+            Kind::Unreplicated,
+            format!(
+                "store {store} rejects writes in namespace {name}, because it holds an older one than \
+                 max_unreplicated that no other zone has: restore replication, or run \
+                 `flaredb ns update {name} --max-unreplicated off`"
             ),
         ));
     }

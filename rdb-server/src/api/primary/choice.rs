@@ -11,6 +11,9 @@ use std::time::Duration;
 /// A shorter problem, such as a reconnect, does not move the primary.
 const GRACE: Duration = Duration::from_millis(400);
 
+/// A shorter difference in fitness does not move the name of a zone. Its stores notice a partition at different times.
+const ZONE_GRACE: Duration = Duration::from_secs(3);
+
 /// How long a store must have led database 0, and been fit, before the primary follows it.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
@@ -84,15 +87,20 @@ pub(super) fn replacement(
     successor(&due, primary).filter(|_| current.age >= GRACE).map(|it| it.store)
 }
 
-/// The store to name for a zone, of these in it. Stores that reach each other name the same.
+/// The store to name for a zone, of these in it. Stores that reach each other name the same. `None` stands for the primary.
 pub(super) fn of_zone(
     all: &[Candidate],
     primary: Option<StoreId>,
-    is_cut_off: bool,
+    has_fit_primary: bool,
 ) -> Option<StoreId> {
-    let serving = all.iter().filter(|it| it.serves() || (is_cut_off && it.serves_eventual));
-    let best = serving.min_by_key(|it| (Reverse(it.fitness), Some(it.store) != primary, it.store));
-    best.map(|it| it.store)
+    let serving = || all.iter().filter(|it| it.serves() || it.serves_eventual);
+    let order = |it: &Candidate| (Some(it.store) != primary, it.store);
+    let first = serving().min_by_key(|it| order(it))?;
+    let settled = serving().filter(|it| it.age.min(first.age) >= ZONE_GRACE);
+    let best = settled.min_by_key(|it| (Reverse(it.fitness), order(it))).unwrap_or(first);
+    // A full disk or a skewed clock rejects eventual writes too.
+    let is_degraded = best.fitness == Fitness::Degraded && best.age >= ZONE_GRACE;
+    (!(is_degraded && has_fit_primary)).then_some(best.store)
 }
 
 /// The store to name without the meta region's quorum. Stores that reach each other name the same.
@@ -201,14 +209,29 @@ mod tests {
 
     #[test]
     fn a_zone_names_its_fittest_store_and_needs_no_quorum_for_eventual_namespaces() {
-        let name = |all: &[Candidate], primary, is_cut_off| {
-            of_zone(all, StoreId::new(primary), is_cut_off).map_or(0, StoreId::get)
+        let name = |fitness, age, primary, has_fit_primary| {
+            let mut all = stores(fitness);
+            for it in &mut all {
+                (it.age, it.serves_eventual) = (age, it.fitness == Down && it.store.get() != 3);
+            }
+            of_zone(&all, StoreId::new(primary), has_fit_primary).map_or(0, StoreId::get)
         };
-        let all = stores([Degraded, Fit, Fit]);
-        assert_eq!([name(&all, 9, false), name(&all, 3, false)], [2, 3]);
-        let mut all = stores([Down; 3]);
-        all[1].serves_eventual = true;
-        assert_eq!([name(&all, 9, false), name(&all, 9, true)], [0, 2]);
+        let (new, old) = (ZONE_GRACE / 2, ZONE_GRACE);
+        for (fitness, age, primary, has_fit_primary, named) in [
+            ([Degraded, Fit, Fit], old, 9, true, 2),
+            ([Degraded, Fit, Fit], old, 3, true, 3),
+            ([Stopping, Fit, Fit], new, 9, true, 2),
+            // One store has noticed a partition before the other.
+            ([Down, Fit, Fit], new, 9, true, 1),
+            ([Down, Fit, Fit], old, 9, true, 2),
+            // It is catching up after a partition.
+            ([Stopping, Down, Down], old, 9, true, 2),
+            ([Stopping, Stopping, Down], old, 9, false, 0),
+            ([Degraded, Stopping, Down], old, 9, true, 0),
+            ([Degraded, Stopping, Down], old, 9, false, 1),
+        ] {
+            assert_eq!(name(fitness, age, primary, has_fit_primary), named, "{fitness:?}");
+        }
     }
 
     #[test]

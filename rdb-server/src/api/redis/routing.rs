@@ -38,6 +38,11 @@ impl Routing for RedisStore {
         shard.row(&self.namespaces.tables()).is_some_and(|row| !self.router.is_strong(row))
     }
 
+    fn is_within_staleness(&self, shard: &ShardRef) -> bool {
+        let (tables, regions) = (self.namespaces.tables(), self.router.regions());
+        shard.row(&tables).is_some_and(|row| regions.is_within_staleness(&tables, row))
+    }
+
     fn support(&self) -> Support {
         let tables = self.namespaces.tables();
         let has = |wire_minor| tables.require_wire_minor(wire_minor, "").is_ok();

@@ -39,6 +39,7 @@ impl Eventual {
                     // A released client knows only `partial`, and must not compare the digest either.
                     partial: !state.partial.is_empty() || state.unswept_rows > 0,
                     unswept_rows: state.unswept_rows,
+                    is_beyond_unreplicated: self.0.is_beyond_unreplicated(namespace),
                     held: held_streams(&held, namespace, now),
                     sealing: !served.open,
                     checkpoint: state.checkpoint.as_ref().map(Checkpoint::to_wire),

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 /// For this long after its start, a replica may only be waiting for the first reports of the others.
 const FIRST_REPORTS: Duration = Duration::from_secs(2);
+const REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// Whether the bound applies to a write. An eviction loses nothing, and a large command must not stop between its steps.
 pub(super) fn is_bounded(op: &WriteOp) -> bool {
@@ -32,6 +33,29 @@ impl Shared {
 
     /// The error for a namespace's new writes, if this replica is beyond its bound.
     pub(super) fn unreplicated_error(&self, namespace: NamespaceId) -> Option<Error> {
+        let error = self.check_unreplicated(namespace);
+        let mut rejected_at = self.rejected_at.lock();
+        match error.as_ref().filter(|it| it.kind == Some(Kind::Unreplicated)) {
+            Some(error) if rejected_at.insert(namespace, Instant::now()).is_none() => {
+                tracing::warn!("rejecting writes: {}", error.message);
+            }
+            None if rejected_at.remove(&namespace).is_some() => {
+                tracing::info!("{} is within max_unreplicated again", self.name_of(namespace));
+            }
+            _ => {}
+        }
+        error
+    }
+
+    /// Whether the bound has rejected the last write, and replication has not caught up since.
+    pub(super) fn is_beyond_unreplicated(&self, namespace: NamespaceId) -> bool {
+        let state = self.state(namespace);
+        self.rejected_at.lock().get(&namespace).is_some_and(|at| at.elapsed() < REPORTED_FOR)
+            && self.core.policies.bounds_of(namespace).max_unreplicated.is_some()
+            && state.skipped.writes(&state.causally_stable, &state.vector) > 0
+    }
+
+    fn check_unreplicated(&self, namespace: NamespaceId) -> Option<Error> {
         let (core, now) = (&self.core, Instant::now());
         let bound = core.policies.bounds_of(namespace).max_unreplicated?;
         let is_overdue = |replicated: &VersionVector| {

@@ -76,6 +76,8 @@ async fn an_isolated_store_rejects_every_kind_of_write_until_it_has_replicated()
         assert!(reply.contains(words), "{reply}");
     }
 
+    cluster.cli_says(0, &["status"], "store 1 rejects writes in namespace cart").await;
+
     let mut redis = stores.select(0, "1").await;
     let script = "EVAL return(redis.call('set',KEYS[1],1)) 1 new";
     let metric = r#"flaredb_unreplicated_rejections_total{namespace="cart"}"#;

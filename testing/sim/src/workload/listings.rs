@@ -1,4 +1,4 @@
-//! Redis jobs that each add a key and list its group, and `FLUSHDB`.
+//! Redis jobs that each add a key and list its group, and `FLUSHDB`, also against protection.
 //!
 //! The jobs of a burst name different keys, so their batches overlap. Only the commit's check of the listing orders them.
 
@@ -6,6 +6,7 @@ use super::jobs::{run, send};
 use crate::client::{CALL_TIMEOUT, Client, Workload};
 use crate::features::Counts;
 use crate::invariants::outcomes::Outcomes;
+use crate::operator::Operator;
 use futures::future::join_all;
 use rand::RngExt;
 use rdb_redis::reply::Reply;
@@ -17,16 +18,19 @@ pub(crate) const LISTED: &str = "listed";
 /// Every key starts with this.
 pub(crate) const KEY_PREFIX: &str = "{listed";
 const NAME: &str = "listings are serializable";
+const PROTECTED: &str = "a protected namespace is not flushed";
 const GROUPS: usize = 4;
 
 /// The only client of its namespace.
-#[derive(Default)]
 pub(crate) struct Listings {
+    operator: Operator,
     counts: Counts,
     groups: [Group; GROUPS],
     last_id: u64,
     /// Whether a flush may still be applied. Any key may then be missing.
     is_flush_in_flight: bool,
+    /// Whether a request to lift the protection may still be applied.
+    may_lift: bool,
 }
 
 #[derive(Default)]
@@ -41,14 +45,31 @@ impl Workload for Listings {
     async fn step(&mut self, client: &mut Client) {
         match client.rng.random_range(0..20) {
             0 => self.flush(client).await,
+            1 => self.flush_while_protected(client).await,
             _ => self.burst(client).await,
         }
     }
 }
 
 impl Listings {
-    pub(crate) fn new(counts: Counts) -> Listings {
-        Listings { counts, ..Listings::default() }
+    pub(crate) fn new(operator: Operator, counts: Counts) -> Listings {
+        let (groups, last_id, is_flush_in_flight, may_lift) = Default::default();
+        Listings { operator, counts, groups, last_id, is_flush_in_flight, may_lift }
+    }
+
+    /// The flush goes to any store, whose metadata may lag. Later listings show that it has removed nothing.
+    async fn flush_while_protected(&mut self, client: &mut Client) {
+        if self.may_lift || self.operator.protect(LISTED, true).await.is_err() {
+            return;
+        }
+        let store = client.pick_store();
+        let result = client.env.net.call(store, CALL_TIMEOUT, run(LISTED, "FLUSHDB")).await;
+        match result {
+            Ok(_) => client.env.findings.report(PROTECTED, format!("store {store} flushed it")),
+            Err(error) if error.maybe_applied => self.is_flush_in_flight = true,
+            Err(_) => self.counts.add("flushes refused"),
+        }
+        self.may_lift = self.operator.protect(LISTED, false).await.is_err();
     }
 
     async fn flush(&mut self, client: &mut Client) {

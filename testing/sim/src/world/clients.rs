@@ -80,7 +80,8 @@ impl World {
             tasks.spawn_local(client.run(Switcher(namespace.clone())));
         }
         for client in clients(Feature::Commands, &chain::PROFILE, 1, 6) {
-            tasks.spawn_local(client.run(Listings::new(self.counts.clone())));
+            tasks
+                .spawn_local(client.run(Listings::new(self.operator.clone(), self.counts.clone())));
         }
         let count = self.merging.len() as u64;
         for (client, history) in clients(Feature::Merging, &merging::PROFILE, 5 * count, 80 * count)

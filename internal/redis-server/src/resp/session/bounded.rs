@@ -21,6 +21,7 @@ impl Session {
             && !self.is_watching()
             // Some Cluster clients send READONLY to the primary too.
             && (shared.kind != Port::Cluster || shared.replica_of().is_some());
+        self.listing.set_only_reads_locally(accepts_bound && self.written_at.is_none());
         if accepts_bound {
             Recency::Bounded { written_at: self.written_at }
         } else {
@@ -31,5 +32,6 @@ impl Session {
     /// Makes later reads include everything that has been committed by now.
     pub(in crate::resp) fn require_latest(&mut self) {
         self.written_at = Some(Instant::now());
+        self.listing.set_only_reads_locally(false);
     }
 }

@@ -138,3 +138,40 @@ async fn each_zone_has_a_primary_also_in_a_partition() {
     stores.cluster.stop(far).await;
     stores.names(primary, &name, primary).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_cannot_reach_a_voter_is_not_preferred() {
+    let stores = Stores::start_in(ZONES, &["--return-after=1s"]).await;
+    stores.prefer("c").await;
+    stores.follow(2).await;
+    stores.cluster.mesh().partition(0, 1);
+    eventually(START, "store 1 has missed store 2 for a while", async || {
+        let status = stores.cluster.status(0).await?;
+        ensure(status.contact_age_ms.get(&2).is_some_and(|age| *age > 3500), "it has not")
+    })
+    .await;
+    stores.prefer("a,c").await;
+    stores.cluster.cli_says(2, &["status"], "store 1 cannot reach store 2").await;
+    assert_eq!(stores.cluster.leader_among(DATA, &[2]).await, 2);
+    stores.cluster.mesh().heal();
+    stores.follow(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_zone_that_is_cut_off_keeps_its_name_and_its_readers_within_max_staleness() {
+    let stores = Stores::start_in(ZONES, &[]).await;
+    let far = (stores.primary(&[0, 1, 2]).await + 1) % 3;
+    stores
+        .cluster
+        .cli_says(far, &["ns", "update", "default", "--max-staleness", "1h"], "default")
+        .await;
+    let (mut writer, mut reader) =
+        (connect(&stores.data[far]).await, connect(&stores.data[far]).await);
+    writer.expect(&[("READONLY", "+OK"), ("SET k v", "+OK"), ("GET k", "\"v\"")]).await;
+    reader.expect(&[("READONLY", "+OK"), ("GET k", "\"v\"")]).await;
+
+    stores.cluster.mesh().isolate(far);
+    assert_eq!(writer.reply().await, "closed");
+    stores.names(far, &format!("mymaster-{}", ZONES[far]), far).await;
+    reader.expect(&[("GET k", "\"v\"")]).await;
+}
