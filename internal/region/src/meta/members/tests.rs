@@ -91,7 +91,7 @@ fn a_store_that_would_ignore_acl_rules_cannot_join_a_cluster_with_users() {
     tables.change_auth(&raft::ChangeAuth { now_ms: 0, change }).unwrap();
     for id in [0, 3] {
         let error = apply(&mut tables, id, add(member(id, "new", "new"), 0)).unwrap_err();
-        assert!(error.contains("upgrade the new store first"), "{refusal}");
+        assert!(error.contains("upgrade the new store first"), "{error}");
     }
     let Change::Add(mut new) = add(member(3, "new", "new"), 0) else { unreachable!() };
     new.request.as_mut().unwrap().store.as_mut().unwrap().wire_minor = rdb_proto::WIRE_MINOR_USERS;
