@@ -120,7 +120,12 @@ fn keys_and_backups_survive_moves_and_splits() {
 
 #[test]
 fn unreplicated_writes_stay_bounded_in_partitions_freezes_moves_and_switches() {
-    check(1, 6, &[Unreplicated, Keys, Sessions, Zones, Moves, Switches, Partitions, Grey]);
+    check(2, 6, &[Unreplicated, Keys, Sessions, Zones, Moves, Switches, Partitions, Grey]);
+}
+
+#[test]
+fn every_point_of_an_archive_equals_a_backup_through_splits_moves_and_switches() {
+    check(1, 5, &[Archives, Commands, Merging, Shards, Moves, Switches, Thresholds]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ use rdb_proto::raft::backup_step::{Changes, Open, Step};
 use rdb_proto::{WIRE_MINOR_POINTS, kv};
 use rdb_region::meta::MetaState;
 use rdb_request::context::RequestContext;
-use rdb_request::operation::Operation;
+use rdb_request::operation::{Operation, name_of};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::{Reason, StoreId};
@@ -125,7 +125,6 @@ impl BackupService {
     ) -> Result<Attempt, Error> {
         let (tables, began_ms) = (self.namespaces.tables(), self.router.unix_ms());
         tables.require_wire_minor(WIRE_MINOR_POINTS, "archive a cluster")?;
-        select(&tables, &request.namespaces)?;
         let is_heard =
             |store: &StoreId| self.stores.contact_age(*store).is_none_or(|age| age < SILENCE);
         let stores = tables.stores.keys().copied().filter(is_heard);
@@ -136,7 +135,7 @@ impl BackupService {
 
         // A store that does not respond delays the statuses.
         let tables = self.namespaces.tables();
-        let roots = select(&tables, &request.namespaces)?.into_iter();
+        let roots = roots_of(&tables, request)?.into_iter();
         let rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)));
         let last = request.last.iter().flat_map(|it| &it.namespaces).flat_map(|it| &it.shards);
         let last = BTreeMap::from_iter(last.map(|it| (it.shard_id, *it)));
@@ -198,7 +197,7 @@ impl BackupService {
         if request.last.as_ref().is_some_and(|last| last.cluster_id != cluster_id) {
             return Err(Error::new(Reason::Refused, "the archive belongs to another cluster"));
         }
-        let roots = select(tables, &request.namespaces)?;
+        let roots = roots_of(tables, request)?;
         let tokens = tables.auth.tokens().filter(|_| request.namespaces.is_empty());
         let catalog = Catalog {
             namespaces: roots.iter().map(|row| self.settings_of(tables, row)).collect(),
@@ -216,6 +215,22 @@ impl BackupService {
         let is_known = |last: &Point| point.parent != 0 && last.catalog_hash == point.catalog_hash;
         let catalog = (!request.last.as_ref().is_some_and(is_known)).then_some(catalog);
         Ok((point, catalog))
+    }
+}
+
+/// The namespaces of a point. An archive that has begun records the deletion of one, like any other change.
+fn roots_of<'t>(
+    tables: &'t MetaState,
+    request: &PointRequest,
+) -> Result<Vec<&'t NamespaceRow>, Error> {
+    let mut names = request.namespaces.clone();
+    if request.last.is_some() && tables.cluster.is_some() {
+        names.retain(|name| tables.namespace(name_of(name)).is_some());
+    }
+    if names.is_empty() && !request.namespaces.is_empty() {
+        Ok(Vec::new())
+    } else {
+        select(tables, &names)
     }
 }
 

@@ -126,7 +126,7 @@ async fn every_type_is_restored_as_it_was_through_splits_switches_and_deletions(
     let (shell, mut redis) = (Shell::of(&cluster), Resp::connect(ports[0].addr()).await);
     let _follower = shell.follow("--aligned");
     shell.settle().await;
-    shell.expect("ns create shop", 0, "").await;
+    shell.expect("ns create shop --atomics local", 0, "").await;
     redis.expect(&[("SELECT shop", "+OK")]).await;
     let mut moments = Vec::new();
     for (step, commands) in [

@@ -65,9 +65,11 @@ impl Listings {
         let store = client.pick_store();
         let result = client.env.net.call(store, CALL_TIMEOUT, run(LISTED, "FLUSHDB")).await;
         match result {
-            Ok(_) => client.env.findings.report(PROTECTED, format!("store {store} flushed it")),
-            Err(error) if error.maybe_applied => self.is_flush_in_flight = true,
-            Err(_) => self.counts.add("flushes refused"),
+            Ok(replies) if is_protected(&replies) => self.counts.add("flushes refused"),
+            Ok(replies) => {
+                client.env.findings.report(PROTECTED, format!("store {store}: {replies:?}"))
+            }
+            Err(error) => self.is_flush_in_flight |= error.maybe_applied,
         }
         self.may_lift = self.operator.protect(LISTED, false).await.is_err();
     }
@@ -75,6 +77,10 @@ impl Listings {
     async fn flush(&mut self, client: &mut Client) {
         let store = client.pick_store();
         let result = client.env.net.call(store, CALL_TIMEOUT * 5, run(LISTED, "FLUSHDB")).await;
+        // The protection may not have been lifted.
+        if result.as_ref().is_ok_and(|replies| is_protected(replies)) {
+            return;
+        }
         let error = result.as_ref().err();
         client.trace_call(format_args!("flush at store {store}"), error.map(|it| &*it.reason));
         self.is_flush_in_flight |= error.is_some_and(|it| it.maybe_applied);
@@ -133,4 +139,8 @@ fn ids_in(replies: &[Reply], prefix: &str) -> Vec<u64> {
         _ => None,
     };
     keys.iter().filter_map(id_of).collect()
+}
+
+fn is_protected(replies: &[Reply]) -> bool {
+    matches!(replies, [Reply::Error(text)] if text.contains("--no-protect"))
 }

@@ -152,7 +152,7 @@ impl World {
                 may_switch: options.has(Feature::Switches),
             }));
         }
-        for client in clients(Feature::Archives, &chain::PROFILE, 1, 4) {
+        for client in clients(Feature::Archives, &chain::PROFILE, 1, 8) {
             tasks.spawn_local(client.run(Archive::new(self.operator.clone(), self.counts.clone())));
         }
         for client in clients(Feature::Restores, &keys::PROFILE, 1, 4) {

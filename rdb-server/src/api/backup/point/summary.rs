@@ -99,7 +99,7 @@ impl Pins {
         point.through_ms = began_ms.saturating_sub(strong_staleness_ms);
         point.staleness_ms =
             point.staleness_ms.saturating_add(point.time_ms.saturating_sub(began_ms));
-        if let Some(last) = last.filter(|_| needs_parent) {
+        if let Some(last) = last.filter(|_| needs_parent || point.namespaces.is_empty()) {
             point.parent = last.id;
             point.is_unchanged = !has_changed
                 && last.catalog_hash == point.catalog_hash
