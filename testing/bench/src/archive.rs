@@ -35,8 +35,8 @@ pub struct Args {
     /// Seconds of each sample of CPU time
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// The number of points to restore through. They are taken every 50 ms, so a day's 86,400 take 72 minutes
-    #[arg(long, value_name = "N", default_value_t = 2000)]
+    /// The number of points to restore through. They are taken as fast as possible
+    #[arg(long, value_name = "N", default_value_t = 86_400)]
     points: usize,
     #[command(flatten)]
     server: Server,
@@ -172,11 +172,16 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
     print(format!("one field of a hash of {HASH_FIELDS}: a point of {largest} bytes"));
     drop(follower);
 
-    // As many changes as a chain can have: twice the size of its full point.
-    let follower = follow(&cli, &source, &archive, "50ms").await?;
-    let rate = (1.8 * args.keys as f64 / (args.points as f64 * 0.05)).clamp(40.0, args.rate.into());
+    let follower = follow(&cli, &source, &archive, "1ms").await?;
     while files(&archive).len() < args.points {
-        write(5, rate).await;
+        write(5, args.rate.into()).await;
+    }
+    drop(follower);
+    // A chain can have changes of twice the size of its full point.
+    let follower = follow(&cli, &source, &archive, "1s").await?;
+    let (full_bytes, size) = (all[0].1, || files(&archive).iter().map(|it| it.1).sum::<u64>());
+    while size() < full_bytes * 27 / 10 {
+        write(1, 10.0 * f64::from(args.rate)).await;
     }
     await_point(&source, &archive, files(&archive).len() + 1).await?;
     drop(follower);

@@ -31,7 +31,7 @@ use taker::{Taken, Taker};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
-const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const MAX_QUEUED_POINTS: usize = 100_000;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ struct Follower<'a> {
 impl Follow {
     pub(crate) async fn run(self, shared: &Shared) -> Result<(), Error> {
         if !(MIN_INTERVAL..=MAX_INTERVAL).contains(&self.every) {
-            return Err(Error::Usage("--every must be between 50ms and 1d".to_owned()));
+            return Err(Error::Usage("--every must be between 1ms and 1d".to_owned()));
         }
         if self.keep < self.every {
             return Err(Error::Usage("--keep must be at least as long as --every".to_owned()));
