@@ -89,6 +89,15 @@ impl Folder {
         }
     }
 
+    /// `None` if there is no such file.
+    pub(crate) async fn size(&self, name: &str) -> io::Result<Option<u64>> {
+        let size = match self {
+            Folder::S3(prefix) => prefix.size(name).await,
+            Folder::Directory(root) => fs::metadata(root.join(name)).map(|it| it.len()),
+        };
+        size.map(Some).or_else(|error| ignore_not_found(error).map(|()| None))
+    }
+
     /// The first `bytes` of a file that has at least as many.
     pub(crate) async fn start_of(&self, name: &str, bytes: u64) -> io::Result<Vec<u8>> {
         let mut start = Vec::new();

@@ -154,6 +154,10 @@ impl Prefix {
         Ok(self.client.get_range(&self.key(name), 0..bytes).await?)
     }
 
+    pub(super) async fn size(&self, name: &str) -> io::Result<u64> {
+        Ok(self.client.head(&self.key(name)).await?.size)
+    }
+
     pub(super) async fn download(&self, name: &str, out: &mut impl Write) -> io::Result<()> {
         Object { bucket: self.bucket.clone(), key: self.key(name) }.download(out).await
     }

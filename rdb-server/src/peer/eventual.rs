@@ -371,6 +371,16 @@ impl Eventual {
         reports.staleness(namespace, &others, Instant::now())
     }
 
+    /// Like [`Self::last_staleness`], for the writes of those of `stores` that have reported.
+    pub(crate) fn lag_behind(&self, namespace: NamespaceId, stores: &[u32]) -> Duration {
+        let mut others = self.0.other_replicas();
+        others.retain(|store| stores.contains(&store.get().into()));
+        let (reports, now) = (self.0.reports.lock(), Instant::now());
+        let lags =
+            others.into_iter().filter_map(|it| reports.staleness(namespace, &[it].into(), now));
+        lags.max().unwrap_or_default()
+    }
+
     /// Whether, in every namespace, this replica has caught up with the replicas that it can reach.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.0.served().into_keys().all(|namespace| {

@@ -162,9 +162,11 @@ impl Slice {
 }
 
 impl Listed {
-    /// Whether a view at `now` would go back to an earlier state of the log that `last` was read from.
-    pub fn is_behind(&self, last: &Position, now: &Position) -> bool {
-        self.has_same_log(last, now) && now.index < last.index
+    /// Whether a view at `now` would go back to an earlier state of the log that `last` was read from. If a quorum has just
+    /// confirmed the view, it may be the log that has gone back.
+    pub fn is_behind(&self, last: &Position, now: &Position, is_confirmed: bool) -> bool {
+        let is_lower = last.region_id == now.region_id && now.index < last.index;
+        is_lower && (!is_confirmed || self.has_same_log(last, now))
     }
 
     /// An index stands for a state only within one epoch, and until a recovery rewrites the log. A recovery restarts its

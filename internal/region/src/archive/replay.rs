@@ -147,6 +147,7 @@ impl Replay {
             cluster_id: self.point.cluster_id.clone(),
             created_at_ms: self.point.time_ms,
             tokens: self.catalog.tokens.clone(),
+            skipped_namespaces: self.point.restoring.clone(),
             format: FORMAT,
             ..backup::Header::default()
         }))?;

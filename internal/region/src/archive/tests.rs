@@ -154,7 +154,10 @@ fn another_replica_continues_only_the_same_log() {
     recovered.mark(9);
     first.apply(&put(1));
     let (_, last) = first.delta(None, 1);
-    assert!(second.list.read().is_behind(&last, &second.delta(None, 2).1));
+    let behind = second.delta(None, 2).1;
+    assert!(second.list.read().is_behind(&last, &behind, true));
+    let is_behind = |is_confirmed| recovered.list.read().is_behind(&last, &behind, is_confirmed);
+    assert_eq!([false, true].map(is_behind), [true, false]);
     second.apply(&put(1));
     assert!(!second.delta(Some(&last), 3).0.is_whole());
     for other in [0, 2].map(|epoch| Position { epoch, ..last }) {

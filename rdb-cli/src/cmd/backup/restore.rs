@@ -509,15 +509,18 @@ impl Job<'_> {
                 evict_order: quota.evict_order,
             };
             client.set_quota(request).await?;
-        } else if client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evict != 0)
-        {
+        } else if let Some(quota) = client.describe_namespace(&run.name).await?.quota {
             // The restored data was no cache.
-            let request = raft::SetQuota {
-                namespace: run.name.clone(),
-                evict: Some(0),
-                ..Default::default()
-            };
-            client.set_quota(request).await?;
+            if quota.evict != 0 {
+                let (namespace, evict) = (run.name.clone(), Some(0));
+                client.set_quota(raft::SetQuota { namespace, evict, ..Default::default() }).await?;
+            }
+            if [quota.max_bytes, quota.max_keys, quota.max_rate] != [0; 3] {
+                exit::note(&format!(
+                    "flaredb: {0} keeps its quota, although the backup has none; see `flaredb ns describe {0}`",
+                    run.name
+                ));
+            }
         }
         run.load(client, steps).await?;
         run.switch_to(client, namespace.mode).await?;

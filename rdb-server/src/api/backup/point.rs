@@ -57,6 +57,8 @@ struct Attempt {
     missed: BTreeSet<StoreId>,
     /// From just before the views.
     began_ms: u64,
+    /// `tables` are at least as new.
+    metadata_index: u64,
     is_aligned: bool,
 }
 
@@ -76,7 +78,8 @@ impl BackupService {
                 let (point, catalog) = self.describe_point(request, &attempt)?;
                 let (parts, receiver) = mpsc::channel(1);
                 let report = Report::new(self, &request.namespaces);
-                let sender = Sender { service: self.clone(), parts, attempt };
+                let same_shards = summary::with_same_shards(request.last.as_ref(), &point);
+                let sender = Sender { service: self.clone(), parts, attempt, same_shards };
                 tasks::spawn(sender.run(point, catalog, report));
                 Ok(ReceiverStream::new(receiver).boxed())
             };
@@ -90,6 +93,13 @@ impl BackupService {
     }
 
     async fn pin_point(&self, request: &PointRequest, deadline: Instant) -> Result<Attempt, Error> {
+        // A store that is cut off would take the archive back in time.
+        if request.last.iter().any(|it| it.metadata_index > self.namespaces.applied_index()) {
+            let refreshed = self.namespaces.refresh(deadline.min(Instant::now() + PIN_TIMEOUT / 2));
+            let text =
+                format!("store {} is behind the last point, and has no quorum", self.store_id);
+            refreshed.await.map_err(|_| not_ready(&text).of_this_store())?;
+        }
         let (mut failures, mut wait) = (Failures::new(), RETRY_INTERVAL);
         let (mut is_full, mut is_aligned) = (request.is_full, request.is_aligned);
         let mut left = ATTEMPTS + u32::from(is_full) + u32::from(is_aligned);
@@ -134,7 +144,7 @@ impl BackupService {
         let deadline = deadline.max(Instant::now() + PIN_TIMEOUT / 2);
 
         // A store that does not respond delays the statuses.
-        let tables = self.namespaces.tables();
+        let (metadata_index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
         let roots = roots_of(&tables, request)?.into_iter();
         let rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)));
         let last = request.last.iter().flat_map(|it| &it.namespaces).flat_map(|it| &it.shards);
@@ -143,7 +153,10 @@ impl BackupService {
             (last.get(&row.id), failures.get(&row.id).cloned().unwrap_or_default())
         });
         let wants_checksums = request.wants_checksums;
-        let changes = Changes { last: Vec::new(), shared_mark, mark_for_ms, wants_checksums };
+        let reachable = statuses.iter().filter(|(_, status)| status.is_ok());
+        let reachable = reachable.map(|(store, _)| store.get().into()).collect();
+        let changes =
+            Changes { last: Vec::new(), shared_mark, mark_for_ms, wants_checksums, reachable };
         let mut sources = BTreeMap::<StoreId, Open>::new();
         for (row, store) in rows.iter().zip(&chosen) {
             let Some(open) = store.map(|store| sources.entry(store).or_default()) else { continue };
@@ -183,7 +196,7 @@ impl BackupService {
         let is_missed = |store: &StoreId| !statuses.get(store).is_some_and(Result::is_ok);
         let missed = tables.stores.keys().copied().filter(is_missed).collect();
         let is_aligned = is_aligned || !has_several;
-        Ok(Attempt { tables, views, pins, missed, began_ms, is_aligned })
+        Ok(Attempt { tables, views, pins, missed, began_ms, metadata_index, is_aligned })
     }
 
     /// Also returns the catalog, unless the parent has it.
@@ -208,6 +221,7 @@ impl BackupService {
             cluster_id,
             time_ms: self.router.unix_ms(),
             is_aligned: attempt.is_aligned,
+            metadata_index: attempt.metadata_index,
             catalog_hash: rdb_region::archive::hash_of(&catalog),
             ..Point::default()
         };
@@ -243,6 +257,8 @@ struct Sender {
     service: Arc<BackupService>,
     parts: mpsc::Sender<ApiResult<Part>>,
     attempt: Attempt,
+    /// The namespaces whose unchanged shards the parent describes.
+    same_shards: BTreeSet<u32>,
 }
 
 impl Sender {
@@ -253,7 +269,7 @@ impl Sender {
             sent = self.send_all(point, catalog) => sent,
             never = self.attempt.views.keep_alive() => match never {},
         };
-        let Sender { parts, attempt, service } = self;
+        let Sender { parts, attempt, service, .. } = self;
         match sent {
             Ok(()) if has_whole_shard => report.sent(&attempt.missed),
             Ok(()) => {}
@@ -278,7 +294,9 @@ impl Sender {
         for (shards, is_sent) in self.attempt.pins.namespaces() {
             for Read { row, source } in shards {
                 let Some((store, pinned)) = source else { continue };
-                if is_sent && let Some(shard) = &pinned.shard {
+                let is_known = !pinned.has_changed && self.same_shards.contains(&shards[0].row.id);
+                let shard = pinned.shard.as_ref().filter(|it| !is_known || it.checksum.is_some());
+                if is_sent && let Some(shard) = shard {
                     self.send(Kind::Shard(shard.clone())).await?;
                 }
                 // The pages of a namespace that is left out must be read past.

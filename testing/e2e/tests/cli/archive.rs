@@ -4,11 +4,13 @@ use super::Ran;
 use super::real_stores::{TIMEOUT, client, endpoints, prepare, put_all, records, start};
 use rdb_e2e::resp::{Resp, add_ports};
 use rdb_e2e::tool::Tool;
-use rdb_testkit::cluster::Cluster;
+use rdb_testkit::cluster::{Cluster, DATA, META};
+use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// Runs commands in the directory of a cluster. `ARCHIVE` in a command stands for the archive.
@@ -220,10 +222,13 @@ async fn a_missing_or_damaged_file_is_named_before_anything_is_written() {
     shell.settle().await;
     shell.expect("backup restore ARCHIVE --at latest -n default --as copy", 0, "").await;
     assert_eq!(records(&client, "copy").await, records(&client, "default").await);
-    assert_eq!(
-        shell.files().iter().filter(|it| it.to_string_lossy().contains("_full_")).count(),
-        1
-    );
+    let full_points =
+        || shell.files().iter().filter(|it| it.to_string_lossy().contains("_full_")).count();
+    assert_eq!(full_points(), 1);
+    std::fs::write(&files[0], "").unwrap();
+    let has_new_chain = async || ensure(full_points() == 2, "not yet");
+    eventually(TIMEOUT, "a damaged full point is replaced", has_new_chain).await.unwrap();
+    shell.expect("backup verify ARCHIVE --at latest", 0, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -288,6 +293,7 @@ async fn an_encrypted_archive_is_continued_and_listed_without_its_secret_key() {
         assert!(text.contains("age-encryption.org") && !text.contains("confidential"));
     }
     let restore = "backup restore ARCHIVE --at latest -n default --as copy";
+    shell.expect("backup follow ARCHIVE", 2, "is encrypted").await;
     shell.expect(restore, 1, "--identity").await;
     shell.expect(&format!("{restore} --identity key"), 0, "").await;
     assert_eq!(records(&client, "copy").await.len(), 2);
@@ -326,4 +332,57 @@ async fn a_namespace_without_a_reachable_replica_keeps_its_last_state() {
             r#""records":"10""#,
         )
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_restarts_at_a_store_that_is_cut_off_does_not_go_back_in_time() {
+    let mut cluster = prepare(3, &[]);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
+    cluster.start_all().await.unwrap();
+    let majority = Shell { endpoints: cluster.endpoints()[1..].join(","), ..Shell::of(&cluster) };
+    mesh.isolate(0);
+    cluster.leader_among(META, &[1, 2]).await.unwrap();
+    let mut follower = majority.follow("");
+    let is_written = async || ensure(majority.run("put k v -n fresh").await.code == 0, "not yet");
+    eventually(TIMEOUT, "the majority has leaders", is_written).await.unwrap();
+    majority.settle().await;
+    follower.kill().await.unwrap();
+
+    let _follower = Shell::of(&cluster).follow("");
+    majority.settle().await;
+    assert_eq!(majority.listed("drop").await, [Value::Null; 0]);
+    assert_eq!(majority.listed("partial").await, [Value::Null; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica() {
+    let mut cluster = prepare(3, &["--namespace-mode", "cart=eventual"]);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
+    cluster.start_all().await.unwrap();
+    for region in [META, DATA] {
+        cluster.move_leader(region, 0).await.unwrap();
+    }
+    let shell = Shell::of(&cluster);
+    let follower = shell.follow("-n cart");
+    let lag_is = async |range: std::ops::Range<u64>| {
+        let is_within = async || {
+            let at = Shell { endpoints: cluster.addr(1).to_string(), ..Shell::of(&cluster) };
+            at.run("put k v -n cart").await;
+            let status: Value =
+                serde_json::from_slice(&at.run("status -o json").await.out).unwrap();
+            let lag = status["archives"][0]["lag_ms"].as_str().and_then(|it| it.parse().ok());
+            ensure(lag.is_some_and(|it| range.contains(&it)), format!("{lag:?}"))
+        };
+        eventually(TIMEOUT, "the lag is in the range", is_within).await.unwrap();
+    };
+    lag_is(0..3000).await;
+    // Store 1 stays the source, and store 3 coordinates.
+    drop(follower);
+    let _follower =
+        Shell { endpoints: cluster.addr(2).to_string(), ..Shell::of(&cluster) }.follow("-n cart");
+    cluster.move_leader(META, 2).await.unwrap();
+    mesh.partition(0, 1);
+    lag_is(5000..u64::MAX).await;
+    mesh.heal();
+    lag_is(0..3000).await;
 }

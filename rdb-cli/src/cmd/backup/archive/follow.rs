@@ -77,6 +77,7 @@ struct Follower<'a> {
     wants_pruning: Notify,
     wants_reporting: Notify,
     taking: Trouble,
+    reading: Trouble,
     storing: Trouble,
     pruning: Trouble,
     reporting: Trouble,
@@ -103,6 +104,7 @@ impl Follow {
             wants_reporting: Notify::new(),
             client: RefCell::default(),
             taking: Trouble::default(),
+            reading: Trouble::default(),
             storing: Trouble::default(),
             pruning: Trouble::default(),
             reporting: Trouble::default(),
@@ -124,15 +126,26 @@ impl Follower<'_> {
             self.source.set(Some(first.source));
             index.other_than(first.source).map_or(Ok(()), |_| Err(self.foreign()))?;
         }
-        let Some(last) = index.restorable().next_back() else { return Ok(()) };
-        match self.archive.head(last).await {
+        let present_ms = index.present_ms(now_ms());
+        let Some(last) = index.restorable().rfind(|it| it.time_ms <= present_ms) else {
+            return Ok(());
+        };
+        let (chain, archive) = (index.chain(last), &self.archive);
+        let head =
+            async |it: &Entry| archive.head(it).await.map_err(|why| (archive.path_of(it), why));
+        match head(&chain[0]).await.and(head(last).await) {
             Ok(point) => {
                 self.check_source(source_of(&point.cluster_id, self.shared.given_namespace()))?;
-                self.stored.replace(Some(Tip::of_chain(&index.chain(last), point)));
+                if point.recipients != 0 && self.options.recipients.is_empty() {
+                    return Err(Error::Usage(format!(
+                        "{} is encrypted: give --encrypt-to, or choose a new place for an archive that is not",
+                        self.archive.location
+                    )));
+                }
+                self.stored.replace(Some(Tip::of_chain(&chain, point)));
             }
-            Err(why) => exit::note(&format!(
-                "flaredb: starting with a full point, because {} is unusable: {why}",
-                self.archive.path_of(last)
+            Err((file, why)) => exit::note(&format!(
+                "flaredb: starting with a full point, because {file} is unusable: {why}"
             )),
         }
         Ok(())
@@ -174,7 +187,13 @@ impl Follower<'_> {
     fn unless_final(&self, error: Error) -> Result<Error, Error> {
         let is_final = match &error {
             Error::Stopped(_) | Error::Usage(_) => true,
-            Error::Client(it) if it.is_denied() || it.reason == Some(Reason::Refused) => true,
+            Error::Client(it) if it.is_denied() => true,
+            Error::Client(it) if it.reason == Some(Reason::Refused) => {
+                exit::note(
+                    "flaredb: a recovered cluster counts as another one: follow it into a new archive, and run `flaredb backup forget` for the old one",
+                );
+                true
+            }
             _ => !self.has_begun.get() && exit::code(&error) != exit::UNAVAILABLE,
         };
         if is_final { Err(error) } else { Ok(error) }
@@ -272,10 +291,10 @@ impl Follower<'_> {
     async fn full_point_disappears(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let full = self.stored.borrow().as_ref().map(|tip| tip.full.to_string());
-            if let Some(name) = full
-                && let Err(error) = self.archive.folder.start_of(&name, 1).await
-                && error.kind() == std::io::ErrorKind::NotFound
+            let full = self.stored.borrow().as_ref().map(|tip| tip.full);
+            if let Some(full) = full
+                && let Ok(size) = self.archive.folder.size(&full.to_string()).await
+                && size != Some(full.bytes)
             {
                 return;
             }
@@ -283,11 +302,13 @@ impl Follower<'_> {
     }
 
     async fn prune(&self) -> Result<(), Error> {
-        let Some(last) = self.stored.borrow().as_ref().map(|tip| tip.file) else { return Ok(()) };
+        let stored = self.stored.borrow().as_ref().map(|tip| (tip.file, tip.bytes()));
+        let Some((last, bytes)) = stored else { return Ok(()) };
         let index = self.archive.index().await?;
-        if !index.is_restorable(&last) {
+        let found = index.get(last.id).map(|it| index.chain(it).iter().map(|it| it.bytes).sum());
+        if !index.is_restorable(&last) || found != Some(bytes) {
             exit::note(
-                "flaredb: files of the archive have disappeared, so the next point is a full one",
+                "flaredb: files of the archive have disappeared or changed, so the next point is a full one",
             );
             self.stored.borrow_mut().iter_mut().for_each(|tip| tip.break_chain(&last));
             return Ok(());

@@ -3,6 +3,9 @@
 use super::name::Entry;
 use std::collections::{HashMap, HashSet};
 
+/// How far the clocks of the stores may be ahead of this machine's.
+const MAX_SKEW_MS: u64 = 5 * 60_000;
+
 pub(super) struct Index {
     /// In the order of their times.
     entries: Vec<Entry>,
@@ -54,6 +57,15 @@ impl Index {
 
     pub(super) fn restorable(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().filter(|it| self.is_restorable(it))
+    }
+
+    /// The time that stands for `latest`. Points from a clock that was far ahead would otherwise hide the newer ones.
+    pub(super) fn present_ms(&self, now_ms: u64) -> u64 {
+        let limit = now_ms.saturating_add(MAX_SKEW_MS);
+        match (self.entries.first(), self.entries.last()) {
+            (Some(first), Some(last)) if first.time_ms <= limit && last.time_ms > limit => limit,
+            _ => u64::MAX,
+        }
     }
 
     /// A point and those of its ancestors that exist, the oldest first.
@@ -129,6 +141,15 @@ mod tests {
             }
         }
         assert!(removed > 2000, "{removed}");
+    }
+
+    #[test]
+    fn points_from_the_future_are_the_latest_only_if_there_are_no_others() {
+        let index = Index::new(
+            [1, 3].map(|it| Entry { id: it, time_ms: it * 1_000_000, ..Entry::default() }).into(),
+        );
+        let present = [0, 2_000_000, 2_900_000].map(|now_ms| index.present_ms(now_ms));
+        assert_eq!(present, [u64::MAX, 2_000_000 + MAX_SKEW_MS, u64::MAX]);
     }
 
     #[test]

@@ -103,28 +103,26 @@ async fn drops_of(archive: &Archive, index: &Index, only: Option<&str>) -> Vec<L
     let heads = stream::iter(pairs.into_iter().take(MAX_DROPS))
         .map(async |(before, after)| head(before).await.zip(head(after).await));
     let (mut heads, mut lines) = (std::pin::pin!(heads.buffered(READS_IN_FLIGHT)), Vec::new());
+    let mut seen = std::collections::BTreeSet::new();
     while let Some(pair) = heads.next().await {
         let Some((before, after)) = pair else { continue };
         for drop in drops::between(&before, &after) {
-            let (name, keys) = (drop.namespace.escape_debug(), drop.before);
-            let note = match drop.after {
+            let (name, keys) = (drop.namespace.escape_debug(), drop.decline.from_keys);
+            let (from_ms, left) = (drop.decline.from_ms, drop.decline.low_keys);
+            let note = match drop.is_deleted {
                 _ if only.is_some_and(|only| only != drop.namespace) => continue,
-                Some(left) => format!("{name} went from {keys} keys to {left}"),
-                None => format!("{name} was deleted; keys: {keys}"),
+                // The latest point of a drop comes first.
+                _ if !seen.insert((drop.namespace.to_owned(), from_ms)) => continue,
+                false => format!("{name} went from {keys} keys to {left}"),
+                true => format!("{name} was deleted; keys: {keys}"),
             };
             let details = json!({
                 "namespace": drop.namespace,
                 "keys_before": keys.to_string(),
-                "keys_after": drop.after.unwrap_or(0).to_string(),
-                "deleted": drop.after.is_none(),
+                "keys_after": left.to_string(),
+                "deleted": drop.is_deleted,
             });
-            lines.push(Line {
-                kind: "drop",
-                from_ms: before.time_ms,
-                to_ms: after.time_ms,
-                note,
-                details,
-            });
+            lines.push(Line { kind: "drop", from_ms, to_ms: after.time_ms, note, details });
         }
     }
     lines

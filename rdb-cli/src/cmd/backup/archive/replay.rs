@@ -56,13 +56,18 @@ impl At {
             return location.open(identities).await;
         };
         let (archive, keys) = (Archive::open(location)?, identities.load()?);
-        let at_ms = time.unix_ms(now_ms());
-        let index = archive.index_to_read().await?;
+        let (given_ms, index) = (time.unix_ms(now_ms()), archive.index_to_read().await?);
+        let at_ms = if time == Time::Latest { index.present_ms(now_ms()) } else { given_ms };
+        if at_ms != given_ms {
+            exit::note(
+                "flaredb: ignoring points whose times are in the future, by this machine's clock; `flaredb backup list` shows them",
+            );
+        }
         let search = Search { archive, index, at_ms, wants_aligned: self.aligned };
         let chain = search.chain().await?;
         let last = &chain[chain.len() - 1];
         let point = search.archive.head(last).await.map_err(|why| search.unusable(last, &why))?;
-        announce(&point, at_ms);
+        announce(&point, given_ms);
         let mut namespaces = select(&point, only)?;
         let check = |flaw: String| match accepts_missing {
             true => {
@@ -142,6 +147,9 @@ fn announce(point: &Point, at_ms: u64) {
 fn select<'p>(point: &'p Point, only: Option<&str>) -> Result<Vec<&'p Namespace>, Error> {
     let selected = point.namespaces.iter().filter(|it| only.is_none_or(|name| name == it.name));
     match (Vec::from_iter(selected), only) {
+        (_, Some(name)) if point.restoring.iter().any(|it| it == name) => Err(Error::Usage(
+            format!("namespace {name:?} was being restored then, so that point does not have it"),
+        )),
         (selected, Some(name)) if selected.is_empty() => Err(Error::Usage(format!(
             "that point has no namespace {name:?}; `flaredb backup list` shows when one was deleted"
         ))),
@@ -246,6 +254,10 @@ impl Search {
     }
 
     fn unusable(&self, entry: &Entry, why: &str) -> Error {
+        // Another time would need the secret key too.
+        if why.contains("--identity") {
+            return Error::Io(format!("cannot read {}: {why}", self.archive.path_of(entry)));
+        }
         let (file, advice) =
             (self.archive.path_of(entry), self.advice(&self.index.without(entry.id)));
         Error::Io(format!("cannot use {file}: {why}. {advice}"))

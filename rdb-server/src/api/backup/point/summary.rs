@@ -5,7 +5,7 @@ use rdb_proto::raft::backup_reply::PinnedChanges;
 use rdb_proto::raft::{BackupReply, NamespaceRow};
 use rdb_region::meta::shards::root_id;
 use rdb_types::StoreId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One shard of a point.
 pub(super) struct Read {
@@ -68,7 +68,7 @@ impl Pins {
     pub(super) fn summarize(&self, mut point: Point, last: Option<&Point>, began_ms: u64) -> Point {
         let earlier = last.iter().flat_map(|last| &last.namespaces);
         let earlier = BTreeMap::from_iter(earlier.map(|it| (it.id, it)));
-        let (mut needs_parent, mut has_changed, mut strong_staleness_ms) = (false, false, 0);
+        let (mut needs_parent, mut has_changed, mut lag_ms) = (false, false, 0);
         for (shards, is_read) in self.namespaces() {
             let (id, name) = (root_id(&shards[0].row), shards[0].row.name.clone());
             let mut namespace = Namespace { id, name, ..Namespace::default() };
@@ -78,9 +78,7 @@ impl Pins {
                     needs_parent |= !pinned.is_whole;
                     has_changed |= pinned.has_changed;
                     point.staleness_ms = point.staleness_ms.max(pinned.staleness_ms);
-                    if pinned.is_strong {
-                        strong_staleness_ms = strong_staleness_ms.max(pinned.staleness_ms);
-                    }
+                    lag_ms = lag_ms.max(pinned.lag_ms);
                 }
             } else if let Some(why) = shards.iter().find_map(Read::error) {
                 namespace.unread = why.to_owned();
@@ -90,23 +88,31 @@ impl Pins {
                         if kept.unread.is_empty() { last.time_ms } else { kept.read_at_ms };
                 }
                 needs_parent |= !namespace.shards.is_empty();
-                (point.is_aligned, strong_staleness_ms) = (false, u64::MAX);
+                (point.is_aligned, lag_ms) = (false, u64::MAX);
             } else {
+                point.restoring.push(namespace.name);
                 continue;
             }
             point.namespaces.push(namespace);
         }
-        point.through_ms = began_ms.saturating_sub(strong_staleness_ms);
+        point.through_ms = began_ms.saturating_sub(lag_ms);
         point.staleness_ms =
             point.staleness_ms.saturating_add(point.time_ms.saturating_sub(began_ms));
         if let Some(last) = last.filter(|_| needs_parent || point.namespaces.is_empty()) {
             point.parent = last.id;
             point.is_unchanged = !has_changed
                 && last.catalog_hash == point.catalog_hash
+                && last.restoring == point.restoring
                 && shape(last).eq(shape(&point));
         }
         point
     }
+}
+
+/// The namespaces that have the same shards in both points, and so the same bounds.
+pub(super) fn with_same_shards(last: Option<&Point>, point: &Point) -> BTreeSet<u32> {
+    let before = BTreeSet::from_iter(last.into_iter().flat_map(shape));
+    shape(point).filter(|it| before.contains(it)).map(|(id, ..)| id).collect()
 }
 
 /// The namespaces of a point, whether each was read, and its shards.

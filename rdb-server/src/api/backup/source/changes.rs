@@ -16,6 +16,9 @@ use rdb_types::{NamespaceId, Reason};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+/// A view that is at most this stale counts as confirmed by a quorum.
+const CONFIRMED_MS: u64 = 500;
+
 /// A shard, with this store's replicas of its regions.
 type Held = (NamespaceRow, Vec<Region>);
 
@@ -24,16 +27,17 @@ pub(super) struct Point {
     own_mark: u64,
     shared_mark: u64,
     wants_checksums: bool,
+    reachable: Vec<u32>,
 }
 
 impl Point {
     /// Marks the list of changed keys, where the next point begins.
     pub(super) async fn mark(regions: &Regions, changes: Changes) -> Result<Point, Error> {
-        let Changes { last, shared_mark, mark_for_ms, wants_checksums } = changes;
+        let Changes { last, shared_mark, mark_for_ms, wants_checksums, reachable } = changes;
         let own_mark = tasks::random().next_u64() ^ shared_mark;
         regions.mark_changes(own_mark, Duration::from_millis(mark_for_ms)).await?;
         let last = last.into_iter().map(|it| (it.shard_id, it)).collect();
-        Ok(Point { last, own_mark, shared_mark, wants_checksums })
+        Ok(Point { last, own_mark, shared_mark, wants_checksums, reachable })
     }
 
     /// Describes each shard, and returns the readers of those that have changed.
@@ -92,7 +96,8 @@ impl Point {
             ..snapshot.position(&mut shard)?
         };
         let last = self.last.get(&row.id);
-        if last.is_some_and(|last| listed.is_behind(last, &position)) {
+        let is_confirmed = snapshot.staleness_ms() <= CONFIRMED_MS;
+        if last.is_some_and(|last| listed.is_behind(last, &position, is_confirmed)) {
             let text = format!("store {} is behind the last point", position.store_id);
             return Err(Error::new(Reason::StaleReplica, text));
         }
@@ -105,6 +110,7 @@ impl Point {
             has_changed: !delta.is_empty(),
             is_whole: delta.is_whole(),
             staleness_ms: snapshot.staleness_ms(),
+            lag_ms: snapshot.lag_ms(&self.reachable),
             is_strong: snapshot.is_strong(),
             position: Some(position),
             shard: Some(shard),

@@ -51,6 +51,11 @@ impl Tip {
         Some(Tip { aligned_ms, ..tip })
     }
 
+    /// The size of the chain.
+    pub(super) fn bytes(&self) -> u64 {
+        self.full.bytes + self.changed_bytes
+    }
+
     /// Notes that the chain of `file` lacks a file, unless a full point has followed it.
     pub(super) fn break_chain(&mut self, file: &Entry) {
         self.is_broken |= self.full.time_ms <= file.time_ms;
@@ -80,7 +85,7 @@ impl Schedule {
     }
 
     pub(super) fn pruning_interval(&self) -> Duration {
-        Duration::from_millis((self.keep_ms / 4).clamp(500, HOUR_MS))
+        Duration::from_millis((self.keep_ms / 4).clamp(500, 10 * MINUTE_MS))
     }
 
     /// `taken` is the latest point, and `stored` the latest that has left the queue. The times are the cluster's.

@@ -2,6 +2,7 @@
 
 use super::Follower;
 use super::chain::{Tip, Wanted};
+use crate::cmd::backup::archive::drops;
 use crate::cmd::backup::archive::file::Encoder;
 use crate::cmd::backup::archive::name::{Entry, source_of};
 use crate::cmd::backup::client_of_one_cluster;
@@ -81,7 +82,13 @@ pub(super) struct Taker<'f> {
 impl<'f> Taker<'f> {
     pub(super) fn new(follower: &'f Follower<'f>) -> Taker<'f> {
         let tip = follower.stored.borrow().clone();
-        Taker { follower, tip, client: None, turns: 0, lags_since: None }
+        Taker {
+            follower,
+            tip,
+            client: follower.client.borrow().clone(),
+            turns: 0,
+            lags_since: None,
+        }
     }
 
     pub(super) async fn run(mut self, queue: mpsc::Sender<Taken>) -> Result<Infallible, Error> {
@@ -100,6 +107,14 @@ impl<'f> Taker<'f> {
                 }
             };
             follower.taking.end("taking points");
+            match taken.point.namespaces.iter().find(|it| !it.unread.is_empty()) {
+                Some(it) => follower.reading.report(Error::Io(format!(
+                    "namespace {:?} cannot be read ({}). Until it can, or is deleted, points are partial, and none is full, so the archive grows",
+                    it.name,
+                    it.unread.escape_debug()
+                ))),
+                None => follower.reading.end("reading all namespaces"),
+            }
             self.note_lag(
                 taken.point.through_ms + (MAX_LAG.as_millis() as u64) < taken.point.time_ms,
             )?;
@@ -154,6 +169,7 @@ impl<'f> Taker<'f> {
         }
         point.parent_file = parent.map(|it| it.file.to_string()).unwrap_or_default();
         point.recipients = recipients;
+        tip.iter().for_each(|it| drops::track(&it.point, it.file.time_ms, &mut point));
         let source = source_of(&point.cluster_id, shared.given_namespace());
         let entry = schedule.file_of(&point, tip, source);
         let mut taken = Taken { point, entry, buffered: Vec::new(), rest: None, _memory: None };
