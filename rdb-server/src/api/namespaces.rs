@@ -137,7 +137,9 @@ impl NamespaceService {
             row.name,
             text::stores(&behind)
         );
-        Err(Error::new(Reason::Refused, text).with("namespace", &row.name))
+        Err(Error::new(Reason::Refused, text)
+            .with("namespace", &row.name)
+            .outcome(Outcome::Unknown))
     }
 
     /// Changes the given limits of a namespace.
