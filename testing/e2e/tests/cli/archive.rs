@@ -2,8 +2,11 @@
 
 use super::Ran;
 use super::real_stores::{TIMEOUT, client, endpoints, prepare, put_all, records, start};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use rdb_e2e::resp::{Resp, add_ports};
 use rdb_e2e::tool::Tool;
+use rdb_status::text::utc;
 use rdb_testkit::cluster::{Cluster, DATA, META};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
@@ -11,6 +14,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// Runs commands in the directory of a cluster. `ARCHIVE` in a command stands for the archive.
@@ -76,7 +80,7 @@ impl Shell {
         let mut time = None;
         // The first new point may have begun earlier.
         for _ in 0..2 {
-            let before = self.latest(kind).await;
+            let before = Some(utc(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64));
             let is_newer = async || {
                 self.run("put tick 1 -n ticks").await;
                 time = self.latest(kind).await;
@@ -385,4 +389,38 @@ async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica(
     lag_is(5000..u64::MAX).await;
     mesh.heal();
     lag_is(0..3000).await;
+}
+
+pub(super) fn random_mebibytes(prefix: u8, count: u8) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    let mut rng = StdRng::seed_from_u64(prefix.into());
+    (0..count).map(move |number| {
+        let mut value = vec![0; 1 << 20];
+        rng.fill_bytes(&mut value);
+        (vec![prefix, number], value)
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_are_stored_while_no_full_point_fits() {
+    let cluster = start(1, &[]).await;
+    let (shell, client) = (Shell::of(&cluster), client(&cluster));
+    put_all(&client, "default", random_mebibytes(1, 2)).await;
+    let mut follower = shell.follow("");
+    shell.settle().await;
+    follower.kill().await.unwrap();
+
+    // A full point is always due, and no file may reach 1 MiB.
+    let script = r#"trap '' XFSZ; ulimit -f 1000; exec "$0" --endpoints "$1" backup follow archive --every 100ms --keep 1s"#;
+    let mut limited = Command::new("sh");
+    limited.args(["-c", script]).arg(rdb_e2e::process::cli()).arg(endpoints(&cluster));
+    let mut limited = limited
+        .current_dir(cluster.dir())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut log = BufReader::new(limited.stderr.take().unwrap()).lines();
+    while !log.next_line().await.unwrap().unwrap().contains("retrying: cannot write") {}
+    shell.settle().await;
+    shell.expect("backup verify ARCHIVE --at latest", 0, "").await;
 }

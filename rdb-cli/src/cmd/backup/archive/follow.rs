@@ -26,7 +26,7 @@ use rdb_status::text::{bytes, utc};
 use rdb_types::Reason;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use taker::{Taken, Taker};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
@@ -70,8 +70,10 @@ struct Follower<'a> {
     stored: RefCell<Option<Tip>>,
     /// The source of the files that were there at the start.
     source: Cell<Option<u32>>,
-    /// Whether this process has stored a point. Until then, most errors are final.
+    /// Whether this process has stored a point.
     has_begun: Cell<bool>,
+    /// When a full point last failed. The changes may still fit, and pruning then makes space.
+    full_failed_at: Cell<Option<Instant>>,
     /// The client of the last point.
     client: RefCell<Option<Client>>,
     wants_pruning: Notify,
@@ -96,10 +98,11 @@ impl Follow {
             options: &self,
             shared,
             archive: Archive::open(&self.archive)?,
-            schedule: Schedule::new(self.every, self.keep, self.aligned),
+            schedule: Schedule::new(self.every, self.keep),
             stored: RefCell::default(),
             source: Cell::default(),
             has_begun: Cell::default(),
+            full_failed_at: Cell::default(),
             wants_pruning: Notify::new(),
             wants_reporting: Notify::new(),
             client: RefCell::default(),
@@ -173,6 +176,7 @@ impl Follower<'_> {
                 _ = signals.next() => None,
             };
             let Some(Err(error)) = stopped else {
+                exit::note("flaredb: stopping, because of a signal");
                 return timeout(DRAIN_TIMEOUT, storing).await.unwrap_or(Ok(()));
             };
             self.storing.report(self.unless_final(error)?);
@@ -194,7 +198,8 @@ impl Follower<'_> {
                 );
                 true
             }
-            _ => !self.has_begun.get() && exit::code(&error) != exit::UNAVAILABLE,
+            // Until the archive has a point, the cause is probably a mistake in the command.
+            _ => self.stored.borrow().is_none() && exit::code(&error) != exit::UNAVAILABLE,
         };
         if is_final { Err(error) } else { Ok(error) }
     }
@@ -204,7 +209,13 @@ impl Follower<'_> {
         while let Some(taken) = queue.recv().await {
             let (point, entry) = (taken.point.clone(), taken.entry);
             let entry = match entry {
-                Some(entry) => Some(Entry { bytes: self.store(&entry, taken).await?, ..entry }),
+                Some(entry) => {
+                    let bytes = self.store(&entry, taken).await;
+                    if entry.parent == 0 {
+                        self.full_failed_at.set(bytes.is_err().then(Instant::now));
+                    }
+                    Some(Entry { bytes: bytes?, ..entry })
+                }
                 None => None,
             };
             if let Some(entry) = entry.filter(|it| it.parent == 0 || !self.has_begun.get()) {
@@ -328,13 +339,13 @@ impl Follower<'_> {
 
 /// A failure that is retried. It is printed when it begins, then once a minute, and when it ends.
 #[derive(Default)]
-struct Trouble(Cell<Option<std::time::Instant>>);
+struct Trouble(Cell<Option<Instant>>);
 
 impl Trouble {
     fn report(&self, error: Error) {
         if self.0.get().is_none_or(|printed| printed.elapsed() > Duration::from_secs(60)) {
             exit::note(&format!("flaredb: retrying: {error}"));
-            self.0.set(Some(std::time::Instant::now()));
+            self.0.set(Some(Instant::now()));
         }
     }
 

@@ -1,17 +1,20 @@
 //! Archives transfers and a job queue to SeaweedFS under faults, flushes everything, and restores random times.
 
 use super::{SECRET, Seaweed};
-use crate::cli::archive::Shell;
-use crate::cli::real_stores::prepare;
+use crate::cli::archive::{Shell, random_mebibytes};
+use crate::cli::real_stores::{TIMEOUT, client, prepare, put_all, records, start};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rdb_e2e::resp::{Resp, add_ports};
 use rdb_e2e::tool::find_tool;
 use rdb_status::text::utc;
-use rdb_testkit::cluster::DATA;
+use rdb_testkit::cluster::{Cluster, DATA};
+use rdb_testkit::proxy;
+use rdb_testkit::wait::{ensure, eventually};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
+use tokio::process::Command;
 
 const ACCOUNTS: u32 = 10;
 const OPENING: u32 = 1000;
@@ -41,6 +44,17 @@ async fn work(redis: &mut Resp) -> Infallible {
     }
 }
 
+fn shell_of(cluster: &Cluster, s3: std::net::SocketAddr) -> Shell {
+    let mut shell = Shell::of(cluster);
+    shell.archive = "s3://backups/prod/";
+    shell.env = vec![
+        ("AWS_ENDPOINT_URL", format!("http://{s3}")),
+        ("AWS_ACCESS_KEY_ID", "test".to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
+    ];
+    shell
+}
+
 fn unix_ms(time: &str) -> u64 {
     let since = humantime::parse_rfc3339(time).unwrap().duration_since(std::time::UNIX_EPOCH);
     since.unwrap().as_millis() as u64
@@ -53,13 +67,7 @@ async fn the_balances_add_up_at_twenty_random_times_before_a_flush() {
     let ports = add_ports(&mut cluster);
     let (s3, started) = tokio::join!(Seaweed::start(&weed, dir.path()), cluster.start_all());
     started.unwrap();
-    let mut shell = Shell::of(&cluster);
-    shell.archive = "s3://backups/prod/";
-    shell.env = vec![
-        ("AWS_ENDPOINT_URL", format!("http://{}", s3.ports[6].addr())),
-        ("AWS_ACCESS_KEY_ID", "test".to_owned()),
-        ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
-    ];
+    let shell = shell_of(&cluster, s3.ports[6].addr());
     let (mut redis, mut worker) =
         (Resp::connect(ports[2].addr()).await, Resp::connect(ports[2].addr()).await);
     redis.run_with("MSET", 0..ACCOUNTS as usize, |it| format!("account:{it} {OPENING}")).await;
@@ -111,4 +119,53 @@ async fn the_balances_add_up_at_twenty_random_times_before_a_flush() {
     shell.expect(&format!("backup restore ARCHIVE --at {last} -n default"), 0, "").await;
     redis.expect(&[("SELECT 0", "+OK")]).await;
     assert_eq!(redis.call(&["EVAL", AUDIT, "0"]).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_points_wait_for_a_stalled_upload() {
+    let Some(weed) = find_tool("weed") else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let (s3, cluster) = tokio::join!(Seaweed::start(&weed, dir.path()), start(1, &[]));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (shell, client) = (shell_of(&cluster, listener.local_addr().unwrap()), client(&cluster));
+    let (stall, blocked) = tokio::sync::watch::channel(false);
+    tokio::spawn(proxy::serve(
+        listener,
+        s3.ports[6].addr(),
+        proxy::Link { delay: Duration::ZERO, blocked },
+    ));
+    let follower = shell.follow("");
+    shell.settle().await;
+
+    stall.send_replace(true);
+    let pid = follower.id().unwrap().to_string();
+    let signal = async |name: &str| {
+        assert!(Command::new("kill").args([name, &pid]).status().await.unwrap().success())
+    };
+    let is_spool = |fd: std::fs::DirEntry| {
+        std::fs::read_link(fd.path()).is_ok_and(|it| it.starts_with(cluster.dir()))
+    };
+    let mut prefix = 0;
+    // Each burst is in one point. The first needs several parts of an upload.
+    let has_spooled = async || {
+        prefix += 1;
+        signal("-STOP").await;
+        put_all(&client, "default", random_mebibytes(prefix, if prefix == 1 { 18 } else { 6 }))
+            .await;
+        signal("-CONT").await;
+        let has_spool = async || {
+            ensure(
+                std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().any(is_spool),
+                "no",
+            )
+        };
+        eventually(Duration::from_secs(2), "a point is in a temporary file", has_spool)
+            .await
+            .map_err(|it| it.to_string())
+    };
+    eventually(TIMEOUT, "a point waits", has_spooled).await.unwrap();
+    stall.send_replace(false);
+    shell.settle().await;
+    shell.expect("backup restore ARCHIVE --at latest -n default --as copy", 0, "").await;
+    assert!(records(&client, "copy").await == records(&client, "default").await);
 }

@@ -22,7 +22,6 @@ pub(super) struct Tip {
     pub(super) full: Entry,
     /// The size of the files after that.
     changed_bytes: u64,
-    aligned_ms: u64,
     is_broken: bool,
 }
 
@@ -31,24 +30,19 @@ impl Tip {
     pub(super) fn of_chain(chain: &[Entry], point: Point) -> Tip {
         let changed_bytes = chain[1..].iter().map(|it| it.bytes).sum();
         let (full, file) = (chain[0], chain[chain.len() - 1]);
-        Tip { point, file, full, changed_bytes, aligned_ms: 0, is_broken: false }
+        Tip { point, file, full, changed_bytes, is_broken: false }
     }
 
     /// The tip after the next point, which has a file unless it is unchanged.
     pub(super) fn after(tip: Option<Tip>, point: Point, file: Option<Entry>) -> Option<Tip> {
-        let aligned_ms = match point.is_aligned {
-            true => point.time_ms,
-            false => tip.as_ref().map_or(0, |tip| tip.aligned_ms),
-        };
-        let tip = match file {
+        Some(match file {
             Some(file) if file.parent == 0 => Tip::of_chain(&[file], point),
             Some(file) => {
                 let tip = tip?;
                 Tip { point, file, changed_bytes: tip.changed_bytes + file.bytes, ..tip }
             }
             None => tip.map(|tip| Tip { point: Point { id: tip.file.id, ..point }, ..tip })?,
-        };
-        Some(Tip { aligned_ms, ..tip })
+        })
     }
 
     /// The size of the chain.
@@ -75,13 +69,12 @@ pub(super) enum Wanted {
 pub(super) struct Schedule {
     every_ms: u64,
     pub(super) keep_ms: u64,
-    aligns: bool,
 }
 
 impl Schedule {
-    pub(super) fn new(every: Duration, keep: Duration, aligns: bool) -> Schedule {
+    pub(super) fn new(every: Duration, keep: Duration) -> Schedule {
         let ms = |it: Duration| it.as_millis().try_into().unwrap_or(u64::MAX);
-        Schedule { every_ms: ms(every), keep_ms: ms(keep), aligns }
+        Schedule { every_ms: ms(every), keep_ms: ms(keep) }
     }
 
     pub(super) fn pruning_interval(&self) -> Duration {
@@ -102,10 +95,6 @@ impl Schedule {
         let is_long = stored.changed_bytes > 2 * stored.full.bytes.max(MIN_FULL_BYTES);
         let is_readable = taken.point.namespaces.iter().all(|it| it.unread.is_empty());
         if (is_old || is_long) && is_readable { Wanted::Full } else { Wanted::Changes }
-    }
-
-    pub(super) fn wants_aligned(&self, taken: Option<&Tip>) -> bool {
-        self.aligns && taken.is_none_or(|it| it.point.time_ms.abs_diff(it.aligned_ms) >= MINUTE_MS)
     }
 
     /// The file for a point. An unchanged one gets none, unless it shows that the follower ran.
@@ -138,7 +127,7 @@ mod tests {
     use super::*;
 
     fn schedule() -> Schedule {
-        Schedule::new(Duration::from_secs(1), Duration::from_secs(7 * 86_400), false)
+        Schedule::new(Duration::from_secs(1), Duration::from_secs(7 * 86_400))
     }
 
     /// Stores a point of this size; one of no size is unchanged.

@@ -10,16 +10,21 @@ use crate::exit::Error;
 use rdb_client::{Client, PointParts};
 use rdb_proto::archive::{End, Point, PointRequest, part::Kind};
 use std::convert::Infallible;
+use std::fs::File;
+use std::io::{Read, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-/// The rest of a larger point is read only while its file is written.
+/// The rest of a larger point is read while its file is written. Behind another such point it goes to a temporary file,
+/// because a store does not wait that long.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 const MAX_QUEUED_BYTES: usize = 256 << 20;
 /// About what a queued point takes for each of its shards, beside its file.
 const BYTES_PER_SHARD: usize = 256;
+const MIN_FULL_BACKOFF: Duration = Duration::from_secs(10);
+const ALIGNED_INTERVAL: Duration = Duration::from_secs(60);
 /// A store that sends no part for this long has hung.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 /// After points that were this far behind for this long, another store is asked. This one may be cut off.
@@ -32,6 +37,9 @@ pub(super) struct Taken {
     pub(super) entry: Option<Entry>,
     buffered: Vec<u8>,
     rest: Option<(PointParts, Encoder)>,
+    spool: Option<File>,
+    /// Held by the points that are not all in memory.
+    _large: Option<Arc<()>>,
     _memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -41,6 +49,10 @@ fn invalid(why: &str) -> Error {
 
 fn unencodable(error: std::io::Error) -> Error {
     Error::Io(format!("cannot encode a point: {error}"))
+}
+
+fn unspoolable(error: std::io::Error) -> Error {
+    Error::Io(format!("cannot keep a point in a temporary file (TMPDIR sets its place): {error}"))
 }
 
 async fn next_part(parts: &mut PointParts) -> Result<Kind, Error> {
@@ -53,10 +65,26 @@ async fn next_part(parts: &mut PointParts) -> Result<Kind, Error> {
 impl Taken {
     /// The next bytes of the file.
     pub(super) async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        if self.buffered.is_empty()
+            && let Some(spool) = &mut self.spool
+        {
+            spool
+                .take(MAX_BUFFERED_BYTES as u64)
+                .read_to_end(&mut self.buffered)
+                .map_err(unspoolable)?;
+        }
         if self.buffered.is_empty() {
             return self.read().await;
         }
         Ok(Some(std::mem::take(&mut self.buffered)))
+    }
+
+    async fn spool_rest(&mut self) -> Result<(), Error> {
+        let mut spool = tempfile::tempfile().map_err(unspoolable)?;
+        while let Some(bytes) = self.read().await? {
+            spool.write_all(&bytes).map_err(unspoolable)?;
+        }
+        self.spool.insert(spool).rewind().map_err(unspoolable)
     }
 
     async fn read(&mut self) -> Result<Option<Vec<u8>>, Error> {
@@ -77,18 +105,16 @@ pub(super) struct Taker<'f> {
     /// The number of times that another store was chosen.
     turns: usize,
     lags_since: Option<Instant>,
+    aligned_at: Option<Instant>,
+    /// Counts the large points that have not been written.
+    large: Arc<()>,
 }
 
 impl<'f> Taker<'f> {
     pub(super) fn new(follower: &'f Follower<'f>) -> Taker<'f> {
         let tip = follower.stored.borrow().clone();
-        Taker {
-            follower,
-            tip,
-            client: follower.client.borrow().clone(),
-            turns: 0,
-            lags_since: None,
-        }
+        let (client, large) = (follower.client.borrow().clone(), Arc::default());
+        Taker { follower, tip, client, turns: 0, lags_since: None, aligned_at: None, large }
     }
 
     pub(super) async fn run(mut self, queue: mpsc::Sender<Taken>) -> Result<Infallible, Error> {
@@ -150,11 +176,20 @@ impl<'f> Taker<'f> {
         let wanted = tip.map_or(Wanted::NewChain, |it| {
             schedule.wanted(it, stored.borrow().as_ref(), recipients)
         });
+        let may_be_full =
+            self.follower.full_failed_at.get().is_none_or(|at| {
+                at.elapsed() > MIN_FULL_BACKOFF.max(2 * schedule.pruning_interval())
+            });
+        let is_aligned =
+            options.aligned && self.aligned_at.is_none_or(|at| at.elapsed() >= ALIGNED_INTERVAL);
+        if is_aligned {
+            self.aligned_at = Some(Instant::now());
+        }
         let request = PointRequest {
             namespaces: Vec::from_iter(shared.given_namespace().map(str::to_owned)),
             last: tip.filter(|_| wanted != Wanted::NewChain).map(|it| it.point.clone()),
-            is_full: wanted == Wanted::Full,
-            is_aligned: schedule.wants_aligned(tip),
+            is_full: wanted == Wanted::Full && may_be_full,
+            is_aligned,
             every_ms: options.every.as_millis() as u64,
             wants_checksums: false,
         };
@@ -172,7 +207,15 @@ impl<'f> Taker<'f> {
         tip.iter().for_each(|it| drops::track(&it.point, it.file.time_ms, &mut point));
         let source = source_of(&point.cluster_id, shared.given_namespace());
         let entry = schedule.file_of(&point, tip, source);
-        let mut taken = Taken { point, entry, buffered: Vec::new(), rest: None, _memory: None };
+        let mut taken = Taken {
+            point,
+            entry,
+            buffered: Vec::new(),
+            rest: None,
+            spool: None,
+            _large: None,
+            _memory: None,
+        };
         if entry.is_some() {
             let cipher = options.recipients.cipher(&options.archive)?;
             let (encoder, head) = Encoder::new(&taken.point, cipher).map_err(unencodable)?;
@@ -182,6 +225,12 @@ impl<'f> Taker<'f> {
             && let Some(bytes) = taken.read().await?
         {
             taken.buffered.extend(bytes);
+        }
+        if taken.rest.is_some() {
+            if Arc::strong_count(&self.large) > 1 {
+                taken.spool_rest().await?;
+            }
+            taken._large = Some(self.large.clone());
         }
         Ok(taken)
     }
