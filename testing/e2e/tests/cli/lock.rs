@@ -234,11 +234,17 @@ async fn a_command_can_use_the_terminal() {
     let scene = Scene::new(&cluster);
     let mut terminal = scene.terminal();
     for input in ["", "</dev/null"] {
-        let prompt = "echo ask$((1))ing; read answer </dev/tty; echo got-$answer";
+        let prompt =
+            "echo $$ >asker.pid; echo ask$((1))ing; read answer </dev/tty; echo got-$answer";
         terminal.press(&format!("flaredb lock job --ttl {LONG} -- sh -c '{prompt}' {input}\n"));
         terminal.expect("ask1ing").await;
         terminal.press("\x1a");
         terminal.expect("Stopped").await;
+        // Until the command has stopped too, its read could take the first letter of `fg`.
+        let stat = format!("/proc/{}/stat", scene.pid("asker").await);
+        let has_stopped =
+            async || ensure(fs::read_to_string(&stat).unwrap().contains(") T "), "no");
+        eventually(TIMEOUT, "the command stops", has_stopped).await.unwrap();
         terminal.press("fg; echo code-$?\nyes\n");
         terminal.expect("got-yes").await;
         terminal.expect("code-0").await;
