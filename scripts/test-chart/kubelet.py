@@ -27,7 +27,7 @@ from support import Json, run
 
 NAMESPACE = "data"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
-UTILITIES = ["sh", "date", "mv", "rm", "sort"]
+UTILITIES = ["sh", "date", "mv", "rm", "sort", "sleep"]
 RESTART_DELAY_S = 1
 # The ids of a pod that names none, as OpenShift assigns them.
 ASSIGNED = {"runAsUser": 1_000_650_000, "runAsGroup": 0, "fsGroup": 1_000_650_000}
