@@ -59,7 +59,7 @@ status=0
 # Schemathesis writes its findings to the working directory.
 root=$PWD
 cd "$dir"
-timeout --kill-after=10s "${API_CHECK_LIMIT:-4m}" \
+SCHEMATHESIS_HOOKS=$root/scripts/schemathesis_hooks.py PYTHONDONTWRITEBYTECODE=1 timeout --kill-after=10s "${API_CHECK_LIMIT:-4m}" \
   "$tools/python-schemathesis/bin/schemathesis" --config-file "$root/scripts/schemathesis.toml" run "http://127.0.0.1:$http/openapi.json" \
   --url "http://127.0.0.1:$http" --max-examples 100 --seed 1 --no-color "$@" </dev/null || status=$?
 [ "$status" -ne 124 ] || echo "$me: timed out after ${API_CHECK_LIMIT:-4m}" >&2

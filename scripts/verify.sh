@@ -33,7 +33,7 @@ scripts/check-setup.sh
 
 step "Python (ruff, mypy)"
 if have python-lint; then
-  python=(--no-cache --config .config/ruff.toml examples testing/bench testing/e2e/tests/redis_clients scripts/test-chart)
+  python=(--no-cache --config .config/ruff.toml examples testing/bench testing/e2e/tests/redis_clients scripts/test-chart scripts/*.py)
   python-lint -m ruff check "${python[@]}"
   python-lint -m ruff format --check "${python[@]}"
   python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python testing/bench/*.py scripts/test-chart

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
-use rdb_types::{Mode, Reason};
+use rdb_types::{Mode, Reason, Sharding};
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 /// The maximum number of cached namespaces. Exceeding it clears the cache.
 const MAX_NAMESPACES: usize = 4096;
@@ -28,7 +27,8 @@ struct Namespace {
     /// The mode in the latest response whose epoch was not outdated.
     mode: Option<Mode>,
     regions: BTreeMap<u64, Region>,
-    /// The regions of a sharded namespace by their first keys.
+    sharding: Sharding,
+    /// The regions of a sharded namespace by their first positions.
     shards: BTreeMap<Bytes, u64>,
 }
 
@@ -74,7 +74,7 @@ impl Namespace {
         let has_shard = |start| self.shards.get::<Bytes>(start) == Some(&receipt.region_id);
         [0, self.id].contains(&receipt.namespace_id)
             && self.regions.get(&receipt.region_id).is_some_and(is_current)
-            && receipt.shard_start.as_ref().is_none_or(has_shard)
+            && receipt.shard_position().as_ref().is_none_or(has_shard)
     }
 
     fn record_epoch(&mut self, region: u64, epoch: u64, mode: Option<Mode>) {
@@ -106,7 +106,8 @@ impl ModeCache {
             for region in remove_merged(&mut cached.shards, receipt) {
                 cached.regions.remove(&region);
             }
-            if let Some(start) = &receipt.shard_start {
+            cached.sharding = receipt.sharding();
+            if let Some(start) = &receipt.shard_position() {
                 cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
             }
         });
@@ -120,14 +121,13 @@ impl ModeCache {
         }
     }
 
-    /// The last known shard that starts at or before a key.
-    pub(crate) fn shard_of(&self, namespace: &str, key: &[u8]) -> Option<Shard> {
+    /// The last known shard that starts at or before a key. If there is none, any other makes a retry ask for the right one.
+    pub(crate) fn shard_of(&self, namespace: &str, key: &Bytes) -> Option<Shard> {
         let namespaces = self.0.read();
-        let shards = &namespaces.get(namespace)?.shards;
-        let mut before = shards.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
-        before
-            .next_back()
-            .map(|(start, region)| Shard { region: *region, is_first: start.is_empty() })
+        let Namespace { shards, sharding, .. } = namespaces.get(namespace)?;
+        let before = shards.range(..=sharding.position(key)).next_back();
+        let known = before.or_else(|| shards.first_key_value().filter(|_| !sharding.is_ordered()));
+        known.map(|(start, region)| Shard { region: *region, is_first: start.is_empty() })
     }
 
     /// The epoch of one region, if it is known.
@@ -316,10 +316,10 @@ mod tests {
         );
         // An older store reports no id.
         cache.record_receipt("n", &receipt(Mode::Eventual, 7, 4));
-        assert_eq!(cache.shard_of("n", b"z"), Some(Shard { region: 7, is_first: false }));
+        assert_eq!(cache.shard_of("n", &"z".into()), Some(Shard { region: 7, is_first: false }));
         cache.record_receipt("n", &Receipt { namespace_id: 5, ..receipt(Mode::Strong, 8, 5) });
         assert_eq!(
-            (cache.shard_of("n", b"z"), cache.may_be_eventual("n"), cache.seen_epoch("n")),
+            (cache.shard_of("n", &"z".into()), cache.may_be_eventual("n"), cache.seen_epoch("n")),
             (None, false, 5)
         );
     }

@@ -271,7 +271,7 @@ fn topology_of(status: &ClusterStatusResponse) -> Topology {
                     .shards
                     .entry(name.clone())
                     .or_default()
-                    .insert(shard.start.clone(), row.region_id);
+                    .insert(shard.span().0, row.region_id);
                 topology.leaders.extend(
                     leader_of(row).map(|leader| (shard_route(name, row.region_id), leader)),
                 );

@@ -141,7 +141,8 @@ impl Client {
         &self,
         request: raft::CreateNamespaceRequest,
     ) -> Result<raft::Namespace, ClientError> {
-        let (name, replicas) = (request.name.clone(), request.replicas);
+        let (name, replicas, slot_shards) =
+            (request.name.clone(), request.replicas, request.slot_shards);
         let atomics = convert::atomics(request.policies.as_ref());
         let reads = convert::reads(request.policies.as_ref());
         let bounds = Bounds::of(request.policies.as_ref());
@@ -155,6 +156,12 @@ impl Client {
         if replicas.is_some_and(|replicas| replicas != made.replicas) {
             let text = format!(
                 "namespace {name} exists, but the store is too old for a number of replicas; upgrade every store, enable placement, then set it"
+            );
+            return Err(too_old(operation, text));
+        }
+        if slot_shards != 0 && made.slot_shards != slot_shards {
+            let text = format!(
+                "namespace {name} exists, but the store is too old to shard it by slot; upgrade every store, delete it, then create it again"
             );
             return Err(too_old(operation, text));
         }
@@ -192,7 +199,7 @@ impl Client {
             mode: mode.map_or(kv::Mode::Unspecified as i32, convert::mode_to_wire),
             policies,
             replicas,
-            sharded: false,
+            ..raft::CreateNamespaceRequest::default()
         };
         self.create_namespace_from(request).await
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::Receipt;
 use rdb_types::session::joined;
-use rdb_types::{SessionToken, WatchCursor, WatchToken};
+use rdb_types::{SessionToken, Sharding, WatchCursor, WatchToken};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -30,8 +30,9 @@ struct NamespaceSession {
     id: u32,
     /// Session tokens by region id.
     tokens: BTreeMap<u64, Bytes>,
-    /// The regions of a sharded namespace by their first keys. A key's writes are in the last one that starts at or before
-    /// it, or were there when it split.
+    sharding: Sharding,
+    /// The regions of a sharded namespace by their first positions. A key's writes are in the last one that starts at or
+    /// before it, or were there when it split.
     shards: BTreeMap<Bytes, u64>,
     /// The newest version that was read or written.
     newest_version: u64,
@@ -52,7 +53,15 @@ impl NamespaceSession {
         let region = match scope {
             Scope::Region(region) => region,
             _ if self.shards.is_empty() => self.last_region,
-            Scope::Key(key) => *shard_of(key)?.1,
+            Scope::Key(key) if self.sharding.is_ordered() => *shard_of(key)?.1,
+            Scope::Key(key) => {
+                *self.shards.get(&self.sharding.position(&Bytes::copy_from_slice(key)))?
+            }
+            // A store takes a single token for that of a client that does not know slots.
+            Scope::Range(..) if !self.sharding.is_ordered() => {
+                let tokens = self.tokens.values().filter_map(|it| SessionToken::decode(it));
+                return Some(WatchToken(tokens.map(WatchCursor::from).collect()).encode());
+            }
             Scope::Range(start, end) => {
                 let later =
                     self.shards.range::<[u8], _>((Bound::Excluded(start), Bound::Unbounded));
@@ -98,7 +107,8 @@ impl SessionState {
         if is_recreated(&mut cached.id, receipt) {
             (cached.tokens, cached.shards, cached.last_region) = Default::default();
         }
-        if let Some(start) = &receipt.shard_start {
+        cached.sharding = receipt.sharding();
+        if let Some(start) = &receipt.shard_position() {
             // The first shard may have answered before the namespace was sharded.
             if cached.shards.is_empty() && cached.last_region != 0 {
                 cached.shards.insert(Bytes::new(), cached.last_region);

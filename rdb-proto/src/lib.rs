@@ -120,6 +120,7 @@ mod migration;
 #[doc(hidden)]
 pub mod policies;
 mod quota;
+mod sharding;
 
 pub use quota::EVICTION_POLICIES;
 mod slow_request;
@@ -209,6 +210,10 @@ pub const WIRE_MINOR_POINTS: u32 = 9;
 pub const WIRE_MINOR_USERS: u32 = 9;
 /// The first minor version whose stores apply `PreferZones`.
 pub const WIRE_MINOR_PREFERRED_ZONES: u32 = 9;
+/// Namespaces that are sharded by slot, and the owners of their shards.
+pub const WIRE_MINOR_SLOTS: u32 = 9;
+/// The first backup format that can hold a namespace that is sharded by slot.
+pub const SLOTS_FORMAT: u32 = 4;
 /// The first minor version whose stores merge HyperLogLog sketches.
 pub const WIRE_MINOR_SKETCHES: u32 = 8;
 

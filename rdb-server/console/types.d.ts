@@ -135,6 +135,7 @@ interface RegionPlacement {
   pending: string[];
   requests: string;
   range?: { start?: string; start_base64?: string; start_hidden?: boolean; end?: string; end_base64?: string; end_hidden?: boolean; position?: number };
+  slots?: { first: number; last: number };
 }
 
 interface NamespaceStatus {
@@ -157,6 +158,7 @@ interface Namespace {
   missing_regions: number;
   replicas: number | "all";
   sharded: boolean;
+  slot_shards?: number;
   policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string; reads: string; max_staleness_ms: string; max_unreplicated_ms: string; protect: boolean };
   keyspace_events?: string;
   quota: { max_bytes: string; max_keys: string; max_rate: string; evict: string };

@@ -424,10 +424,21 @@ impl Namespaces {
         }
         let wanted = NamespaceRow { policies: create.policies.clone(), ..Default::default() };
         Box::pin(self.require_policies(wanted, &[], deadline)).await?;
-        if create.sharded || create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
+        if create.sharded
+            || create.slot_shards != 0
+            || create.replicas.is_some_and(|replicas| replicas != placement::ALL)
+        {
             let tables = self.refresh(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
             tables.placement().ok_or_else(meta::placement::not_enabled)?;
+            if create.slot_shards != 0 {
+                let tables = self
+                    .refresh_versions(deadline)
+                    .await
+                    .map_err(|error| error.outcome(Outcome::NotApplied))?;
+                tables
+                    .require_wire_minor(rdb_proto::WIRE_MINOR_SLOTS, "shard a namespace by slot")?;
+            }
         }
         create.avoid = self.unfit_stores();
         let row = self

@@ -34,7 +34,7 @@ use rdb_request::admission::AdmissionLimiter;
 use rdb_request::context::Recency;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::{GlobalKey, NamespaceId, Reason, StoreId};
+use rdb_types::{GlobalKey, NamespaceId, Reason, ShardSet, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -61,6 +61,18 @@ pub struct ScanSpec {
     pub reader_timeout: PageTimeout,
     /// What this store's own replica may serve.
     pub recency: Recency,
+    /// The shards to read.
+    pub shards: ShardSet,
+    /// The number of scans, this one included, that are merged into one. They share the limits of one scan.
+    pub parts: u32,
+}
+
+/// A scan's permit and page size are divided among at most this many parts. One with more counts as several.
+pub(crate) const MAX_SCAN_PARTS: u32 = 64;
+
+/// The permits that each of this many parts of a scan takes, out of [`MAX_SCAN_PARTS`].
+pub(crate) fn scan_weight(parts: u32) -> u32 {
+    MAX_SCAN_PARTS / parts.clamp(1, MAX_SCAN_PARTS)
 }
 
 /// Routes requests to regions.
@@ -86,7 +98,7 @@ impl Router {
             born: Arc::default(),
             regions,
             namespaces,
-            scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
+            scans: Arc::new(Semaphore::new(scan::MAX_SCANS * MAX_SCAN_PARTS as usize)),
         }
     }
 

@@ -23,6 +23,7 @@ pub mod reason;
 pub mod record;
 pub mod request_id;
 pub mod session;
+pub mod sharding;
 pub mod sketch;
 pub mod skipped;
 pub mod timestamp;
@@ -39,6 +40,7 @@ pub use reason::Reason;
 pub use record::Record;
 pub use request_id::RequestId;
 pub use session::{ClusterTag, SessionToken};
+pub use sharding::{ShardSet, Sharding};
 pub use skipped::Skipped;
 /// Another name for [`mod@timestamp`], for compatibility.
 pub use timestamp as stamp;

@@ -5,6 +5,8 @@ use super::{Digits, Mode, Number, Object, mode_name, state_name};
 use rdb_proto::{convert, raft};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::Schema;
+use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 
 /// When an eventual write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
@@ -53,14 +55,33 @@ pub struct PoliciesChange {
     conflict_log_bytes: Option<Number>,
     atomics: Option<Atomics>,
     reads: Option<Reads>,
-    /// How far a Redis read of a strong namespace may be behind after READONLY: at least 100, or 0 for off.
-    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    #[schema(schema_with = max_staleness_schema)]
     max_staleness_ms: Option<Number>,
-    /// The age of an eventual write that no other zone has synced, at which its store rejects writes: at least 1000, or 0 for off.
-    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    #[schema(schema_with = max_unreplicated_schema)]
     max_unreplicated_ms: Option<Number>,
     /// Refuses a flush, a delete of the whole key range, and the deletion of the namespace.
     protect: Option<bool>,
+}
+
+fn max_staleness_schema() -> Schema {
+    bound_schema(100, "How far a Redis read of a strong namespace may be behind after READONLY")
+}
+
+fn max_unreplicated_schema() -> Schema {
+    bound_schema(
+        1000,
+        "The age of an eventual write that no other zone has synced, at which its store rejects writes",
+    )
+}
+
+fn bound_schema(least_ms: u64, meaning: &str) -> Schema {
+    let integer = || ObjectBuilder::new().schema_type(Type::Integer);
+    OneOfBuilder::new()
+        .description(Some(format!("{meaning}: at least {least_ms}, or 0 for off.")))
+        .item(integer().minimum(Some(least_ms)).maximum(Some(2_592_000_000u64)))
+        .item(integer().enum_values(Some([0])))
+        .item(ObjectBuilder::new().schema_type(Type::Null))
+        .into()
 }
 
 impl PoliciesChange {
@@ -125,6 +146,16 @@ pub struct NewNamespace {
     pub replicas: Option<Replicas>,
     /// Lets it split by key range, which needs placement. A transaction must then stay in one key group.
     pub sharded: Option<bool>,
+    /// Divides Redis Cluster's slots among this many shards instead, which needs placement and cannot be changed. A transaction must then stay in one slot.
+    #[schema(value_type = Option<u64>, minimum = 2, maximum = 256)]
+    slot_shards: Option<Number>,
+}
+
+impl NewNamespace {
+    /// The number of shards, or 0 if none is given. A given 0 becomes a number that stores reject.
+    pub fn slot_shards(&self) -> u32 {
+        self.slot_shards.map_or(0, |count| u32::try_from(count.0).unwrap_or(u32::MAX).max(1))
+    }
 }
 
 /// Changes to a namespace.
@@ -244,8 +275,11 @@ pub struct Namespace {
     /// The regions that no replica reported. `keys`, `bytes` and `regions` leave them out.
     missing_regions: u32,
     replicas: Replicas,
-    /// Whether it can split by key range.
+    /// Whether it is sharded, by key range or by slot.
     sharded: bool,
+    /// The number of its shards, if it is sharded by slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slot_shards: Option<u32>,
     /// A restore from a backup began and has not finished, so reads and writes are rejected.
     restoring: bool,
     /// The Redis setting `notify-keyspace-events`, unless it is empty.
@@ -284,6 +318,7 @@ impl From<raft::Namespace> for Namespace {
             missing_regions: it.missing_regions,
             replicas: Replicas(it.replicas),
             sharded: it.sharded,
+            slot_shards: Some(it.slot_shards).filter(|count| *count != 0),
             keyspace_events: Some(it.keyspace_events).filter(|it| !it.is_empty()),
             restoring: it.restoring,
         }

@@ -94,9 +94,19 @@ pub struct RegionPlacement {
     pending: Vec<String>,
     /// The stores that an operator chose, and that balancing leaves alone.
     pinned: Vec<u32>,
-    /// Absent unless its namespace is sharded.
+    /// Absent unless its namespace is sharded by key range.
     #[serde(skip_serializing_if = "Option::is_none")]
     range: Option<KeyRange>,
+    /// Absent unless its namespace is sharded by slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slots: Option<SlotRange>,
+}
+
+/// Redis Cluster's slots from `first` through `last`.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct SlotRange {
+    first: u16,
+    last: u16,
 }
 
 /// The keys from `start` up to, but not including, `end`. An empty `end` means none. Bytes that are not valid UTF-8 are in
@@ -147,6 +157,11 @@ impl From<ListRegionsResponse> for RegionList {
 
 impl From<RegionInfo> for RegionPlacement {
     fn from(it: RegionInfo) -> RegionPlacement {
+        let slots = it
+            .shard
+            .as_ref()
+            .and_then(Shard::slots)
+            .map(|it| SlotRange { first: *it.start(), last: *it.end() });
         RegionPlacement {
             state: state_name(it.state()),
             id: it.id.into(),
@@ -163,7 +178,11 @@ impl From<RegionInfo> for RegionPlacement {
             removing: it.removing,
             pending: it.pending,
             pinned: it.pinned,
-            range: it.shard.map(|shard| KeyRange::new(&shard, it.shard_position)),
+            range: it
+                .shard
+                .filter(|_| slots.is_none())
+                .map(|shard| KeyRange::new(&shard, it.shard_position)),
+            slots,
         }
     }
 }

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use rdb_types::ShardSet;
 
 use crate::jobs::Job;
 use rdb_proto::raft::{CacheEntries, ScanCursor, ShareCaches};
@@ -143,8 +144,19 @@ impl Redis {
     }
 
     /// Stores the key at which a cursor continues.
-    pub(crate) fn save_cursor(&self, (id, key): (u64, Bytes), previous: u64, namespace: &str) {
-        let cursor = Some(ScanCursor { id, namespace: namespace.to_owned(), key, previous });
+    pub(crate) fn save_cursor(
+        &self,
+        (id, key): (u64, Bytes),
+        previous: u64,
+        (namespace, shards): (&str, ShardSet),
+    ) {
+        let cursor = Some(ScanCursor {
+            id,
+            namespace: namespace.to_owned(),
+            key,
+            previous,
+            shards: shards.encode(),
+        });
         let (entries, mut others) =
             (CacheEntries { scripts: Vec::new(), cursor }, self.store.other_stores());
         others.sort_by_key(|store| *store < self.store_id);
@@ -155,21 +167,16 @@ impl Redis {
         self.adopt(entries);
     }
 
-    /// The key at which a cursor of any store continues.
-    pub(crate) async fn resume_cursor(&self, id: u64, namespace: &str) -> Option<Bytes> {
+    /// Finds a cursor of any store.
+    pub(crate) async fn resume_cursor(&self, id: u64, namespace: &str) -> Option<ScanCursor> {
         if self.known_cursor(id, namespace).is_none() {
             self.fetch(ShareCaches { wanted_cursor: id, ..Default::default() }).await;
         }
         self.known_cursor(id, namespace)
     }
 
-    pub(crate) fn known_cursor(&self, id: u64, namespace: &str) -> Option<Bytes> {
-        self.caches
-            .cursors
-            .lock()
-            .get(id, Instant::now())
-            .filter(|it| it.namespace == namespace)
-            .map(|it| it.key)
+    pub(crate) fn known_cursor(&self, id: u64, namespace: &str) -> Option<ScanCursor> {
+        self.caches.cursors.lock().get(id, Instant::now()).filter(|it| it.namespace == namespace)
     }
 
     /// Fetches the cursors among a job's arguments. It cannot wait for another store while it runs.

@@ -210,15 +210,16 @@ impl Subscriber {
         }
     }
 
-    /// Passes on about `max_bytes` of the messages that the caller may read. `wants_events` decides about keyspace events.
+    /// Passes on about `max_bytes` of the messages that the caller may read. `wants_event` decides about keyspace events.
     pub(crate) fn take(
         &self,
         max_bytes: usize,
-        wants_events: impl Fn() -> bool,
+        wants_event: impl Fn(&Guard) -> bool,
         send: impl FnMut(&Bytes),
     ) {
-        let is_allowed =
-            |guard: &Guard| guard.admits(&self.checked_as) && (!guard.is_event || wants_events());
+        let is_allowed = |guard: &Guard| {
+            guard.admits(&self.checked_as) && (!guard.is_event || wants_event(guard))
+        };
         self.mailbox.take_guarded(max_bytes, is_allowed, send);
     }
 

@@ -111,6 +111,7 @@ pub(crate) struct Settings {
 
 /// What decides whether a connection is shed.
 pub(crate) struct Shedding {
+    pub(crate) id: i64,
     pub(crate) only_reads_locally: bool,
     pub(crate) port: Port,
     pub(crate) connected: Instant,
@@ -326,6 +327,7 @@ impl Clients {
             let (port, connected) = (client.port, client.connected);
             let only_reads_locally = client.only_reads_locally.load(Ordering::Relaxed);
             if is_wanted(&Shedding {
+                id: client.id,
                 only_reads_locally,
                 port,
                 connected,

@@ -226,23 +226,23 @@ impl Redis {
             Box::pin(self.resolve_functions(client, &mut job)).await?;
         }
         let shape = usage::Shape::of(&job);
-        let mut crosses_groups =
-            !job.is_optional && job.separable().is_none() && job.crossing().is_some();
+        let sharding = || client.shard.is_whole().then(|| self.sharding(&client.shard)).flatten();
+        let known = sharding();
+        let mut crosses_groups = !job.is_optional
+            && job.separable().is_none()
+            && job.crossing(known.unwrap_or_default()).is_some();
         let job = Arc::new(job);
-        let is_sharded = || {
-            client.shard.is_whole()
-                && self.store.namespace(&client.shard).is_some_and(|it| it.is_sharded)
-        };
-        let across = match is_sharded() {
-            true => Box::pin(self.run_across_groups(client, &job)).await?,
-            false => None,
+        let across = match known {
+            Some(sharding) => Box::pin(self.run_across_groups(client, &job, sharding)).await?,
+            None => None,
         };
         let done = match across {
             Some(done) => done,
             None => match self.run_in_shard(client, job.clone()).await {
-                // This store has just learned that the namespace is sharded.
-                Err(error) if is_cross_group(&error) && !error.is_unknown() && is_sharded() => {
-                    Box::pin(self.run_across_groups(client, &job)).await?.ok_or(error)?
+                // This store may have just learned that the namespace is sharded.
+                Err(error) if is_cross_group(&error) && !error.is_unknown() => {
+                    let Some(sharding) = sharding() else { return Err(error) };
+                    Box::pin(self.run_across_groups(client, &job, sharding)).await?.ok_or(error)?
                 }
                 done => done?,
             },

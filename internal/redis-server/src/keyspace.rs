@@ -10,8 +10,10 @@ use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
 use rdb_types::key::prefix_end;
+use rdb_types::sharding::{ShardSet, slot_of};
 
 const FLUSH_BATCH: u32 = 500;
+const SLOT_PAGE: u32 = 1000;
 
 type Keys = Vec<(Bytes, Kind)>;
 
@@ -20,6 +22,7 @@ pub(crate) struct Keyspace<'a> {
     pub(crate) redis: &'a Redis,
     pub(crate) context: RequestContext,
     pub(crate) namespace: &'a str,
+    pub(crate) shards: ShardSet,
     pub(crate) reservation: &'a Reservation,
 }
 
@@ -44,7 +47,7 @@ impl Keyspace<'_> {
             match self
                 .redis
                 .store
-                .list_keys(&context, request.clone(), pattern, self.reservation)
+                .list_keys(&context, (request.clone(), self.shards), pattern, self.reservation)
                 .await
             {
                 Ok(keys) => return Ok(keys),
@@ -69,6 +72,23 @@ impl Keyspace<'_> {
         Ok((keys, next.map(|(key, _)| key)))
     }
 
+    /// Passes on the keys of a slot in order, until `take` returns false.
+    pub(crate) async fn visit_slot(
+        &self,
+        slot: u16,
+        mut take: impl FnMut(&Bytes) -> bool,
+    ) -> Result<(), Error> {
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let keys;
+            (keys, next) = self.page(&Bytes::new(), from, SLOT_PAGE).await?;
+            if !keys.iter().filter(|(key, _)| slot_of(key) == slot).all(|(key, _)| take(key)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) async fn flush(&self) -> Result<(), Error> {
         let store = &self.redis.store;
         let (caller, _) = store.admit_retrying(&self.context, self.namespace).await?;
@@ -76,7 +96,7 @@ impl Keyspace<'_> {
             // This store's readers get one message instead of one for each key.
             self.redis.invalidate_all(self.namespace);
         }
-        store.clear_large(&self.context, self.namespace).await?;
+        store.clear_large(&self.context, self.namespace, self.shards).await?;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let keys;

@@ -28,7 +28,7 @@ mod tests;
 pub mod topology;
 
 pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
-pub use resp::{Listener, Port, library_of, serve, slot_of};
+pub use resp::{Listener, Port, library_of, serve};
 
 use clients::Clients;
 use pubsub::Hub;

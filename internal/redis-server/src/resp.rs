@@ -53,7 +53,6 @@ pub(crate) use databases::known as known_databases;
 pub(crate) use monitor::Monitors;
 pub(crate) use stats::Stats;
 
-pub use cluster::slot_of;
 pub use functions::library_of;
 use listener::LOCAL_SOCKET;
 pub use listener::{Listener, serve};

@@ -36,6 +36,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
+use rdb_types::ShardSet;
 
 use rdb_types::Record;
 use rdb_types::StoreId;
@@ -163,11 +164,11 @@ pub trait Keys {
         writes: Vec<Write>,
     ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>>;
 
-    /// Lists the matching keys of a range, with their types, within the reservation.
+    /// Lists the matching keys of a range in some shards, with their types, within the reservation.
     fn list_keys<'a>(
         &'a self,
         context: &'a RequestContext,
-        range: ScanRequest,
+        range: (ScanRequest, ShardSet),
         pattern: Option<&'a Glob>,
         reservation: &'a Reservation,
     ) -> Pending<'a, Vec<(Bytes, Kind)>>;
@@ -177,6 +178,7 @@ pub trait Keys {
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> Pending<'a, u64>;
 
     /// Empties the large strong shards at once, where that is possible. The caller must delete what is left.
@@ -184,6 +186,7 @@ pub trait Keys {
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> Pending<'a, ()>;
 
     /// Estimates the keys and bytes without a quorum, if the caller may list them.
@@ -191,10 +194,12 @@ pub trait Keys {
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> BoxFuture<'a, Option<[u64; 2]>>;
 
     /// A recent count of the keys that have an expiry. It checks no grant, and needs no quorum.
-    fn expiring_keys<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Expiring>;
+    fn expiring_keys<'a>(&'a self, namespace: &'a str, shards: ShardSet)
+    -> BoxFuture<'a, Expiring>;
 
     /// Records the state of keys for [`Snapshot::has_changed`].
     fn mark<'a>(

@@ -10,7 +10,7 @@ use rdb_proto::raft::RedisAddresses;
 use rdb_redis::changes::Message;
 use rdb_redis::script_cache::sha1_hex;
 use rdb_request::shard::ShardRef;
-use rdb_types::StoreId;
+use rdb_types::{ShardSet, Sharding, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,8 @@ pub struct Topology {
     pub primary: Primary,
     /// Each zone, and the store that serves it. Sentinel clients ask for `NAME-ZONE`.
     pub zones: BTreeMap<String, Option<StoreId>>,
+    /// Set if database 0 is sharded by slot.
+    pub slots: Option<SlotMap>,
     /// Grows with each announcement.
     pub epoch: u64,
     /// The stores with a Sentinel or Cluster port.
@@ -45,6 +47,35 @@ pub struct Topology {
     pub is_stopping: bool,
     /// Whether this store rejects requests because of its disk.
     pub is_withdrawn: bool,
+}
+
+/// The stores to which Cluster clients send the keys of a namespace that is sharded by slot.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SlotMap {
+    /// The namespace of database 0.
+    pub namespace: String,
+    /// The owner of each shard, by its number.
+    pub owners: Vec<Option<StoreId>>,
+    /// Grows with each announcement of owners.
+    pub epoch: u64,
+}
+
+impl SlotMap {
+    pub(crate) fn sharding(&self) -> Sharding {
+        Sharding::of(self.owners.len() as u32)
+    }
+
+    pub(crate) fn owner_of(&self, key: &[u8]) -> Option<StoreId> {
+        *self.owners.get(self.sharding().shard_number(key) as usize)?
+    }
+
+    pub(crate) fn shards_of(&self, store: StoreId) -> ShardSet {
+        (0..)
+            .zip(&self.owners)
+            .filter(|(_, owner)| **owner == Some(store))
+            .map(|(number, _)| number)
+            .collect()
+    }
 }
 
 /// What a store knows of the primary.
@@ -144,6 +175,7 @@ impl Topology {
 
     fn names_other_than(&self, me: StoreId) -> bool {
         matches!(self.primary, Primary::Store(store) if store != me)
+            && self.slots.as_ref().is_none_or(|it| !it.owners.contains(&Some(me)))
     }
 }
 
@@ -174,6 +206,13 @@ impl Redis {
         let before = self.discovery.topology.send_replace(now.clone());
         now.masters().for_each(|(name, node)| self.follow_master(&now, &name, node));
         self.report_sentinels(&before, &now);
+        let own_shards = |it: &Topology| it.slots.as_ref().map(|slots| slots.shards_of(me));
+        if own_shards(&now) != own_shards(&before) {
+            // The stores learn of a new owner at different times, so an event may reach neither's subscribers.
+            let listeners = self.listener_ids();
+            self.clients
+                .shed(|it| it.port == Port::Cluster && listeners.contains(&it.id.unsigned_abs()));
+        }
         // The Redis port of a store without a Sentinel keeps its clients.
         let is_announced = |port| now.node(me, port).is_some();
         let is_leaving = |it: &Topology| it.is_stopping && it.names_other_than(me);

@@ -250,6 +250,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::SetRedisAddresses(set)) => {
                 self.meta(|meta| Ok((done(), meta.set_redis_addresses(set))))?
             }
+            Some(command::Kind::AnnounceOwners(owners)) => {
+                self.meta(|meta| meta.announce_owners(owners).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::AnnouncePrimary(primary)) => {
                 self.meta(|meta| meta.announce_primary(*primary).map(|rows| (done(), rows)))?
             }
@@ -428,6 +431,8 @@ impl<'a> Applier<'a> {
                 root_id: it.root_id,
                 start: it.start,
                 end: it.end,
+                slot_shards: it.slot_shards,
+                number: it.number,
                 ..raft::Shard::default()
             };
             let shard = install.shard.clone().map(range);

@@ -27,7 +27,7 @@ pub mod shards;
 pub mod spread;
 pub mod zones;
 
-pub use namespaces::updated_policies;
+pub use namespaces::{check_sharding, updated_policies};
 
 use bytes::Bytes;
 use prost::Message;
@@ -265,6 +265,7 @@ impl MetaState {
             numbered_databases: bootstrap.numbered_databases,
             placement: None,
             redis_primary: None,
+            slot_owners: None,
             preferred_zones: Vec::new(),
         };
         self.put_cluster(&mut rows, row);

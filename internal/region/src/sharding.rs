@@ -6,6 +6,7 @@
 //!
 //! # Invariants
 //!
+//! - A shard of slots never splits, merges or changes its slots.
 //! - A shard's start never changes, and its end only decreases.
 //! - A shard accepts no write, and answers no read, of a key outside its [`Bounds`].
 //! - A split commits or is cancelled, never both. The parent's log decides.
@@ -31,12 +32,18 @@ use rdb_proto::kv::{Compare, TxnRequest};
 use rdb_proto::raft::{self, command};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
-use rdb_types::{Mode, NamespaceId, Reason, RegionId, group};
+use rdb_types::{Mode, NamespaceId, Reason, RegionId, Sharding};
 
 /// The metadata key of the shard's end, in base64, in a `Kind::OutOfRange` error.
 const END: &str = "shard_end";
 /// An error shows this much of a key.
 const SHOWN_KEY_BYTES: usize = 200;
+
+/// The [positions](rdb_types::sharding) that a shard holds.
+pub fn span(shard: &raft::Shard) -> KeyRange {
+    let (start, end) = shard.span();
+    KeyRange { start, end }
+}
 
 /// The keys that are in both ranges.
 pub fn overlap(one: &KeyRange, other: &KeyRange) -> KeyRange {
@@ -67,36 +74,35 @@ pub fn end_in(error: &Error) -> Option<Bytes> {
     BASE64_STANDARD.decode(end).ok().map(Bytes::from)
 }
 
-/// The error for an atomic operation on keys of two groups.
-pub fn cross_group(what: &str, one: &[u8], other: &[u8]) -> Error {
+/// The error for an atomic operation on keys that do not belong together.
+pub fn cross_group(sharding: Sharding, what: &str, one: &[u8], other: &[u8]) -> Error {
     let show = |key: &[u8]| key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii().to_string();
+    let (unit, advice) = (sharding.unit(), sharding.advice(Some((one, other))));
     let text = format!(
-        "in a sharded namespace, {what} must stay in one key group, but \"{}\" and \"{}\" are in different groups: give the keys the same prefix through the first }}, as in {{user1}}:name and {{user1}}:email",
+        "in a sharded namespace, {what} must stay in one {unit}, but \"{}\" and \"{}\" are in different {}s: {advice}",
         show(one),
-        show(other)
+        show(other),
+        unit.trim_start_matches("key ")
     );
     Error::invalid("key", text).kind(Kind::CrossGroup).outcome(Outcome::NotApplied)
 }
 
-/// Two keys in different groups that a transaction may use, if there are any.
-pub fn crossing(txn: &TxnRequest) -> Option<(Bytes, Bytes)> {
+/// Two keys that a transaction may use, and that do not belong together, if there are any.
+pub fn crossing(sharding: Sharding, txn: &TxnRequest) -> Option<(Bytes, Bytes)> {
     let mut all =
         txn.compare.iter().map(Compare::bounds).chain(txn.ops().map(Op::bounds)).peekable();
     let first = all.peek()?.0.clone();
-    all.find_map(|(start, end)| crossing_range(&first, &KeyRange { start, end }))
+    all.find_map(|(start, end)| crossing_range(sharding, &first, &KeyRange { start, end }))
 }
 
-/// Two keys in different groups, unless a range is within the group of `key`.
-pub fn crossing_range(key: &Bytes, keys: &KeyRange) -> Option<(Bytes, Bytes)> {
+/// Two keys that do not belong together, unless all keys of a range belong with `key`.
+pub fn crossing_range(sharding: Sharding, key: &Bytes, keys: &KeyRange) -> Option<(Bytes, Bytes)> {
     let start = &keys.start;
-    if group::of(start) != group::of(key) {
+    if !sharding.together(start, key) {
         return Some((key.clone(), start.clone()));
     }
-    let next = || match group::of(start).strip_suffix(b"}") {
-        Some(stem) => [stem, b"~"].concat(),
-        None => [&start[..], b"0"].concat(),
-    };
-    (!group::holds_range(start, keys.end.as_deref())).then(|| (start.clone(), next().into()))
+    (!sharding.holds_range(start, keys.end.as_deref()))
+        .then(|| (start.clone(), sharding.next_apart(start)))
 }
 
 impl NamespaceState {
@@ -208,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_transaction_crosses_groups_by_two_keys_or_by_one_range() {
-        let crossing_of = |ops: Vec<TxnOp>| crossing(&TxnRequest::when([], ops));
+        let crossing_of = |ops: Vec<TxnOp>| crossing(Sharding::RANGES, &TxnRequest::when([], ops));
         assert_eq!(crossing_of(vec![TxnOp::get("{a}1"), TxnOp::get_prefix("{a}", 0)]), None);
         assert_eq!(crossing_of(vec![TxnOp::get("a"), TxnOp::delete("a")]), None);
         let two = crossing_of(vec![TxnOp::get("{a}1"), TxnOp::delete("{b}1")]);

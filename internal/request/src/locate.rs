@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
+use rdb_types::Sharding;
 use tokio::time::Instant;
 
 /// A store's view of where keys are.
@@ -15,8 +16,8 @@ pub trait Locate: Send + Sync {
     /// The shards of a namespace.
     fn shards(&self, namespace: &str) -> Vec<ShardRef>;
 
-    /// The range of the shard that holds a key. Without shards, it is all keys.
-    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange;
+    /// A namespace's sharding, and the span of the shard that holds a key. Without shards, that is all positions.
+    fn span_of(&self, namespace: &str, key: &Bytes) -> (Sharding, KeyRange);
 
     /// Learns of a split from the error of a shard. Unless this fails, route the request again.
     fn follow_split<'a>(

@@ -19,6 +19,7 @@ use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
 use rdb_status::text::mode;
 use rdb_types::keyspace::Classes;
+use rdb_types::sharding::SLOT_SHARDS;
 use rdb_types::{Atomics, Durability, Mode, Policies, Reads};
 use serde_json::{Value, json};
 use set_mode::SetMode;
@@ -110,6 +111,10 @@ fn atomics_parser() -> impl TypedValueParser<Value = Atomics> {
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
+pub(super) fn slot_shards_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(i64::from(*SLOT_SHARDS.start())..=i64::from(*SLOT_SHARDS.end()))
+}
+
 #[derive(Subcommand, Debug)]
 pub(crate) enum Ns {
     /// List namespaces
@@ -184,6 +189,10 @@ pub(crate) struct Create {
     /// A transaction must then stay in one key group
     #[arg(long)]
     sharded: bool,
+    /// Divide Redis Cluster's slots among this many shards, 2 to 256, for good; needs `flaredb cluster enable-placement`.
+    /// A transaction must then stay in one slot
+    #[arg(long, value_name = "N", conflicts_with = "sharded", value_parser = slot_shards_parser())]
+    slot_shards: Option<u32>,
     #[command(flatten)]
     policies: PolicyArgs,
 }
@@ -347,6 +356,7 @@ impl Ns {
                     }),
                     replicas: create.replicas,
                     sharded: create.sharded,
+                    slot_shards: create.slot_shards.unwrap_or(0),
                 };
                 let made = client.create_namespace_from(request).await?;
                 create.policies.check_eviction(&client, &made.name).await?;
@@ -510,7 +520,11 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             format!(
                 "{}{}",
                 namespace.regions + namespace.missing_regions,
-                if namespace.sharded { " (sharded)" } else { "" }
+                match (namespace.slot_shards, namespace.sharded) {
+                    (0, false) => "",
+                    (0, true) => " (sharded)",
+                    _ => " (slots)",
+                }
             ),
             ttl,
             policies.durability.clone(),

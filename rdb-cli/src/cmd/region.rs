@@ -150,12 +150,15 @@ fn abbreviated(items: &[impl ToString], most: usize, separator: &str) -> String 
     }
 }
 
-/// The cell with a region's namespaces, and a shard's key range.
+/// The cell with a region's namespaces, and a shard's key range or slots.
 pub(super) fn namespaces(region: &RegionInfo) -> String {
     let names = abbreviated(&region.namespaces, MAX_NAMED, ", ");
     match (RegionId(region.id), &region.shard) {
         (RegionId::META, _) => "(metadata)".to_owned(),
         (_, Some(it)) => {
+            if let Some(slots) = it.slots() {
+                return format!("{names} slots {}-{}", slots.start(), slots.end());
+            }
             let [start, end] = [(&it.start, it.is_start_hidden), (&it.end, it.is_end_hidden)].map(
                 |(key, is_hidden)| crate::text::cell(if is_hidden { b"<hidden>" } else { key }),
             );

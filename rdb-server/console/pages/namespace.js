@@ -44,7 +44,7 @@ export function namespacePage(namespace) {
     });
     if (described.sharded && ranges.hidden && mayMonitor()) {
       ranges.hidden = false;
-      show(ranges, keyRanges(namespace));
+      show(ranges, keyRanges(namespace, Boolean(described.slot_shards)));
     }
     update(policies, policiesView(described));
     update(quota, quotaView(described));
@@ -107,10 +107,10 @@ function modesView({ stores, mismatch, given_up }) {
 }
 
 /** @param {Namespace} namespace */
-const policiesView = ({ policies, replicas, sharded, keyspace_events }) =>
+const policiesView = ({ policies, replicas, sharded, slot_shards, keyspace_events }) =>
   facts([
     ["Replicas", replicas === "all" ? "on all stores" : replicas],
-    ["Sharded", sharded ? "yes" : "no"],
+    ["Sharded", slot_shards ? `by slot, into ${slot_shards} shards` : sharded ? "yes" : "no"],
     ["Durability", policies.durability],
     ["Atomics while eventual", policies.atomics],
     ["Reads while strong", policies.reads],

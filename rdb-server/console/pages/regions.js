@@ -4,7 +4,7 @@ import { call } from "../lib/api.js";
 import { h, update } from "../lib/dom.js";
 import { count, size } from "../lib/format.js";
 import { mayMonitor } from "../lib/session.js";
-import { rangeTitle } from "../parts/key-ranges.js";
+import { shardTitle } from "../parts/key-ranges.js";
 import { listCard } from "../parts/list-card.js";
 import { META_REGION, regionSummary, stateBadge } from "../parts/placement.js";
 import { notice, poll, prose } from "../parts/widgets.js";
@@ -40,7 +40,7 @@ const abbreviated = (items, separator) => [
  * @param {RegionPlacement} region
  * @returns {NamedRow}
  */
-function regionRow({ id, namespaces, state, replicas, voters, leader, keys, bytes, unavailable, pending, range }) {
+function regionRow({ id, namespaces, state, replicas, voters, leader, keys, bytes, unavailable, pending, range, slots }) {
   const waits = [...unavailable.map((store) => `store ${store} is unavailable`), ...pending];
   return {
     // The list sorts and filters by this text.
@@ -48,7 +48,7 @@ function regionRow({ id, namespaces, state, replicas, voters, leader, keys, byte
     isUrgent: state !== "ok",
     cells: [
       id,
-      id === META_REGION ? "(metadata)" : [abbreviated(namespaces.map((name) => h("a", { href: `/ui/namespaces/${name}` }, name)), ", "), range ? ` ${rangeTitle(range)}` : false],
+      id === META_REGION ? "(metadata)" : [abbreviated(namespaces.map((name) => h("a", { href: `/ui/namespaces/${name}` }, name)), ", "), range || slots ? ` ${shardTitle({ range, slots })}` : false],
       stateBadge(state),
       replicas,
       voters.join(", "),

@@ -13,10 +13,13 @@ import { poll } from "./widgets.js";
 const KEY_CHARACTERS = 24;
 
 /** @param {RegionPlacement["range"]} range */
-export function rangeTitle({ start, start_base64, start_hidden, end, end_base64, end_hidden } = {}) {
+function rangeTitle({ start, start_base64, start_hidden, end, end_base64, end_hidden } = {}) {
   const [from, to] = [bytesOf(start, start_base64), bytesOf(end, end_base64)].map((key) => shortLabel(key, KEY_CHARACTERS));
   return `${start_hidden ? "hidden key" : from || "first key"} – ${end_hidden ? "hidden key" : to || "last key"}`;
 }
+
+/** @param {Pick<RegionPlacement, "range" | "slots">} region */
+export const shardTitle = ({ range, slots }) => (slots ? `slots ${slots.first} – ${slots.last}` : rangeTitle(range));
 
 /**
  * A column for each range, with a labelled bar for its size and one for its load. Many columns scroll sideways.
@@ -52,22 +55,26 @@ function peaks(ranges) {
   return h("p", { class: "muted hint" }, `Largest: region ${largest.id}, ${size(largest.bytes)}.`, busiest.load > 0 && ` Busiest: region ${busiest.id}, ${rate(busiest.load)}.`);
 }
 
-/** @param {string} namespace */
-export function keyRanges(namespace) {
+/**
+ * @param {string} namespace
+ * @param {boolean} hasSlots
+ */
+export function keyRanges(namespace, hasSlots) {
   const chart = h("div");
-  const list = listCard("Key range", ["Keys from – before", "Region", "State", "Stores", "Leader", ">Keys", ">Size", ">Load"], "There are no regions yet.", false);
+  const list = listCard(hasSlots ? "Shard" : "Key range", [hasSlots ? "Slots" : "Keys from – before", "Region", "State", "Stores", "Leader", ">Keys", ">Size", ">Load"], "There are no regions yet.", false);
   list.view.before(chart);
   let before = { atMs: 0, requests: new Map([["", 0]]) };
   const banner = poll(2000, [chart, list.view], async () => {
     /** @type {{ regions: RegionPlacement[] }} */
     const { regions } = await call(`/v1/regions?namespace=${namespace}`);
     const now = { atMs: performance.now(), requests: new Map(regions.map(({ id, requests }) => [id, Number(requests)])) };
-    const ranges = regions.filter(({ range }) => range).map((region) => {
+    const ranges = regions.filter(({ range, slots }) => range || slots).map((region) => {
       const answered = Number(region.requests) - (before.requests.get(region.id) ?? Infinity);
       const load = (Math.max(answered, 0) * 1000) / (now.atMs - before.atMs);
-      return { ...region, title: rangeTitle(region.range), load };
+      return { ...region, title: shardTitle(region), load };
     });
-    ranges.sort((one, other) => (one.range?.position ?? 0) - (other.range?.position ?? 0));
+    const place = (/** @type {KeyRange} */ { range, slots }) => slots?.first ?? range?.position ?? 0;
+    ranges.sort((one, other) => place(one) - place(other));
     before = now;
     update(chart, ranges.length > 1 && [bars(ranges), peaks(ranges)]);
     list.set(ranges.map(({ id, title, state, voters, leader, keys, bytes, load }, at) => ({

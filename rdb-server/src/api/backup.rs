@@ -41,6 +41,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
+use rdb_proto::SLOTS_FORMAT;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::{MetaState, shards};
@@ -176,6 +177,7 @@ impl BackupService {
             keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events).to_string(),
             replicas: tables.placement().map(|_| row.replicas),
             sharded: row.shard.is_some(),
+            slot_shards: row.sharding().slot_shards(),
         }
     }
 
@@ -237,6 +239,16 @@ impl BackupService {
             );
             return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
         }
+        let with_slots = namespaces.iter().find(|(row, ..)| row.sharding().slot_shards() != 0);
+        if let Some((row, ..)) = with_slots
+            && request.max_format < SLOTS_FORMAT
+        {
+            let text = format!(
+                "namespace {} is sharded by slot, which this client cannot record in a backup: upgrade flaredb",
+                row.name
+            );
+            return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
+        }
         let tokens = tables.auth.tokens().filter(|_| request.namespaces.is_empty());
         Ok(backup::Header {
             backup_id: uuid::Uuid::new_v4().to_string(),
@@ -248,6 +260,7 @@ impl BackupService {
             skipped_namespaces: started.skipped.clone(),
             stale_store: if request.stale { self.store_id.get().into() } else { 0 },
             format: match started.gaps.is_empty() {
+                _ if with_slots.is_some() => SLOTS_FORMAT,
                 true => with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
                 false => GAPS_FORMAT,
             },
@@ -336,9 +349,9 @@ impl Sender {
             // The namespace may have been moved or split since its views were pinned.
             let mut next = Some(Bytes::new());
             while let Some(start) = next {
-                let shard = self.service.router.shard_of(row, &start);
+                let shard = self.service.router.shard_at(row, start.clone());
                 self.send_conflicts(&shard, &started.missed).await?;
-                next = shards::range(&self.service.router.shard_of(row, &start))
+                next = shards::span(&self.service.router.shard_at(row, start.clone()))
                     .end
                     .filter(|end| *end > start);
             }

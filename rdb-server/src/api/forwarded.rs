@@ -201,7 +201,7 @@ impl ForwardedService {
                 let spec = ScanSpec::from_wire(scan);
                 let PageTimeout(timeout) = spec.reader_timeout;
                 let pages = router.scan_here(row, &spec, deadline).await?;
-                self.cursors.scan(stream_of(pages), timeout.min(MAX_TIMEOUT))?
+                self.cursors.part_of_scan(stream_of(pages), timeout.min(MAX_TIMEOUT), spec.parts)?
             }
             Request::Watch(watch) => {
                 let watch =

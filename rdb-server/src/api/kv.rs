@@ -57,6 +57,7 @@ use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Operation, name_of};
 use rdb_request::retry::Policy;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::ShardSet;
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -252,7 +253,16 @@ impl KeyService {
     pub fn scan<'a>(
         &'a self,
         context: &'a RequestContext,
-        mut request: kv::ScanRequest,
+        request: kv::ScanRequest,
+        page_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, ApiResult<ApiStream<kv::ScanResponse>>> {
+        self.scan_shards(context, (request, ShardSet::ALL), page_timeout)
+    }
+
+    fn scan_shards<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        (mut request, shards): (kv::ScanRequest, ShardSet),
         page_timeout: Option<Duration>,
     ) -> BoxFuture<'a, ApiResult<ApiStream<kv::ScanResponse>>> {
         Box::pin(async move {
@@ -266,7 +276,7 @@ impl KeyService {
             let call = Operation::Scan.on(name).range(&prefix, &start, &end);
             let open = |deadline| async move {
                 let mut spec = self.validate_scan(request, page_timeout)?;
-                spec.recency = context.recency;
+                (spec.recency, spec.shards) = (context.recency, shards);
                 self.check_rate(name)?;
                 self.router.scan(name, spec, deadline).await
             };

@@ -65,8 +65,10 @@ impl NamespaceService {
                 policies: Some(policies),
                 replicas: request.replicas,
                 sharded: request.sharded,
+                slot_shards: request.slot_shards,
                 ..raft::CreateNamespaceCommand::default()
             };
+            rdb_region::meta::check_sharding(&command)?;
             if request.replicas.is_some_and(|count| count != ALL) {
                 let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
                 placement::settings(&tables)?;
@@ -79,7 +81,12 @@ impl NamespaceService {
             Ok(self.describe_anywhere(&row).await)
         };
         let replicas = request.replicas.map(|it| format!(" replicas={}", text::replicas(it)));
-        let replicas = replicas.unwrap_or_default() + if request.sharded { " sharded" } else { "" };
+        let sharding = match request.slot_shards {
+            0 if request.sharded => " sharded".to_owned(),
+            0 => String::new(),
+            count => format!(" slot_shards={count}"),
+        };
+        let replicas = replicas.unwrap_or_default() + &sharding;
         let call = Operation::CreateNamespace.on(&request.name).detail(format!(
             "mode={} {}{replicas}",
             convert::mode(request.mode).map_or("default", Mode::as_str),
@@ -338,12 +345,18 @@ impl NamespaceService {
         })
     }
 
-    /// Whether a namespace is sharded, by the local metadata.
+    /// The sharding of a namespace that is sharded, by the local metadata.
+    pub(super) fn sharding(&self, name: &str) -> Option<rdb_types::Sharding> {
+        let tables = self.namespaces.tables();
+        tables
+            .namespace(rdb_request::operation::name_of(name))?
+            .shard
+            .as_ref()
+            .map(raft::Shard::sharding)
+    }
+
     pub(super) fn is_sharded(&self, name: &str) -> bool {
-        self.namespaces
-            .tables()
-            .namespace(rdb_request::operation::name_of(name))
-            .is_some_and(|row| row.shard.is_some())
+        self.sharding(name).is_some()
     }
 
     /// Looks up a namespace, in the local metadata first.
@@ -392,6 +405,7 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
         missing_regions: 0,
         replicas: row.replicas,
         sharded: row.shard.is_some(),
+        slot_shards: row.sharding().slot_shards(),
     }
 }
 

@@ -2,8 +2,11 @@
 //!
 //! Every store serves every key, so the announcement is only advice, and no guarantee depends on it. The meta region
 //! holds it, and its leader replaces it ([`choice`]). All stores probe, so that a new leader already knows who has failed.
+//! If database 0 is sharded by slot, the same holds for the owner of each shard ([`slots`]).
 
 mod choice;
+mod owners;
+mod slots;
 
 use super::gate::Gate;
 use super::handles::Handles;
@@ -40,6 +43,8 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 struct Probe {
     fitness: Fitness,
     serves_eventual: bool,
+    /// The shards of database 0 that it leads.
+    leads: Vec<u32>,
     /// Since when it has had this fitness. `None` until the first probe ends.
     since: Option<Instant>,
     /// The end of the last probe. `None` while one is in flight.
@@ -47,8 +52,13 @@ struct Probe {
 }
 
 impl Probe {
-    const NEW: Probe =
-        Probe { fitness: Fitness::Down, serves_eventual: false, since: None, ended: None };
+    const NEW: Probe = Probe {
+        fitness: Fitness::Down,
+        serves_eventual: false,
+        leads: Vec::new(),
+        since: None,
+        ended: None,
+    };
 }
 
 pub(crate) struct PrimaryService {
@@ -61,6 +71,8 @@ pub(crate) struct PrimaryService {
     probes: Mutex<BTreeMap<StoreId, Probe>>,
     /// While database 0 has lease reads: its leader, and since when that has led with this primary announced.
     lease_holder: Mutex<Option<(StoreId, u64, Instant)>>,
+    /// The leader of each of database 0's shards of slots, and since when it has led.
+    leaders: Mutex<BTreeMap<u32, (StoreId, Instant)>>,
 }
 
 fn announced(tables: &MetaState) -> Option<StoreId> {
@@ -104,6 +116,7 @@ impl PrimaryService {
             stores: handles.stores.clone(),
             probes: Mutex::default(),
             lease_holder: Mutex::default(),
+            leaders: Mutex::default(),
         })
     }
 
@@ -142,11 +155,16 @@ impl PrimaryService {
         loop {
             let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
             self.start_probes(&tables);
+            self.track_leaders();
             if own.is_some() {
                 let is_listed = tables.stores.get(&self.me).is_some_and(|row| row.redis == own);
                 let fitness = if is_listed { self.own_fitness(&tables) } else { Fitness::Down };
                 let serves_eventual = is_listed && self.serves_eventual(&tables, fitness);
-                let reply = raft::FitnessReply { fitness: fitness.into(), serves_eventual };
+                let reply = raft::FitnessReply {
+                    fitness: fitness.into(),
+                    serves_eventual,
+                    leads: self.led_shards(&tables),
+                };
                 self.record(self.me, reply, Instant::now());
                 redis.set_topology(self.topology(&tables, fitness));
             }
@@ -155,14 +173,19 @@ impl PrimaryService {
     }
 
     fn start_probes(self: &Arc<Self>, tables: &MetaState) {
+        let replaces_owners = self.regions.get(RegionId::META).is_some_and(|it| it.is_leader())
+            && !self.slot_shards(tables).is_empty();
         let mut probes = self.probes.lock();
         probes.retain(|store, _| tables.stores.get(store).is_some_and(|row| row.redis.is_some()));
         for (&store, _) in
             tables.stores.iter().filter(|(id, row)| **id != self.me && row.redis.is_some())
         {
             // The other stores share about one probe per interval, however many there are.
-            let rounds =
-                if announced(tables) == Some(store) { 0 } else { tables.stores.len() as u32 };
+            let rounds = if replaces_owners || announced(tables) == Some(store) {
+                0
+            } else {
+                tables.stores.len() as u32
+            };
             if probes
                 .get(&store)
                 .is_some_and(|it| it.ended.is_none_or(|at| at.elapsed() < INTERVAL * rounds))
@@ -192,6 +215,7 @@ impl PrimaryService {
             Probe {
                 fitness,
                 serves_eventual,
+                leads: reply.leads,
                 since: since.or(Some(at)),
                 ended: Some(Instant::now()),
             },
@@ -200,8 +224,12 @@ impl PrimaryService {
 
     pub(super) fn serve_probe(&self) -> raft::FitnessReply {
         let probes = self.probes.lock();
-        let own = probes.get(&self.me).unwrap_or(&Probe::NEW);
-        raft::FitnessReply { fitness: own.fitness.into(), serves_eventual: own.serves_eventual }
+        let reply = |own: &Probe| raft::FitnessReply {
+            fitness: own.fitness.into(),
+            serves_eventual: own.serves_eventual,
+            leads: own.leads.clone(),
+        };
+        probes.get(&self.me).map(reply).unwrap_or_default()
     }
 
     /// Whether this store is down only for strong namespaces, and there are eventual ones, or bounded reads.
@@ -272,10 +300,9 @@ impl PrimaryService {
         let leader =
             self.database_0(tables).and_then(|row| self.regions.serving(row).ok()?.leader());
         let lease_age = self.lease_age(tables, leader);
-        let probes = self.probes.lock();
+        let (probes, unknown) = (self.probes.lock(), Probe::NEW);
         let all = tables.stores.iter().filter_map(|(&store, row)| {
-            let (addresses, probe) =
-                (row.redis.as_ref()?, probes.get(&store).unwrap_or(&Probe::NEW));
+            let (addresses, probe) = (row.redis.as_ref()?, probes.get(&store).unwrap_or(&unknown));
             Some(Candidate {
                 store,
                 fitness: probe.fitness,
@@ -320,6 +347,7 @@ impl PrimaryService {
             Some(Node { store: it.store, uuid, addresses: row.redis.clone()?, is_up: it.serves() })
         });
         Topology {
+            slots: self.slot_map(tables, &all, &primary, is_cut_off),
             zones: zone_primaries(tables, &all, is_cut_off, is_withdrawn),
             name: self.regions.context().config.load().resp.sentinel_name.clone(),
             primary,
@@ -332,7 +360,7 @@ impl PrimaryService {
         }
     }
 
-    /// Publishes this store's addresses. The meta region's leader also replaces the primary.
+    /// Publishes this store's addresses. The meta region's leader also replaces the primary and the owners.
     async fn update_metadata(&self, own: &Option<RedisAddresses>) -> Result<(), Error> {
         let (tables, deadline) = (self.namespaces.tables(), Instant::now() + 2 * self.timeout());
         let Some(meta) = self
@@ -356,9 +384,13 @@ impl PrimaryService {
             let all = meta.is_leader().then(|| self.candidates(&tables))?;
             choice::replacement(&all, announced(&tables), return_after)
         };
-        if next().is_some() {
+        let next_owners = || meta.is_leader().then(|| self.next_owners(&tables)).flatten();
+        if next().is_some() || next_owners().is_some() {
             // A leader that was frozen or cut off sees every other store as down.
             meta.barrier(deadline).await?;
+            if let Some(owners) = next_owners() {
+                self.announce_owners(owners, deadline).await?;
+            }
             if let Some(store) = next() {
                 self.announce(&tables, store, deadline).await?;
             }
@@ -427,7 +459,7 @@ impl PrimaryService {
     pub(crate) async fn await_successor(&self) {
         let until = Instant::now() + MIN_TIMEOUT;
         let is_pending = |tables: &MetaState| {
-            announced(tables) == Some(self.me)
+            (announced(tables) == Some(self.me) || self.is_owner(tables, self.me))
                 && choice::successor(&self.candidates(tables), Some(self.me)).is_some()
         };
         while Instant::now() < until && is_pending(&self.namespaces.tables()) {

@@ -52,6 +52,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::ShardSet;
 use std::time::Duration;
 
 use rdb_types::collection::Kind;
@@ -258,7 +259,7 @@ impl Keys for RedisStore {
     fn list_keys<'a>(
         &'a self,
         context: &'a RequestContext,
-        range: ScanRequest,
+        range: (ScanRequest, ShardSet),
         pattern: Option<&'a Glob>,
         reservation: &'a Reservation,
     ) -> Pending<'a, Vec<(Bytes, Kind)>> {
@@ -269,28 +270,37 @@ impl Keys for RedisStore {
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> Pending<'a, u64> {
-        Box::pin(self.keys.count_keys(context, namespace))
+        Box::pin(self.keys.count_keys(context, namespace, shards))
     }
 
     fn clear_large<'a>(
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> Pending<'a, ()> {
-        Box::pin(self.keys.clear_large(context, namespace))
+        Box::pin(self.keys.clear_large(context, namespace, shards))
     }
 
     fn visible_size<'a>(
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
+        shards: ShardSet,
     ) -> BoxFuture<'a, Option<[u64; 2]>> {
-        Box::pin(self.keys.visible_size(context, namespace))
+        Box::pin(self.keys.visible_size(context, namespace, shards))
     }
 
-    fn expiring_keys<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Expiring> {
-        Box::pin(async { self.keys.expiring_keys(namespace).await.unwrap_or_default() })
+    fn expiring_keys<'a>(
+        &'a self,
+        namespace: &'a str,
+        shards: ShardSet,
+    ) -> BoxFuture<'a, Expiring> {
+        Box::pin(
+            async move { self.keys.expiring_keys(namespace, shards).await.unwrap_or_default() },
+        )
     }
 
     fn mark<'a>(

@@ -75,6 +75,7 @@ impl ShardService {
             let caller = self.access.authenticate(context, operation)?;
             let tables = self.placement.confirmed_tables(deadline).await?;
             let row = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
+            shards::check_splits(row)?;
             if row.shard.is_some() {
                 return Ok(ShardNamespaceResponse { was_sharded: true, ..Default::default() });
             }
@@ -121,6 +122,7 @@ impl ShardService {
             loop {
                 let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
                 let root = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
+                shards::check_splits(root)?;
                 let shard = shard_from(&tables, root, start);
                 if shard.is_some_and(shards::is_automatic) {
                     // No merge may remove this bound from now on.

@@ -1,7 +1,10 @@
-//! Keeps the guarantee of a session whose token names a shard that has merged.
+//! Keeps the guarantee of a session whose token names a shard that has merged, or another shard of slots.
 //!
 //! `rdb-client` 0.3.0 keeps sending such a token for that shard's keys, whatever it writes or reads there afterwards. It repeats
 //! a get with the token of the region that answered, so a get needs only to reach that region.
+//!
+//! Clients up to 0.4.0 do not know slots, and send the token of the shard that responded last. A later one sends that of the
+//! key's shard, and for a range a list of tokens.
 //!
 //! Invariant: such a read sees every write that its session could have seen, or fails.
 
@@ -34,7 +37,7 @@ impl Region {
             }
             waits.caught_up[&namespace].clone()?;
         }
-        let Some(merged) = merged else { return Ok(()) };
+        let Some(merged) = merged.filter(|_| shards::is_merged(row)) else { return Ok(()) };
         let lost_by = peer.cell().with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
             may_have_lost_writes(row, state, merged.epoch()).then_some(state.epoch)
@@ -72,7 +75,7 @@ impl Region {
         let (peer, now) = (&self.peer, Instant::now());
         let limit = CATCH_UP_TIMEOUT.min(deadline.duration_since(now));
         let unknown = || {
-            let text = "the region of this session's token may have merged, and this store cannot ask the other replicas what the session has seen since; ask another one, try again or start a new session";
+            let text = "this session's token does not cover the region of these keys, which may have merged, and this store cannot ask the other replicas what the session has seen; ask another one, try again or start a new session";
             Error::new(Reason::StaleReplica, text).with("region", peer.home())
         };
         if route.mode == Mode::Strong || route.sealing {
@@ -90,12 +93,16 @@ impl Region {
     }
 }
 
-/// The oldest part of a token that names a merged shard, unless another part covers the shard of `row`.
+/// The oldest part of a token that names a merged shard, unless another part covers the shard of `row`. With slots, it
+/// is a single token of another shard.
 pub(super) fn merged_token(
     regions: &Regions,
     row: &NamespaceRow,
     session: &[u8],
 ) -> Option<SessionToken> {
+    if !row.sharding().is_ordered() {
+        return SessionToken::decode(session).filter(|it| it.namespace().0 != row.id);
+    }
     let mut parts = match shards::is_merged(row).then(|| session::decode(session))?.ok()?? {
         Token::Session(token) => vec![token],
         Token::Watch(token) => token.0.into_iter().map(|cursor| cursor.seen).collect(),

@@ -178,7 +178,9 @@ impl Region {
             let until = *waits.catch_up.get_or_insert(until);
             Box::pin(self.wait_for_session(row, token, until)).await?;
         }
-        if !options.session.is_empty() && (shards::is_merged(row) || shards::is_automatic(row)) {
+        if !options.session.is_empty()
+            && (merged.is_some() || shards::is_merged(row) || shards::is_automatic(row))
+        {
             let is_current = linearizable && route.mode == Mode::Strong;
             Box::pin(self.cover_merged_shards(route, row, merged, is_current, waits)).await?;
         }

@@ -38,6 +38,8 @@ pub(super) struct Route {
     pub(super) shard_start: Option<bytes::Bytes>,
     /// The end, if shards were merged into this range.
     pub(super) shard_end: Option<bytes::Bytes>,
+    /// The number of shards and that of this one, if the namespace is sharded by slot.
+    pub(super) slot_shard: (u32, u32),
     /// The id that all shards of the namespace share.
     pub(super) root_id: u32,
 }
@@ -69,6 +71,8 @@ impl Route {
             hidden_version: 0,
             shard_start: self.shard_start.clone(),
             shard_end: self.shard_end.clone(),
+            slot_shards: self.slot_shard.0,
+            shard_number: self.slot_shard.1,
             namespace_id: self.root_id,
             serving_region_id: if self.peer.id() == self.peer.home() {
                 0
@@ -128,6 +132,7 @@ pub(super) fn resolve_route(
         sealing,
         shard_start,
         shard_end,
+        slot_shard: (row.sharding().slot_shards(), row.shard_number()),
         root_id: shards::root_id(row),
     })
 }

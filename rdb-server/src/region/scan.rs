@@ -55,6 +55,8 @@ pub(crate) struct ScanShape {
     pub(crate) keys_only: bool,
     /// Whether a scan for values may return collections.
     pub(crate) knows_types: bool,
+    /// Its pages are this many times smaller than usual.
+    pub(crate) parts: usize,
 }
 
 impl Region {
@@ -219,6 +221,7 @@ pub(crate) struct ScanCursor {
     reverse: bool,
     keys_only: bool,
     knows_types: bool,
+    page_bytes: usize,
 }
 
 /// A page that is being read.
@@ -276,6 +279,7 @@ impl ScanCursor {
             reverse: shape.reverse,
             keys_only: shape.keys_only,
             knows_types: shape.knows_types,
+            page_bytes: threshold(PAGE_BYTES) / shape.parts.max(1),
         })
     }
 
@@ -349,10 +353,7 @@ impl ScanCursor {
             let is_live = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_live
-                && !page.entries.is_empty()
-                && page.bytes + entry_bytes > threshold(PAGE_BYTES)
-            {
+            if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > self.page_bytes {
                 return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
             let is_in_order = part.is_in_order(&record);

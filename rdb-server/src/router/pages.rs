@@ -78,18 +78,45 @@ impl<Page: Send + 'static> Pages<Page> {
         Pages(Source::Remote(pages.fuse().boxed()))
     }
 
+    /// Like [`Pages::of`], but drops the stream if its reader is too slow.
+    pub(super) fn timed(
+        stream: impl futures::Stream<Item = Result<Page, Error>> + Send + 'static,
+        reader_timeout: PageTimeout,
+    ) -> Self {
+        Pages::spawn(|sender| async move {
+            let mut stream = std::pin::pin!(stream);
+            while let Some(page) = stream.next().await
+                && deliver(page?, &sender, reader_timeout).await?
+            {}
+            Ok(())
+        })
+    }
+
+    /// Whether it is known to have no further page.
+    pub(super) fn is_finished(&self) -> bool {
+        matches!(self.0, Source::Single(None))
+    }
+
     /// Calls `read` on a blocking thread until it returns no page. Holds `permit` until the last page is sent.
     pub(super) fn send(
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
         reader_timeout: PageTimeout,
     ) -> Self {
-        let (sender, pages) = mpsc::channel(BUFFERED_PAGES);
-        let (ended, end) = oneshot::channel();
-        tasks::spawn(async move {
+        Pages::spawn(|sender| async move {
             let _permit = permit;
+            send_all(read, &sender, reader_timeout).await
+        })
+    }
+
+    fn spawn<F: Future<Output = Result<(), Error>> + Send + 'static>(
+        send: impl FnOnce(mpsc::Sender<Page>) -> F,
+    ) -> Self {
+        let (sender, pages) = mpsc::channel(BUFFERED_PAGES);
+        let ((ended, end), sending) = (oneshot::channel(), send(sender));
+        tasks::spawn(async move {
             // The reader may be gone.
-            let _ = ended.send(send_all(read, &sender, reader_timeout).await);
+            let _ = ended.send(sending.await);
         });
         Pages(Source::Task { pages, end: Some(end) })
     }
@@ -130,12 +157,22 @@ async fn send_all<Page: Send + 'static>(
             Err(error) => return Err(interrupted_error(error)),
         };
         let Some(page) = page else { return Ok(()) };
-        match sender.send_timeout(page, reader_timeout.0).await {
-            Ok(()) => {}
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => return Err(too_slow(reader_timeout)),
-            // The reader is gone.
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => return Ok(()),
+        if !deliver(page, sender, reader_timeout).await? {
+            return Ok(());
         }
+    }
+}
+
+/// Returns false if the reader is gone.
+async fn deliver<Page>(
+    page: Page,
+    sender: &mpsc::Sender<Page>,
+    reader_timeout: PageTimeout,
+) -> Result<bool, Error> {
+    match sender.send_timeout(page, reader_timeout.0).await {
+        Ok(()) => Ok(true),
+        Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(too_slow(reader_timeout)),
+        Err(mpsc::error::SendTimeoutError::Closed(_)) => Ok(false),
     }
 }
 

@@ -5,10 +5,11 @@
 //!
 //! Invariant: at most [`MAX_SCANS`] scans run at once.
 
+mod merged;
 mod shards;
 
 use super::pages::{PageTimeout, Pages};
-use super::{Router, ScanSpec, Served};
+use super::{MAX_SCAN_PARTS, Router, ScanSpec, Served, scan_weight};
 use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
@@ -35,7 +36,10 @@ impl Router {
         let row =
             self.namespace_to_read(&ShardRef::whole(namespace), &spec.options, deadline).await?;
         match row.shard {
-            Some(_) => Box::pin(self.scan_shards(row, spec, deadline)).await,
+            Some(_) if row.sharding().is_ordered() => {
+                Box::pin(self.scan_shards(row, spec, deadline)).await
+            }
+            Some(_) => Box::pin(self.scan_merged(row, spec, deadline)).await,
             None => self.scan_shard(&row, &spec, deadline).await.map_err(super::give_up),
         }
     }
@@ -54,6 +58,25 @@ impl Router {
         })
     }
 
+    /// Opens a shard that is not the scan's first. Shards differ in their epochs, and the client,
+    /// which may have seen only higher ones, cannot correct its request for each.
+    async fn scan_further<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        mut spec: ScanSpec,
+        open: impl Fn(ScanSpec) -> F,
+    ) -> Result<T, Error> {
+        if is_stale(&spec.options) {
+            spec.options.seen_epoch = 0;
+        }
+        let opened = open(spec.clone()).await;
+        let confirmed = opened.as_ref().err().filter(|it| it.metadata.contains_key("confirmed"));
+        let Some(epoch) = confirmed.and_then(|it| it.metadata.get("epoch")?.parse().ok()) else {
+            return opened;
+        };
+        spec.options.seen_epoch = epoch;
+        open(spec).await
+    }
+
     /// Scans this store's replicas.
     pub(crate) async fn scan_here(
         &self,
@@ -63,7 +86,7 @@ impl Router {
     ) -> Result<Pages, Error> {
         let mut waits = Waits::accepting(spec.recency, deadline);
         let parts = self.parts(row, spec, &mut waits, deadline).await?;
-        let permit = self.scan_permit()?;
+        let permit = self.scan_permit(spec.parts)?;
         let open = |parts| ScanCursor::open(parts, spec.shape());
         let mut cursor = match parts.len() {
             1 => open(parts)?,
@@ -81,7 +104,7 @@ impl Router {
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         reader_timeout: PageTimeout,
     ) -> Result<Pages<Page>, Error> {
-        Ok(Pages::send(read, self.scan_permit()?, reader_timeout))
+        Ok(Pages::send(read, self.scan_permit(1)?, reader_timeout))
     }
 
     /// Finds a namespace. For a stale read, this contacts no other store.
@@ -139,8 +162,8 @@ impl Router {
         Ok(parts)
     }
 
-    fn scan_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
-        self.scans.clone().try_acquire_owned().map_err(|_| {
+    fn scan_permit(&self, parts: u32) -> Result<OwnedSemaphorePermit, Error> {
+        self.scans.clone().try_acquire_many_owned(scan_weight(parts)).map_err(|_| {
             let text = format!("{MAX_SCANS} scans are already open on this store; try again, or finish reading the open ones");
             Error::new(Reason::Overloaded, text).with("limit", MAX_SCANS).of_this_store()
         })
@@ -161,7 +184,7 @@ impl ScanSpec {
         };
         let reader_timeout_ms =
             u64::try_from(self.reader_timeout.0.as_millis()).unwrap_or(u64::MAX);
-        forward::Scan { request: Some(request), reader_timeout_ms }
+        forward::Scan { request: Some(request), reader_timeout_ms, parts: self.parts }
     }
 
     pub(crate) fn from_wire(scan: forward::Scan) -> ScanSpec {
@@ -175,12 +198,14 @@ impl ScanSpec {
             knows_types: request.knows_types,
             options: request.read.unwrap_or_default(),
             reader_timeout: PageTimeout(Duration::from_millis(scan.reader_timeout_ms)),
+            parts: scan.parts,
             ..ScanSpec::default()
         }
     }
 
     fn shape(&self) -> ScanShape {
         ScanShape {
+            parts: self.parts.min(MAX_SCAN_PARTS) as usize,
             limit: self.limit,
             reverse: self.reverse,
             keys_only: self.keys_only,

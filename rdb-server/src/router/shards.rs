@@ -15,7 +15,7 @@ use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
-use rdb_types::{ClusterTag, NamespaceId, Reason, SessionToken};
+use rdb_types::{ClusterTag, NamespaceId, Reason, SessionToken, Sharding};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
@@ -50,10 +50,13 @@ impl Locate for Router {
         )
     }
 
-    fn range_of(&self, namespace: &str, key: &Bytes) -> KeyRange {
+    fn span_of(&self, namespace: &str, key: &Bytes) -> (Sharding, KeyRange) {
         let shard =
             self.namespaces.tables().namespace(namespace).map(|root| self.shard_of(root, key));
-        shard.as_ref().map_or_else(KeyRange::all, shards::range)
+        shard.map_or_else(
+            || (Sharding::RANGES, KeyRange::all()),
+            |it| (it.sharding(), shards::span(&it)),
+        )
     }
 
     fn shard_for(&self, target: &ShardRef, key: &Bytes) -> ShardRef {
@@ -97,7 +100,7 @@ impl Locate for Router {
 }
 
 impl Router {
-    /// The last shard that starts within `bound`, with the end that this store knows of.
+    /// The last shard whose first position is within `bound`, with the end that this store knows of.
     pub(super) fn last_shard(&self, root: &NamespaceRow, bound: Bound<Bytes>) -> NamespaceRow {
         let tables = self.namespaces.tables();
         let exists = |row: &NamespaceRow| !is_pending(row) || self.born.lock().contains(&row.id);
@@ -112,16 +115,22 @@ impl Router {
 
     /// The shard that holds a key. A namespace that is not sharded is its own.
     pub(crate) fn shard_of(&self, root: &NamespaceRow, key: &Bytes) -> NamespaceRow {
-        self.last_shard(root, Bound::Included(key.clone()))
+        self.shard_at(root, root.sharding().position(key))
     }
 
-    /// The shards that hold a range, in key order.
+    /// The shard that holds a position.
+    pub(crate) fn shard_at(&self, root: &NamespaceRow, position: Bytes) -> NamespaceRow {
+        self.last_shard(root, Bound::Included(position))
+    }
+
+    /// The shards that may hold a range of keys, in the order of their positions.
     pub(crate) fn shards_in(&self, root: &NamespaceRow, keys: &KeyRange) -> Vec<NamespaceRow> {
+        let span = shards::span_of(root, keys);
         let next = |shard: &NamespaceRow| {
-            let start = shards::range(shard).end.filter(|end| keys.contains(end))?;
-            Some(self.shard_of(root, &start)).filter(|next| next.id != shard.id)
+            let start = shards::span(shard).end.filter(|end| span.contains(end))?;
+            Some(self.shard_at(root, start)).filter(|next| next.id != shard.id)
         };
-        std::iter::successors(Some(self.shard_of(root, &keys.start)), next).collect()
+        std::iter::successors(Some(self.shard_at(root, span.start.clone())), next).collect()
     }
 
     fn record_birth(&self, shard: &NamespaceRow) {
@@ -172,7 +181,7 @@ impl Router {
         Ok(())
     }
 
-    /// Like [`rdb_request::locate::at_key`], for a request that needs the shard's range. Also returns the shard.
+    /// Like [`rdb_request::locate::at_key`], for a request that needs the shard's range. `bound` is a position. Also returns the shard.
     pub(crate) async fn at_shard<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (root, bound): (&NamespaceRow, Bound<Bytes>),
@@ -188,7 +197,7 @@ impl Router {
         }
     }
 
-    /// Calls `run` for every shard, and returns the results in key order. It must fail with `Kind::OutOfRange` if the shard
+    /// Calls `run` for every shard, and returns the results in the order of their positions. It must fail with `Kind::OutOfRange` if the shard
     /// ends before its row says. The first shard runs alone, so that it decides between competing operations.
     pub(crate) async fn at_each_shard<T, F: Future<Output = Result<T, Error>>>(
         &self,
@@ -197,19 +206,19 @@ impl Router {
         run: impl Fn(NamespaceRow) -> F,
     ) -> Result<Vec<(T, NamespaceRow)>, Error> {
         let run = &run;
-        let within = move |keys: KeyRange| async move {
-            let (mut results, mut next) = (Vec::new(), Some(keys.start.clone()));
+        let within = move |span: KeyRange| async move {
+            let (mut results, mut next) = (Vec::new(), Some(span.start.clone()));
             while let Some(start) = next {
                 let (result, shard) =
                     self.at_shard((root, Bound::Included(start)), deadline, run).await?;
-                next = shards::range(&shard).end.filter(|end| keys.contains(end));
+                next = shards::span(&shard).end.filter(|end| span.contains(end));
                 results.push((result, shard));
             }
             Ok::<_, Error>(results)
         };
         let (mut calls, mut start) = (Vec::new(), Bytes::new());
         for shard in self.shards_in(root, &KeyRange::all()).iter().skip(1) {
-            let before = std::mem::replace(&mut start, shards::start(shard));
+            let before = std::mem::replace(&mut start, shards::position(shard));
             calls.push(Box::pin(within(KeyRange::new(before, start.clone()))));
         }
         calls.push(Box::pin(within(KeyRange { start, end: None })));
@@ -222,7 +231,7 @@ impl Router {
         Ok(results)
     }
 
-    /// Groups items by their keys' shards, in key order. The items of a shard stay in order.
+    /// Groups items by their keys' shards, in the order of their positions. The items of a shard stay in order.
     pub(crate) fn group_by_shard<I>(
         &self,
         root: &NamespaceRow,
@@ -230,12 +239,18 @@ impl Router {
     ) -> Vec<(NamespaceRow, Vec<I>)> {
         let mut groups = BTreeMap::<Bytes, (NamespaceRow, Vec<I>)>::new();
         for (key, item) in items {
-            let known = groups.range_mut(..=key.clone()).next_back().map(|(_, group)| group);
-            match known.filter(|(shard, _)| shards::range(shard).contains(&key)) {
+            let position = root.sharding().position(&key);
+            let known =
+                groups.range_mut::<Bytes, _>(..=&position).next_back().map(|(_, group)| group);
+            match known.filter(|(shard, _)| shards::span(shard).contains(&position)) {
                 Some((_, items)) => items.push(item),
                 None => {
-                    let shard = self.shard_of(root, &key);
-                    groups.entry(shards::start(&shard)).or_insert((shard, Vec::new())).1.push(item);
+                    let shard = self.shard_at(root, position);
+                    groups
+                        .entry(shards::position(&shard))
+                        .or_insert((shard, Vec::new()))
+                        .1
+                        .push(item);
                 }
             }
         }

@@ -186,10 +186,10 @@ pub(super) fn lost_names(recovery: &Recovery) -> String {
 }
 
 fn name_with_range(row: &NamespaceRow) -> String {
-    let range = row
-        .shard
-        .as_ref()
-        .map(|it| format!(" [{}..{})", it.start.escape_ascii(), it.end.escape_ascii()));
+    let range = row.shard.as_ref().map(|it| match it.slots() {
+        Some(slots) => format!(" slots {}-{}", slots.start(), slots.end()),
+        None => format!(" [{}..{})", it.start.escape_ascii(), it.end.escape_ascii()),
+    });
     format!("{}{}", row.name, range.unwrap_or_default())
 }
 
@@ -217,8 +217,9 @@ fn describe(recovery: &Recovery) -> String {
         }
     }
     for row in &plan.lost {
-        let old = tables
-            .last_shard(row.id, Bound::Included(shards::start(row)), |it| !shards::is_pending(it));
+        let old = tables.last_shard(row.id, Bound::Included(shards::position(row)), |it| {
+            !shards::is_pending(it)
+        });
         let stores = tables
             .own_regions(old.unwrap_or(row))
             .into_iter()

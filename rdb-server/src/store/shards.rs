@@ -51,9 +51,11 @@ impl StoreCore {
         tokio::join!(self.copy_keys(), self.lead_splits(), self.move_quarantined_writes());
     }
 
-    /// The shards that this store holds.
+    /// The shards that this store holds, and that can split.
     pub(super) fn shards<'t>(&self, tables: &'t MetaState) -> Vec<(Arc<Peer>, &'t NamespaceRow)> {
-        let rows = tables.rows().filter(|row| row.shard.is_some() && !shards::is_pending(row));
+        let rows = tables.rows().filter(|row| {
+            row.shard.is_some() && row.sharding().is_ordered() && !shards::is_pending(row)
+        });
         let own = rows.filter(|row| {
             tables.plans.get(&RegionId(row.region_id)).is_some_and(|it| it.namespace_id == row.id)
         });

@@ -9,10 +9,13 @@ pub(crate) mod valkey;
 use crate::flaredb::Server;
 use crate::{NODES, host};
 use clap::ValueEnum;
+use rdb_client::ClientOptions;
+use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA, META, START};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::ports::Port;
+use rdb_testkit::security;
 use rdb_testkit::wait::{ensure, eventually};
 use redis::FromRedisValue;
 use serde::Deserialize;
@@ -34,7 +37,9 @@ const CALM_MS: std::ops::Range<u64> = 0..1000;
 pub struct Args {
     /// Systems to measure
     #[arg(long, value_delimiter = ',')]
-    #[arg(default_value = "flaredb-sentinel,valkey-sentinel,flaredb-cluster,valkey-cluster")]
+    #[arg(
+        default_value = "flaredb-sentinel,valkey-sentinel,flaredb-cluster,flaredb-slots,valkey-cluster"
+    )]
     systems: Vec<System>,
     /// What happens to the primary
     #[arg(long, value_delimiter = ',', default_value = "killed,frozen,partitioned")]
@@ -53,6 +58,8 @@ pub struct Args {
 enum System {
     FlaredbSentinel,
     FlaredbCluster,
+    /// flaredb-cluster with 16 shards of slots; the owner of the client's key fails
+    FlaredbSlots,
     ValkeySentinel,
     ValkeyCluster,
     /// valkey-sentinel with min-replicas-to-write 1 and min-replicas-max-lag 1
@@ -64,6 +71,7 @@ impl System {
         match self {
             System::FlaredbSentinel => "FlareDB, Sentinel",
             System::FlaredbCluster => "FlareDB, Cluster",
+            System::FlaredbSlots => "FlareDB, Cluster, 16 shards",
             System::ValkeySentinel => "Valkey, Sentinel",
             System::ValkeyCluster => "Valkey, Cluster",
             System::ValkeyMinReplicas => "Valkey, Sentinel, `min-replicas-to-write 1`",
@@ -71,11 +79,11 @@ impl System {
     }
 
     fn is_flaredb(self) -> bool {
-        matches!(self, System::FlaredbSentinel | System::FlaredbCluster)
+        matches!(self, System::FlaredbSentinel | System::FlaredbCluster | System::FlaredbSlots)
     }
 
     fn is_cluster(self) -> bool {
-        matches!(self, System::FlaredbCluster | System::ValkeyCluster)
+        matches!(self, System::FlaredbCluster | System::FlaredbSlots | System::ValkeyCluster)
     }
 }
 
@@ -218,10 +226,18 @@ async fn start_flaredb(server: &Server, system: System) -> Result<Deployment, Er
         node.set_flag("--resp-addr", &data.addr().to_string());
         node.set_flag("--sentinel-addr", &sentinel.addr().to_string());
         node.set_flag("--resp-cluster-addr", &shard.addr().to_string());
+        if system == System::FlaredbSlots {
+            node.set_flag("--resp-db", "0=app");
+        }
         seeds.push(if system.is_cluster() { &shard } else { &sentinel }.addr().port());
         ports.push([data, sentinel, shard]);
     }
     cluster.start_all().await?;
+    if system == System::FlaredbSlots {
+        let primary = shard_by_slot(&cluster, ports[0][2].addr(), &seeds).await?;
+        seeds.rotate_left(primary);
+        return Ok(Deployment { cluster, mesh, primary, seeds, _ports: ports });
+    }
     let announced = async || {
         let [_, sentinel, _] = &ports[0];
         let (_, port): (String, u16) =
@@ -239,6 +255,29 @@ async fn start_flaredb(server: &Server, system: System) -> Result<Deployment, Er
     .await?;
     seeds.rotate_left(primary);
     Ok(Deployment { cluster, mesh, primary, seeds, _ports: ports })
+}
+
+/// Creates database 0. Returns the store that owns and leads the client's key, and leads the meta region too.
+async fn shard_by_slot(cluster: &Cluster, seed: SocketAddr, ports: &[u16]) -> Result<usize, Error> {
+    let client = security::client(ClientOptions::new(cluster.endpoints()))?;
+    let request =
+        CreateNamespaceRequest { name: "app".to_owned(), slot_shards: 16, ..Default::default() };
+    eventually(START, "the owner leads both regions", async || {
+        let prepared = async {
+            client.enable_placement(Default::default()).await?;
+            client.create_namespace_from(request.clone()).await?;
+            let receipt = client.put("app", "{b}probe", "", Default::default()).await?.receipt;
+            let leader = cluster.leader_of(receipt.unwrap_or_default().region_id).await?;
+            client.set_placement_paused(true).await?;
+            cluster.move_leader(META, leader).await.map(|()| leader)
+        };
+        let leader = prepared.await.map_err(|error: Error| error.to_string())?;
+        let owner = SocketAddr::new(seed.ip(), ports[leader]);
+        let nodes: String = ask(owner, "CLUSTER NODES").await?;
+        ensure(!nodes.contains(" 0-16383"), "no owners are announced")?;
+        ask::<u64>(owner, "DEL {b}probe").await.map(|_| leader)
+    })
+    .await
 }
 
 /// Runs a command, whose arguments are separated by spaces, on a new connection.

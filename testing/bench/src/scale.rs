@@ -5,6 +5,7 @@
 mod idle;
 mod moves;
 mod shards;
+mod slots;
 mod work;
 
 use crate::flaredb::Server;
@@ -41,16 +42,19 @@ pub struct Args {
         value_enum,
         value_name = "SECTION,...",
         value_delimiter = ',',
-        default_value = "work,idle,pauses,join,key-splits,switch,load"
+        default_value = "work,idle,pauses,join,key-splits,switch,load,slots"
     )]
     only: Vec<Section>,
-    /// Cluster sizes of the work section
+    /// Cluster sizes of the work and slots sections
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "3,6,9", value_parser = clap::value_parser!(u16).range(3..=50))]
     stores: Vec<u16>,
     /// Regions of the work and join sections. The work section also runs with one
     #[arg(long, value_name = "N", default_value_t = 18, value_parser = clap::value_parser!(u16).range(1..=18))]
     regions: u16,
-    /// Puts per second in the work section
+    /// Numbers of shards in the slots section
+    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "4,16,64", value_parser = clap::value_parser!(u32).range(2..=256))]
+    slot_shards: Vec<u32>,
+    /// Puts per second in the work and slots sections
     #[arg(long, value_name = "N", default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Keys of 256 bytes, in all regions together
@@ -88,6 +92,8 @@ enum Section {
     Switch,
     /// Loads --keys small keys into one sharded namespace on six stores, and reads them back
     Load,
+    /// CPU per SET of Redis Cluster clients, and the share that is forwarded, in a namespace that is sharded by slot
+    Slots,
 }
 
 impl Args {
@@ -110,6 +116,7 @@ pub async fn measure(args: &Args) -> Result<(), Error> {
             Section::KeySplits => shards::measure_splits(args).await?,
             Section::Switch => shards::measure_switch(args).await?,
             Section::Load => shards::measure_load(args).await?,
+            Section::Slots => slots::measure(args).await?,
         }
     }
     println!("Machine: {}.", host::describe());
@@ -130,7 +137,10 @@ fn zone(store: usize) -> String {
 impl Stores {
     /// Starts the cluster. New namespaces go into the first data region, unless they state a number of replicas.
     async fn start(server: &Server, count: usize) -> Result<Stores, Error> {
-        let mut cluster = Cluster::prepare(&server.program()?, count, &server.args())?;
+        Stores::launch(Cluster::prepare(&server.program()?, count, &server.args())?).await
+    }
+
+    async fn launch(mut cluster: Cluster) -> Result<Stores, Error> {
         cluster.timeout = TIMEOUT;
         for (store, node) in cluster.nodes.iter_mut().enumerate() {
             node.set_flag("--zone", &zone(store));

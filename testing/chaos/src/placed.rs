@@ -1,6 +1,7 @@
-//! Two sharded namespaces, one in each mode, with a gRPC client and a Redis client on every store.
+//! A sharded namespace in each mode, with a gRPC client and a Redis client on every store.
 //!
 //! Just before each fault, they start a split and change between two and three replicas. With two, one store forwards.
+//! The seed chooses the layout: key ranges, or slots in one of the two.
 
 use crate::load::Load;
 use crate::run::eventual_options;
@@ -18,6 +19,7 @@ const STRONG: &str = "strong-shards";
 const EVENTUAL: &str = "eventual-shards";
 const CLIENTS: u64 = 2 * STORES as u64;
 const REGISTERS: u64 = 4;
+const SLOT_SHARDS: u32 = 4;
 /// A namespace splits no further, so that a long run does not slow down.
 const MAX_SPLITS: u64 = 16;
 
@@ -38,12 +40,14 @@ impl Placed {
             client.enable_placement(Default::default()).await.map_err(|error| error.to_string())
         })
         .await?;
-        let start = async |name: &str, mode, keys| {
+        let has_slots = [2, 0].map(|it| seed % 3 == it);
+        let start = async |name: &str, mode, keys, has_slots: bool| {
             let request = CreateNamespaceRequest {
                 name: name.to_owned(),
                 mode: mode_to_wire(mode),
                 replicas: Some(2),
-                sharded: true,
+                sharded: !has_slots,
+                slot_shards: if has_slots { SLOT_SHARDS } else { 0 },
                 policies: None,
             };
             eventually(cluster.timeout, "a sharded namespace is created", async || {
@@ -55,9 +59,12 @@ impl Placed {
             .await?;
             Load::with_redis(cluster, WorkloadOptions { keys, ..eventual_options(name, seed) })
         };
-        let strong = start(STRONG, Mode::Strong, REGISTERS).await?;
-        let placed =
-            Placed { strong, eventual: start(EVENTUAL, Mode::Eventual, 0).await?, rounds: 0 };
+        let strong = start(STRONG, Mode::Strong, REGISTERS, has_slots[1]).await?;
+        let placed = Placed {
+            strong,
+            eventual: start(EVENTUAL, Mode::Eventual, 0, has_slots[0]).await?,
+            rounds: 0,
+        };
         placed.recovered(cluster).await.map(|()| placed)
     }
 
@@ -74,7 +81,7 @@ impl Placed {
         let replicas = if self.rounds.is_multiple_of(3) { STORES } else { 2 };
         let mut report = format!("shards get {replicas} replicas");
         for (name, key) in [(STRONG, Some(register)), (EVENTUAL, unique)] {
-            // A shard rejects a split while its last one is unfinished.
+            // A shard rejects a split while its last one is unfinished, and always if it has slots.
             if let Some(key) = key.filter(|_| self.rounds <= MAX_SPLITS)
                 && cluster.client_of(0).split_namespace(name, key.clone()).await.is_ok()
             {
@@ -111,11 +118,12 @@ impl Placed {
             registers.inspect_err(|_| crate::run::write_history(&strong, cluster.dir()))?;
         cluster.converged(&eventual).await?;
         let keys = eventual.check_unique(&cluster.readers(&eventual)?).await?;
-        let mut count = 0;
+        let (mut count, mut has_split) = (0, false);
         // Balancing may start another move at any time.
         eventually(cluster.timeout, "the replicas of each shard are equal", async || {
             let regions = settled(cluster, 2).await.map_err(|error| error.to_string())?;
             count = regions.len();
+            has_split = regions.iter().flat_map(|it| &it.shard).any(|it| !it.start.is_empty());
             for region in regions {
                 let mut digests = BTreeSet::new();
                 for store in
@@ -130,7 +138,7 @@ impl Placed {
             Ok(())
         })
         .await?;
-        if self.rounds > 0 && count <= 2 {
+        if self.rounds > 0 && !has_split {
             return Err(Error::Broken("no shard has split".to_owned()));
         }
         Ok(format!("{STRONG}: {registers}\n{EVENTUAL}: {keys}\n{count} shards have equal replicas"))

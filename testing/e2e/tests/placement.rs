@@ -19,6 +19,7 @@ mod shard_restores;
 mod shard_switches;
 pub(crate) mod shards;
 mod sleep;
+pub(crate) mod slots;
 mod wait;
 
 use rdb_client::{Client, ClientOptions};

@@ -2,7 +2,7 @@
 
 mod applications;
 mod command_line;
-mod discovery;
+pub(crate) mod discovery;
 mod exporter;
 mod failover;
 mod haproxy;
@@ -11,7 +11,7 @@ mod partition;
 #[path = "../../../examples/rust/shop.rs"]
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
 mod shop;
-mod workload;
+pub(crate) mod workload;
 
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp;
@@ -20,9 +20,9 @@ use rdb_testkit::ports::Port;
 use std::time::Duration;
 
 /// A Python that can import redis-py, valkey-glide, Django, django-redis, limits, Celery and RQ.
-const PYTHON: &str = "python-redis";
+pub(crate) const PYTHON: &str = "python-redis";
 /// A Node.js that can require ioredis, node-redis, BullMQ, socket.io, express-session and connect-redis.
-const NODE: &str = "node-ioredis";
+pub(crate) const NODE: &str = "node-ioredis";
 
 /// Three stores that serve the Redis protocol. Database 1 is the eventual namespace `cart`.
 struct Stores {

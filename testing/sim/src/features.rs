@@ -108,6 +108,8 @@ pub enum Feature {
     Clocks,
     /// A region loses its quorum, which does not return while it is checked.
     LostRegion,
+    /// Most namespaces that the operator creates are sharded by slot.
+    Slots,
 }
 
 /// A set of features.
@@ -117,8 +119,18 @@ const WORKLOADS: [Feature; 8] =
     [Registers, Bank, Sessions, Switched, Keys, Commands, Merging, Waiters];
 
 /// Each of these is drawn by an RNG of its own, so that adding one changes only the seeds that get it.
-const SEPARATE: &[Feature] =
-    &[Caches, Sketches, Feeds, Fields, Leases, BoundedReads, Unreplicated, Preferences, Archives];
+const SEPARATE: &[Feature] = &[
+    Caches,
+    Sketches,
+    Feeds,
+    Fields,
+    Leases,
+    BoundedReads,
+    Unreplicated,
+    Preferences,
+    Archives,
+    Slots,
+];
 
 impl Feature {
     /// Every feature.
@@ -133,6 +145,7 @@ impl Feature {
             LatePlacement | LostRegion => (30, 4, &[Placement]),
             Zones | Shards | Moves => (60, 4, &[Placement]),
             Preferences => (60, 4, &[Placement, Zones]),
+            Slots => (60, 4, &[Placement, Shards]),
             Grpc => (20, 1, &[]),
             AutoIds => (18, 4, &[]),
             Copies => (60, 3, &[Grpc]),

@@ -140,7 +140,18 @@ impl Operator {
         replicas: Option<u32>,
         policies: Option<Policies>,
     ) -> Done {
+        self.create_with_slots((name, 0), mode, replicas, policies).await
+    }
+
+    pub(crate) async fn create_with_slots(
+        &self,
+        (name, slot_shards): (&str, u32),
+        mode: Mode,
+        replicas: Option<u32>,
+        policies: Option<Policies>,
+    ) -> Done {
         let create = CreateNamespaceCommand {
+            slot_shards,
             name: name.to_owned(),
             mode: mode_to_wire(mode),
             replicas,

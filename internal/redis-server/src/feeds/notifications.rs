@@ -73,6 +73,11 @@ impl Redis {
         }
     }
 
+    /// The connections whose subscriptions may match an event.
+    pub(crate) fn listener_ids(&self) -> BTreeSet<u64> {
+        self.feeds.state.lock().listeners.values().flat_map(BTreeMap::keys).copied().collect()
+    }
+
     /// Returns `None` if the namespace sends no events, or nobody listens.
     pub(super) fn audience(&self, listeners: &Listeners, namespace: &str) -> Option<Audience> {
         let classes = self.store.namespace(&ShardRef::whole(namespace))?.keyspace_events;

@@ -250,7 +250,7 @@ impl Redis {
             // In another shard, a waiter would pass those that are queued there.
             let turn_in = form.turn_in.clone().filter(|_| !form.job.is_resent);
             let shard = &turn_in.unwrap_or_else(|| self.store.map().shard_for(shard, &form.key));
-            form.parsed.check_group(client, shard)?;
+            form.parsed.check_group(self, client, shard)?;
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;

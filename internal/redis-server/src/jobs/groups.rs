@@ -1,4 +1,4 @@
-//! Keeps the jobs of a sharded namespace within one key group, and runs the commands that may span several.
+//! Keeps the jobs of a sharded namespace within one key group or slot, and runs the commands that may span several.
 
 use super::local::too_contended;
 use super::{Client, Done, Job};
@@ -15,7 +15,7 @@ use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_types::group;
+use rdb_types::Sharding;
 use std::sync::Arc;
 
 const JOB: &str = "a command, MULTI or script";
@@ -33,10 +33,10 @@ impl Job {
         self.watched.keys().next().cloned().or_else(named)
     }
 
-    /// Two keys in different groups that the job names, if there are any.
-    pub(super) fn crossing(&self) -> Option<(Bytes, Bytes)> {
+    /// Two keys that the job names, and that do not belong together, if there are any.
+    pub(super) fn crossing(&self, sharding: Sharding) -> Option<(Bytes, Bytes)> {
         let first = self.first_key()?;
-        let differs = |key: &&Bytes| group::of(key) != group::of(&first);
+        let differs = |key: &&Bytes| !sharding.together(key, &first);
         let named = || {
             self.commands
                 .iter()
@@ -47,11 +47,18 @@ impl Job {
     }
 
     /// Checks an attempt in the shard `at`. The namespace may have become sharded since the last one.
-    pub(super) fn check_group(&self, client: &Client, at: &ShardRef) -> Result<(), Error> {
-        match (client.shard != *at && !at.is_whole()).then(|| self.crossing()).flatten() {
-            Some((one, other)) => Err(cross_group(JOB, &one, &other)),
-            None => Ok(()),
+    pub(super) fn check_group(
+        &self,
+        redis: &Redis,
+        client: &Client,
+        at: &ShardRef,
+    ) -> Result<(), Error> {
+        if client.shard == *at || at.is_whole() {
+            return Ok(());
         }
+        let sharding = redis.sharding(&client.shard).unwrap_or_default();
+        self.crossing(sharding)
+            .map_or(Ok(()), |(one, other)| Err(cross_group(sharding, JOB, &one, &other)))
     }
 
     /// The job's only command, if it is one of these, and not in a transaction.
@@ -67,18 +74,24 @@ impl Job {
 }
 
 impl Redis {
+    /// The sharding of a namespace that is sharded, as far as this store knows.
+    pub(super) fn sharding(&self, shard: &ShardRef) -> Option<Sharding> {
+        self.store.namespace(shard)?.sharding
+    }
+
     /// Runs a job of a sharded namespace, unless it is in one group. Then the result is `None`.
     pub(super) async fn run_across_groups(
         self: &Arc<Self>,
         client: &Client,
         job: &Job,
+        sharding: Sharding,
     ) -> Result<Option<Done>, Error> {
         client.await_turn().await;
         if job.only(&["randomkey"]).is_some() {
             return self.random_key(client, job).await.map(Some);
         }
         let is_scan = |(command, _): &(&Command, Args)| command.name == "randomkey";
-        let crossing = job.crossing();
+        let crossing = job.crossing(sharding);
         // The caller then runs the commands one by one.
         if job.is_optional && (crossing.is_some() || job.commands.iter().any(is_scan)) {
             return Err(too_contended());
@@ -91,7 +104,7 @@ impl Redis {
             Some((command, args)) => {
                 self.run_separately(client, job, command, args).await.map(Some)
             }
-            None => Err(cross_group(JOB, &one, &other)),
+            None => Err(cross_group(sharding, JOB, &one, &other)),
         }
     }
 

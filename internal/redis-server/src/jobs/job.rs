@@ -146,7 +146,7 @@ impl Job {
         let (context, caller, namespace) = snapshot.caller();
         let channels =
             Channels { redis, context, caller: caller.clone(), namespace, counts_locally: false };
-        let earlier = |id| redis.known_cursor(id, namespace);
+        let earlier = |id| redis.known_cursor(id, namespace).map(|it| it.key);
         let is_selected = |given: &[u8]| {
             given == namespace.as_bytes()
                 || parse_integer(given).is_some_and(|it| Some(it) == self.database)
@@ -185,7 +185,9 @@ impl Job {
             db.hold(reply.size()).map(|()| reply).map_err(from_abort)
         });
         let replies = Some(replies.collect::<Result<_, _>>()?);
-        db.cursors.open().for_each(|cursor| redis.save_cursor(cursor, 0, namespace));
+        db.cursors
+            .open()
+            .for_each(|cursor| redis.save_cursor(cursor, 0, (namespace, rdb_types::ShardSet::ALL)));
         let wait = db.wait.take().filter(|_| self.may_block);
         let activity = std::mem::take(&mut db.activity);
         // A missing grant must show now, and not when the first element arrives.

@@ -62,7 +62,7 @@ impl Redis {
             if at == client.shard {
                 return self.run_at_replica(client, job, sent_as).await;
             }
-            job.check_group(client, &at)?;
+            job.check_group(self, client, &at)?;
             Box::pin(self.run_at_replica(&Client { shard: at, ..client.clone() }, job, sent_as))
                 .await
         };

@@ -222,6 +222,6 @@ impl Redis {
 
     /// Whether the waiters belong in other queues, because their namespace has become sharded or their shard was deleted.
     pub(super) fn is_superseded(&self, shard: &ShardRef) -> bool {
-        shard.is_whole() == self.store.namespace(shard).is_some_and(|it| it.is_sharded)
+        shard.is_whole() == self.store.namespace(shard).is_some_and(|it| it.sharding.is_some())
     }
 }

@@ -27,7 +27,11 @@ impl Session {
         let (redis, context) = (&self.shared.redis, self.context());
         let mut total = [0, 0];
         for namespace in databases::known(redis).into_values() {
-            let size = redis.store.visible_size(&context, &namespace).await.unwrap_or_default();
+            let size = redis
+                .store
+                .visible_size(&context, &namespace, rdb_types::ShardSet::ALL)
+                .await
+                .unwrap_or_default();
             total = [total[0] + size[0], total[1] + size[1]];
         }
         let ([keys, bytes], [resident, peak]) = (total, info::resident_bytes());

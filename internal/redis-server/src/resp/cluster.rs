@@ -1,50 +1,81 @@
-//! The port for Redis Cluster clients. It shows one shard: the announced primary has every slot, and the other stores
-//! are its replicas. Clients ask one node per shard, so they count each key once.
+//! The port for Redis Cluster clients: which store serves a key, and which keys a store counts as its own.
+//!
+//! Usually the announced primary has every slot, and the other stores are its replicas. If database 0 is sharded by slot, each
+//! shard has an owner, and every store is a master.
+//!
+//! Invariant: each key belongs to one master, because clients add up the answers of all.
+
+mod layout;
 
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use super::{Port, Shared};
-use crate::topology::{Node, Primary, Topology};
+use crate::pubsub::Guard;
+use crate::store::Namespace;
+use crate::topology::{Node, Primary, SlotMap, Topology};
 use bytes::Bytes;
+use layout::Layout;
 use rdb_redis::args::word;
 use rdb_redis::command::Command;
+use rdb_redis::parse::Args;
 use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
-use rdb_types::StoreId;
+use rdb_redis::table;
+use rdb_request::shard::ShardRef;
+use rdb_types::ShardSet;
+use rdb_types::counter::parse_integer;
+use rdb_types::sharding::{SLOTS, slot_of};
+use std::sync::Arc;
 
-const SLOTS: u16 = 16_384;
 const HELP: &[&str] = &[
     "INFO | NODES | SHARDS | SLOTS | REPLICAS <node-id>",
-    "    Describe the cluster as one shard. Change its members with `flaredb member`.",
+    "    Describe the cluster. Change its members with `flaredb member`.",
     "KEYSLOT <key>",
     "    Show the slot of a key.",
+    "COUNTKEYSINSLOT <slot> | GETKEYSINSLOT <slot> <count>",
+    "    Count or list this node's keys in a slot. Both read the slot's whole shard.",
     "MYID | MYSHARDID",
-    "    Show the id of this node, or of the shard.",
+    "    Show the id of this node, or of its shard.",
 ];
 
-/// The CRC-16/XMODEM of a key's hash tag, or else of the key.
-pub fn slot_of(key: &[u8]) -> u16 {
-    let rest = key.iter().position(|it| *it == b'{').map(|at| &key[at + 1..]);
-    let tag = rest.and_then(|rest| Some(&rest[..rest.iter().position(|it| *it == b'}')?]));
-    let shift = |crc: u16, _| (crc << 1) ^ ((crc >> 15) * 0x1021);
-    let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
-    hashed.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift)) % SLOTS
+fn down(why: String) -> Failure {
+    Failure::Command(format!("CLUSTERDOWN {why}"))
 }
 
 impl Shared {
-    /// The primary's address, if this is the Cluster port of another store.
+    /// The topology, if this is the Cluster port.
+    fn cluster_topology(&self) -> Option<Arc<Topology>> {
+        (self.kind == Port::Cluster).then(|| self.redis.topology())
+    }
+
+    /// The primary's address, if this is the Cluster port of one of its replicas.
     pub(super) fn replica_of(&self) -> Option<(String, u16)> {
-        let topology = (self.kind == Port::Cluster).then(|| self.redis.topology());
-        let topology = topology.filter(|it| it.primary != Primary::Store(self.redis.store_id))?;
+        let topology = self
+            .cluster_topology()
+            .filter(|it| it.slots.is_none() && it.primary != Primary::Store(self.redis.store_id))?;
         let (host, port) = topology.primary_at(Port::Cluster).ok()?.address(Port::Cluster);
         Some((host.to_owned(), port))
     }
 
+    /// The only namespace of this port, if its masters divide the slots.
+    pub(super) fn slot_namespace(&self) -> Option<String> {
+        Some(self.cluster_topology()?.slots.as_ref()?.namespace.clone())
+    }
+
+    /// Whether this port sends a keyspace event. Cluster clients subscribe on every node.
+    pub(super) fn sends_event(&self, event: &Guard) -> bool {
+        let Some(topology) = self.cluster_topology() else { return true };
+        let sender = match topology.slots.as_ref().filter(|it| it.namespace == *event.namespace) {
+            Some(slots) => slots.owner_of(&event.prefix),
+            None => topology.primary_at(Port::Cluster).ok().map(|it| it.store),
+        };
+        sender.is_none_or(|store| store == self.redis.store_id)
+    }
+
     /// Fails a connection's handshake while this store is cut off. node-redis keeps its map for as long as it can connect.
     pub(super) fn rejection_of_first(&self, args: &[Bytes]) -> Option<Reply> {
-        let topology = (self.kind == Port::Cluster && word(&args[0]) != "cluster")
-            .then(|| self.redis.topology());
-        let why = topology.filter(|it| it.is_cut_off)?.primary_at(Port::Cluster).err()?;
-        Some(Reply::Error(format!("CLUSTERDOWN {why}")))
+        let topology =
+            self.cluster_topology().filter(|it| it.is_cut_off && word(&args[0]) != "cluster")?;
+        Some(down(topology.primary_at(Port::Cluster).err()?).into())
     }
 
     /// The reply to `ROLE`. There are no replication offsets.
@@ -63,15 +94,71 @@ impl Shared {
 }
 
 impl Session {
-    /// Redirects a command to the primary. This store could run it, but then the client would keep its outdated map.
+    fn slots_in<'t>(&self, topology: &'t Topology) -> Option<&'t SlotMap> {
+        topology.slots.as_ref().filter(|it| it.namespace == self.namespace)
+    }
+
+    /// The store to which a command belongs, unless that is this one. A store stands in for an owner that is down.
+    fn redirection<'t>(
+        &self,
+        topology: &'t Topology,
+        command: &Command,
+        key: &[u8],
+    ) -> Option<&'t Node> {
+        let primary = topology.primary_at(Port::Cluster).ok()?;
+        let node = match topology.slots {
+            Some(_) => topology
+                .node(self.slots_in(topology)?.owner_of(key)?, Port::Cluster)
+                .filter(|it| it.is_up),
+            None => Some(primary).filter(|_| command.writes || self.is_readonly != Some(true)),
+        };
+        node.filter(|it| it.store != self.shared.redis.store_id)
+    }
+
+    /// Redirects a command to the master of its slot. This store could run it, but then the client would keep its outdated map.
     pub(super) fn check_slot(&self, command: &Command, args: &[Bytes]) -> Outcome<()> {
-        if (command.writes || self.is_readonly != Some(true))
-            && let Some((host, port)) = self.shared.replica_of()
+        if let Some(topology) = self.shared.cluster_topology()
             && let Some(key) = command.first_key(args)
+            && let Some(node) = self.redirection(&topology, command, key)
         {
+            let (host, port) = node.address(Port::Cluster);
             return Err(Failure::Command(format!("MOVED {} {host}:{port}", slot_of(key))));
         }
         Ok(())
+    }
+
+    /// The place of the first command that no batch may take, because it needs [`Session::check_slot`].
+    pub(super) fn first_redirected<'a>(
+        &self,
+        mut commands: impl Iterator<Item = &'a Args>,
+    ) -> Option<usize> {
+        let topology = self.shared.cluster_topology()?;
+        if topology.slots.is_none() {
+            return self.shared.replica_of().map(|_| 0);
+        }
+        commands.position(|args| {
+            let command = table::find(args).ok();
+            command.and_then(|it| self.redirection(&topology, it, it.first_key(args)?)).is_some()
+        })
+    }
+
+    /// The shards that a command on all keys covers.
+    pub(super) async fn own_shards(&self) -> Outcome<ShardSet> {
+        let lacks_slots = |it: Namespace| it.sharding.unwrap_or_default().slot_shards() == 0;
+        if self.shared.kind != Port::Cluster
+            || self
+                .shared
+                .redis
+                .store
+                .namespace(&ShardRef::whole(&self.namespace))
+                .is_some_and(lacks_slots)
+        {
+            return Ok(ShardSet::ALL);
+        }
+        let topology = self.shared.redis.await_topology().await;
+        let Some(slots) = self.slots_in(&topology) else { return Ok(ShardSet::ALL) };
+        topology.primary_at(Port::Cluster).map_err(down)?;
+        Ok(slots.shards_of(self.shared.redis.store_id))
     }
 
     /// Runs `CLUSTER` or `ASKING`.
@@ -86,121 +173,45 @@ impl Session {
             return Ok(Reply::ok());
         }
         let (me, topology) = (self.shared.redis.store_id, self.shared.redis.await_topology().await);
-        let down = |why: String| Failure::Command(format!("CLUSTERDOWN {why}"));
-        let shard = topology
-            .primary_at(Port::Cluster)
-            .map(|primary| Shard { topology: &topology, primary, me })
-            .map_err(down);
+        let layout = Layout::of(&topology, me).map_err(down);
+        let myself = topology
+            .node(me, Port::Cluster)
+            .ok_or_else(|| down("this store is not announced yet".to_owned()));
+        let slot = |text: &Bytes| {
+            parse_integer(text).and_then(|it| u16::try_from(it).ok()).filter(|it| *it < SLOTS)
+        };
+        let is_number = |text: &Bytes| parse_integer(text).is_some();
         Ok(match (&*word(&args[1]), &args[2..]) {
+            ("countkeysinslot", numbers @ [_]) | ("getkeysinslot", numbers @ [_, _])
+                if !numbers.iter().all(is_number) =>
+            {
+                return err("value is not an integer or out of range");
+            }
+            ("countkeysinslot", [text]) => {
+                let Some(slot) = slot(text) else { return err("Invalid slot") };
+                self.keys_in_slot(slot, None).await?
+            }
+            ("getkeysinslot", [text, count]) => {
+                let count = parse_integer(count).and_then(|it| usize::try_from(it).ok());
+                let Some((slot, count)) = slot(text).zip(count) else {
+                    return err("Invalid slot or number of keys");
+                };
+                self.keys_in_slot(slot, Some(count)).await?
+            }
             ("help", []) => help("CLUSTER", HELP),
-            ("info", []) => Reply::Verbatim(info(&topology, shard.ok())),
+            ("info", []) => Reply::Verbatim(layout::info(&topology, layout.ok().as_ref())),
             ("keyslot", [key]) => Reply::Integer(slot_of(key).into()),
-            ("myid", []) => Reply::text(
-                topology
-                    .node(me, Port::Cluster)
-                    .ok_or_else(|| down("this store is not announced yet".to_owned()))?
-                    .id(),
-            ),
+            ("myid", []) => Reply::text(myself?.id()),
+            ("myshardid", []) if topology.slots.is_some() => Reply::text(myself?.id()),
             ("myshardid", []) => Reply::text(format!("{:040}", 1)),
-            ("nodes", []) => Reply::Verbatim(shard?.lines().map(|line| line + "\n").collect()),
-            ("replicas" | "slaves", [id]) => match shard? {
-                shard if shard.primary.id() == *id => {
-                    Reply::bulks(shard.lines().skip(1).map(Bytes::from))
-                }
-                _ => return err("The specified node is not a master"),
+            ("nodes", []) => Reply::Verbatim(layout?.lines().map(|line| line + "\n").collect()),
+            ("replicas" | "slaves", [id]) => match layout?.replicas_of(id) {
+                Some(lines) => Reply::bulks(lines.into_iter().map(Bytes::from)),
+                None => return err("The specified node is not a master"),
             },
-            ("shards", []) => Reply::Array(vec![shard?.describe(self.origin.is_encrypted())]),
-            ("slots", []) => Reply::Array(vec![shard?.slots()]),
+            ("shards", []) => layout?.shards(self.origin.is_encrypted()),
+            ("slots", []) => layout?.slots(),
             _ => unknown_subcommand(args)?,
         })
-    }
-}
-
-fn info(topology: &Topology, shard: Option<Shard>) -> String {
-    let (state, ok) = if shard.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
-    let (epoch, failed, nodes) =
-        (topology.epoch, SLOTS - ok, shard.map_or(1, |it| it.nodes().count()));
-    format!(
-        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\ncluster_slots_pfail:0\r\n\
-         cluster_slots_fail:{failed}\r\ncluster_known_nodes:{nodes}\r\ncluster_size:1\r\n\
-         cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
-    )
-}
-
-struct Shard<'a> {
-    topology: &'a Topology,
-    primary: &'a Node,
-    me: StoreId,
-}
-
-impl Shard<'_> {
-    const RANGE: [Reply; 2] = [Reply::Integer(0), Reply::Integer(SLOTS as i64 - 1)];
-
-    /// The primary, then its replicas. Some clients fail on a listed node that is down.
-    fn nodes(&self) -> impl Iterator<Item = &Node> {
-        let others =
-            self.topology.nodes_with(Port::Cluster).filter(|it| it.store != self.primary.store);
-        [self.primary].into_iter().chain(others.filter(|it| it.is_up || it.store == self.me))
-    }
-
-    fn lines(&self) -> impl Iterator<Item = String> {
-        self.nodes().map(|node| {
-            let ((host, port), id, epoch) =
-                (node.address(Port::Cluster), node.id(), self.topology.epoch);
-            let head = format!(
-                "{id} {host}:{port}@0 {}",
-                if node.store == self.me { "myself," } else { "" }
-            );
-            match node == self.primary {
-                true => format!("{head}master - 0 0 {epoch} connected 0-{}", SLOTS - 1),
-                false => format!("{head}slave {} 0 0 {epoch} connected", self.primary.id()),
-            }
-        })
-    }
-
-    fn slots(&self) -> Reply {
-        let nodes = self.nodes().map(|node| {
-            let (host, port) = node.address(Port::Cluster);
-            Reply::Array(vec![
-                Reply::text(host),
-                Reply::Integer(port.into()),
-                Reply::text(node.id()),
-                Reply::Map(Vec::new()),
-            ])
-        });
-        Reply::Array(Self::RANGE.into_iter().chain(nodes).collect())
-    }
-
-    fn describe(&self, has_tls: bool) -> Reply {
-        let nodes = self.nodes().map(|node| {
-            let (host, port) = node.address(Port::Cluster);
-            Reply::named([
-                ("id", Reply::text(node.id())),
-                (if has_tls { "tls-port" } else { "port" }, Reply::Integer(port.into())),
-                ("ip", Reply::text(host)),
-                ("endpoint", Reply::text(host)),
-                ("role", Reply::text(if node == self.primary { "master" } else { "replica" })),
-                ("replication-offset", Reply::Integer(0)),
-                ("health", Reply::text("online")),
-            ])
-        });
-        Reply::named([
-            ("slots", Reply::Array(Self::RANGE.into())),
-            ("nodes", Reply::Array(nodes.collect())),
-        ])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::slot_of;
-
-    #[test]
-    fn slots_follow_the_cluster_specification() {
-        assert_eq!(slot_of(b"123456789"), 0x31c3);
-        assert_eq!(slot_of(b"a{123456789}{b}"), 0x31c3);
-        assert_eq!(slot_of(b"a{{b}}c"), slot_of(b"{b"));
-        assert_ne!(slot_of(b"a{}{b}"), slot_of(b"b"));
-        assert_ne!(slot_of(b"a{}"), slot_of(b""));
     }
 }

@@ -102,7 +102,7 @@ impl Session {
         let done =
             self.shared.redis.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
         self.written
-            .add(&namespace, &to, || self.shared.redis.store.map().range_of(&namespace, &to));
+            .add(&namespace, &to, || self.shared.redis.store.map().span_of(&namespace, &to));
         Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
@@ -118,6 +118,11 @@ impl Session {
                 (mapped.map_or(0, |(number, _)| number.into()), name)
             }
         };
+        if self.shared.slot_namespace().is_some_and(|only| only != namespace) {
+            return err(
+                "SELECT is not allowed in cluster mode: database 0 is sharded by slot, so use the Redis port for the others",
+            );
+        }
         if namespace != self.namespace && self.is_watching() {
             return err("a transaction uses one database: UNWATCH before SELECT");
         }

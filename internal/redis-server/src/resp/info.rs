@@ -11,6 +11,7 @@ use rdb_redis::commands::server::{is_wanted, select_sections};
 use rdb_redis::reply::Reply;
 use rdb_runtime::host;
 use rdb_runtime::permits::Kind;
+use rdb_types::ShardSet;
 use std::fmt::Display;
 
 /// The Redis release whose commands these are. Clients choose features by it.
@@ -45,7 +46,8 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
     if let Some((_, lines)) =
         sections.iter_mut().find(|it| it.0 == "Memory" && is_wanted(it.0, args))
     {
-        let used = redis.store.visible_size(context, &session.namespace).await;
+        let shards = session.own_shards().await.unwrap_or_default();
+        let used = redis.store.visible_size(context, &session.namespace, shards).await;
         lines.extend(used.map(|[_, bytes]| line("used_memory_dataset", bytes)));
     }
     if redis.access.may_monitor(context) {
@@ -58,9 +60,12 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
         }
     }
     let keyspace = databases::known(redis).into_iter().map(|(number, namespace)| async move {
+        // A port that divides slots has only database 0.
+        let shards =
+            session.own_shards().await.ok().filter(|it| *it == ShardSet::ALL || number == 0)?;
         let [keys, _] =
-            redis.store.visible_size(context, &namespace).await.filter(|it| it[0] > 0)?;
-        let expiring = redis.store.expiring_keys(&namespace).await;
+            redis.store.visible_size(context, &namespace, shards).await.filter(|it| it[0] > 0)?;
+        let expiring = redis.store.expiring_keys(&namespace, shards).await;
         let avg_ttl = (expiring.total_ttl_ms / expiring.keys.max(1) as f64) as u64;
         Some(format!(
             "db{number}:keys={keys},expires={},avg_ttl={avg_ttl}\n",

@@ -171,7 +171,7 @@ impl Session {
         }
         subscriber.take(
             usize::MAX,
-            || self.shared.replica_of().is_none(),
+            |event| self.shared.sends_event(event),
             |it| self.output.push_message(it, self.is_resp3),
         );
         removed
@@ -191,14 +191,11 @@ impl Session {
         match login
             .unwrap_or_else(|| context.map_or(Ok(()), |context| subscriber.recheck(&context)))
         {
-            Ok(()) => {
-                // Cluster clients subscribe to keyspace events on every node.
-                subscriber.take(
-                    max_bytes,
-                    || self.shared.replica_of().is_none(),
-                    |it| self.output.push_message(it, self.is_resp3),
-                )
-            }
+            Ok(()) => subscriber.take(
+                max_bytes,
+                |event| self.shared.sends_event(event),
+                |it| self.output.push_message(it, self.is_resp3),
+            ),
             Err(error) => {
                 Reply::from(Failure::Api(error)).encode(self.is_resp3, &mut self.output);
                 (self.subscriber, self.is_closing) = (None, true);

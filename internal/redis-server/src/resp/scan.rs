@@ -1,4 +1,5 @@
 //! `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL` outside a transaction, where they work in pages and at any size.
+//! On the Cluster port, they cover [the store's own shards](Session::own_shards).
 
 use super::databases;
 use super::failure::Outcome;
@@ -8,15 +9,18 @@ use bytes::Bytes;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::tasks;
+use rdb_types::ShardSet;
 
 impl Session {
     pub(super) async fn run_on_all_keys(&self, name: &str, args: &[Bytes]) -> Outcome {
+        let shards = self.own_shards().await?;
         match name {
-            "scan" => self.scan(Scan::parse(args)?).await,
+            "scan" => self.scan(Scan::parse(args)?, shards).await,
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
-                let keys = self.readable_keyspace().matching(&pattern).await?;
+                let keys = self.readable_keyspace(shards).matching(&pattern).await?;
                 Ok(Reply::bulks(keys.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
@@ -24,7 +28,7 @@ impl Session {
                     .shared
                     .redis
                     .store
-                    .count_keys(&self.read_context(), &self.namespace)
+                    .count_keys(&self.read_context(), &self.namespace, shards)
                     .await?;
                 Ok((keys as usize).into())
             }
@@ -33,34 +37,60 @@ impl Session {
                 let store = &self.shared.redis.store;
                 let (_, deadline) = store.admit_retrying(&self.context(), &self.namespace).await?;
                 store.check_unprotected(&self.namespace, deadline).await?;
-                Ok(self.keyspace(&self.namespace).flush().await.map(|()| Reply::ok())?)
+                Ok(self.keyspace(&self.namespace, shards).flush().await.map(|()| Reply::ok())?)
             }
         }
     }
 
-    fn keyspace<'a>(&'a self, namespace: &'a str) -> Keyspace<'a> {
+    fn keyspace<'a>(&'a self, namespace: &'a str, shards: ShardSet) -> Keyspace<'a> {
         let (redis, reservation) = (&*self.shared.redis, &*self.reservation);
-        Keyspace { redis, context: self.context(), namespace, reservation }
+        Keyspace { redis, context: self.context(), namespace, shards, reservation }
     }
 
-    fn readable_keyspace(&self) -> Keyspace<'_> {
-        Keyspace { context: self.read_context(), ..self.keyspace(&self.namespace) }
+    fn readable_keyspace(&self, shards: ShardSet) -> Keyspace<'_> {
+        Keyspace { context: self.read_context(), ..self.keyspace(&self.namespace, shards) }
     }
 
-    async fn scan(&self, scan: Scan) -> Outcome {
+    /// Lists up to `limit` of the store's keys in a slot. Without a limit, it counts them.
+    pub(super) async fn keys_in_slot(&self, slot: u16, limit: Option<usize>) -> Outcome {
+        let namespace = self.shared.redis.store.namespace(&ShardRef::whole(&self.namespace));
+        let number = namespace.and_then(|it| it.sharding).unwrap_or_default().shard_of_slot(slot);
+        let shards =
+            self.own_shards().await?.contains(number).then_some(number).into_iter().collect();
+        let (mut count, mut keys, mut bytes, mut covered) = (0, Vec::new(), 0, Ok(()));
+        let take = |key: &Bytes| {
+            count += 1;
+            if limit.is_some_and(|limit| count <= limit) {
+                // A slice would keep its whole page in memory.
+                keys.push(Bytes::copy_from_slice(key));
+                bytes += key.len();
+                covered = self.reservation.cover(bytes);
+            }
+            covered.is_ok() && limit.is_none_or(|limit| count < limit)
+        };
+        self.readable_keyspace(shards).visit_slot(slot, take).await?;
+        covered?;
+        Ok(if limit.is_some() { Reply::bulks(keys) } else { count.into() })
+    }
+
+    /// A cursor keeps the shards with which it began.
+    async fn scan(&self, scan: Scan, shards: ShardSet) -> Outcome {
         let redis = &self.shared.redis;
-        let from = match scan.cursor {
-            0 => Bytes::new(),
-            cursor => redis
-                .resume_cursor(cursor, &self.namespace)
-                .await
-                .map_or_else(unknown_cursor, Ok)?,
+        let (from, shards) = match scan.cursor {
+            0 => (Bytes::new(), shards),
+            cursor => {
+                let cursor = redis
+                    .resume_cursor(cursor, &self.namespace)
+                    .await
+                    .map_or_else(unknown_cursor, Ok)?;
+                (cursor.key, ShardSet::decode(&cursor.shards))
+            }
         };
         let (keys, next) =
-            self.readable_keyspace().page(&scan.pattern.prefix(), from, scan.count()).await?;
+            self.readable_keyspace(shards).page(&scan.pattern.prefix(), from, scan.count()).await?;
         let cursor = next.map_or(0, |key| {
             let id = rdb_redis::cursors::new_id(&mut tasks::random());
-            redis.save_cursor((id, key), scan.cursor, &self.namespace);
+            redis.save_cursor((id, key), scan.cursor, (&self.namespace, shards));
             id
         });
         let is_costly = scan.pattern.is_costly(keys.iter().map(|(key, _)| key.len()).sum());
@@ -74,15 +104,19 @@ impl Session {
         }
     }
 
-    /// Empties the namespaces that have a database number.
+    /// Empties the namespaces that have a database number. A port that divides slots has only database 0.
     pub(super) async fn flush_all(&mut self, args: &[Bytes]) -> Outcome {
         check_flush_options(args)?;
         let redis = &self.shared.redis;
-        let namespaces = databases::all(redis).await?.into_values().collect();
+        let shards = self.own_shards().await?;
+        let namespaces = match shards == ShardSet::ALL {
+            true => databases::all(redis).await?.into_values().collect(),
+            false => [self.namespace.clone()].into(),
+        };
         let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
         for namespace in namespaces {
             self.written.add_all(&namespace);
-            self.keyspace(&namespace).flush().await?;
+            self.keyspace(&namespace, shards).flush().await?;
         }
         Ok(Reply::ok())
     }

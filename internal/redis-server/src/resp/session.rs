@@ -222,7 +222,7 @@ impl Session {
     }
 
     pub(super) fn record_write(&mut self, key: &Bytes) {
-        let shard = || self.shared.redis.store.map().range_of(&self.namespace, key);
+        let shard = || self.shared.redis.store.map().span_of(&self.namespace, key);
         self.written.add(&self.namespace, key, shard);
     }
 
@@ -364,11 +364,15 @@ impl Session {
                 let replies = Box::pin(self.publish_all(commands)).await;
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
-            // A replica checks each command for a redirect.
-            let may_batch = self.shared.replica_of().is_none() || self.holds_replies();
-            let may_batch = may_batch && !self.tracking.as_ref().is_some_and(|it| it.is_exception);
+            let may_batch = !self.tracking.as_ref().is_some_and(|it| it.is_exception);
             let had_flights = !self.flights.is_empty();
-            let replies = if may_batch { self.run_together(commands).await } else { Vec::new() };
+            let next = commands.iter().take(pipeline::MAX_COMMANDS);
+            let replies = match self.first_redirected(next).filter(|_| !self.holds_replies()) {
+                _ if !may_batch => Vec::new(),
+                None => self.run_together(commands).await,
+                Some(0) => Vec::new(),
+                Some(count) => Box::pin(self.run_leading(commands, count)).await,
+            };
             if !replies.is_empty() {
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }

@@ -102,8 +102,8 @@ pub struct Namespace {
     pub id: u32,
     /// Applies while it is eventual.
     pub atomics: Atomics,
-    /// Whether it is divided by key.
-    pub is_sharded: bool,
+    /// Set if it is sharded.
+    pub sharding: Option<rdb_types::Sharding>,
     /// Its limits.
     pub quota: rdb_proto::raft::Quota,
     /// Its keyspace notifications.

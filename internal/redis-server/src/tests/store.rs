@@ -26,6 +26,7 @@ use rdb_request::retry::no_answer;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::ShardSet;
 use rdb_types::collection::Kind;
 use rdb_types::{Atomics, Reason, Record};
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,26 +161,41 @@ impl Keys for MapStore {
     fn list_keys<'a>(
         &'a self,
         _: &'a RequestContext,
-        _: ScanRequest,
+        _: (ScanRequest, ShardSet),
         _: Option<&'a Glob>,
         _: &'a Reservation,
     ) -> Pending<'a, Vec<(Bytes, Kind)>> {
         unreachable!()
     }
-    fn count_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, u64> {
+    fn count_keys<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: ShardSet,
+    ) -> Pending<'a, u64> {
         unreachable!()
     }
-    fn clear_large<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
+    fn clear_large<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: ShardSet,
+    ) -> Pending<'a, ()> {
         unreachable!()
     }
 
-    fn expiring_keys<'a>(&'a self, _: &'a str) -> BoxFuture<'a, rdb_region::expiring::Expiring> {
+    fn expiring_keys<'a>(
+        &'a self,
+        _: &'a str,
+        _: ShardSet,
+    ) -> BoxFuture<'a, rdb_region::expiring::Expiring> {
         unreachable!()
     }
     fn visible_size<'a>(
         &'a self,
         _: &'a RequestContext,
         _: &'a str,
+        _: ShardSet,
     ) -> BoxFuture<'a, Option<[u64; 2]>> {
         unreachable!()
     }
@@ -298,7 +314,7 @@ impl Routing for MapStore {
         Some(Namespace {
             id: 1,
             atomics: Atomics::Reject,
-            is_sharded: false,
+            sharding: None,
             quota: Default::default(),
             keyspace_events: Default::default(),
         })
@@ -404,8 +420,8 @@ impl Locate for MapStore {
     fn shards(&self, _: &str) -> Vec<ShardRef> {
         unreachable!()
     }
-    fn range_of(&self, _: &str, _: &Bytes) -> rdb_storage::KeyRange {
-        rdb_storage::KeyRange::all()
+    fn span_of(&self, _: &str, _: &Bytes) -> (rdb_types::Sharding, rdb_storage::KeyRange) {
+        (rdb_types::Sharding::RANGES, rdb_storage::KeyRange::all())
     }
     fn shard_for(&self, target: &ShardRef, _: &Bytes) -> ShardRef {
         target.clone()

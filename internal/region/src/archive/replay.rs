@@ -142,13 +142,16 @@ impl Replay {
     ) -> Result<(), String> {
         // A repeated restore recognizes its backup by this id.
         let selection = xxhash_rust::xxh3::xxh3_64(prefix);
+        let is_selected = |name: &str| namespaces.iter().any(|it| it.name == name);
+        let has_slots =
+            self.catalog.namespaces.iter().any(|it| it.slot_shards != 0 && is_selected(&it.name));
         write(block::Kind::Header(backup::Header {
             backup_id: format!("{:016x}-{selection:016x}", self.point.id),
             cluster_id: self.point.cluster_id.clone(),
             created_at_ms: self.point.time_ms,
             tokens: self.catalog.tokens.clone(),
             skipped_namespaces: self.point.restoring.clone(),
-            format: FORMAT,
+            format: if has_slots { rdb_proto::SLOTS_FORMAT } else { FORMAT },
             ..backup::Header::default()
         }))?;
         let mut totals =

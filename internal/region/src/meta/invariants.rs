@@ -31,7 +31,7 @@ fn check_shards(tables: &MetaState) -> Checked {
     for root in tables.namespaces.values().filter(|row| !row.deleted) {
         let mut next = Some(Bytes::new());
         for shard in tables.shards_of(root) {
-            let keys = shards::range(shard);
+            let keys = shards::span(shard);
             ensure(next == Some(keys.start), "shards have no gap and no overlap")?;
             let follows = (shard.target, shard.attempt) == (root.target, root.attempt);
             ensure(follows, "a shard has the target of its namespace")?;

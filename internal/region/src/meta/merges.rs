@@ -2,7 +2,6 @@
 //!
 //! Invariant: a shard leaves the map of a live namespace only after it has closed, or while it is pending.
 
-use super::map::{ALL, MAX_VOTERS_OF_ALL};
 use super::{MetaState, Rows, shards};
 use crate::layout;
 use crate::sharding::{self, merging, overlap};
@@ -48,11 +47,9 @@ impl MetaState {
             let range = Some(Shard { root_id, start, end, ..Shard::default() });
             merged.push(ClosedShard { range, ..(*closed).clone() });
         }
-        let (replicas, mut healthy) = (first.replicas, self.voters());
-        healthy.retain(|store| !avoid.contains(&store.get().into()));
-        let voters = if replicas == ALL { MAX_VOTERS_OF_ALL as u32 } else { replicas };
+        let replicas = first.replicas;
         let (region_id, id) =
-            (self.found_region(rows, voters, &healthy), self.new_namespace_id(rows));
+            (self.found_region_avoiding(rows, replicas, avoid), self.new_namespace_id(rows));
         let plan = RegionPlan {
             replicas,
             namespace_id: id,

@@ -5,6 +5,7 @@ use super::{MetaState, Rows, WriteRules, modes, not_found, not_initialised, plac
 use rdb_proto::policies::Bounds;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::sharding::SLOT_SHARDS;
 use rdb_types::{NamespaceId, NamespaceName, Reason};
 
 impl MetaState {
@@ -20,6 +21,7 @@ impl MetaState {
         let name = NamespaceName::parse(&command.name).map_err(|error| {
             Error::invalid("namespace", error.to_string()).outcome(Outcome::NotApplied)
         })?;
+        check_sharding(command)?;
         let known = self.by_name.get(name.as_str()).and_then(|id| self.namespaces.get(id));
         let mode = match convert::mode(command.mode) {
             Some(mode) => mode,
@@ -37,6 +39,8 @@ impl MetaState {
                         && applied_to(row.policies.clone()).is_none_or(|it| is_unchanged(row, &it))
                         && command.replicas.is_none_or(|replicas| replicas == row.replicas)
                         && (!command.sharded || row.shard.is_some())
+                        && (command.slot_shards == row.sharding().slot_shards()
+                            || (command.slot_shards == 0 && !command.sharded))
                 {
                     return Ok((row.clone(), Rows::new()));
                 }
@@ -84,9 +88,12 @@ impl MetaState {
             &mut rows,
             raft::ClusterRow { next_namespace_id: cluster.next_namespace_id + 1, ..cluster },
         );
-        if command.sharded {
+        if command.sharded || command.slot_shards != 0 {
             self.placement().ok_or_else(placement::not_enabled)?;
-            self.make_sharded(&mut rows, &row.name)?;
+            match command.sharded {
+                true => self.make_sharded(&mut rows, &row.name)?,
+                false => self.create_slot_shards(&mut rows, row.clone(), command),
+            }
         }
         Ok((self.namespaces[&NamespaceId(row.id)].clone(), rows))
     }
@@ -259,6 +266,21 @@ impl MetaState {
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
     }
+}
+
+/// Checks the kind of sharding that a new namespace is to get.
+pub fn check_sharding(command: &raft::CreateNamespaceCommand) -> Result<(), Error> {
+    let text = match command.slot_shards {
+        0 => return Ok(()),
+        _ if command.sharded => "a namespace is sharded either by key range or by slot".to_owned(),
+        count if SLOT_SHARDS.contains(&count) => return Ok(()),
+        count => format!(
+            "a namespace can have {} to {} shards of slots, not {count}",
+            SLOT_SHARDS.start(),
+            SLOT_SHARDS.end()
+        ),
+    };
+    Err(Error::invalid("slot_shards", text).outcome(Outcome::NotApplied))
 }
 
 /// The policies of a namespace after an update.

@@ -162,6 +162,10 @@ impl MetaState {
         }
         self.placement().ok_or_else(not_enabled)?;
         self.check_replicas(replicas)?;
+        if command.slot_shards != 0 {
+            // Each shard gets a region of its own.
+            return Ok((replicas, 0));
+        }
         let mut healthy = self.voters();
         healthy.retain(|store| !command.avoid.contains(&store.get().into()));
         let mut namespaces: BTreeMap<u64, usize> = BTreeMap::new();
@@ -181,6 +185,19 @@ impl MetaState {
             None => self.found_region(rows, replicas, &healthy),
         };
         Ok((replicas, region))
+    }
+
+    /// Like [`MetaState::found_region`], for any number of replicas. It leaves out these stores if it can.
+    pub(super) fn found_region_avoiding(
+        &mut self,
+        rows: &mut Rows,
+        replicas: u32,
+        avoid: &[u32],
+    ) -> u64 {
+        let mut healthy = self.voters();
+        healthy.retain(|store| !avoid.contains(&store.get().into()));
+        let voters = if replicas == ALL { MAX_VOTERS_OF_ALL as u32 } else { replicas };
+        self.found_region(rows, voters, &healthy)
     }
 
     /// Creates an empty shared region on the stores with the fewest replicas.

@@ -1,9 +1,9 @@
-//! The announced primary for Redis clients, and the addresses of the stores that can be it.
+//! The announced primary and owners of shards for Redis clients, and the addresses of the stores that can be those.
 //!
 //! Invariant: an epoch has one primary.
 
 use super::{MetaState, Rows, not_initialised};
-use rdb_proto::raft::{RedisAddresses, RedisPrimary, SetRedisAddresses};
+use rdb_proto::raft::{RedisAddresses, RedisPrimary, SetRedisAddresses, SlotOwners};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 
@@ -27,6 +27,23 @@ impl MetaState {
             return Err(error.outcome(Outcome::NotApplied));
         }
         cluster.redis_primary = Some(primary);
+        self.put_cluster(&mut rows, cluster);
+        Ok(rows)
+    }
+
+    /// The last announcement of the owners of shards. Its namespace may no longer be database 0.
+    pub fn slot_owners(&self) -> Option<&SlotOwners> {
+        self.cluster.as_ref()?.slot_owners.as_ref()
+    }
+
+    pub(crate) fn announce_owners(&mut self, owners: &SlotOwners) -> Result<Rows, Error> {
+        let (mut cluster, mut rows) =
+            (self.cluster.clone().ok_or_else(not_initialised)?, Rows::new());
+        if owners.epoch != self.slot_owners().map_or(0, |it| it.epoch) + 1 {
+            let error = Error::new(Reason::Refused, "other owners were announced meanwhile");
+            return Err(error.outcome(Outcome::NotApplied));
+        }
+        cluster.slot_owners = Some(owners.clone());
         self.put_cluster(&mut rows, cluster);
         Ok(rows)
     }

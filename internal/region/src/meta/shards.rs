@@ -13,7 +13,7 @@ use super::{MetaState, Rows, not_found};
 use bytes::Bytes;
 use rdb_proto::raft::change_placement::SplitShard;
 use rdb_proto::raft::shard::Ancestor;
-use rdb_proto::raft::{ClusterRow, NamespaceRow, RegionPlan, Shard};
+use rdb_proto::raft::{ClusterRow, CreateNamespaceCommand, NamespaceRow, RegionPlan, Shard};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, RegionId, group};
@@ -32,17 +32,18 @@ const ANCESTORS_KEPT: usize = 8;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Shards {
     rows: BTreeMap<NamespaceId, NamespaceRow>,
+    /// By their namespace and first position.
     by_start: BTreeMap<(u32, Bytes), NamespaceId>,
 }
 
 impl Shards {
     pub(super) fn insert(&mut self, row: NamespaceRow) {
-        self.by_start.insert((root_id(&row), start(&row)), NamespaceId(row.id));
+        self.by_start.insert((root_id(&row), position(&row)), NamespaceId(row.id));
         self.rows.insert(NamespaceId(row.id), row);
     }
 
     fn remove(&mut self, row: &NamespaceRow) {
-        self.by_start.remove(&(root_id(row), start(row)));
+        self.by_start.remove(&(root_id(row), position(row)));
         self.rows.remove(&NamespaceId(row.id));
     }
 }
@@ -57,7 +58,28 @@ pub fn start(row: &NamespaceRow) -> Bytes {
     row.shard.as_ref().map(|shard| shard.start.clone()).unwrap_or_default()
 }
 
-/// The keys of a row.
+/// The [positions](rdb_types::sharding) that a row holds.
+pub fn span(row: &NamespaceRow) -> KeyRange {
+    row.shard.as_ref().map_or_else(KeyRange::all, crate::sharding::span)
+}
+
+/// The first of them.
+pub fn position(row: &NamespaceRow) -> Bytes {
+    span(row).start
+}
+
+/// The positions that a range of a namespace's keys may have.
+pub fn span_of(row: &NamespaceRow, keys: &KeyRange) -> KeyRange {
+    let (start, end) = row.sharding().span_of_keys(keys.start.clone(), keys.end.clone());
+    KeyRange { start, end }
+}
+
+/// Whether a row may hold some of these keys.
+pub fn may_hold(row: &NamespaceRow, keys: &KeyRange) -> bool {
+    !crate::sharding::overlap(&span_of(row, keys), &span(row)).is_empty()
+}
+
+/// The range that a row's keys are in. It need not hold all keys of that range.
 pub fn range(row: &NamespaceRow) -> KeyRange {
     row.shard.as_ref().map_or_else(KeyRange::all, crate::layout::shard_range)
 }
@@ -89,6 +111,17 @@ pub(crate) fn may_join(left: &NamespaceRow, right: &NamespaceRow) -> bool {
         && is_automatic(right)
 }
 
+/// Fails if a namespace has a fixed number of shards.
+pub fn check_splits(row: &NamespaceRow) -> Result<(), Error> {
+    if row.sharding().is_ordered() {
+        return Ok(());
+    }
+    let (name, count) = (&row.name, row.sharding().slot_shards());
+    Err(refused(format!(
+        "namespace {name} is sharded by slot, and always has {count} shards: to change that, stop its writers, back it up, and run `flaredb backup restore FILE -n {name} --as NEW --slot-shards N`"
+    )))
+}
+
 /// The region that a planned one is, or was, split from.
 pub fn parent_region(plan: &RegionPlan) -> Option<RegionId> {
     [plan.parent_id, plan.home_id].into_iter().find(|id| *id != 0).map(RegionId)
@@ -105,7 +138,7 @@ impl MetaState {
         self.namespaces.values().chain(self.shards.rows.values())
     }
 
-    /// A namespace's shards in key order, including pending ones. A namespace that is not sharded is its own only shard.
+    /// A namespace's shards in the order of their positions, including pending ones. A namespace that is not sharded is its own only shard.
     pub fn all_shards<'t>(
         &'t self,
         root: &'t NamespaceRow,
@@ -123,7 +156,7 @@ impl MetaState {
         self.all_shards(root).filter(|row| !is_pending(row))
     }
 
-    /// The last shard that starts within `bound`, and that `exists`.
+    /// The last shard whose first position is within `bound`, and that `exists`.
     pub fn last_shard(
         &self,
         root: u32,
@@ -142,7 +175,7 @@ impl MetaState {
     /// The child that a shard is being split into.
     pub fn pending_child(&self, parent: &NamespaceRow) -> Option<&NamespaceRow> {
         let root = parent.shard.as_ref()?.root_id;
-        let after = Bound::Excluded((root, start(parent)));
+        let after = Bound::Excluded((root, position(parent)));
         let (_, next) = self.shards.by_start.range((after, Bound::Unbounded)).next()?;
         let is_child =
             |it: &Shard| it.is_pending && it.ancestors.iter().any(|it| it.id == parent.id);
@@ -171,12 +204,35 @@ impl MetaState {
     /// Lets a namespace split by key. It first gets a region of its own.
     pub(super) fn make_sharded(&mut self, rows: &mut Rows, name: &str) -> Result<(), Error> {
         let row = self.namespace(name).cloned().ok_or_else(|| not_found(name))?;
+        check_splits(&row)?;
         if row.shard.is_none() {
             let shard = Some(Shard { root_id: row.id, ..Shard::default() });
             self.dedicate(rows, &row);
             self.put_namespace(rows, NamespaceRow { shard, ..row });
         }
         Ok(())
+    }
+
+    /// Gives a new namespace its shards of slots, each in a new region.
+    pub(super) fn create_slot_shards(
+        &mut self,
+        rows: &mut Rows,
+        root: NamespaceRow,
+        command: &CreateNamespaceCommand,
+    ) {
+        let (slot_shards, replicas) = (command.slot_shards, root.replicas);
+        for number in 0..slot_shards {
+            let id = if number == 0 { root.id } else { self.new_namespace_id(rows) };
+            let region = self.found_region_avoiding(rows, replicas, &command.avoid);
+            let plan =
+                RegionPlan { replicas, namespace_id: id, ..self.plans[&RegionId(region)].clone() };
+            let shard = Some(Shard { root_id: root.id, slot_shards, number, ..Shard::default() });
+            self.put_namespace(
+                rows,
+                NamespaceRow { id, region_id: plan.id, shard, ..root.clone() },
+            );
+            self.put_plan(rows, plan);
+        }
     }
 
     /// Records a pending shard that starts at a key's group, unless one does.
@@ -195,6 +251,7 @@ impl MetaState {
                 "namespace {name} is not sharded: see `flaredb ns update {name} --sharded --dry-run`"
             )));
         };
+        check_splits(&parent)?;
         if start(&parent) == key {
             if is_automatic(&parent) && !command.is_automatic {
                 let shard = parent.shard.map(|it| Shard { is_automatic: false, ..it });

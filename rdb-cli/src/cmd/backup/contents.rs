@@ -175,7 +175,8 @@ impl Contents {
         });
         let gaps = self.header.gaps.iter().map(|gap| {
             let (name, start, end) = (&gap.namespace, text::cell(&gap.start), text::cell(&gap.end));
-            format!("the keys [{start}..{end}) of namespace {name:?} had no replica on that store, and are not in the backup")
+            let part = gap.first_slot.map_or_else(|| format!("keys [{start}..{end})"), |first| format!("slots {first}-{}", gap.last_slot));
+format!("the {part} of namespace {name:?} had no replica on that store, and are not in the backup")
         });
         let times =
             "the strong namespaces are in several regions, and are not from one point in time";
@@ -222,12 +223,16 @@ impl Contents {
                 "conflicts": summary.conflicts.to_string(),
                 "replicas": summary.namespace.replicas,
                 "sharded": summary.namespace.sharded,
+                "slot_shards": summary.namespace.slot_shards,
             })
         });
         let gaps = self.header.gaps.iter().map(|gap| {
             let mut json = Map::from_iter([("namespace".to_owned(), json!(gap.namespace))]);
             text::insert(&mut json, "start", &gap.start);
             text::insert(&mut json, "end", &gap.end);
+            json.extend(gap.first_slot.map(|first| {
+                ("slots".to_owned(), json!({ "first": first, "last": gap.last_slot }))
+            }));
             json
         });
         json!({

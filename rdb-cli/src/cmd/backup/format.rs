@@ -14,8 +14,8 @@ use std::io::{self, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) const MAGIC: &[u8; 8] = b"FLAREBAK";
-/// The newest version. Version 2 adds collections and 3 gaps. A backup has the lowest one that it needs.
-pub(super) const VERSION: u32 = 3;
+/// The newest version. Version 2 adds collections, 3 gaps and 4 slots. A backup has the lowest one that it needs.
+pub(super) const VERSION: u32 = rdb_proto::SLOTS_FORMAT;
 /// The limit of a block, before and after compression. A store sends about 1 MiB, or one record.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 const ZSTD_LEVEL: i32 = 1;

@@ -18,7 +18,7 @@ use rdb_client::Client;
 use rdb_proto::backup::{self, InspectResponse, Target, block::Kind, restore_request::Step};
 use rdb_proto::{convert, kv, raft};
 use rdb_status::text::mode;
-use rdb_types::{Mode, Reason};
+use rdb_types::{Mode, Reason, Sharding};
 use run::Run;
 use serde_json::json;
 use std::io::BufReader;
@@ -40,6 +40,9 @@ pub(crate) struct Restore {
     /// Restore the namespace given with -n under this name
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
+    /// Shard the namespace given with -n by slot, into this many shards [default: as in the backup]
+    #[arg(long, value_name = "N", conflicts_with_all = ["abort", "tokens_only"], value_parser = crate::cmd::ns::slot_shards_parser())]
+    slot_shards: Option<u32>,
     /// Also restore the tokens of a full backup, except those whose names are in use or were revoked
     #[arg(long)]
     tokens: bool,
@@ -66,6 +69,11 @@ impl Restore {
     async fn restore(&self, shared: &Shared, location: &Location) -> Result<(), Error> {
         if self.new_name.is_some() && shared.given_namespace().is_none() {
             return Err(Error::Usage("--as renames one namespace: name it with -n".to_owned()));
+        }
+        if self.slot_shards.is_some() && shared.given_namespace().is_none() {
+            return Err(Error::Usage(
+                "--slot-shards applies to one namespace: name it with -n".to_owned(),
+            ));
         }
         let needs = (shared.given_namespace(), self.missing.accept_missing);
         let file = self.at.open(location, &self.identities, needs).await?;
@@ -96,6 +104,9 @@ impl Restore {
             jobs.clear();
         }
         check(&jobs, &cluster)?;
+        for job in jobs.iter_mut().filter(|job| !job.is_done()) {
+            job.choose_sharding(&client, self.slot_shards, &cluster).await?;
+        }
         if self.tokens {
             restore_tokens(&client, &contents.header).await?;
         } else if shared.given_namespace().is_none() && !contents.header.tokens.is_empty() {
@@ -168,6 +179,7 @@ impl Restore {
                 let name = &summary.namespace.name;
                 Job {
                     summary,
+                    sharding: None,
                     source: xxh3_64(format!("{}/{name}", contents.header.backup_id).as_bytes()),
                     run: Run::new(self.new_name.as_ref().unwrap_or(name), Target::default()),
                 }
@@ -366,6 +378,8 @@ fn is_records(step: &Result<Step, Error>) -> bool {
 /// The restore of one namespace.
 struct Job<'c> {
     summary: &'c Summary,
+    /// That of the restored namespace, if it is to be sharded.
+    sharding: Option<Sharding>,
     source: u64,
     run: Run,
 }
@@ -383,7 +397,50 @@ impl Job<'_> {
         self.holds_data() && self.was_restored()
     }
 
-    /// Loads the key ranges that a recovery has emptied. The namespace keeps its settings, except for its mode.
+    /// The backup decides, unless the user does, or the namespace exists: neither kind of sharding converts to the other.
+    async fn choose_sharding(
+        &mut self,
+        client: &Client,
+        asked: Option<u32>,
+        cluster: &InspectResponse,
+    ) -> Result<(), Error> {
+        let (saved, name) = (&self.summary.namespace, &self.run.name);
+        let wanted = asked.or(saved.sharded.then_some(saved.slot_shards));
+        let existing = match convert::mode(self.run.target.mode) {
+            Some(_) => Some(client.describe_namespace(name).await?.slot_shards),
+            None => None,
+        };
+        let obstacle = match (wanted, existing) {
+            (None, _) => return Ok(()),
+            _ if cluster.max_replicas == 0 => "this cluster has not enabled placement",
+            (Some(wanted), Some(existing)) if wanted != existing => {
+                "it exists with another sharding, which it keeps"
+            }
+            (Some(wanted), _) => {
+                self.sharding = Some(Sharding::of(wanted));
+                return Ok(());
+            }
+        };
+        let text = match wanted {
+            Some(count) if asked.is_some() => {
+                return Err(Error::Io(format!(
+                    "nothing was restored: {name} cannot get {count} shards, because {obstacle}"
+                )));
+            }
+            Some(0) if cluster.max_replicas == 0 => format!(
+                "was sharded, and gets one region, because {obstacle}; `flaredb ns update {name} --sharded` changes that later"
+            ),
+            Some(0) => format!("is not sharded by key range as in the backup, because {obstacle}"),
+            _ => format!(
+                "does not get the {} shards of slots that it has in the backup, because {obstacle}",
+                saved.slot_shards
+            ),
+        };
+        exit::note(&format!("flaredb: {name} {text}"));
+        Ok(())
+    }
+
+    /// Loads the shards that a recovery has emptied. The namespace keeps its settings, except for its mode.
     async fn load_lost(
         &self,
         client: &Client,
@@ -427,13 +484,7 @@ impl Job<'_> {
                 "flaredb: {name} had {wanted} replicas, and {why}; `flaredb ns update {name} --replicas {wanted}` changes that later"
             ));
         }
-        let sharded = namespace.sharded && max_replicas > 0;
-        if namespace.sharded && !sharded {
-            exit::note(&format!(
-                "flaredb: {0} was sharded, and gets one region, because this cluster has not enabled placement; `flaredb ns update {0} --sharded` changes that later",
-                run.name
-            ));
-        }
+        let sharded = self.sharding == Some(Sharding::RANGES);
         let exists = convert::mode(run.target.mode).is_some();
         if !exists {
             let policies = convert::policies_to_wire(&policies);
@@ -443,6 +494,7 @@ impl Job<'_> {
                 policies: Some(raft::Policies { atomics: atomics.to_string(), ..policies }),
                 replicas,
                 sharded,
+                slot_shards: self.sharding.unwrap_or_default().slot_shards(),
             };
             client.create_namespace_from(request).await?;
         } else if !run.target.restoring {

@@ -6,7 +6,7 @@
 use super::reply::{Failure, Reply, unexpected};
 use super::server::{Node, fatal};
 use super::{Access, Address, Role};
-use rdb_redis_server::slot_of;
+use rdb_types::sharding::slot_of;
 use std::ops::RangeInclusive;
 
 const SLOTS: i64 = 16_384;

@@ -9,7 +9,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::{MetaState, shards};
 use rdb_types::NamespaceId;
 
-/// The local shards of a namespace and the ranges between them, both in key order.
+/// The local shards of a namespace and the gaps between them, both in the order of their positions.
 pub(super) fn part_of(
     regions: &Regions,
     tables: &MetaState,
@@ -18,7 +18,20 @@ pub(super) fn part_of(
     if tables.placement().is_none() {
         return (vec![root.clone()], Vec::new());
     }
-    let gap = |start, end| Gap { namespace: root.name.clone(), start, end };
+    let gap = |start: Bytes, end: Bytes| {
+        let whole = Gap { namespace: root.name.clone(), ..Gap::default() };
+        match root
+            .sharding()
+            .slots_in(&(start.clone(), Some(end.clone()).filter(|it| !it.is_empty())))
+        {
+            Some(slots) => Gap {
+                first_slot: Some((*slots.start()).into()),
+                last_slot: (*slots.end()).into(),
+                ..whole
+            },
+            None => Gap { start, end, ..whole },
+        }
+    };
     let (mut held, mut gaps, mut covered) = (Vec::new(), Vec::new(), Some(Bytes::new()));
     // Without a quorum, the map may never record a split that the replicas have applied.
     let local = |row: &NamespaceRow| Some((row.clone(), regions.of_namespace(row)?.pop()?));
@@ -29,7 +42,7 @@ pub(super) fn part_of(
             let ends = [shard.end.clone(), region.end(NamespaceId(row.id)), next];
             shard.end = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
         }
-        let keys = shards::range(&row);
+        let keys = shards::span(&row);
         gaps.extend(covered.filter(|end| *end < keys.start).map(|end| gap(end, keys.start)));
         covered = keys.end;
         held.push(row);

@@ -12,7 +12,7 @@ use rdb_proto::raft::backup_step::{Open, Step};
 use rdb_proto::raft::{BackupReply, NamespaceRow};
 use rdb_proto::{backup, kv};
 use rdb_region::meta::{MetaState, shards};
-use rdb_region::sharding::overlap;
+
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, StoreId};
@@ -130,7 +130,7 @@ impl BackupService {
         let roots = select(&tables, names)?.into_iter();
         let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).cloned());
         let keys = KeyRange::prefix(export_prefix.map_or(&[], |prefix| prefix));
-        rows.retain(|row| !overlap(&keys, &shards::range(row)).is_empty());
+        rows.retain(|row| shards::may_hold(row, &keys));
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
         // A region that was just created has no replica yet.
         let mut plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;

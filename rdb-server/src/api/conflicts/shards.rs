@@ -36,10 +36,11 @@ pub(super) async fn list(
         .flat_map(|it| tables.holders(RegionId(it.region_id)));
     let mut missing =
         BTreeSet::from_iter(holders.filter(|store| router.regions().is_silent(*store)));
-    let start = keys.start.clone();
+    let span = shards::span_of(&root, &keys);
+    let start = span.start.clone();
     let open = move |start: Bytes, deadline: Option<Instant>| {
-        let (router, root, request, keys) =
-            (router.clone(), root.clone(), request.clone(), keys.clone());
+        let (router, root, request, span) =
+            (router.clone(), root.clone(), request.clone(), span.clone());
         async move {
             let (router, request, deadline) =
                 (&router, &request, deadline.unwrap_or_else(|| router.default_deadline()));
@@ -47,7 +48,7 @@ pub(super) async fn list(
                 |shard| async move { list_remotely(router, &shard, request, deadline).await };
             let (listed, shard) =
                 router.at_shard((&root, Bound::Included(start)), deadline, list).await?;
-            Ok::<_, Error>((listed, shards::range(&shard).end.filter(|end| keys.contains(end))))
+            Ok::<_, Error>((listed, shards::span(&shard).end.filter(|end| span.contains(end))))
         }
     };
     let ((first, more_missing), next) = open(start, Some(deadline)).await?;
@@ -115,21 +116,23 @@ impl ConflictService {
         deadline: Instant,
         run: impl Fn(NamespaceRow, Option<String>) -> F,
     ) -> Result<(Vec<T>, Option<String>), Error> {
-        let (root, keys) = (
-            self.catalog.find_namespace(name, deadline).await?,
-            KeyRange::prefix(&selection.prefix()),
-        );
+        let (root, prefix) =
+            (self.catalog.find_namespace(name, deadline).await?, selection.prefix());
+        let span = match selection.is_one() {
+            true => KeyRange::from(root.sharding().position(&prefix)),
+            false => shards::span_of(&root, &KeyRange::prefix(&prefix)),
+        };
         let (step, first) =
             (Step::parse(cursor.map(|_| START), deadline)?, cursor.map(|_| START.to_owned()));
         let (mut start, mut inner, mut parts) =
-            (keys.start.clone(), cursor.map(str::to_owned), Vec::new());
+            (span.start.clone(), cursor.map(str::to_owned), Vec::new());
         if let Some((id, rest)) = cursor.and_then(|it| it.split_once('.')) {
             let tables = self.namespaces.tables();
             let invalid =
                 || Error::invalid("cursor", "invalid cursor").outcome(Outcome::NotApplied);
             let id = NamespaceId(id.parse().map_err(|_| invalid())?);
             (start, inner) = match tables.row(id).filter(|it| shards::root_id(it) == root.id) {
-                Some(shard) => (start.max(shards::start(shard)), Some(rest.to_owned())),
+                Some(shard) => (start.max(shards::position(shard)), Some(rest.to_owned())),
                 // The conflicts that earlier steps have handled are gone, so starting over repeats no write.
                 None if tables.check_not_merged(name, id).is_err() => (start, first.clone()),
                 None => return Err(invalid()),
@@ -143,13 +146,13 @@ impl ConflictService {
             if let Some(next) = next {
                 return Ok((parts, Some(format!("{}.{next}", shard.id))));
             }
-            let end = shards::range(&self.router.shard_of(&root, &shards::start(&shard))).end;
-            match end.filter(|end| keys.contains(end) && !selection.is_one()) {
+            let end = shards::span(&self.router.shard_at(&root, shards::position(&shard))).end;
+            match end.filter(|end| span.contains(end) && !selection.is_one()) {
                 None => return Ok((parts, None)),
                 Some(end) if step.is_over() => {
                     return Ok((
                         parts,
-                        Some(format!("{}.{START}", self.router.shard_of(&root, &end).id)),
+                        Some(format!("{}.{START}", self.router.shard_at(&root, end).id)),
                     ));
                 }
                 Some(end) => (start, inner) = (end, first.clone()),

@@ -7,6 +7,7 @@
 
 use super::ForwardedService;
 use super::draining::InFlight;
+use crate::router::{MAX_SCAN_PARTS, scan_weight};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Peekable};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
@@ -62,7 +63,7 @@ impl Default for Cursors {
     fn default() -> Cursors {
         Cursors {
             state: Mutex::default(),
-            scans: Arc::new(Semaphore::new(MAX_SCANS)),
+            scans: Arc::new(Semaphore::new(MAX_SCANS * MAX_SCAN_PARTS as usize)),
             watches: Arc::new(Semaphore::new(MAX_WATCHES)),
         }
     }
@@ -74,7 +75,17 @@ impl Cursors {
         pages: impl Stream<Item = Result<T, Error>> + Send + 'static,
         idle_timeout: Duration,
     ) -> Result<Cursor, Error> {
-        let permit = permit(&self.scans, MAX_SCANS, "scans")?;
+        self.part_of_scan(pages, idle_timeout, 1)
+    }
+
+    /// See [`crate::router::ScanSpec::parts`].
+    pub(super) fn part_of_scan<T: Message>(
+        &self,
+        pages: impl Stream<Item = Result<T, Error>> + Send + 'static,
+        idle_timeout: Duration,
+        parts: u32,
+    ) -> Result<Cursor, Error> {
+        let permit = permit((&self.scans, scan_weight(parts)), MAX_SCANS, "scans")?;
         Ok(Cursor::of(pages, idle_timeout, Some(permit)))
     }
 
@@ -82,17 +93,17 @@ impl Cursors {
         &self,
         messages: impl Stream<Item = Result<T, Error>> + Send + 'static,
     ) -> Result<Cursor, Error> {
-        let permit = permit(&self.watches, MAX_WATCHES, "watches")?;
+        let permit = permit((&self.watches, 1), MAX_WATCHES, "watches")?;
         Ok(Cursor::of(messages, IDLE_TIMEOUT, Some(permit)))
     }
 }
 
 fn permit(
-    permits: &Arc<Semaphore>,
+    (permits, count): (&Arc<Semaphore>, u32),
     limit: usize,
     what: &str,
 ) -> Result<OwnedSemaphorePermit, Error> {
-    permits.clone().try_acquire_owned().map_err(|_| {
+    permits.clone().try_acquire_many_owned(count).map_err(|_| {
         let text = format!("the replica already serves {limit} {what} for other stores; try again");
         Error::new(Reason::Overloaded, text).with("limit", limit).of_this_store()
     })

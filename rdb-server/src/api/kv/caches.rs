@@ -140,7 +140,10 @@ impl KeyService {
     async fn watch_volatile(self: &Arc<Self>, name: &str, cache: &Cache) {
         loop {
             cache.has_waiters.notified().await;
-            let has_none = self.expiring_keys(name).await.is_some_and(|it| it.keys == 0);
+            let has_none = self
+                .expiring_keys(name, rdb_types::ShardSet::ALL)
+                .await
+                .is_some_and(|it| it.keys == 0);
             cache.is_exhausted.store(has_none, Relaxed);
             sleep(VOLATILE_INTERVAL).await;
             cache.is_exhausted.store(false, Relaxed);

@@ -10,7 +10,7 @@ use rdb_proto::raft::forward::{Replica, inspect::Subject};
 use rdb_region::expiring::Expiring;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::NamespaceId;
+use rdb_types::{NamespaceId, ShardSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use tokio::time::{Instant, timeout};
 const KEYS_PER_SECOND: u64 = 50_000;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// By namespace id.
+/// By namespace id and shards.
 #[derive(Default)]
-pub(super) struct Counts(Mutex<BTreeMap<u32, Arc<Count>>>);
+pub(super) struct Counts(Mutex<BTreeMap<(u32, ShardSet), Arc<Count>>>);
 
 #[derive(Default)]
 struct Count {
@@ -36,13 +36,18 @@ impl KeyService {
     pub(in crate::api) async fn expiring_keys(
         self: &Arc<Self>,
         namespace: &str,
+        shards: ShardSet,
     ) -> Option<Expiring> {
         let tables = self.namespaces.tables();
         let root = tables.namespace(namespace)?.clone();
         let count = {
             let mut counts = self.expiring.0.lock();
-            counts.retain(|id, _| tables.row(NamespaceId(*id)).is_some_and(|it| !it.deleted));
-            counts.entry(root.id).or_default().clone()
+            counts.retain(|(id, known), _| {
+                // This store's shards have changed since.
+                let is_outdated = *known != shards && ![*known, shards].contains(&ShardSet::ALL);
+                !is_outdated && tables.row(NamespaceId(*id)).is_some_and(|it| !it.deleted)
+            });
+            counts.entry((root.id, shards)).or_default().clone()
         };
         let (service, shared, asked_at) = (self.clone(), count.clone(), Instant::now());
         let refresh = async move {
@@ -52,7 +57,7 @@ impl KeyService {
             }
             let counting = self.regions.context().tasks.spawn(async move {
                 let started = Instant::now();
-                if let Ok((found, shards)) = service.count_expiring(&root).await {
+                if let Ok((found, shards)) = service.count_expiring(&root, shards).await {
                     let seconds = found.keys / KEYS_PER_SECOND + shards as u64 / 10;
                     (*shared.last.lock(), *valid_until) =
                         (Some(found), Some(started + Duration::from_secs(seconds)));
@@ -65,12 +70,19 @@ impl KeyService {
     }
 
     /// Also returns the number of shards.
-    async fn count_expiring(&self, root: &NamespaceRow) -> Result<(Expiring, usize), Error> {
+    async fn count_expiring(
+        &self,
+        root: &NamespaceRow,
+        shards: ShardSet,
+    ) -> Result<(Expiring, usize), Error> {
         let deadline = Instant::now() + COUNT_TIMEOUT;
         if root.shard.is_none() && self.router.is_local(root) {
             return Ok((self.count_expiring_here(root).await?, 1));
         }
-        let ask = |shard| async move {
+        let ask = |shard: NamespaceRow| async move {
+            if !shards.contains(shard.shard_number()) {
+                return Ok(Replica::default());
+            }
             let answer = self.router.forward(&shard, request_for(Subject::Expiring), deadline);
             answer.await?.only::<Replica>().await
         };

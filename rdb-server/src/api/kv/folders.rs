@@ -11,6 +11,7 @@ use crate::config::LARGEST_KEY;
 use crate::router::ScanSpec;
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_diagnostics::usage;
@@ -28,8 +29,13 @@ use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
 use rdb_types::key::prefix_end;
+use std::collections::BTreeMap;
+use std::future::ready;
 use std::ops::Bound;
 use tokio::time::Instant;
+
+/// Each read counts as a scan.
+const CONCURRENT_SHARDS: usize = 8;
 
 /// A request for one page of a folder.
 #[derive(Clone, Debug, Default)]
@@ -77,69 +83,58 @@ impl KeyService {
         page
     }
 
-    /// Fills a page from one shard after another.
+    /// Fills a page from one shard after another, or from all at once if their keys interleave.
     async fn read_folder_anywhere(
         &self,
         request: &FolderRequest,
         deadline: Instant,
     ) -> Result<FolderPage, Error> {
-        let FolderRequest { namespace, prefix, separators, mut after, limit, read, .. } =
+        let FolderRequest { namespace, prefix, separators, after, limit, read, with_sizes } =
             request.clone();
-        let root = self
-            .router
-            .namespace_to_read(
-                &ShardRef::whole(namespace),
-                &read.clone().unwrap_or_default(),
-                deadline,
-            )
-            .await?;
-        let (mut page, mut from) = (FolderPage::default(), Bytes::new());
+        let options = read.clone().unwrap_or_default();
+        let root =
+            self.router.namespace_to_read(&ShardRef::whole(namespace), &options, deadline).await?;
+        let start = prefix.clone();
+        let mut folder = Folder {
+            prefix,
+            separators,
+            after,
+            limit: limit as u64,
+            read,
+            start,
+            end: None,
+            with_sizes,
+        };
+        let mut page = FolderPage::default();
+        if !root.sharding().is_ordered() {
+            let rows = self.router.shards_in(&root, &KeyRange::prefix(&folder.prefix));
+            let reads = Vec::from_iter(
+                rows.into_iter().map(|shard| self.read_folder_in(shard, &folder, deadline)),
+            );
+            let parts = stream::iter(reads).buffered(CONCURRENT_SHARDS);
+            return parts.try_fold(page, |page, part| ready(Ok(merge(page, part, limit)))).await;
+        }
+        let mut from = Bytes::new();
         loop {
             let keys = request
-                .range_after(after.as_ref())
+                .range_after(folder.after.as_ref())
                 .map(|it| overlap(&it, &KeyRange::from(from.clone())));
             let Some(start) = keys
                 .filter(|it| !it.is_empty())
                 .map(|it| it.start)
-                .or_else(|| page.receipt.is_none().then(|| prefix.clone()))
+                .or_else(|| page.receipt.is_none().then(|| folder.prefix.clone()))
             else {
                 return Ok(page);
             };
-            let limit = (limit - page.folders.len() - page.entries.len()) as u64;
-            let (prefix, separators, read) = (prefix.clone(), separators.clone(), read.clone());
-            let folder = &Folder {
-                prefix,
-                separators,
-                after: after.clone(),
-                limit,
-                read,
-                start: start.clone(),
-                end: None,
-                with_sizes: request.with_sizes,
-            };
-            let read = |shard: NamespaceRow| async move {
-                let folder = &Folder { end: shards::range(&shard).end, ..folder.clone() };
-                let here =
-                    |at| async move { self.serve_folder(&at, folder.clone(), deadline).await };
-                let remote = || Request::Folder(folder.clone());
-                self.router
-                    .read_anywhere((&shard, None), here, remote, deadline)
-                    .await?
-                    .only()
-                    .await
-            };
+            (folder.start, folder.limit) =
+                (start.clone(), (limit - page.folders.len() - page.entries.len()) as u64);
+            let read = |shard| self.read_folder_in(shard, &folder, deadline);
             let (part, shard) =
                 self.router.at_shard((&root, Bound::Included(start)), deadline, read).await?;
             let last =
                 part.folders.last().into_iter().chain(part.entries.last().map(|it| &it.key)).max();
-            after = last.cloned().or(after);
+            folder.after = last.cloned().or(folder.after);
             page.folders.extend(part.folders);
-            if request.with_sizes && part.sizes.len() != part.entries.len() {
-                return Err(Error::new(
-                    Reason::NotReady,
-                    "a search needs this release on every store",
-                ));
-            }
             page.entries.extend(part.entries);
             page.sizes.extend(part.sizes);
             (page.receipt, page.resume_after) = (part.receipt, part.resume_after);
@@ -148,6 +143,23 @@ impl KeyService {
                 None => return Ok(page),
             }
         }
+    }
+
+    async fn read_folder_in(
+        &self,
+        shard: NamespaceRow,
+        folder: &Folder,
+        deadline: Instant,
+    ) -> Result<FolderPage, Error> {
+        let folder = &Folder { end: shards::range(&shard).end, ..folder.clone() };
+        let here = |at| async move { self.serve_folder(&at, folder.clone(), deadline).await };
+        let remote = || Request::Folder(folder.clone());
+        let part: FolderPage =
+            self.router.read_anywhere((&shard, None), here, remote, deadline).await?.only().await?;
+        if folder.with_sizes && part.sizes.len() != part.entries.len() {
+            return Err(Error::new(Reason::NotReady, "a search needs this release on every store"));
+        }
+        Ok(part)
     }
 
     /// Reads a page from this store's replica.
@@ -187,6 +199,39 @@ impl KeyService {
         let page = page.ok_or_else(|| Error::new(Reason::NotReady, "no response"))??;
         Ok(FolderPage { receipt, ..page })
     }
+}
+
+/// Merges the same page of two shards. It ends no later than either does.
+fn merge(one: FolderPage, other: FolderPage, limit: usize) -> FolderPage {
+    let end = [&one, &other].into_iter().filter_map(|it| it.resume_after.clone()).min();
+    let mut page = FolderPage {
+        receipt: other.receipt.clone(),
+        resume_after: end.clone(),
+        ..FolderPage::default()
+    };
+    let mut names = BTreeMap::new();
+    for part in [one, other] {
+        names.extend(part.folders.into_iter().map(|name| (name, None)));
+        let mut sizes = part.sizes.into_iter();
+        names.extend(part.entries.into_iter().map(|it| (it.key.clone(), Some((it, sizes.next())))));
+    }
+    let (mut bytes, mut last) = (0, None);
+    for (name, entry) in
+        names.into_iter().take_while(|(name, _)| end.as_ref().is_none_or(|end| name <= end))
+    {
+        if page.folders.len() + page.entries.len() >= limit || bytes >= PAGE_BYTES {
+            return FolderPage { resume_after: last, ..page };
+        }
+        (bytes, last) = (bytes + name.len(), Some(name.clone()));
+        match entry {
+            None => page.folders.push(name),
+            Some((entry, size)) => {
+                page.entries.push(entry);
+                page.sizes.extend(size);
+            }
+        }
+    }
+    page
 }
 
 impl FolderRequest {

@@ -24,7 +24,7 @@ use rdb_request::operation::Operation;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::{Reason, group};
+use rdb_types::{Reason, ShardSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,12 +45,13 @@ impl KeyService {
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let first = keys.first().cloned().unwrap_or_default();
-        let other = keys.iter().find(|key| group::of(key) != group::of(&first));
+
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
         let first = &first;
         let mark = |at: ShardRef| async move {
-            match other.filter(|_| !at.is_whole()) {
-                Some(other) => Err(cross_group("WATCH", first, other)),
+            let sharding = self.catalog.sharding(namespace).unwrap_or_default();
+            match keys.iter().find(|key| !at.is_whole() && !sharding.together(key, first)) {
+                Some(other) => Err(cross_group(sharding, "WATCH", first, other)),
                 None => self.mark_anywhere(context, &at, keys).await,
             }
         };
@@ -113,8 +114,13 @@ impl KeyService {
         self: &Arc<Self>,
         context: &RequestContext,
         namespace: &str,
+        shards: ShardSet,
     ) -> Result<u64, Error> {
-        let replicas = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
+        let replicas = self
+            .inspect_shards(context, namespace, Subject::Count, |it| {
+                shards.contains(it.shard_number())
+            })
+            .await?;
         Ok(replicas.iter().map(|(replica, _)| replica.keys).sum())
     }
 
@@ -123,20 +129,31 @@ impl KeyService {
         &self,
         context: &RequestContext,
         namespace: &str,
+        shards: ShardSet,
     ) -> Option<[u64; 2]> {
         let caller = self.access.authenticate(context, Operation::Scan).ok()?;
         let tables = self.namespaces.tables();
         let row =
             tables.namespace(namespace).filter(|_| caller.may(&Operation::Scan.on(namespace)))?;
+        let deadline = Instant::now() + ESTIMATE_TIMEOUT;
+        let estimate = |row| async move {
+            let answer = self.router.forward(row, request_for(Subject::Estimate), deadline).await;
+            answer.ok()?.only::<Replica>().await.ok().map(|it| [it.keys, it.bytes])
+        };
+        if shards != ShardSet::ALL {
+            let wanted = tables.shards_of(row).filter(|it| shards.contains(it.shard_number()));
+            let sizes = futures::future::join_all(Vec::from_iter(wanted.map(estimate))).await;
+            return sizes
+                .into_iter()
+                .try_fold([0; 2], |[keys, bytes], it| Some([keys + it?[0], bytes + it?[1]]));
+        }
         if row.shard.is_some() {
             self.refresh_size(row).await;
         }
         if row.shard.is_some() || self.router.is_local(row) {
             return Some(self.counted_size(row));
         }
-        let deadline = Instant::now() + ESTIMATE_TIMEOUT;
-        let answer = self.router.forward(row, request_for(Subject::Estimate), deadline).await;
-        answer.ok()?.only::<Replica>().await.ok().map(|it| [it.keys, it.bytes])
+        estimate(row).await
     }
 
     /// Inspects a replica of each wanted shard of a namespace, if it exists.

@@ -13,6 +13,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks::in_place;
+use rdb_types::ShardSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -73,6 +74,7 @@ impl KeyService {
         self: &Arc<Self>,
         context: &RequestContext,
         namespace: &str,
+        shards: ShardSet,
     ) -> Result<(), Error> {
         let (caller, deadline) = self.admit_retrying(context, namespace).await?;
         if !self.has_large_commits() || !caller.may(&Operation::Delete.on(namespace)) {
@@ -80,27 +82,39 @@ impl KeyService {
         }
         let is_eager = self.is_eager();
         let most_keys = if is_eager { 4 } else { self.config.load().limits.watch_history };
-        let shards = self.inspect_shards(context, namespace, Subject::Count, |_| true).await?;
+        let shards = self
+            .inspect_shards(context, namespace, Subject::Count, |it| {
+                shards.contains(it.shard_number())
+            })
+            .await?;
         if shards.iter().any(|(replica, _)| replica.keys > 0) {
             self.namespaces.note_flush(namespace, deadline).await;
         }
         let large = shards
             .into_iter()
             .filter(|(replica, row)| replica.keys > most_keys && self.router.is_strong(row));
-        let writes = Vec::from_iter(large.map(|(_, row)| {
-            let key = row.shard.map(|it| it.start).unwrap_or_default();
-            let op = WriteOp {
-                kind: Kind::Clear.into(),
-                key,
-                request_id: self.new_request_id(),
-                ..WriteOp::default()
-            };
-            Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
-        }));
-        let results = self
-            .execute_checked(context, &caller, &ShardRef::whole(namespace), writes, deadline)
-            .await;
+        let caller = &caller;
+        let clears =
+            Vec::from_iter(large.map(|(_, row)| {
+                let (shard, key) = (ShardRef::of(&row), rdb_region::meta::shards::start(&row));
+                let op = WriteOp {
+                    kind: Kind::Clear.into(),
+                    key,
+                    request_id: self.new_request_id(),
+                    ..WriteOp::default()
+                };
+                let write = Validated::Write { namespace: String::new(), op, seen_epoch: 0 };
+                async move {
+                    self.execute_checked(context, caller, &shard, vec![Ok(write)], deadline).await
+                }
+            }));
+        let results = futures::future::join_all(clears).await;
         // One that is still in flight would delete the client's next writes.
-        results.into_iter().filter_map(Result::err).find(Error::is_unknown).map_or(Ok(()), Err)
+        results
+            .into_iter()
+            .flatten()
+            .filter_map(Result::err)
+            .find(Error::is_unknown)
+            .map_or(Ok(()), Err)
     }
 }

@@ -257,13 +257,16 @@ impl KeyService {
     pub(crate) async fn list_keys(
         &self,
         context: &RequestContext,
-        request: kv::ScanRequest,
+        (request, shards): (kv::ScanRequest, rdb_types::ShardSet),
         pattern: Option<&Glob>,
         reserve: impl Fn(usize) -> Result<(), Error>,
     ) -> Result<Vec<(Bytes, collection::Kind)>, Error> {
         let request = kv::ScanRequest { keys_only: true, ..request };
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
-        let open = || self.scan(context, request.clone(), None).map_err(|failed| failed.error);
+        let open = || {
+            self.scan_shards(context, (request.clone(), shards), None)
+                .map_err(|failed| failed.error)
+        };
         let mut pages = match Policy::persistent(deadline).retry(open).await {
             Err(error) if error.reason == Reason::NamespaceNotFound => return Ok(Vec::new()),
             pages => pages?,

@@ -25,7 +25,8 @@ use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 
-use rdb_types::{Mode, Reason, Record, group};
+use rdb_types::key::prefix_end;
+use rdb_types::{Mode, Reason, Record, Sharding};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -48,10 +49,11 @@ impl AsRef<ReadBudget> for Snapshot {
     }
 }
 
-/// The key group that the running job should stay in.
+/// The key group or slot that the running job should stay in.
 struct Group {
     /// The job's first key, if it names one.
     key: Option<Bytes>,
+    sharding: Sharding,
     /// Whether leaving the group is an error, and whether the job has left it.
     is_binding: bool,
     is_left: bool,
@@ -126,30 +128,48 @@ impl KeyService {
 impl Snapshot {
     /// Whether this is a shard.
     pub(in crate::api) fn is_sharded(&self) -> bool {
-        !self.shard.is_whole()
-            || self.records.as_ref().is_some_and(|it| !it.bounds().end.is_empty())
+        !self.shard.is_whole() || self.records.as_ref().is_some_and(|it| it.bounds().is_partial())
+    }
+
+    /// The metadata decides only for a shard that its region has not installed yet.
+    fn sharding(&self) -> Sharding {
+        let installed = self.records.as_ref().map(|it| it.bounds().sharding).unwrap_or_default();
+        if self.shard.is_whole() || installed != Sharding::default() {
+            return installed;
+        }
+        self.shard
+            .row(&self.service.namespaces.tables())
+            .map(|row| row.sharding())
+            .unwrap_or_default()
     }
 
     /// Checks that a key, or the keys with a prefix, are in the job's group and in this shard.
     fn check_place(&self, key: &[u8], is_prefix: bool) -> Result<(), Error> {
         if let Some(group) = &mut *self.group.lock() {
+            let (sharding, unit) = (group.sharding, group.sharding.unit());
             let is_inside = |first: &Bytes| {
-                group::of(first) == group::of(key) && (!is_prefix || key.contains(&b'}'))
+                sharding.together(first, key)
+                    && (!is_prefix || sharding.holds_range(key, prefix_end(key).as_deref()))
             };
             group.is_left |= !group.key.as_ref().is_some_and(is_inside);
             if group.is_left && group.is_binding {
                 if is_prefix && key.is_empty() {
-                    let text = "in a sharded namespace, a script or MULTI must stay in one key group, but a command such as DBSIZE, FLUSHDB or KEYS * uses all keys: send that command by itself";
+                    let text = format!(
+                        "in a sharded namespace, a script or MULTI must stay in one {unit}, but a command such as DBSIZE, FLUSHDB or KEYS * uses all keys: send that command by itself"
+                    );
                     return Err(Error::invalid("key", text).kind(Kind::CrossGroup));
                 }
                 let Some(first) = &group.key else {
-                    let text = "in a sharded namespace, a script or MULTI must stay in one key group: name one of its keys, as in KEYS[1]";
+                    let text = format!(
+                        "in a sharded namespace, a script or MULTI must stay in one {unit}: name one of its keys, as in KEYS[1]"
+                    );
                     return Err(Error::invalid("key", text).kind(Kind::CrossGroup));
                 };
-                let keys = crossing_range(first, &KeyRange::prefix(key)).filter(|_| is_prefix);
+                let keys =
+                    crossing_range(sharding, first, &KeyRange::prefix(key)).filter(|_| is_prefix);
                 let (one, other) =
                     keys.unwrap_or_else(|| (first.clone(), Bytes::copy_from_slice(key)));
-                return Err(cross_group("a script or MULTI", &one, &other));
+                return Err(cross_group(sharding, "a script or MULTI", &one, &other));
             }
         }
         self.records.as_ref().map_or(Ok(()), |records| records.bounds().check_key(key))

@@ -29,6 +29,7 @@ use rdb_request::operation::{Call, Operation, name_of};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::Sharding;
 use rdb_types::{Reason, request_id};
 use tokio::time::Instant;
 
@@ -46,14 +47,15 @@ impl KeyService {
             let result = match self.gate.admit(context, &call) {
                 Ok((caller, deadline)) => {
                     let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
-                    let crossing = sharding::crossing(&request);
+                    let sharded = self.catalog.sharding(&namespace);
+                    let crossing = sharding::crossing(sharded.unwrap_or_default(), &request);
                     let kinds =
                         kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
                     let first = first_call(&namespace, &request);
                     let mut timer =
                         self.gate.timer(context, &Call { operation: Operation::Txn, ..first });
                     let result = self
-                        .run_txn(context, &caller, (request, crossing), deadline)
+                        .run_txn(context, &caller, (request, sharded.zip(crossing)), deadline)
                         .recorded(&mut timer.timeline)
                         .await;
                     timer.finish(result.as_ref().err());
@@ -70,7 +72,7 @@ impl KeyService {
         &self,
         context: &RequestContext,
         caller: &Principal,
-        (mut request, crossing): (TxnRequest, Option<(Bytes, Bytes)>),
+        (mut request, crossing): (TxnRequest, Option<(Sharding, (Bytes, Bytes))>),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         check_lengths(&request)?;
@@ -78,9 +80,8 @@ impl KeyService {
         if request.deletes_all_keys() {
             Box::pin(self.namespaces.check_unprotected(&request.namespace, deadline)).await?;
         }
-        if let Some((one, other)) = crossing.filter(|_| self.catalog.is_sharded(&request.namespace))
-        {
-            return Err(sharding::cross_group("a transaction", &one, &other));
+        if let Some((sharded, (one, other))) = crossing {
+            return Err(sharding::cross_group(sharded, "a transaction", &one, &other));
         }
         if request.only_strong
             && request.is_released_lock()

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 /// A shorter problem, such as a reconnect, does not move the primary.
-const GRACE: Duration = Duration::from_millis(400);
+pub(super) const GRACE: Duration = Duration::from_millis(400);
 
 /// A shorter difference in fitness does not move the name of a zone. Its stores notice a partition at different times.
 const ZONE_GRACE: Duration = Duration::from_secs(3);

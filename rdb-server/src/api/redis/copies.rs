@@ -262,7 +262,7 @@ impl RedisStore {
         let (tables, mut regions) = (self.namespaces.tables(), Vec::new());
         for name in ranges.namespaces() {
             let rows = tables.namespace(name).into_iter().flat_map(|it| tables.shards_of(it));
-            let rows = rows.filter(|it| ranges.overlaps(name, &shards::range(it)));
+            let rows = rows.filter(|it| ranges.overlaps(name, it.sharding(), &shards::span(it)));
             regions.extend(rows.map(|it| self.regions.region_of(it)));
         }
         regions
@@ -276,7 +276,9 @@ impl RedisStore {
     ) -> Result<Vec<Written>, Error> {
         let (mut written, mut replicas) = (Vec::new(), Vec::new());
         for name in ranges.namespaces() {
-            let is_written = |shard: &NamespaceRow| ranges.overlaps(name, &shards::range(shard));
+            let is_written = |shard: &NamespaceRow| {
+                ranges.overlaps(name, shard.sharding(), &shards::span(shard))
+            };
             // In a strong namespace, this waits until the replica has applied the writes.
             replicas.extend(
                 self.keys.inspect_shards(context, name, Subject::Report, is_written).await?,

@@ -28,7 +28,7 @@ impl Routing for RedisStore {
         Some(Namespace {
             id: row.id,
             atomics: row.atomics(),
-            is_sharded: row.shard.is_some(),
+            sharding: row.shard.as_ref().map(|it| it.sharding()),
             quota: row.quota.unwrap_or_default(),
             keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events),
         })

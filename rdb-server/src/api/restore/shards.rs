@@ -31,7 +31,7 @@ impl RestoreService {
         let is_wanted = |key: &Bytes| {
             !only_lost
                 || tables
-                    .last_shard(root.id, Bound::Included(key.clone()), |_| true)
+                    .last_shard(root.id, Bound::Included(root.sharding().position(key)), |_| true)
                     .is_some_and(shards::is_lost)
         };
         let mut left_out = 0;
@@ -120,7 +120,7 @@ impl RestoreService {
         let wanted =
             replies.iter().zip(&rows).filter(|(_, row)| !only_lost || shards::is_lost(row));
         let (parts, ranges): (Vec<_>, Vec<_>) =
-            wanted.map(|(it, row)| (it.target.unwrap_or_default(), shards::range(row))).unzip();
+            wanted.map(|(it, row)| (it.target.unwrap_or_default(), shards::span(row))).unzip();
         let left_out = progress::left_out(*restore_id, step, &parts)?.into_iter().zip(ranges);
         let left_out = Vec::from_iter(left_out.filter_map(|(is, keys)| is.then_some(keys)));
         Ok(self.step_shards(root, request, &left_out, deadline).await?.0)
@@ -135,7 +135,7 @@ impl RestoreService {
         deadline: Instant,
     ) -> Result<(Vec<RestoreReply>, Vec<NamespaceRow>), Error> {
         let run = |shard: NamespaceRow| {
-            let is_left_out = left_out.iter().any(|keys| keys.contains(&shards::start(&shard)));
+            let is_left_out = left_out.iter().any(|keys| keys.contains(&shards::position(&shard)));
             let request = request
                 .clone()
                 .filter(|it| !is_left_out && (!it.only_lost || shards::is_lost(&shard)));

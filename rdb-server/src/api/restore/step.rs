@@ -206,7 +206,7 @@ impl RestoreStep<'_> {
     }
 
     async fn finish(&self) -> Result<(), Error> {
-        let (before, is_last) = (self.target(), shards::range(self.row).end.is_none());
+        let (before, is_last) = (self.target(), shards::span(self.row).end.is_none());
         // A step that ran out of time must get further when it is repeated.
         if before.restore_id == self.id && !before.restoring && !is_last {
             return Ok(());

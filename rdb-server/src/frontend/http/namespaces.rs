@@ -56,6 +56,7 @@ pub(super) async fn create(
     let mut call = HttpRequest::plain_write(&api, request)?;
     let new: NewNamespace = call.json().await?;
     let message = raft::CreateNamespaceRequest {
+        slot_shards: new.slot_shards(),
         name: new.name,
         mode: new.mode.map_or(0, i32::from),
         policies: Some(new.policies.unwrap_or_default().0.to_wire()),

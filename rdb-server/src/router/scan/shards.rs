@@ -1,8 +1,7 @@
-//! Scans a sharded namespace: one shard after another, each from a snapshot that is taken when its turn comes.
+//! Scans a namespace that is sharded by key range: one shard after another, each from a snapshot that is taken when its turn comes.
 //!
 //! Invariant: a page's session token covers all shards that the scan has read, so that a watch can continue from it.
 
-use crate::region::is_stale;
 use crate::router::{Pages, Router, ScanSpec};
 use futures::stream;
 use rdb_proto::kv::ScanResponse;
@@ -50,26 +49,6 @@ impl Router {
         })))
     }
 
-    /// Opens a shard in the middle of a scan. Shards differ in their epochs, and the client, which may have seen only
-    /// higher ones, can no longer correct its request.
-    async fn scan_later_shard(
-        &self,
-        root: &NamespaceRow,
-        mut spec: ScanSpec,
-    ) -> Result<(Pages, Option<ScanSpec>), Error> {
-        if is_stale(&spec.options) {
-            spec.options.seen_epoch = 0;
-        }
-        let deadline = self.default_deadline();
-        let opened = self.scan_first_shard(root, spec.clone(), deadline).await;
-        let confirmed = opened.as_ref().err().filter(|it| it.metadata.contains_key("confirmed"));
-        let Some(epoch) = confirmed.and_then(|it| it.metadata.get("epoch")?.parse().ok()) else {
-            return opened;
-        };
-        spec.options.seen_epoch = epoch;
-        self.scan_first_shard(root, spec, deadline).await
-    }
-
     /// Opens the shard with which a scan begins. Also returns the rest of the scan.
     async fn scan_first_shard(
         &self,
@@ -105,7 +84,10 @@ impl ShardedScan {
             }
             let Some(rest) = self.rest.take() else { return Ok(None) };
             self.earlier.extend(self.current.take());
-            (self.pages, self.rest) = self.router.scan_later_shard(&self.root, rest).await?;
+            let (router, root, deadline) =
+                (&self.router, &self.root, self.router.default_deadline());
+            let open = |rest| router.scan_first_shard(root, rest, deadline);
+            (self.pages, self.rest) = router.scan_further(rest, open).await?;
         };
         self.rest.take_if(|rest| (1..=page.entries.len()).contains(&rest.limit));
         if let Some(rest) = &mut self.rest {

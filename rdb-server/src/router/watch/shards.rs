@@ -20,7 +20,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::shards::{self, is_pending};
 use rdb_region::session::{self, Token};
-use rdb_region::sharding::{crossing_range, end_in, overlap};
+use rdb_region::sharding::end_in;
 use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -35,16 +35,16 @@ const PAGED_SCANS: &str = "A scan that ends at its limit covers only the regions
 
 /// A shard, with the range that the watch takes it to hold, and the position of the last message.
 type Followed = (NamespaceRow, Option<WatchCursor>);
-/// A shard's start, and its watch.
+/// A shard's first position, and its watch.
 type Opened = (Bytes, Result<ShardWatch, Error>);
-/// A shard's start, and its watch with the next message.
+/// A shard's first position, and its watch with the next message.
 type Received = (Bytes, Result<(ShardWatch, WatchResponse), Error>);
 
 pub(super) struct ShardedWatch {
     router: Router,
     root: NamespaceRow,
     spec: WatchSpec,
-    /// By their starts.
+    /// By their first positions.
     shards: BTreeMap<Bytes, Followed>,
     receiving: FuturesUnordered<BoxFuture<'static, Received>>,
     /// The first message, until it is sent.
@@ -142,7 +142,7 @@ impl ShardedWatch {
                 if tables
                     .shards_of(&self.root)
                     .filter(left_before)
-                    .any(|it| !overlap(&keys, &shards::range(it)).is_empty())
+                    .any(|it| shards::may_hold(it, &keys))
                 {
                     return Err(not_covered());
                 }
@@ -167,17 +167,30 @@ impl ShardedWatch {
             starts.push((row.clone(), Some(cursor)));
         }
         let starts = adjoin(starts, None);
-        match starts.first().is_some_and(|(first, _)| shards::start(first) <= keys.start) {
-            true => Ok(starts),
-            false => Err(not_covered()),
+        let mut uncovered = Some(shards::span_of(&self.root, &keys)).filter(|it| !it.is_empty());
+        for span in starts.iter().map(|(row, _)| shards::span(row)) {
+            if let Some(rest) = uncovered.take_if(|rest| span.contains(&rest.start)) {
+                uncovered =
+                    span.end.map(|start| KeyRange { start, ..rest }).filter(|it| !it.is_empty());
+            }
         }
+        if uncovered.is_none() { Ok(starts) } else { Err(not_covered()) }
+    }
+
+    /// Whether the watched keys belong together, so that they share revisions.
+    fn has_revisions(&self) -> bool {
+        let keys = self.spec.range();
+        self.root.sharding().holds_range(&keys.start, keys.end.as_deref())
     }
 
     /// The shard that held the watched group at the first revision.
     fn shard_at_revision(&self, tables: &MetaState) -> Result<NamespaceRow, Error> {
         let keys = self.spec.range();
-        if crossing_range(&keys.start, &keys).is_some() {
-            let text = "in a sharded namespace, only a watch within one key group can start at a revision: resume from the session token of a watch message";
+        if !self.has_revisions() {
+            let text = format!(
+                "in a sharded namespace, only a watch within one {} can start at a revision: resume from the session token of a watch message",
+                self.root.sharding().unit()
+            );
             return Err(Error::invalid("from_revision", text));
         }
         let shard = self.router.shard_of(&self.root, &keys.start);
@@ -208,8 +221,8 @@ impl ShardedWatch {
         (row, cursor): Followed,
         deadline: Instant,
     ) -> Option<impl Future<Output = Opened> + use<>> {
-        let start = shards::start(&row);
-        if overlap(&self.spec.range(), &shards::range(&row)).is_empty() {
+        let start = shards::position(&row);
+        if !shards::may_hold(&row, &self.spec.range()) {
             self.shards.remove(&start);
             return None;
         }
@@ -261,10 +274,8 @@ impl ShardedWatch {
     /// Gives a shard's message the position of the whole watch.
     fn complete(&mut self, message: WatchResponse) -> WatchResponse {
         self.progress_due = Instant::now() + PROGRESS / 2;
-        let (cursors, keys) =
-            (self.shards.values().filter_map(|(_, cursor)| cursor.clone()), self.spec.range());
-        let revision =
-            if crossing_range(&keys.start, &keys).is_none() { message.revision } else { 0 };
+        let cursors = self.shards.values().filter_map(|(_, cursor)| cursor.clone());
+        let revision = if self.has_revisions() { message.revision } else { 0 };
         let session = WatchToken(cursors.collect()).encode();
         self.last = WatchResponse { events: Vec::new(), session, revision };
         WatchResponse { events: message.events, ..self.last.clone() }
@@ -306,8 +317,7 @@ impl ShardedWatch {
 
     /// Adapts one shard's `COMPACTED` to a watch of several key groups, which cannot resume from that shard's oldest position.
     fn explain(&self, mut error: Error) -> Error {
-        let keys = self.spec.range();
-        if error.reason == Reason::Compacted && crossing_range(&keys.start, &keys).is_some() {
+        if error.reason == Reason::Compacted && !self.has_revisions() {
             error.metadata.retain(|name, _| !name.starts_with("oldest_"));
             error.message = format!("{}. {PAGED_SCANS}", error.message);
         }
@@ -379,9 +389,9 @@ async fn receive(mut watch: ShardWatch) -> Result<(ShardWatch, WatchResponse), E
     watch.next().await.map(|message| (watch, message))
 }
 
-/// Sorts shards, and extends each to the start of the next, or to `end`.
+/// Sorts shards, and extends the range of each to the start of the next, or to `end`.
 fn adjoin(mut all: Vec<Followed>, mut end: Option<Bytes>) -> Vec<Followed> {
-    all.sort_by_key(|(row, _)| shards::start(row));
+    all.sort_by_key(|(row, _)| shards::position(row));
     all.dedup_by_key(|(row, _)| row.id);
     for (row, _) in all.iter_mut().rev() {
         *row = with_end(std::mem::take(row), end);

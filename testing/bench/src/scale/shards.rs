@@ -27,7 +27,7 @@ impl Stores {
     async fn create_sharded(&self, mode: Mode) -> Result<(), Error> {
         let (name, mode, replicas) = (NAME.to_owned(), mode_to_wire(mode), Some(REPLICAS));
         let request =
-            CreateNamespaceRequest { name, mode, replicas, sharded: true, policies: None };
+            CreateNamespaceRequest { name, mode, replicas, sharded: true, ..Default::default() };
         self.client.create_namespace_from(request).await?;
         self.wait_settled().await.map(drop)
     }

@@ -1,6 +1,7 @@
 //! Imports from a real Valkey, and exports to one. Its replies are the reference for those of the store.
 
 mod changing;
+mod cluster;
 mod completeness;
 mod connecting;
 mod failover;

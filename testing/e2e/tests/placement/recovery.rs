@@ -11,7 +11,7 @@ use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
 
-async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
+pub(super) async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
     let dir = cluster.node(store).data_dir().to_str().unwrap();
     let args = ["--data-dir", dir, "--memory", "32MiB", "--recover"];
     run_to_exit(&Vec::from_iter(args.iter().chain(more).map(|it| (*it).to_owned())), SETTLE).await

@@ -20,7 +20,8 @@ use tonic::Code;
 
 pub(super) async fn create(client: &Client, name: &str, mode: Mode, replicas: u32) {
     let (name, mode, replicas) = (name.to_owned(), mode_to_wire(mode), Some(replicas));
-    let request = CreateNamespaceRequest { name, mode, replicas, sharded: true, policies: None };
+    let request =
+        CreateNamespaceRequest { name, mode, replicas, sharded: true, ..Default::default() };
     assert!(client.create_namespace_from(request).await.unwrap().sharded);
 }
 

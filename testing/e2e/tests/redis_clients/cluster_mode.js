@@ -25,13 +25,12 @@ async function assertKeysCountOnce(primaries, scan, dbSize) {
 }
 
 test("ioredis", async (context) => {
-  const redis = new Cluster([seed], { slotsRefreshTimeout: TIMEOUT_MS });
+  const redis = new Cluster([seed], { slotsRefreshTimeout: TIMEOUT_MS, enableAutoPipelining: true });
   context.after(() => redis.disconnect());
   await once(redis, "ready");
   await Promise.all(redis.nodes("master").map((node) => node.flushdb()));
 
-  const replies = await redis.pipeline(KEYS.map((key) => ["set", key, key])).exec();
-  assert.deepEqual(replies, KEYS.map(() => [null, "OK"]));
+  assert.deepEqual(await Promise.all(KEYS.map((key) => redis.set(key, key))), KEYS.map(() => "OK"));
   await assertKeysCountOnce(redis.nodes("master"), (node) => node.scanStream({ count: 7 }), (node) => node.dbsize());
 
   redis.defineCommand("add", { numberOfKeys: 1, lua: `${SCRIPT} -- ioredis` });

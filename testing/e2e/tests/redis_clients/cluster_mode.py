@@ -1,6 +1,7 @@
 """Tests the commands that redis-py and valkey-glide route specially in a Cluster. Usage: cluster_mode.py PORT"""
 
 import sys
+import time
 import unittest
 
 import glide_sync as glide
@@ -24,12 +25,31 @@ class RedisPy(unittest.TestCase):
             pipeline.set(key, key).get(key)
         self.assertEqual(pipeline.execute()[1::2], KEYS)
         self.assertEqual(sorted(self.redis.scan_iter(count=7)), KEYS)
-        for nodes in (None, RedisCluster.PRIMARIES):
+        # By default, it sends KEYS to one node.
+        for nodes in (RedisCluster.PRIMARIES, *([None] if len(self.redis.get_primaries()) == 1 else [])):
             self.assertEqual(sorted(self.redis.keys(target_nodes=nodes)), KEYS)
             self.assertEqual(self.redis.dbsize(target_nodes=nodes), len(KEYS))
 
+    def test_keys_that_share_a_slot_by_chance(self) -> None:
+        values = {f"plain:{number * number}": b"%d" % number for number in range(500)}
+        self.assertLess(len(set(map(self.redis.keyslot, values))), len(values))
+        self.redis.mset_nonatomic(values)
+        self.assertEqual(self.redis.mget_nonatomic(list(values)), list(values.values()))
+
+    def test_sharded_channels(self) -> None:
+        subscriber, received = self.redis.pubsub(), set()
+        self.addCleanup(subscriber.close)
+        subscriber.ssubscribe("a", "b", "c")
+        deadline = time.monotonic() + TIMEOUT
+        while len(received) < 3 and time.monotonic() < deadline:
+            for channel in "abc":
+                self.redis.spublish(channel, channel)
+            message = subscriber.get_sharded_message(timeout=0.1)
+            received.update([message["data"]] if message and message["type"] == "smessage" else [])
+        self.assertEqual(received, {b"a", b"b", b"c"})
+
     def test_transaction(self) -> None:
-        self.assertEqual(self.redis.pipeline(transaction=True).incr("{a}1").incrby("{a}2", 2).execute(), [1, 2])
+        self.assertEqual(self.redis.pipeline(transaction=True).incr("x{a}").incrby("y{a}", 2).execute(), [1, 2])
 
     def test_script(self) -> None:
         sha = self.redis.script_load(SCRIPT)

@@ -73,9 +73,13 @@ async fn cluster_clients_count_each_key_once_and_use_scripts_streams_and_pipelin
     };
     let mut stores = Stores::prepare(&SLOW_ELECTIONS);
     let primary = stores.start().await;
-    let seed = stores.cluster_ports[stores.cluster.other_than(&[primary])].addr().port();
-    for (interpreter, file) in [(python, "cluster_mode.py"), (node, "cluster_mode.js")] {
-        interpreter.run(&[&format!("{DIR}/{file}"), &seed.to_string()], b"").await;
+    let replica = &stores.cluster_ports[stores.cluster.other_than(&[primary])];
+    let sharded =
+        crate::placement::slots::Stores::start(3, &SLOW_ELECTIONS, "--slot-shards 6").await;
+    for seed in [replica, &sharded.nodes[0]].map(|port| port.addr().port().to_string()) {
+        for (interpreter, file) in [(&python, "cluster_mode.py"), (&node, "cluster_mode.js")] {
+            interpreter.run(&[&format!("{DIR}/{file}"), &seed], b"").await;
+        }
     }
 }
 
@@ -122,10 +126,10 @@ fn the_failover_benchmark_reports_no_lost_write() {
 }
 
 /// The outcomes by client.
-type Report = BTreeMap<String, Outcomes>;
+pub(crate) type Report = BTreeMap<String, Outcomes>;
 
 #[derive(Deserialize)]
-struct Outcomes {
+pub(crate) struct Outcomes {
     acknowledged: u64,
     failed: u64,
     last_error: String,
@@ -138,7 +142,11 @@ impl fmt::Display for Outcomes {
 }
 
 /// Waits until every client has completed operations that it began after this call.
-async fn all_progress(workloads: &mut [Workload<Report>], when: &str, except: Option<&str>) {
+pub(crate) async fn all_progress(
+    workloads: &mut [Workload<Report>],
+    when: &str,
+    except: Option<&str>,
+) {
     let mut report = async || {
         let reports = join_all(workloads.iter_mut().map(Workload::report)).await;
         Report::from_iter(reports.into_iter().flatten())

@@ -8,27 +8,27 @@ use std::marker::PhantomData;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 
-pub(super) struct Workload<Report> {
+pub(crate) struct Workload<Report> {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     report: PhantomData<Report>,
 }
 
 impl<Report: DeserializeOwned> Workload<Report> {
-    pub(super) fn start(interpreter: &Tool, file: &str, args: &[String]) -> Self {
+    pub(crate) fn start(interpreter: &Tool, file: &str, args: &[String]) -> Self {
         let path = format!("testing/e2e/tests/redis_clients/{file}");
         let mut child = interpreter.command(&[&path]).args(args).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Workload { child, lines, report: PhantomData }
     }
 
-    pub(super) async fn report(&mut self) -> Report {
+    pub(crate) async fn report(&mut self) -> Report {
         let stdin = self.child.stdin.as_mut().unwrap();
         stdin.write_all(b"\n").await.unwrap();
         self.read().await
     }
 
-    pub(super) async fn stop(mut self) -> Report {
+    pub(crate) async fn stop(mut self) -> Report {
         drop(self.child.stdin.take());
         let report = self.read().await;
         assert!(self.child.wait().await.unwrap().success());

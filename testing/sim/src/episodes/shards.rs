@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::future::join;
 use rand::RngExt;
 use rdb_proto::raft::change_placement::{Change, SplitShard};
+use rdb_region::meta::shards;
 use rdb_region::placement::{ALL, voters};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::ops::Bound;
@@ -20,6 +21,7 @@ use tokio::time::{sleep, timeout};
 impl Episodes {
     pub(super) async fn one_of_shards(mut self) -> Option<()> {
         let name = self.pick(setup::namespaces(&self.options).iter().map(|it| it.name))?;
+        shards::check_splits(self.operator.tables().namespace(name)?).ok()?;
         if self.operator.tables().namespace(name)?.shard.is_none() {
             self.operator.change(Change::MakeSharded(name.to_owned())).await.ok()?;
             self.pause(200..1_500).await;

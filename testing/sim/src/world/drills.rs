@@ -122,6 +122,8 @@ impl World {
             self.start_with_wrong_clock().await?;
         } else if is_timely && self.has(Grey) {
             self.hang_leaders_disk().await?;
+        } else if can_forward && self.has(Slots) && self.skewed.is_empty() {
+            self.fail_announced_owner().await?;
         } else if is_redundant {
             self.fail_announced_primary().await?;
         }

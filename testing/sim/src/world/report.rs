@@ -125,6 +125,7 @@ impl World {
                 report.exercised.contains(&Feature::Placement)
             }
             Feature::Shards => happened(KEY_SPLITS),
+            Feature::Slots => self.operator.tables().rows().any(|row| row.shard_number() > 0),
             Feature::Moves => happened(MOVES) || happened(SPLITS),
             Feature::Grpc | Feature::Thresholds => report.coverage.entries > 0,
             Feature::Registers => report.tally.acknowledged > 0,

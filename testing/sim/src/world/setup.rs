@@ -40,6 +40,8 @@ use tokio::time::Instant;
 
 /// A store that is silent for this long loses its votes.
 pub(crate) const DEAD_AFTER_MS: u64 = 3_000;
+/// Database 0 in a run with slots. A drill creates it.
+pub(crate) const DATABASE_0: &str = "owned";
 /// Log entries between snapshots, in most runs.
 pub(crate) const SNAPSHOT_AFTER: u64 = 40;
 
@@ -80,10 +82,13 @@ pub(crate) struct Namespace {
     is_declared: bool,
     replicas: u32,
     is_sharded: bool,
+    /// Applies unless it is declared.
+    slot_shards: u32,
 }
 
 pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(options.seed ^ 0x5e70);
+    let mut slots_rng = Xoshiro256PlusPlus::seed_from_u64(options.seed ^ 0x5107);
     let used = NAMESPACES.into_iter().filter(|(.., users)| users.iter().any(|it| options.has(*it)));
     Vec::from_iter(used.map(|(name, mode, _)| {
         let durability = match name {
@@ -113,6 +118,8 @@ pub(crate) fn namespaces(options: &RunOptions) -> Vec<Namespace> {
                 ALL
             },
             is_sharded: rng.random_bool(0.5) && options.has(Feature::Shards),
+            slot_shards: [0, 2, 2, 3, 5][slots_rng.random_range(0..5)]
+                * u32::from(options.has(Feature::Slots)),
         }
     }))
 }
@@ -142,6 +149,9 @@ fn tune(config: &mut Config, options: &RunOptions) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);
     }
     config.resp.script_timeout = SCRIPT_TIMEOUT;
+    if options.has(Feature::Slots) {
+        config.resp.databases.insert(0, DATABASE_0.to_owned());
+    }
     config.store.zone =
         options.has(Feature::Zones).then(|| format!("zone-{}", config.store.id % 3));
     config.placement.dead_after = Duration::from_millis(DEAD_AFTER_MS);
@@ -206,7 +216,9 @@ pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) 
     for name in (0..options.idle).map(|number| format!("idle-{number}")) {
         eventually(limit, || operator.create(&name, Strong, Some(3), None)).await?;
     }
-    for Namespace { name, config, is_declared, replicas, is_sharded } in namespaces(options) {
+    for Namespace { name, config, is_declared, replicas, is_sharded, slot_shards } in
+        namespaces(options)
+    {
         if !is_declared {
             let (durability, atomics) = (config.durability.to_string(), config.atomics.to_string());
             let policies = Policies {
@@ -218,14 +230,19 @@ pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) 
             };
             let mode = config.mode.unwrap_or_default();
             eventually(limit, || {
-                operator.create(name, mode, Some(replicas), Some(policies.clone()))
+                operator.create_with_slots(
+                    (name, slot_shards),
+                    mode,
+                    Some(replicas),
+                    Some(policies.clone()),
+                )
             })
             .await?;
         } else if replicas != ALL {
             change(Change::SetReplicas(SetReplicas { namespace: name.to_owned(), replicas }))
                 .await?;
         }
-        if is_sharded {
+        if is_sharded && (is_declared || slot_shards == 0) {
             change(Change::MakeSharded(name.to_owned())).await?;
         }
     }

@@ -222,11 +222,11 @@ impl World {
             held.retain(|key, it| {
                 it.kind == Kind::String && !key.starts_with(KEY_PREFIX.as_bytes())
             });
-            let (shard, region) = (shards::range(&row), held_range(peer.descriptor(), id));
+            let (shard, region) = (shards::span(&row), held_range(peer.descriptor(), id));
             let mut keys = BTreeSet::from_iter(writes.keys());
             keys.retain(|(of, key)| {
                 *of == name
-                    && shard.contains(key)
+                    && shard.contains(&row.sharding().position(key))
                     && region.contains(GlobalKey::new(id, key).as_bytes())
             });
             keys.extend(held.keys().map(|key| (name, key.clone())));

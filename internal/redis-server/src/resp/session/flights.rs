@@ -109,7 +109,7 @@ impl Session {
             && redis
                 .store
                 .namespace(&whole)
-                .is_some_and(|it| !it.is_sharded && it.quota.max_rate == 0)
+                .is_some_and(|it| it.sharding.is_none() && it.quota.max_rate == 0)
             && !redis.store.is_eventual(&whole)
             && redis.has_layers(&whole)
             && redis.store.commit_round_trip(&whole) >= Some(least_delay())

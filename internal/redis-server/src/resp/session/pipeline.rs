@@ -17,7 +17,7 @@ use rdb_redis::command::{Command, Handler};
 use rdb_redis::parse::{self, Args};
 use rdb_redis::{pubsub, table};
 use rdb_request::shard::ShardRef;
-use rdb_types::group;
+use rdb_types::Sharding;
 use std::collections::{BTreeMap, VecDeque};
 
 pub(super) const MAX_COMMANDS: usize = 512;
@@ -53,11 +53,11 @@ impl Session {
             let namespace = self.shared.redis.store.namespace(&whole);
             let merged = self.mergeable(commands, namespace);
             if merged.len() > 1 {
-                let jobs = match namespace.is_some_and(|it| it.is_sharded) {
-                    true => {
-                        divide(merged, |key| self.shared.redis.store.map().shard_for(&whole, key))
-                    }
-                    false => vec![(None, merged.into_iter().enumerate().unzip())],
+                let jobs = match namespace.and_then(|it| it.sharding) {
+                    Some(sharding) => divide(merged, sharding, |key| {
+                        self.shared.redis.store.map().shard_for(&whole, key)
+                    }),
+                    None => vec![(None, merged.into_iter().enumerate().unzip())],
                 };
                 let replies = Box::pin(self.run_merged(jobs, commands)).await;
                 if !replies.is_empty() || !self.merged.is_empty() {
@@ -71,6 +71,18 @@ impl Session {
         }
         let replies = direct::run(self, commands).await;
         self.unmerged = self.unmerged.saturating_sub(replies.len());
+        replies
+    }
+
+    /// Like [`Session::run_together`], for at most the first `count` commands.
+    pub(super) async fn run_leading(
+        &mut self,
+        commands: &mut VecDeque<Args>,
+        count: usize,
+    ) -> Vec<Reply> {
+        let mut leading = VecDeque::from_iter(commands.drain(..count));
+        let replies = self.run_together(&mut leading).await;
+        leading.into_iter().rev().for_each(|args| commands.push_front(args));
         replies
     }
 
@@ -155,7 +167,11 @@ pub(super) fn mergeable<'a>(
 type Part = (Option<ShardRef>, (Vec<usize>, Commands));
 
 /// Divides the leading commands of a sharded namespace into jobs.
-fn divide(mut commands: Commands, shard_of: impl Fn(&Bytes) -> ShardRef) -> Vec<Part> {
+fn divide(
+    mut commands: Commands,
+    sharding: Sharding,
+    shard_of: impl Fn(&Bytes) -> ShardRef,
+) -> Vec<Part> {
     let is_queue_write =
         |command: &Command| command.name.contains("push") || command.name == "xadd";
     // The shards of the commands that a write to a queue must follow.
@@ -167,7 +183,7 @@ fn divide(mut commands: Commands, shard_of: impl Fn(&Bytes) -> ShardRef) -> Vec<
             break;
         };
         let shard = shard_of(first);
-        if keys.iter().any(|key| group::of(key) != group::of(first))
+        if keys.iter().any(|key| !sharding.together(key, first))
             || (is_queue_write(command) && prerequisites.iter().any(|it| *it != shard))
         {
             break;
@@ -180,7 +196,7 @@ fn divide(mut commands: Commands, shard_of: impl Fn(&Bytes) -> ShardRef) -> Vec<
     let first = commands.iter().find_map(|(command, args)| command.first_key(args)).cloned();
     let is_in_group = |(command, args): &&(&Command, Args)| {
         let is_like_first =
-            |key: &Bytes| first.as_ref().is_some_and(|it| group::of(it) == group::of(key));
+            |key: &Bytes| first.as_ref().is_some_and(|it| sharding.together(it, key));
         let keys = command.keys_of(args);
         !keys.is_empty() && keys.iter().all(is_like_first)
     };
@@ -208,7 +224,7 @@ mod tests {
         });
         let shard_of =
             |key: &Bytes| ShardRef::from_wire(if key[0] == b'a' { "n#1" } else { "n#2" });
-        let parts = divide(commands.collect(), shard_of).into_iter();
+        let parts = divide(commands.collect(), Sharding::RANGES, shard_of).into_iter();
         parts.map(|(shard, (positions, _))| (shard.is_some(), positions)).collect()
     }
 

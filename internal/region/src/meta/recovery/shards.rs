@@ -1,4 +1,4 @@
-//! Rebuilds the key ranges of sharded namespaces from the shards that survive a recovery.
+//! Rebuilds the shards of sharded namespaces from those that survive a recovery.
 //!
 //! Where two overlap, the one that starts later is a newer descendant, and gets the keys. A gap gets an empty shard.
 
@@ -8,7 +8,7 @@ use rdb_proto::raft::recover_cluster::Held;
 use rdb_proto::raft::{NamespaceRow, RecoverCluster, Shard};
 use std::collections::BTreeMap;
 
-/// Ranges that cover all keys of a namespace, each with its survivor if there is one. `None` if the namespace is deleted or
+/// Shards that cover all keys of a namespace, each with its survivor if there is one. `None` if the namespace is deleted or
 /// not sharded.
 pub(crate) fn cover<'h>(
     root: &NamespaceRow,
@@ -19,6 +19,26 @@ pub(crate) fn cover<'h>(
     let is_sharded = root.shard.is_some() || own.iter().any(|it| it.shard.is_some());
     if !is_sharded || root.deleted || own.iter().any(|it| it.dropped) {
         return None;
+    }
+    let mut shards = root.shard.iter().chain(own.iter().flat_map(|it| &it.shard));
+    if let Some(&Shard { slot_shards, .. }) = shards.find(|it| !it.sharding().is_ordered()) {
+        let shard = |number| {
+            let held = own
+                .iter()
+                .copied()
+                .find(|it| it.shard.as_ref().is_some_and(|it| it.number == number));
+            (
+                held,
+                Shard {
+                    root_id: root.id,
+                    slot_shards,
+                    number,
+                    is_lost: held.is_none(),
+                    ..Shard::default()
+                },
+            )
+        };
+        return Some((0..slot_shards).map(shard).collect());
     }
     let mut starts: BTreeMap<Bytes, Option<&Held>> = BTreeMap::from([(Bytes::new(), None)]);
     for held in own {
@@ -48,7 +68,7 @@ pub(crate) fn cover<'h>(
 pub(crate) fn is_replaced(held: &Held, all: &[Held]) -> bool {
     let Some(own) = &held.shard else { return false };
     let mut newer = all.iter().filter(|it| it.id > held.id).flat_map(|it| &it.shard);
-    let has_start = |it: &Shard| crate::sharding::range(it).contains(&own.start);
+    let has_start = |it: &Shard| crate::sharding::span(it).contains(&own.span().0);
     !has_start(own) || newer.any(|it| it.root_id == own.root_id && has_start(it))
 }
 
@@ -70,10 +90,10 @@ impl MetaState {
                 let (id, region_id) = match held {
                     Some(held) => (held.id, held.region_id),
                     // The tables lacked the namespace, so its first region is unknown too.
-                    None if range.start.is_empty() && root.region_id == 0 => {
+                    None if range.span().0.is_empty() && root.region_id == 0 => {
                         (root.id, self.new_region_id(rows))
                     }
-                    None if range.start.is_empty() => (root.id, root.region_id),
+                    None if range.span().0.is_empty() => (root.id, root.region_id),
                     None => (self.new_namespace_id(rows), self.new_region_id(rows)),
                 };
                 let is_automatic = self

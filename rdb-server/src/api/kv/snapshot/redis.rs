@@ -66,7 +66,12 @@ impl store::Snapshot for Snapshot {
     }
 
     fn enter_group(&self, key: Option<Bytes>) {
-        *self.group.lock() = Some(Group { key, is_binding: self.is_sharded(), is_left: false });
+        *self.group.lock() = Some(Group {
+            key,
+            sharding: self.sharding(),
+            is_binding: self.is_sharded(),
+            is_left: false,
+        });
     }
 
     fn leave_group(&self) -> bool {

@@ -110,7 +110,7 @@ impl Namespace {
         let tables = self.operator.tables();
         let rows = tables.namespace(self.name).into_iter().flat_map(|root| tables.shards_of(root));
         let regions = rows
-            .filter(|it| shards::range(it).contains(key.as_bytes()))
+            .filter(|it| shards::span(it).contains(&it.sharding().position(&key.to_owned().into())))
             .flat_map(|it| tables.own_regions(it));
         regions.flat_map(|it| tables.holders(it)).collect()
     }

@@ -41,7 +41,10 @@ impl World {
             .rows()
             .filter(|row| !row.deleted && tables.own_regions(row).iter().all(has_quorum))
         {
-            let key = [&shards::start(row)[..], b"\0"].concat().into();
+            let mut keys =
+                (0..=u8::MAX).map(|last| [&shards::start(row)[..], b"\0", &[last]].concat());
+            let key =
+                keys.find(|key| row.sharding().shard_number(key) == row.shard_number())?.into();
             let request =
                 kv::DeleteRequest { namespace: row.name.clone(), key, ..Default::default() };
             let write =
