@@ -13,6 +13,7 @@ use rdb_request::shard::ShardRef;
 use rdb_types::{ShardSet, Sharding, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -185,12 +186,19 @@ pub(crate) struct Discovery {
     /// By name: the last store that Sentinel clients were sent to, and since when.
     last_masters: Mutex<BTreeMap<String, (Node, Instant)>>,
     shed_at: Mutex<Option<Instant>>,
+    /// Counts the times that another store became a master while this one was.
+    new_masters: AtomicU64,
 }
 
 impl Redis {
     /// The current topology.
     pub fn topology(&self) -> Arc<Topology> {
         self.discovery.topology.borrow().clone()
+    }
+
+    /// Grows whenever the slot map of this store's Cluster clients may have come to lack a master.
+    pub(crate) fn new_masters(&self) -> u64 {
+        self.discovery.new_masters.load(Ordering::Relaxed)
     }
 
     /// Like [`Redis::topology`], but waits for a store that is starting.
@@ -203,11 +211,23 @@ impl Redis {
     /// Updates the topology, and notifies or sheds clients. Call it regularly, also without a change.
     pub fn set_topology(&self, topology: Topology) {
         let (me, now) = (self.store_id, Arc::new(topology));
+        if let (Some(old), Some(new)) = (&self.topology().slots, &now.slots)
+            && old.owners != new.owners
+            && old.owners.contains(&Some(me))
+            && new.owners.iter().any(|it| it.is_some() && !old.owners.contains(it))
+        {
+            self.discovery.new_masters.fetch_add(1, Ordering::Relaxed);
+        }
         let before = self.discovery.topology.send_replace(now.clone());
         now.masters().for_each(|(name, node)| self.follow_master(&now, &name, node));
         self.report_sentinels(&before, &now);
         let own_shards = |it: &Topology| it.slots.as_ref().map(|slots| slots.shards_of(me));
-        if own_shards(&now) != own_shards(&before) {
+        let sends_events = |it: &SlotMap| {
+            self.store
+                .namespace(&ShardRef::whole(&it.namespace))
+                .is_some_and(|it| it.keyspace_events.is_on())
+        };
+        if own_shards(&now) != own_shards(&before) && now.slots.as_ref().is_none_or(sends_events) {
             // The stores learn of a new owner at different times, so an event may reach neither's subscribers.
             let listeners = self.listener_ids();
             self.clients

@@ -201,7 +201,10 @@ impl ForwardedService {
                 let spec = ScanSpec::from_wire(scan);
                 let PageTimeout(timeout) = spec.reader_timeout;
                 let pages = router.scan_here(row, &spec, deadline).await?;
-                self.cursors.part_of_scan(stream_of(pages), timeout.min(MAX_TIMEOUT), spec.parts)?
+                let reads_ahead = spec.parts <= 1 || pages.is_single();
+                self.cursors
+                    .part_of_scan(stream_of(pages), timeout.min(MAX_TIMEOUT), spec.parts)?
+                    .reading_ahead(reads_ahead)
             }
             Request::Watch(watch) => {
                 let watch =

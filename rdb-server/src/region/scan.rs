@@ -55,8 +55,18 @@ pub(crate) struct ScanShape {
     pub(crate) keys_only: bool,
     /// Whether a scan for values may return collections.
     pub(crate) knows_types: bool,
-    /// Its pages are this many times smaller than usual.
+    /// Its pages are this many times smaller than usual. Above 1, a full page ends with the [`placeholder`] of the next entry.
     pub(crate) parts: usize,
+}
+
+/// Stands for an entry that is still to be read, so that a merge reads it only when its turn has come.
+fn placeholder(key: Bytes) -> KeyValue {
+    KeyValue { key, ..KeyValue::default() }
+}
+
+/// Every stored entry has a version.
+pub(crate) fn is_placeholder(entry: &KeyValue) -> bool {
+    entry.version == 0
 }
 
 impl Region {
@@ -222,6 +232,9 @@ pub(crate) struct ScanCursor {
     keys_only: bool,
     knows_types: bool,
     page_bytes: usize,
+    is_merged: bool,
+    /// Whether an entry that is larger than a page must wait for the next page.
+    defers_large_entry: bool,
 }
 
 /// A page that is being read.
@@ -235,6 +248,8 @@ struct Page {
     token: SessionToken,
     /// The newest version among the deleted and expired records read.
     hidden_version: u64,
+    /// In a merged scan, the key of the entry that did not fit.
+    next_key: Option<Bytes>,
 }
 
 impl Page {
@@ -246,10 +261,11 @@ impl Page {
             bytes_read: 0,
             token: part.token.clone(),
             hidden_version: 0,
+            next_key: None,
         }
     }
 
-    fn into_response(self, part: &Part) -> kv::ScanResponse {
+    fn into_response(mut self, part: &Part) -> kv::ScanResponse {
         let mut receipt = Receipt {
             session: self.token.encode(),
             hidden_version: self.hidden_version,
@@ -264,6 +280,7 @@ impl Page {
             *bound_ms =
                 bound_ms.saturating_add(part.bound_computed_at.elapsed().as_millis() as u64);
         }
+        self.entries.extend(self.next_key.map(placeholder));
         kv::ScanResponse { entries: self.entries, receipt: Some(receipt) }
     }
 }
@@ -280,6 +297,8 @@ impl ScanCursor {
             keys_only: shape.keys_only,
             knows_types: shape.knows_types,
             page_bytes: threshold(PAGE_BYTES) / shape.parts.max(1),
+            is_merged: shape.parts > 1,
+            defers_large_entry: shape.parts > 1,
         })
     }
 
@@ -306,6 +325,7 @@ impl ScanCursor {
             let mut page = self.unfinished.take().unwrap_or_else(|| Page::of(&part));
             let remaining = self.fill(&mut page, &part, PAGE_BUDGET)?;
             self.entries_left -= page.entries.len();
+            self.defers_large_entry = false;
             let has_results = !page.entries.is_empty() || page.hidden_version > 0;
             let has_remaining = remaining.is_some();
             let response = page.into_response(&part);
@@ -353,7 +373,11 @@ impl ScanCursor {
             let is_live = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > self.page_bytes {
+            let may_end = !page.entries.is_empty() || self.defers_large_entry;
+            if is_live && may_end && page.bytes + entry_bytes > self.page_bytes {
+                if self.is_merged {
+                    page.next_key = GlobalKey::from_bytes(key.clone()).map(|it| it.user_key());
+                }
                 return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
             let is_in_order = part.is_in_order(&record);

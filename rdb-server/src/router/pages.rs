@@ -92,6 +92,22 @@ impl<Page: Send + 'static> Pages<Page> {
         })
     }
 
+    /// Like [`Pages::send`], but reads a page only when it is asked for. The owner must time its own reader.
+    pub(super) fn on_demand(
+        read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        Pages::of(stream::try_unfold((read, permit), |(read, permit)| async move {
+            let (read, page) = read_page(read).await?;
+            Ok(page.map(|page| (page, (read, permit))))
+        }))
+    }
+
+    /// Whether asking for a page starts no read.
+    pub(crate) fn is_single(&self) -> bool {
+        matches!(self.0, Source::Single(_))
+    }
+
     /// Whether it is known to have no further page.
     pub(super) fn is_finished(&self) -> bool {
         matches!(self.0, Source::Single(None))
@@ -139,23 +155,23 @@ impl<Page: Send + 'static> Pages<Page> {
     }
 }
 
+async fn read_page<
+    Page: Send + 'static,
+    R: FnMut() -> Result<Option<Page>, Error> + Send + 'static,
+>(
+    mut read: R,
+) -> Result<(R, Option<Page>), Error> {
+    tasks::blocking(move || read().map(|page| (read, page))).await.map_err(interrupted_error)?
+}
+
 async fn send_all<Page: Send + 'static>(
     mut read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
     sender: &mpsc::Sender<Page>,
     reader_timeout: PageTimeout,
 ) -> Result<(), Error> {
     loop {
-        let reading = tasks::blocking(move || {
-            let page = read();
-            (read, page)
-        });
-        let page = match reading.await {
-            Ok((returned_read, page)) => {
-                read = returned_read;
-                page?
-            }
-            Err(error) => return Err(interrupted_error(error)),
-        };
+        let page;
+        (read, page) = read_page(read).await?;
         let Some(page) = page else { return Ok(()) };
         if !deliver(page, sender, reader_timeout).await? {
             return Ok(());
@@ -176,7 +192,7 @@ async fn deliver<Page>(
     }
 }
 
-fn interrupted_error(why: impl std::fmt::Display) -> Error {
+pub(super) fn interrupted_error(why: impl std::fmt::Display) -> Error {
     Error::new(
         Reason::NotReady,
         format!("the scan was interrupted: {why}; resume after the last key"),

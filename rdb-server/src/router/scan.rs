@@ -54,6 +54,10 @@ impl Router {
             (|_| self.scan_here(row, spec, deadline), || Request::Scan(spec.to_wire()));
         Ok(match self.read_anywhere((row, None), here, request, deadline).await? {
             Served::Here(pages) => pages,
+            // A part waits for as long as the others have earlier keys.
+            Served::There(answer) if spec.parts > 1 => {
+                Pages::remote(answer.kept_open(), PageTimeout(Duration::MAX))
+            }
             Served::There(answer) => Pages::remote(answer, spec.reader_timeout),
         })
     }
@@ -94,6 +98,7 @@ impl Router {
         };
         Ok(match cursor.read_inline().transpose() {
             Some(result) => Pages::single(result),
+            None if spec.parts > 1 => Pages::on_demand(move || cursor.next(), permit),
             None => Pages::send(move || cursor.next(), permit, spec.reader_timeout),
         })
     }

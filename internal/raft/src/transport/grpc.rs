@@ -93,7 +93,7 @@ impl Default for GrpcOptions {
             keep_alive_interval: Duration::from_millis(500),
             keep_alive_timeout: Duration::from_millis(1500),
             max_message_bytes: 16 << 20,
-            max_in_flight: 4096,
+            max_in_flight: 12_288,
             require_certificate: false,
         }
     }

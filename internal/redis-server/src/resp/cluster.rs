@@ -142,6 +142,26 @@ impl Session {
         })
     }
 
+    /// A client that uses keys soon gets `MOVED`, and updates its map.
+    pub(super) fn note_use_of_map(&mut self, args: &[Bytes]) {
+        let current = self.shared.redis.new_masters();
+        let uses_map = |it: &Command| it.name == "cluster" || it.first_key(args).is_some();
+        if self.known_masters != current && table::find(args).is_ok_and(uses_map) {
+            self.known_masters = current;
+        }
+    }
+
+    /// Fails once if the client may send a command on all keys to too few masters. Such a command never gets `MOVED`.
+    pub(super) fn check_masters(&mut self) -> Outcome<()> {
+        let current = self.shared.redis.new_masters();
+        if std::mem::replace(&mut self.known_masters, current) == current
+            || self.shared.slot_namespace().is_none()
+        {
+            return Ok(());
+        }
+        Err(down("the cluster has a new master: reload the slot map, and send the command to every master again".to_owned()))
+    }
+
     /// The shards that a command on all keys covers.
     pub(super) async fn own_shards(&self) -> Outcome<ShardSet> {
         let lacks_slots = |it: Namespace| it.sharding.unwrap_or_default().slot_shards() == 0;

@@ -16,6 +16,7 @@ use rdb_redis::table;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
+use rdb_types::Reason;
 use rdb_types::counter::parse_integer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,6 +113,13 @@ impl Redis {
     }
 }
 
+fn is_in_effect(change: &ChangeLibraries, all: &[Library]) -> bool {
+    let is_loaded = |added: &Library| all.iter().any(|it| it.source == added.source);
+    !change.flush
+        && change.add.iter().all(is_loaded)
+        && !all.iter().any(|it| change.delete.as_ref() == Some(&it.name))
+}
+
 fn describe(library: &Library, has_code: bool) -> Reply {
     let functions = library.functions.iter().map(|it| {
         let flags = Reply::Set(it.flags.iter().cloned().map(Reply::Status).collect());
@@ -194,7 +202,18 @@ impl Session {
             ("help", []) => return Ok(help("FUNCTION", HELP)),
             _ => return Ok(unknown_subcommand(args)?),
         }
-        self.shared.redis.store.change_libraries(&self.context(), change).await?;
+        let (redis, shared) =
+            (&self.shared.redis, self.shared.slot_namespace().map(|_| change.clone()));
+        match (redis.store.change_libraries(&self.context(), change).await, shared) {
+            // A Cluster client sends the change to every master, and the masters share their libraries.
+            (Err(error), Some(change)) if error.reason == Reason::InvalidArgument => {
+                redis.store.refresh_metadata(redis.default_deadline()).await?;
+                if !is_in_effect(&change, &redis.store.libraries(&self.namespace)) {
+                    return Err(error.into());
+                }
+            }
+            (result, _) => result?,
+        }
         Ok(reply)
     }
 

@@ -14,7 +14,10 @@ use rdb_runtime::tasks;
 use rdb_types::ShardSet;
 
 impl Session {
-    pub(super) async fn run_on_all_keys(&self, name: &str, args: &[Bytes]) -> Outcome {
+    pub(super) async fn run_on_all_keys(&mut self, name: &str, args: &[Bytes]) -> Outcome {
+        if name != "scan" || args[1] == "0" {
+            self.check_masters()?;
+        }
         let shards = self.own_shards().await?;
         match name {
             "scan" => self.scan(Scan::parse(args)?, shards).await,
@@ -107,6 +110,7 @@ impl Session {
     /// Empties the namespaces that have a database number. A port that divides slots has only database 0.
     pub(super) async fn flush_all(&mut self, args: &[Bytes]) -> Outcome {
         check_flush_options(args)?;
+        self.check_masters()?;
         let redis = &self.shared.redis;
         let shards = self.own_shards().await?;
         let namespaces = match shards == ShardSet::ALL {

@@ -1,7 +1,7 @@
 //! Keeps an export from replacing somebody else's file, if most of its keys would be lost.
 //!
 //! An earlier export is recognized by its first bytes: only a server's RDB file starts with properties, and the text formats are
-//! sorted within each shard, and laid out in one way.
+//! always sorted, and laid out in one way.
 
 use crate::cmd::import::rdb::MAX_STRING_BYTES;
 use crate::exit::Error;
@@ -27,23 +27,17 @@ fn is_export(head: &[u8]) -> bool {
         let first = FileReader::new(head, MAX_STRING_BYTES).and_then(|mut it| it.item());
         return head >= b"REDIS0009".as_slice() && !matches!(first, Ok(Some(Item::Property(..))));
     }
-    let (mut last_key, mut highest_slot, mut earlier_shards) = (Bytes::new(), None, None);
-    // A shard of slots has higher slots than those before it.
-    let mut is_in_order = |key: &Bytes| {
-        if std::mem::replace(&mut last_key, key.clone()) > *key {
-            earlier_shards = highest_slot;
-        }
-        let slot = Some(rdb_types::sharding::slot_of(key));
-        highest_slot = highest_slot.max(slot);
-        slot > earlier_shards
-    };
+    let mut last_key = Bytes::new();
     let is_ours = |line: &[u8]| match jsonl::read(line, drop).next() {
         // The head ends within this record.
         _ if !line.ends_with(b"\n") => {
             head.len() as u64 == records::HEAD_BYTES
                 && FIRST_FIELDS.iter().any(|it| line.iter().zip(it.bytes()).all(|(a, b)| *a == b))
         }
-        Some(Ok((_, record))) => is_in_order(&record.key) && jsonl::encode(&[record]) == line,
+        Some(Ok((_, record))) => {
+            std::mem::replace(&mut last_key, record.key.clone()) <= record.key
+                && jsonl::encode(&[record]) == line
+        }
         _ => false,
     };
     head.starts_with(csv::HEADER) || head.split_inclusive(|it| *it == b'\n').all(is_ours)

@@ -1,6 +1,6 @@
 //! Reads the pages of a backup, an export or a point from the snapshots of their namespaces.
 
-use crate::api::walk::Walk;
+use crate::api::walk::MergedWalk;
 use crate::region::Snapshot;
 use rdb_proto::raft::BackupReply;
 use rdb_region::archive::Delta;
@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 /// Yields the pages of one namespace. There is at least one.
 pub(super) enum Reader {
     Backup(Snapshot, LiveRecords),
-    Export(Walk),
+    Export(MergedWalk),
     Point(Snapshot, Delta),
 }
 

@@ -7,8 +7,9 @@
 
 mod changes;
 
+use super::export::interleave;
 use super::records::{Reader, next_page};
-use crate::api::walk::Walk;
+use crate::api::walk::{MergedWalk, Walk};
 use crate::region::{Cut, Region, Snapshot, Waits};
 use crate::router::{PageTimeout, Pages, Router};
 use bytes::Bytes;
@@ -230,14 +231,22 @@ impl Session {
                 has_collections: snapshot.has_collections()?,
             });
         }
-        let readers = snapshots.into_iter().zip(&namespaces).map(|(snapshot, (row, _))| {
+        let (mut snapshots, mut readers) = (snapshots.into_iter(), VecDeque::new());
+        for shards in namespaces
+            .chunk_by(|one, next| self.export_prefix.is_some() && interleave(&one.0, &next.0))
+        {
+            let keys = shards.iter().map(|(row, _)| keys_of(row)).zip(snapshots.by_ref());
             if self.export_prefix.is_some() {
-                return Reader::Export(Walk::new(snapshot, keys_of(row)));
+                let walks = keys.map(|(keys, snapshot)| Walk::new(snapshot, keys));
+                readers.push_back(Reader::Export(MergedWalk::new(walks.collect())));
+                continue;
             }
-            let records = snapshot.live_records(snapshot.shard(&keys_of(row)));
-            Reader::Backup(snapshot, records)
-        });
-        self.start_reading(cut, readers.collect())?;
+            readers.extend(keys.map(|(keys, snapshot)| {
+                let records = snapshot.live_records(snapshot.shard(&keys));
+                Reader::Backup(snapshot, records)
+            }));
+        }
+        self.start_reading(cut, readers)?;
         Ok(BackupReply { pinned, ..BackupReply::default() })
     }
 

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 const PIECE_BYTES: usize = 2 << 20;
 /// The most scans and listings that other stores may have open here. Each can hold a few pages.
 const MAX_SCANS: usize = 128;
-/// The most watches that other stores may have open here.
+/// The most watches that other stores may have open here. Each has a request in flight, so a lane must allow more than this.
 const MAX_WATCHES: usize = 8192;
 /// The idle timeout of a watch, which its store then resumes, and of a large message.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +42,7 @@ pub(super) struct Cursor {
     rest: Option<Bytes>,
     messages: Peekable<BoxStream<'static, Result<Bytes, Error>>>,
     idle_timeout: Duration,
+    reads_ahead: bool,
     _permit: Option<OwnedSemaphorePermit>,
     _in_flight: Option<InFlight>,
 }
@@ -122,12 +123,18 @@ impl Cursor {
             idle_timeout,
             _permit,
             _in_flight: None,
+            reads_ahead: true,
         }
     }
 
     pub(super) fn only(message: impl Message) -> Cursor {
         let rest = Some(message.encode_to_vec().into());
         Cursor { rest, ..Cursor::of(stream::empty::<Result<(), Error>>(), IDLE_TIMEOUT, None) }
+    }
+
+    /// Without reading ahead, the reader needs one more round trip to find the end.
+    pub(super) fn reading_ahead(self, reads_ahead: bool) -> Cursor {
+        Cursor { reads_ahead, ..self }
     }
 
     /// Keeps a request in flight until its answer has been read.
@@ -153,7 +160,7 @@ impl Cursor {
         // This saves a short scan the round trip that would only find its end.
         let mut has_ended =
             || matches!(Pin::new(&mut self.messages).peek().now_or_never(), Some(None));
-        let has_more = is_partial || !has_ended();
+        let has_more = is_partial || !self.reads_ahead || !has_ended();
         (ForwardReply { piece: Some(piece), is_partial, ..ForwardReply::default() }, has_more)
     }
 }
@@ -185,20 +192,27 @@ impl ForwardedService {
         request: NextPiece,
     ) -> Result<ForwardReply, Error> {
         let (state, key) = (&self.cursors.state, (owner, request.cursor));
+        // The id changes with each piece, so that a repeated request cannot skip one.
+        let id = request.cursor.wrapping_add(1).max(1);
         if request.close {
-            state.lock().open.remove(&key);
+            // The reader may have left before it got the last piece.
+            let open = &mut state.lock().open;
+            open.remove(&key);
+            open.remove(&(owner, id));
             return Ok(ForwardReply::default());
         }
         let cursor = state.lock().open.get_mut(&key).and_then(|(expiry, cursor)| {
             *expiry = Instant::now() + cursor.as_ref()?.idle_timeout.max(IDLE_TIMEOUT);
-            cursor.take()
+            cursor.take_if(|_| !request.keep_open)
         });
+        if request.keep_open {
+            return Ok(ForwardReply::default());
+        }
         let expired = || Error::new(Reason::NotReady, "its cursor has expired");
         let mut cursor = cursor.ok_or_else(expired)?;
         let (reply, has_more) = cursor.next().await;
         let open = &mut state.lock().open;
-        // It may have been closed meanwhile. Its id changes, so that a repeated request cannot skip a piece.
-        let id = request.cursor.wrapping_add(1).max(1);
+        // It may have been closed meanwhile.
         if open.remove(&key).is_some() && has_more {
             open.insert((owner, id), (Instant::now() + cursor.idle_timeout, Some(cursor)));
         }

@@ -8,6 +8,7 @@ use super::validate::check_key;
 use super::{KeyService, charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
 use crate::api::bounds::Readable;
+use crate::api::walk::MergedWalk;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
 use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::config::LARGEST_KEY;
@@ -159,7 +160,10 @@ impl KeyService {
         let prefix = &request.prefix;
         let spec = self.spec_of(prefix, request.read.clone())?;
         let snapshot = self.router.snapshot_at_one_time(shard, &spec, deadline).await?;
-        let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
+        let mut walk = Some(MergedWalk::new(vec![Walk::new(
+            snapshot,
+            KeyRange { start: spec.start, end: spec.end },
+        )]));
         let next = move || {
             let Some(mut current) = walk.take() else { return Ok(None) };
             let (page, has_more) = export_page(&mut current)?;
@@ -181,10 +185,12 @@ impl KeyService {
 }
 
 /// Reads the next page of an export, and whether more follow. Blocks on disk I/O.
-pub(in crate::api) fn export_page(walk: &mut Walk) -> Result<(ExportResponse, bool), Error> {
+pub(in crate::api) fn export_page(walk: &mut MergedWalk) -> Result<(ExportResponse, bool), Error> {
     let mut page = ExportPage::default();
     let has_more = walk.fill(&mut page)?;
-    Ok((ExportResponse { parts: page.parts, receipt: Some(walk.snapshot.receipt(&[])) }, has_more))
+    let receipt =
+        walk.walks.iter().map(|it| it.snapshot.receipt(&[])).max_by_key(|it| it.staleness_bound_ms);
+    Ok((ExportResponse { parts: page.parts, receipt }, has_more))
 }
 
 fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse, Error> {

@@ -205,7 +205,10 @@ impl KeyService {
 fn merge(one: FolderPage, other: FolderPage, limit: usize) -> FolderPage {
     let end = [&one, &other].into_iter().filter_map(|it| it.resume_after.clone()).min();
     let mut page = FolderPage {
-        receipt: other.receipt.clone(),
+        receipt: [&one, &other]
+            .into_iter()
+            .filter_map(|it| it.receipt.clone())
+            .max_by_key(|it| it.staleness_bound_ms),
         resume_after: end.clone(),
         ..FolderPage::default()
     };

@@ -172,7 +172,12 @@ impl Snapshot {
                 return Err(cross_group(sharding, "a script or MULTI", &one, &other));
             }
         }
-        self.records.as_ref().map_or(Ok(()), |records| records.bounds().check_key(key))
+        let Some(bounds) = self.records.as_ref().map(|it| it.bounds()) else { return Ok(()) };
+        // Any shard of slots may have keys with such a prefix.
+        let is_spread = is_prefix
+            && !bounds.sharding.is_ordered()
+            && !bounds.sharding.holds_range(key, prefix_end(key).as_deref());
+        if is_spread { Ok(()) } else { bounds.check_key(key) }
     }
 
     /// For a namespace that does not exist, whether a first write would create it as strong.

@@ -33,6 +33,9 @@ use rdb_types::Sharding;
 use rdb_types::{Reason, request_id};
 use tokio::time::Instant;
 
+/// Two keys of a transaction that a sharding separates.
+type Crossing = (Sharding, (Bytes, Bytes));
+
 impl KeyService {
     /// Runs a transaction. A compare that does not hold is not an error.
     pub fn txn<'a>(
@@ -72,7 +75,7 @@ impl KeyService {
         &self,
         context: &RequestContext,
         caller: &Principal,
-        (mut request, crossing): (TxnRequest, Option<(Sharding, (Bytes, Bytes))>),
+        (mut request, crossing): (TxnRequest, Option<Crossing>),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         check_lengths(&request)?;

@@ -20,6 +20,7 @@ use rdb_proto::kv;
 use rdb_runtime::error::Error;
 use rdb_types::key::prefix_end;
 use rdb_types::session::joined;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,12 +177,18 @@ pub(super) async fn list(
     let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
     let request_token = context.session().clone();
-    let mut pages = api.keys.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
-    // Until the response starts, an error can still set the status code.
-    let first = match pages.next().await {
-        Some(page) => page?,
-        None => kv::ScanResponse::default(),
-    };
+    let mut pages =
+        api.keys.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?.fuse().boxed();
+    // Until the response starts, an error can still set the status code. A scan of slots begins with an empty page for each shard.
+    let (mut first, mut regions) = (Vec::new(), BTreeSet::new());
+    while let Some(page) = pages.next().await.transpose()? {
+        let is_opening =
+            page.entries.is_empty() && regions.insert(page.receipt.as_ref().map(|it| it.region_id));
+        first.push(page);
+        if !is_opening {
+            break;
+        }
+    }
     let writer = Writer {
         remaining: params.limit as usize,
         params,
@@ -199,10 +206,10 @@ pub(super) async fn list(
 /// Streams the JSON document, one chunk for each page.
 fn document(
     writer: Writer,
-    first: kv::ScanResponse,
+    first: Vec<kv::ScanResponse>,
     pages: ApiStream<kv::ScanResponse>,
 ) -> impl Stream<Item = Result<Bytes, io::Error>> {
-    let all_pages = futures::stream::iter([Ok(first)]).chain(pages);
+    let all_pages = futures::stream::iter(first).map(Ok).chain(pages);
     futures::stream::unfold(Some((writer, all_pages)), async |state| {
         let (mut writer, mut pages) = state?;
         match pages.next().await {

@@ -11,10 +11,13 @@ use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Reading a page or waiting for a watch's progress takes much less.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Well below the default [`crate::router::PageTimeout`].
+const KEEP_OPEN_INTERVAL: Duration = Duration::from_secs(8);
 
 /// A replica's answer. Dropping it closes the cursor on that store.
 pub(crate) struct Answer {
@@ -24,6 +27,8 @@ pub(crate) struct Answer {
     lane: Lane,
     first: Option<ForwardReply>,
     cursor: u64,
+    /// Shares the cursor with the task of [`Answer::kept_open`].
+    kept: Option<Arc<AtomicU64>>,
     /// Set if a call of [`Answer::next`] failed or was cancelled.
     is_broken: bool,
 }
@@ -49,7 +54,40 @@ impl Answer {
         first: ForwardReply,
     ) -> Answer {
         let cursor = first.cursor;
-        Answer { regions, store, lane, first: Some(first), cursor, is_broken: false, affinity }
+        Answer {
+            regions,
+            store,
+            lane,
+            first: Some(first),
+            cursor,
+            kept: None,
+            is_broken: false,
+            affinity,
+        }
+    }
+
+    /// Keeps the cursor from expiring until the answer is dropped.
+    pub(crate) fn kept_open(mut self) -> Answer {
+        if self.cursor == 0 {
+            return self;
+        }
+        let kept = Arc::downgrade(self.kept.insert(Arc::new(self.cursor.into())));
+        let (regions, store, lane) = (self.regions.clone(), self.store, self.lane);
+        self.regions.context().tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(KEEP_OPEN_INTERVAL).await;
+                let Some(cursor @ 1..) = kept.upgrade().map(|it| it.load(Ordering::Relaxed)) else {
+                    return;
+                };
+                let request = peer_request::Body::NextPiece(NextPiece {
+                    cursor,
+                    keep_open: true,
+                    close: false,
+                });
+                let _ = regions.call(store, lane, RegionId(0), request, KEEP_OPEN_INTERVAL).await;
+            }
+        });
+        self
     }
 
     /// Whether the answer to a batch of writes has a final result for each. A write that has timed out on the replica may
@@ -113,12 +151,17 @@ impl Answer {
         if self.first.is_some() || self.cursor == 0 {
             return Ok(self.first.take().unwrap_or_default());
         }
-        let request =
-            peer_request::Body::NextPiece(NextPiece { cursor: self.cursor, close: false });
+        let request = peer_request::Body::NextPiece(NextPiece {
+            cursor: self.cursor,
+            ..NextPiece::default()
+        });
         let response =
             self.regions.call(self.store, self.lane, RegionId(0), request, PIECE_TIMEOUT);
         let reply = response.await.and_then(reply_of).map_err(interrupted)?;
         self.cursor = reply.cursor;
+        if let Some(kept) = &self.kept {
+            kept.store(reply.cursor, Ordering::Relaxed);
+        }
         Ok(reply)
     }
 }
@@ -129,7 +172,11 @@ impl Drop for Answer {
             return;
         }
         let (regions, store, lane) = (self.regions.clone(), self.store, self.lane);
-        let request = peer_request::Body::NextPiece(NextPiece { cursor: self.cursor, close: true });
+        let request = peer_request::Body::NextPiece(NextPiece {
+            cursor: self.cursor,
+            close: true,
+            keep_open: false,
+        });
         self.regions.context().tasks.spawn(async move {
             // If this fails, the cursor expires.
             let _ = regions.call(store, lane, RegionId(0), request, PIECE_TIMEOUT).await;

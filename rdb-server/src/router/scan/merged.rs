@@ -3,21 +3,27 @@
 //! # Invariants
 //!
 //! - An entry is sent only when every shard has a later one, or has ended.
+//! - An entry that is larger than its shard's share of a page is read only when it is the next to be sent.
 //! - A shard's receipt is sent no later than its entries, in a page of its own if need be. Clients keep one token from each page.
 //! - The first page, the last, and those with entries have a token that covers all shards, so that a watch can continue from it.
 
+use crate::region::is_placeholder;
+use crate::router::pages::interrupted_error;
 use crate::router::{PageTimeout, Pages, Router, ScanSpec, give_up};
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use futures::stream;
 use prost::Message;
+use rdb_proto::convert::value_type;
 use rdb_proto::kv::{KeyValue, Receipt, ScanResponse};
 use rdb_proto::raft::NamespaceRow;
+use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
 use rdb_types::{SessionToken, WatchCursor, WatchToken};
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+
 use tokio::time::Instant;
 
 /// Leaves space in a page for the token of many shards.
@@ -38,6 +44,7 @@ struct MergedScan {
     unsent: Vec<usize>,
     entries_left: usize,
     is_reverse: bool,
+    accepts_collections: bool,
     has_begun: bool,
 }
 
@@ -54,21 +61,16 @@ impl Router {
         if let [only] = &rows[..] {
             return self.scan_shard(only, &spec, deadline).await.map_err(give_up);
         }
-        // A shard waits for as long as the others have earlier keys. Only the merged scan times its reader.
-        let part = &ScanSpec {
+        let part = ScanSpec {
             parts: rows.len() as u32,
-            reader_timeout: PageTimeout(Duration::MAX),
+            reader_timeout: PageTimeout::default(),
+            knows_types: true,
             ..spec.clone()
         };
-        let open = |(at, row)| async move {
-            let open = |part| async move { self.scan_shard(row, &part, deadline).await };
-            match at {
-                0 => open(part.clone()).await,
-                _ => self.scan_further(part.clone(), open).await,
-            }
-        };
-        let opened = Vec::from_iter(rows.iter().enumerate().map(open));
-        let mut scan = MergedScan::new(try_join_all(opened).await.map_err(give_up)?, &spec);
+        // If the caller left while a part was being opened, no one could close that part.
+        let opening = tasks::spawn(self.clone().open_parts(rows, part, deadline));
+        let opened = opening.await.map_err(interrupted_error)?;
+        let mut scan = MergedScan::new(opened.map_err(give_up)?, &spec);
         scan.refill().await?;
         let is_short =
             scan.shards.iter().all(|it| it.pages.as_ref().is_none_or(Pages::is_finished));
@@ -76,6 +78,23 @@ impl Router {
             Ok(scan.next().await?.map(|page| (page, scan)))
         });
         Ok(if is_short { Pages::of(pages) } else { Pages::timed(pages, spec.reader_timeout) })
+    }
+
+    async fn open_parts(
+        self,
+        rows: Vec<NamespaceRow>,
+        part: ScanSpec,
+        deadline: Instant,
+    ) -> Result<Vec<Pages>, Error> {
+        let (router, part) = (&self, &part);
+        let open = |(at, row)| async move {
+            let open = |part| async move { router.scan_shard(row, &part, deadline).await };
+            match at {
+                0 => open(part.clone()).await,
+                _ => router.scan_further(part.clone(), open).await,
+            }
+        };
+        join_all(Vec::from_iter(rows.iter().enumerate().map(open))).await.into_iter().collect()
     }
 }
 
@@ -110,6 +129,7 @@ impl MergedScan {
             unsent: Vec::new(),
             entries_left: if spec.limit == 0 { usize::MAX } else { spec.limit },
             is_reverse: spec.reverse,
+            accepts_collections: spec.keys_only || spec.knows_types,
             has_begun: false,
         }
     }
@@ -124,13 +144,24 @@ impl MergedScan {
     }
 
     async fn next(&mut self) -> Result<Option<ScanResponse>, Error> {
-        if self.unsent.is_empty() && self.entries_left > 0 {
-            self.refill().await?;
-        }
-        let from = self.unsent.pop();
-        let entries = if self.unsent.is_empty() { self.take_entries() } else { Vec::new() };
-        if from.is_none() && entries.is_empty() {
-            return Ok(None);
+        let (from, entries) = loop {
+            if self.unsent.is_empty() && self.entries_left > 0 {
+                self.refill().await?;
+            }
+            let from = self.unsent.pop();
+            let entries = if self.unsent.is_empty() { self.take_entries() } else { Vec::new() };
+            if from.is_some() || !entries.is_empty() {
+                break (from, entries);
+            }
+            if self.entries_left == 0 || !self.shards.iter().any(Shard::is_starved) {
+                return Ok(None);
+            }
+        };
+        let mut kinds = entries.iter().filter_map(|it| value_type(it.r#type));
+        if !self.accepts_collections
+            && let Some(kind) = kinds.find(|it| it.is_collection())
+        {
+            return Err(needs_types(kind));
         }
         let mut receipt = self.shards[from.unwrap_or(0)].receipt.clone();
         if !std::mem::replace(&mut self.has_begun, true) || self.unsent.is_empty() {
@@ -161,8 +192,10 @@ impl MergedScan {
             if bytes > PAGE_BYTES && !entries.is_empty() {
                 break;
             }
-            entries.extend(shard.entries.pop_front());
-            self.entries_left -= 1;
+            if let Some(entry) = shard.entries.pop_front().filter(|it| !is_placeholder(it)) {
+                entries.push(entry);
+                self.entries_left -= 1;
+            }
             shard.pages.take_if(|pages| pages.is_finished());
             if shard.is_starved() {
                 break;
@@ -177,10 +210,14 @@ impl MergedScan {
 mod tests {
     use super::*;
 
-    /// Each shard has pages, and each letter of a page is a key.
+    /// Each shard has pages, and each letter of a page is a key. A capital letter is a placeholder.
     async fn merge(shards: &[&[&str]], spec: ScanSpec) -> (String, Vec<u64>) {
         let open = |(region_id, pages): (u64, &&[&str])| {
-            let entry = |key| KeyValue { key: vec![key].into(), ..KeyValue::default() };
+            let entry = |key: u8| KeyValue {
+                key: vec![key.to_ascii_lowercase()].into(),
+                version: key.is_ascii_lowercase().into(),
+                ..KeyValue::default()
+            };
             let page = |keys: &&str| {
                 let receipt = Some(Receipt { region_id, ..Receipt::default() });
                 Ok(ScanResponse { entries: keys.bytes().map(entry).collect(), receipt })
@@ -204,5 +241,13 @@ mod tests {
         assert_eq!(merge(shards, ScanSpec { limit: 4, ..ScanSpec::default() }).await.0, "abcd");
         let reverse = ScanSpec { reverse: true, ..ScanSpec::default() };
         assert_eq!(merge(&[&["z", "b"], &["yc", "a"]], reverse).await.0, "zycba");
+    }
+
+    #[tokio::test]
+    async fn an_announced_entry_is_read_only_in_its_turn() {
+        let shards: &[&[&str]] = &[&["A", "aC", "c"], &["B", "bD", "d"], &["Z", "z"]];
+        assert_eq!(merge(shards, ScanSpec::default()).await.0, "abcdz");
+        let (keys, regions) = merge(shards, ScanSpec { limit: 3, ..ScanSpec::default() }).await;
+        assert_eq!((&*keys, regions), ("abc", vec![2, 1, 0, 0, 1, 0]));
     }
 }

@@ -60,4 +60,14 @@ run(async (open) => {
   const hide = ({ position, start, end }) => ({ position, start_hidden: Boolean(start), end_hidden: Boolean(end) });
   await page.route(/v1\/regions/, (route) => route.fulfill({ json: { regions: regions.map((it) => ({ ...it, range: hide(it.range) })) } }));
   await sees(card(page, "Key ranges"), /first key – hidden key[^]*hidden key – hidden key[^]*hidden key – last key/);
+
+  await page.unrouteAll();
+  await link(page, "Overview").click();
+  await button(page, "New namespace").click();
+  await dialog.getByLabel("Name").fill("app");
+  await dialog.getByLabel("Regions").selectOption("slots");
+  await dialog.getByLabel("Shards", { exact: true }).fill("2");
+  await button(dialog, "Create").click();
+  await sees(card(page, "Policies"), /Sharded\s+by slot, into 2 shards/);
+  await sees(card(page, "Shards"), /slots 0 – 8191[^]*slots 8192 – 16383\s+\d+\s+ok/);
 });

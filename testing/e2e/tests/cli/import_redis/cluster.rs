@@ -113,6 +113,10 @@ impl Tagging {
             return words("PING");
         }
         let keys = command.keys_of(&given);
+        // Valkey routes by such a number of keys, before it rejects it.
+        if keys.is_empty() && args.iter().any(|it| it == b"1.0") {
+            return words("PING");
+        }
         let rewrite = |at: usize| match &given[at] {
             arg if keys.iter().any(|it| it.as_ptr() == arg.as_ptr())
                 || (at > 0 && args[at - 1] == b"STORE") =>

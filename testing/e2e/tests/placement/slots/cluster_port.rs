@@ -61,7 +61,9 @@ async fn keys_of_one_slot_work_together_in_both_modes_through_a_store_without_a_
         let error = stores.run(command).await.unwrap_err();
         assert!(error.contains(reason), "{command}: {error}");
     }
-    assert!(stores.run("region list -n app").await.unwrap().contains("app slots 4096-8191"));
+    assert!(
+        stores.run("region list -n app -o table").await.unwrap().contains("app slots 4096-8191")
+    );
     stores.admin.delete_namespace(NAME).await.unwrap();
     eventually(SETTLE, "the name is free", async || {
         stores.run("ns create app --slot-shards 2").await
@@ -132,6 +134,28 @@ async fn each_owner_serves_and_counts_its_own_shards() {
         assert_eq!(strings(&node.run("KEYS *").await), scanned[before..]);
     }
     assert_eq!((scanned.len(), BTreeSet::from_iter(&scanned).len()), (4403, 4403));
+    for _ in 0..20 {
+        let key = node.run("RANDOMKEY").await;
+        assert!(scanned.iter().any(|it| it == key.trim_matches('"')), "{key}");
+    }
+    let library = |value| {
+        format!("#!lua name=lib\nredis.register_function('f', function() return {value} end)")
+    };
+    for store in 0..3 {
+        assert_eq!(
+            stores.node(store).await.call(&["FUNCTION", "LOAD", &library(1)]).await,
+            r#""lib""#
+        );
+    }
+    assert!(node.call(&["FUNCTION", "LOAD", &library(2)]).await.contains("already exists"));
+    assert!(plain.call(&["FUNCTION", "LOAD", &library(1)]).await.contains("already exists"));
+    for store in 0..3 {
+        stores
+            .node(store)
+            .await
+            .expect(&[("FUNCTION DELETE lib", "+OK"), ("FUNCTION LIST", "[]")])
+            .await;
+    }
     plain.expect(&[("SELECT default", "+OK"), ("SET kept 1", "+OK")]).await;
     node.expect(&[("FLUSHALL", "+OK"), ("DBSIZE", ":0")]).await;
     plain
@@ -240,4 +264,33 @@ async fn owners_move_to_the_preferred_zone_in_both_modes() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnoticed() {
+    let stores = Stores::start(2, &SLOW_ELECTIONS, "--slot-shards 2 --replicas 2").await;
+    let shards = stores.shards().await;
+    for shard in &shards {
+        stores.cluster.move_leader(shard.id, 0).await;
+    }
+    assert_eq!(stores.owners().await, [0, 0]);
+    let [mut flusher, mut counter, mut updated, mut subscriber] =
+        [stores.node(0).await, stores.node(0).await, stores.node(0).await, stores.node(0).await];
+    counter.expect(&[("SET a 1", "+OK"), ("SET b 1", "+OK"), ("DBSIZE", ":2")]).await;
+    for client in [&mut flusher, &mut updated] {
+        client.expect(&[("PING", "+PONG")]).await;
+    }
+    subscriber.expect(&[("PSUBSCRIBE *:news", "[")]).await;
+
+    stores.cluster.move_leader(shards[1].id, 1).await;
+    assert_eq!(stores.owners().await, [0, 1]);
+    flusher.expect(&[("FLUSHALL", "-CLUSTERDOWN the cluster has a new master")]).await;
+    counter.expect(&[("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", ":1")]).await;
+    updated
+        .expect(&[("CLUSTER SLOTS", "["), ("DBSIZE", ":1"), ("PUBLISH a:news hello", ":1")])
+        .await;
+    assert!(
+        subscriber.reply().await.contains("hello"),
+        "without keyspace events, it stays connected"
+    );
 }

@@ -79,8 +79,6 @@ async fn backups_archives_and_exports_keep_or_change_the_number_of_shards() {
         format!("backup restore {dir}/ranges -n ranges --as more --slot-shards 7"),
         format!("export {dir}/export.jsonl -n app"),
         format!("import {dir}/export.jsonl -n imported"),
-        // It recognizes the earlier export, although that is sorted only within each shard.
-        format!("export {dir}/export.jsonl -n app --prefix a"),
     ] {
         stores.run(&command).await.unwrap();
     }

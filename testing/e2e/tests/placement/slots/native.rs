@@ -10,7 +10,7 @@ use rdb_proto::kv::{self, TxnOp, TxnRequest};
 use rdb_types::Reason;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scans_are_ordered_and_see_one_snapshot_of_each_slot() {
+async fn scans_and_exports_are_ordered_and_see_one_snapshot_of_each_slot() {
     let stores = Stores::start(2, &[], "--slot-shards 80 --replicas 1").await;
     let (client, plain) =
         (client_of(&stores.cluster, &[0]), Plain::on(&stores.cluster, 0).await.namespace(NAME));
@@ -48,6 +48,12 @@ async fn scans_are_ordered_and_see_one_snapshot_of_each_slot() {
     let entries = Vec::from_iter(pages.into_iter().flat_map(|it| it.entries));
     assert!(entries[1..1201].iter().map(|it| &it.key[..]).eq(keys.iter().map(String::as_bytes)));
     assert_eq!([&entries[0].value, &entries[1201].value], ["old"; 2]);
+    let (mut export, mut exported) =
+        (client.export(NAME, "k", ReadOptions::default()).await.unwrap(), Vec::new());
+    while let Some(page) = export.next().await.unwrap() {
+        exported.extend(page.parts.into_iter().map(|it| it.key));
+    }
+    assert_eq!(exported, keys);
     let request = kv::WatchRequest { namespace: NAME.to_owned(), session, ..Default::default() };
     let mut events = plain.kv.clone().watch(request.clone()).await.unwrap().into_inner();
     assert_eq!(values_until(&mut events, "new").await, ["new"; 2]);
@@ -140,6 +146,45 @@ async fn sessions_read_their_writes_in_every_shard_and_conflicts_are_restored() 
             found.iter().map(|it| &it.value).eq(["lost", "old", "lost", "old"].iter()),
             format!("{found:?}"),
         )
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_reads_large_values_in_turn_and_leaves_nothing_open_when_cancelled() {
+    let stores = Stores::start(2, &[], "--slot-shards 16 --replicas 1").await;
+    let plain = Plain::on(&stores.cluster, 0).await.namespace(NAME);
+    let client = client_of(&stores.cluster, &[0]);
+    let keys = Vec::from_iter((0..40).map(|number| format!("k{number:02}")));
+    for (number, key) in keys.iter().enumerate() {
+        client
+            .put(
+                NAME,
+                key.clone(),
+                vec![7; if number % 3 == 0 { 9 } else { 200_000 }],
+                Default::default(),
+            )
+            .await
+            .unwrap();
+    }
+    stores.connect(0).await.expect(&[("HSET z f v", ":1")]).await;
+    let first = |limit| kv::ScanRequest { namespace: NAME.to_owned(), limit, ..Default::default() };
+    let found = plain.scan(first(40)).await.unwrap().0;
+    assert!(found.iter().map(|it| &it.key[..]).eq(keys.iter().map(String::as_bytes)));
+    assert_eq!(found.iter().map(|it| it.value.len()).sum::<usize>(), 26 * 200_000 + 14 * 9);
+    assert!(refused(plain.scan(first(41)).await).message.contains("holds a hash"));
+
+    for micros in (0..6000).step_by(15) {
+        drop(
+            tokio::time::timeout(Duration::from_micros(micros), plain.kv.clone().scan(first(0)))
+                .await,
+        );
+    }
+    // A part that was left open would expire only after 30 s.
+    let other = Plain::on(&stores.cluster, 1).await.namespace(NAME);
+    eventually(Duration::from_secs(20), "the other store has its permits back", async || {
+        let scans = futures::future::join_all((0..48).map(|_| other.scan(first(3)))).await;
+        ensure(scans.iter().all(Result::is_ok), "overloaded")
     })
     .await;
 }
