@@ -375,6 +375,8 @@ impl ScanCursor {
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
             let may_end = !page.entries.is_empty() || self.defers_large_entry;
             if is_live && may_end && page.bytes + entry_bytes > self.page_bytes {
+                // The key may share its buffer with a large value.
+                let key = Bytes::copy_from_slice(&key);
                 if self.is_merged {
                     page.next_key = GlobalKey::from_bytes(key.clone()).map(|it| it.user_key());
                 }
