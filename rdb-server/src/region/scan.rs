@@ -60,7 +60,7 @@ pub(crate) struct ScanShape {
 }
 
 /// Stands for an entry that is still to be read, so that a merge reads it only when its turn has come.
-fn placeholder(key: Bytes) -> KeyValue {
+pub(crate) fn placeholder(key: Bytes) -> KeyValue {
     KeyValue { key, ..KeyValue::default() }
 }
 
@@ -323,7 +323,11 @@ impl ScanCursor {
     pub(crate) fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
         while let Some(part) = self.parts.pop_front() {
             let mut page = self.unfinished.take().unwrap_or_else(|| Page::of(&part));
-            let remaining = self.fill(&mut page, &part, PAGE_BUDGET)?;
+            let remaining = match page.next_key {
+                // It was already full when it was read inline.
+                Some(_) => Some(part.range.clone()),
+                None => self.fill(&mut page, &part, PAGE_BUDGET)?,
+            };
             self.entries_left -= page.entries.len();
             self.defers_large_entry = false;
             let has_results = !page.entries.is_empty() || page.hidden_version > 0;

@@ -7,7 +7,7 @@
 //! - A shard's receipt is sent no later than its entries, in a page of its own if need be. Clients keep one token from each page.
 //! - The first page, the last, and those with entries have a token that covers all shards, so that a watch can continue from it.
 
-use crate::region::is_placeholder;
+use crate::region::{is_placeholder, placeholder};
 use crate::router::pages::interrupted_error;
 use crate::router::{PageTimeout, Pages, Router, ScanSpec, give_up};
 use bytes::Bytes;
@@ -111,6 +111,11 @@ impl Shard {
             return Ok(false);
         };
         (self.entries, self.receipt) = (page.entries.into(), page.receipt.unwrap_or_default());
+        // These outlast the entries, and a slice would keep the whole page in memory.
+        self.receipt.session = Bytes::copy_from_slice(&self.receipt.session);
+        if let Some(last) = self.entries.back_mut().filter(|it| is_placeholder(it)) {
+            *last = placeholder(Bytes::copy_from_slice(&last.key));
+        }
         self.cursor = SessionToken::decode(&self.receipt.session).map(WatchCursor::from);
         Ok(true)
     }

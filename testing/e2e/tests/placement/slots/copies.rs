@@ -114,12 +114,12 @@ async fn a_recovery_names_the_lost_slots_and_a_restore_fills_only_those() {
     assert!(stale.contains("slots 0-4095 of") && stale.contains("slots 8192-16383 of"), "{stale}");
 
     stores.cluster.kill_all(&[0, 1, 2]);
-    let refusal = recover(&stores.cluster, 0, &["--yes"]).await;
+    let rejection = recover(&stores.cluster, 0, &["--yes"]).await;
     assert!(
-        refusal
+        rejection
             .refused()
             .contains("app slots 0-4095, app slots 8192-12287, app slots 12288-16383."),
-        "{refusal:?}"
+        "{rejection:?}"
     );
     assert!(recover(&stores.cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
     stores.cluster.restart(0).await;
