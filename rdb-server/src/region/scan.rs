@@ -319,6 +319,12 @@ impl ScanCursor {
         Ok(None)
     }
 
+    /// Returns the first page of a merged scan if [`ScanCursor::read_inline`] has filled it. Does not block.
+    pub(crate) fn take_full_page(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
+        let is_full = self.unfinished.as_ref().is_some_and(|page| page.next_key.is_some());
+        if is_full { self.next() } else { Ok(None) }
+    }
+
     /// The next page; `None` after the last. Blocks on disk I/O.
     pub(crate) fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
         while let Some(part) = self.parts.pop_front() {

@@ -94,13 +94,15 @@ impl<Page: Send + 'static> Pages<Page> {
 
     /// Like [`Pages::send`], but reads a page only when it is asked for. The owner must time its own reader.
     pub(super) fn on_demand(
+        first: Option<Page>,
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        Pages::of(stream::try_unfold((read, permit), |(read, permit)| async move {
+        let rest = stream::try_unfold((read, permit), |(read, permit)| async move {
             let (read, page) = read_page(read).await?;
             Ok(page.map(|page| (page, (read, permit))))
-        }))
+        });
+        Pages::of(stream::iter(first).map(Ok).chain(rest))
     }
 
     /// Whether asking for a page starts no read.

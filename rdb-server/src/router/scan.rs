@@ -98,7 +98,10 @@ impl Router {
         };
         Ok(match cursor.read_inline().transpose() {
             Some(result) => Pages::single(result),
-            None if spec.parts > 1 => Pages::on_demand(move || cursor.next(), permit),
+            // All parts begin at once, and a blocking thread for each would retain much memory.
+            None if spec.parts > 1 => {
+                Pages::on_demand(cursor.take_full_page()?, move || cursor.next(), permit)
+            }
             None => Pages::send(move || cursor.next(), permit, spec.reader_timeout),
         })
     }

@@ -351,8 +351,8 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_named() {
-        let error = Contents::read(&b"FLAREBAK\0\0\0\x04"[..]).unwrap_err();
-        assert!(error.contains("format version 4"), "{error}");
+        let error = Contents::read(&b"FLAREBAK\0\0\0\x05"[..]).unwrap_err();
+        assert!(error.contains("format version 5"), "{error}");
     }
 
     /// Mutates a file, and the blocks inside valid frames, which the checksums would otherwise shield.

@@ -90,7 +90,13 @@ async fn a_store_outlasts_read_errors_that_stop_a_flush_or_a_strong_write() {
         disks.heal(0);
         cluster.wait_ready(0).await;
     }
-    assert_eq!(Plain::on(&cluster, 0).await.get("k3").await.unwrap().value.len(), 64 << 10);
+    // The process that is about to restart may have been the one that was ready.
+    let plain = Plain::on(&cluster, 0).await;
+    let found = eventually(START, "the store serves again", async || {
+        plain.get("k3").await.map_err(|it| it.to_string())
+    })
+    .await;
+    assert_eq!(found.value.len(), 64 << 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
