@@ -121,12 +121,11 @@ impl ModeCache {
         }
     }
 
-    /// The last known shard that starts at or before a key. If there is none, any other makes a retry ask for the right one.
+    /// The shard of a key, as far as it is known. Failing that, any other makes a retry ask for the right one.
     pub(crate) fn shard_of(&self, namespace: &str, key: &Bytes) -> Option<Shard> {
         let namespaces = self.0.read();
         let Namespace { shards, sharding, .. } = namespaces.get(namespace)?;
-        let before = shards.range(..=sharding.position(key)).next_back();
-        let known = before.or_else(|| shards.first_key_value().filter(|_| !sharding.is_ordered()));
+        let known = sharding.guess(shards, key);
         known.map(|(start, region)| Shard { region: *region, is_first: start.is_empty() })
     }
 

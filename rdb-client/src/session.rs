@@ -47,40 +47,37 @@ impl NamespaceSession {
     }
 
     fn token(&self, scope: Scope<'_>) -> Option<Bytes> {
-        let shard_of = |key| {
-            self.shards.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
-        };
         let region = match scope {
             Scope::Region(region) => region,
             _ if self.shards.is_empty() => self.last_region,
-            Scope::Key(key) if self.sharding.is_ordered() => *shard_of(key)?.1,
-            Scope::Key(key) => {
-                *self.shards.get(&self.sharding.position(&Bytes::copy_from_slice(key)))?
-            }
-            // A store takes a single token for that of a client that does not know slots.
-            Scope::Range(..) if !self.sharding.is_ordered() => {
-                let tokens = self.tokens.values().filter_map(|it| SessionToken::decode(it));
-                return Some(WatchToken(tokens.map(WatchCursor::from).collect()).encode());
-            }
-            Scope::Range(start, end) => {
-                let later =
-                    self.shards.range::<[u8], _>((Bound::Excluded(start), Bound::Unbounded));
-                let shards = shard_of(start)
-                    .into_iter()
-                    .chain(later.take_while(|(first, _)| end.is_empty() || &first[..] < end));
-                let tokens =
-                    shards.filter_map(|(_, region)| SessionToken::decode(self.tokens.get(region)?));
-                return match &Vec::from_iter(tokens)[..] {
-                    [] => None,
-                    [token] => Some(token.encode()),
-                    tokens => Some(
-                        WatchToken(tokens.iter().cloned().map(WatchCursor::from).collect())
-                            .encode(),
-                    ),
-                };
-            }
+            Scope::Key(key) => *self.sharding.find(&self.shards, key)?.1,
+            Scope::Range(start, end) => return self.token_of_range(start, end),
         };
         self.tokens.get(&region).cloned()
+    }
+
+    fn token_of_range(&self, start: &[u8], end: &[u8]) -> Option<Bytes> {
+        let decode = |region| SessionToken::decode(self.tokens.get(region)?);
+        let cover = |tokens: Vec<SessionToken>| {
+            WatchToken(tokens.into_iter().map(WatchCursor::from).collect()).encode()
+        };
+        let end = Some(end).filter(|it| !it.is_empty());
+        if self.sharding.number_of_range(start, end).is_none() {
+            // A store would take a single token for that of a client that does not know slots.
+            return Some(cover(self.tokens.keys().filter_map(decode).collect()));
+        }
+        let (first, limit) = self
+            .sharding
+            .span_of_keys(Bytes::copy_from_slice(start), end.map(Bytes::copy_from_slice));
+        let later = self.shards.range((Bound::Excluded(first), Bound::Unbounded));
+        let later = later.take_while(|(first, _)| limit.as_ref().is_none_or(|it| *first < it));
+        let shards = self.sharding.find(&self.shards, start).into_iter().chain(later);
+        let tokens = Vec::from_iter(shards.filter_map(|(_, region)| decode(region)));
+        match &tokens[..] {
+            [] => None,
+            [token] => Some(token.encode()),
+            _ => Some(cover(tokens)),
+        }
     }
 }
 

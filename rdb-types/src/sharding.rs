@@ -11,7 +11,8 @@
 use crate::group;
 use crate::key::prefix_end;
 use bytes::Bytes;
-use std::ops::RangeInclusive;
+use std::collections::BTreeMap;
+use std::ops::{Bound, RangeInclusive};
 
 /// The number of Redis Cluster's slots.
 pub const SLOTS: u16 = 16_384;
@@ -42,8 +43,12 @@ impl Sharding {
         self.slot_shards
     }
 
-    /// Whether shards hold adjacent keys, so that they can split, and can be read in order one after another.
-    pub fn is_ordered(self) -> bool {
+    /// Whether shards can split and merge. Otherwise a key's shard never changes.
+    pub fn can_split(self) -> bool {
+        self.is_ordered()
+    }
+
+    fn is_ordered(self) -> bool {
         self.slot_shards == 0
     }
 
@@ -91,12 +96,51 @@ impl Sharding {
         u32::from(slot) * self.slot_shards / u32::from(SLOTS)
     }
 
+    /// The [number](Sharding::shard_number) of all keys from `start` up to `end`. `None` if any shard may have some of them,
+    /// so that reading them in order needs a merge.
+    pub fn number_of_range(self, start: &[u8], end: Option<&[u8]>) -> Option<u32> {
+        (self.is_ordered() || self.holds_range(start, end)).then(|| self.shard_number(start))
+    }
+
+    /// Like [`Sharding::number_of_range`], for the keys with a prefix.
+    pub fn number_of_prefix(self, prefix: &[u8]) -> Option<u32> {
+        if self.is_ordered() {
+            return Some(0);
+        }
+        self.number_of_range(prefix, prefix_end(prefix).as_deref())
+    }
+
+    /// Whether two shards may have keys that lie between each other's.
+    pub fn interleaves(self) -> bool {
+        self.number_of_range(&[], None).is_none()
+    }
+
+    /// Finds a key's shard among some that are known by their first positions. An unknown range is taken for a part of the
+    /// one before it, from which it has split.
+    pub fn find<'s, T>(
+        self,
+        shards: &'s BTreeMap<Bytes, T>,
+        key: &[u8],
+    ) -> Option<(&'s Bytes, &'s T)> {
+        match self.is_ordered() {
+            true => shards.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back(),
+            false => shards.get_key_value(&position_of_shard(self.shard_number(key))),
+        }
+    }
+
+    /// Like [`Sharding::find`], but any shard of slots stands in for one that is unknown.
+    pub fn guess<'s, T>(
+        self,
+        shards: &'s BTreeMap<Bytes, T>,
+        key: &[u8],
+    ) -> Option<(&'s Bytes, &'s T)> {
+        self.find(shards, key).or_else(|| shards.first_key_value().filter(|_| !self.is_ordered()))
+    }
+
     /// The positions that the keys from `start` up to `end` may have.
     pub fn span_of_keys(self, start: Bytes, end: Option<Bytes>) -> Span {
-        if self.is_ordered() || self.holds_range(&start, end.as_deref()) {
-            return self.span_of_shard(self.shard_number(&start), start, end);
-        }
-        Span::default()
+        let number = self.number_of_range(&start, end.as_deref());
+        number.map(|it| self.span_of_shard(it, start, end)).unwrap_or_default()
     }
 
     /// The span of the shard with this number and these key bounds.
@@ -241,6 +285,18 @@ mod tests {
         assert!(holds(b"x{a}", b"x{a~") && holds(b"{a}1", b"{a}9") && holds(b"key", b"key\0"));
         assert!(!holds(b"{a}", b"{a~0") && !holds(b"a}", b"a~") && !holds(b"{}", b"{~"));
         assert!(!holds(b"{a", b"{b") && !Sharding::of(4).holds_range(b"{a}", None));
+    }
+
+    #[test]
+    fn an_unknown_shard_is_found_in_its_parent_only_with_ranges() {
+        let known = BTreeMap::from([(Bytes::new(), 'x'), (Bytes::from_static(&[2]), 'y')]);
+        let find = |sharding: Sharding| {
+            [b"b", b"c", b"d"].map(|key| sharding.find(&known, key).map(|it| *it.1))
+        };
+        assert_eq!(find(Sharding::of(4)), [Some('x'), None, Some('y')]);
+        assert_eq!(find(Sharding::RANGES), [Some('y'); 3]);
+        let numbers = [&b"x{a}"[..], b"x"].map(|it| Sharding::of(4).number_of_prefix(it));
+        assert_eq!((numbers, Sharding::RANGES.number_of_prefix(b"x")), ([Some(3), None], Some(0)));
     }
 
     #[test]

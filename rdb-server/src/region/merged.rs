@@ -100,7 +100,7 @@ pub(super) fn merged_token(
     row: &NamespaceRow,
     session: &[u8],
 ) -> Option<SessionToken> {
-    if !row.sharding().is_ordered() {
+    if !row.sharding().can_split() {
         return SessionToken::decode(session).filter(|it| it.namespace().0 != row.id);
     }
     let mut parts = match shards::is_merged(row).then(|| session::decode(session))?.ok()?? {

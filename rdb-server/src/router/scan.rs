@@ -36,10 +36,10 @@ impl Router {
         let row =
             self.namespace_to_read(&ShardRef::whole(namespace), &spec.options, deadline).await?;
         match row.shard {
-            Some(_) if row.sharding().is_ordered() => {
-                Box::pin(self.scan_shards(row, spec, deadline)).await
+            Some(_) if row.sharding().interleaves() => {
+                Box::pin(self.scan_merged(row, spec, deadline)).await
             }
-            Some(_) => Box::pin(self.scan_merged(row, spec, deadline)).await,
+            Some(_) => Box::pin(self.scan_shards(row, spec, deadline)).await,
             None => self.scan_shard(&row, &spec, deadline).await.map_err(super::give_up),
         }
     }

@@ -54,7 +54,7 @@ impl StoreCore {
     /// The shards that this store holds, and that can split.
     pub(super) fn shards<'t>(&self, tables: &'t MetaState) -> Vec<(Arc<Peer>, &'t NamespaceRow)> {
         let rows = tables.rows().filter(|row| {
-            row.shard.is_some() && row.sharding().is_ordered() && !shards::is_pending(row)
+            row.shard.is_some() && row.sharding().can_split() && !shards::is_pending(row)
         });
         let own = rows.filter(|row| {
             tables.plans.get(&RegionId(row.region_id)).is_some_and(|it| it.namespace_id == row.id)

@@ -113,7 +113,7 @@ pub(crate) fn may_join(left: &NamespaceRow, right: &NamespaceRow) -> bool {
 
 /// Fails if a namespace has a fixed number of shards.
 pub fn check_splits(row: &NamespaceRow) -> Result<(), Error> {
-    if row.sharding().is_ordered() {
+    if row.sharding().can_split() {
         return Ok(());
     }
     let (name, count) = (&row.name, row.sharding().slot_shards());

@@ -39,7 +39,7 @@ impl Bounds {
 
     /// Whether other shards have some of the keys after the start.
     pub fn is_partial(&self) -> bool {
-        !self.end.is_empty() || !self.sharding.is_ordered()
+        !self.end.is_empty() || self.sharding.interleaves()
     }
 
     /// It does not name the bound, which the caller may have no grant to read.
@@ -66,27 +66,32 @@ impl Bounds {
         self.check_start(key).and_then(|()| check_key(&self.end, key))
     }
 
-    fn check_range(&self, (start, end): (Bytes, Option<Bytes>)) -> Result<(), Error> {
+    fn check_range(&self, keys: (Bytes, Option<Bytes>)) -> Result<(), Error> {
+        self.check_slots(&keys).and_then(|()| self.check_bounds(keys))
+    }
+
+    fn check_bounds(&self, (start, end): (Bytes, Option<Bytes>)) -> Result<(), Error> {
         match check_range_end(&self.end, end.as_deref()) {
             Err(moved) if start >= self.end => Err(moved),
-            Ok(()) if start >= self.start && self.has_slots_of(&start, end.as_deref()) => Ok(()),
+            Ok(()) if start >= self.start => Ok(()),
             _ => Err(self.spans_shards()),
         }
     }
 
-    fn has_slots_of(&self, start: &[u8], end: Option<&[u8]>) -> bool {
-        let Bounds { sharding, number, .. } = *self;
-        sharding.is_ordered()
-            || (sharding.holds_range(start, end) && sharding.shard_number(start) == number)
+    fn check_slots(&self, (start, end): &(Bytes, Option<Bytes>)) -> Result<(), Error> {
+        let is_own = self.sharding.number_of_range(start, end.as_deref()) == Some(self.number);
+        if is_own { Ok(()) } else { Err(self.spans_shards()) }
     }
 
     /// Checks the keys of all compares and operations.
     pub fn check_txn(&self, txn: &TxnRequest) -> Result<(), Error> {
-        let mut all = txn.compare.iter().map(Compare::bounds).chain(txn.ops().map(Op::bounds));
-        match self.sharding.is_ordered() {
-            true => all.next().map_or(Ok(()), |_| self.check_range(txn.bounds())),
-            false => all.try_for_each(|keys| self.check_range(keys)),
+        let all = txn.compare.iter().map(Compare::bounds).chain(txn.ops().map(Op::bounds));
+        let mut all = all.peekable();
+        if all.peek().is_none() {
+            return Ok(());
         }
+        all.try_for_each(|keys| self.check_slots(&keys))?;
+        self.check_bounds(txn.bounds())
     }
 
     /// Checks all keys of a write. Without `checks_start`, it accepts what releases up to 0.4.0 do.

@@ -116,7 +116,7 @@ async fn send_all<T>(
 
 /// Whether two shards must be merged to put their keys in order.
 pub(super) fn interleave(one: &NamespaceRow, other: &NamespaceRow) -> bool {
-    one.name == other.name && !one.sharding().is_ordered()
+    one.name == other.name && one.sharding().interleaves()
 }
 
 /// A store's part of a namespace, and what is left of its last page.

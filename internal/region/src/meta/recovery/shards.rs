@@ -21,7 +21,7 @@ pub(crate) fn cover<'h>(
         return None;
     }
     let mut shards = root.shard.iter().chain(own.iter().flat_map(|it| &it.shard));
-    if let Some(&Shard { slot_shards, .. }) = shards.find(|it| !it.sharding().is_ordered()) {
+    if let Some(&Shard { slot_shards, .. }) = shards.find(|it| !it.sharding().can_split()) {
         let shard = |number| {
             let held = own
                 .iter()
