@@ -66,7 +66,7 @@ use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::{Clock, Server};
 use rdb_redis::{script, table};
 use rdb_request::context::RequestContext;
-use rdb_request::locate::{is_cross_group, is_moved};
+use rdb_request::locate::{is_cross_group, is_moved, other_shard};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -239,6 +239,9 @@ impl Redis {
         let done = match across {
             Some(done) => done,
             None => match self.run_in_shard(client, job.clone()).await {
+                Err(error) if other_shard(&error).is_some() => {
+                    Box::pin(self.run_in_other_shard(client, job, error)).await?
+                }
                 // This store may have just learned that the namespace is sharded.
                 Err(error) if is_cross_group(&error) && !error.is_unknown() => {
                     let Some(sharding) = sharding() else { return Err(error) };

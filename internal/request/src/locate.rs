@@ -3,10 +3,13 @@
 use crate::shard::ShardRef;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use rdb_runtime::error::{Error, Kind};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::Sharding;
 use tokio::time::Instant;
+
+/// The metadata key of [`in_other_shard`].
+const SHARD_NUMBER: &str = "shard_number";
 
 /// A store's view of where keys are.
 pub trait Locate: Send + Sync {
@@ -72,4 +75,19 @@ pub fn is_out_of_range(error: &Error) -> bool {
 /// Whether the keys of a request are in several groups or shards.
 pub fn is_cross_group(error: &Error) -> bool {
     error.kind == Some(Kind::CrossGroup)
+}
+
+/// The error of a job without keys whose first key is in the shard with another [number](Sharding::shard_number).
+pub fn in_other_shard(sharding: Sharding, number: u32) -> Error {
+    let text = format!(
+        "in a sharded namespace, a script must stay in one {}: name one of its keys, as in KEYS[1]",
+        sharding.unit()
+    );
+    let error = Error::invalid("key", text).kind(Kind::CrossGroup);
+    error.with(SHARD_NUMBER, number).outcome(Outcome::NotApplied)
+}
+
+/// The number in an error of [`in_other_shard`], unless an earlier attempt may have been applied.
+pub fn other_shard(error: &Error) -> Option<usize> {
+    error.metadata.get(SHARD_NUMBER).filter(|_| !error.is_unknown())?.parse().ok()
 }

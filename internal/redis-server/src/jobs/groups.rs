@@ -11,6 +11,7 @@ use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_region::sharding::cross_group;
+use rdb_request::locate::{is_out_of_range, other_shard};
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
@@ -108,6 +109,18 @@ impl Redis {
         }
     }
 
+    /// Runs a job without keys again, in the shard that the error of its first attempt names.
+    pub(super) async fn run_in_other_shard(
+        self: &Arc<Self>,
+        client: &Client,
+        job: Arc<Job>,
+        error: Error,
+    ) -> Result<Done, Error> {
+        let shards = self.store.map().shards(client.shard.name());
+        let shard = other_shard(&error).and_then(|it| shards.into_iter().nth(it)).ok_or(error)?;
+        self.run_in_shard(&Client { shard, ..client.clone() }, job).await
+    }
+
     async fn delete_many(&self, client: &Client, keys: &[Bytes]) -> Result<Done, Error> {
         let (mut context, mut deleted) = (client.context.clone(), 0);
         for keys in keys.chunks(DELETED_KEYS) {
@@ -177,7 +190,7 @@ impl Redis {
                 .await
             {
                 // It was empty, and has been merged.
-                Err(error) if rdb_request::locate::is_out_of_range(&error) => continue,
+                Err(error) if is_out_of_range(&error) => continue,
                 done => done?,
             };
             if !matches!(done.replies.as_deref(), Some([Reply::Nil])) {

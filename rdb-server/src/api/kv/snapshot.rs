@@ -16,7 +16,7 @@ use rdb_region::sharding::{cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::{Recency, RequestContext};
-use rdb_request::locate::is_moved;
+use rdb_request::locate::{in_other_shard, is_moved};
 use rdb_request::operation::Operation;
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::retry::Policy;
@@ -51,7 +51,7 @@ impl AsRef<ReadBudget> for Snapshot {
 
 /// The key group or slot that the running job should stay in.
 struct Group {
-    /// The job's first key, if it names one.
+    /// The first key that the job names, or has [adopted](Snapshot::adopt).
     key: Option<Bytes>,
     sharding: Sharding,
     /// Whether leaving the group is an error, and whether the job has left it.
@@ -147,6 +147,12 @@ impl Snapshot {
     fn check_place(&self, key: &[u8], is_prefix: bool) -> Result<(), Error> {
         if let Some(group) = &mut *self.group.lock() {
             let (sharding, unit) = (group.sharding, group.sharding.unit());
+            if group.key.is_none()
+                && !sharding.can_split()
+                && (!is_prefix || sharding.number_of_prefix(key).is_some())
+            {
+                self.adopt(group, key)?;
+            }
             let is_inside = |first: &Bytes| {
                 sharding.together(first, key)
                     && (!is_prefix || sharding.holds_range(key, prefix_end(key).as_deref()))
@@ -161,7 +167,7 @@ impl Snapshot {
                 }
                 let Some(first) = &group.key else {
                     let text = format!(
-                        "in a sharded namespace, a script or MULTI must stay in one {unit}: name one of its keys, as in KEYS[1]"
+                        "in a sharded namespace, a script or MULTI must stay in one {unit}: name one of its keys, as in KEYS[1], and begin a pattern with that key's hash tag"
                     );
                     return Err(Error::invalid("key", text).kind(Kind::CrossGroup));
                 };
@@ -173,11 +179,18 @@ impl Snapshot {
             }
         }
         let Some(bounds) = self.records.as_ref().map(|it| it.bounds()) else { return Ok(()) };
-        // Any shard of slots may have keys with such a prefix.
-        let is_spread = is_prefix
-            && !bounds.sharding.is_ordered()
-            && !bounds.sharding.holds_range(key, prefix_end(key).as_deref());
+        let is_spread = is_prefix && bounds.sharding.number_of_prefix(key).is_none();
         if is_spread { Ok(()) } else { bounds.check_key(key) }
+    }
+
+    /// Gives a job without keys the group of the first key that it uses. If another shard has that, the job must run there.
+    fn adopt(&self, group: &mut Group, key: &[u8]) -> Result<(), Error> {
+        let number = group.sharding.shard_number(key);
+        if self.records.as_ref().is_some_and(|it| it.bounds().number != number) {
+            return Err(in_other_shard(group.sharding, number));
+        }
+        group.key = Some(Bytes::copy_from_slice(key));
+        Ok(())
     }
 
     /// For a namespace that does not exist, whether a first write would create it as strong.

@@ -79,6 +79,8 @@ pub(super) struct Generator {
     pub(super) has_short_times: bool,
     /// Whether the connections compete for one counter.
     pub(super) is_contended: bool,
+    /// Whether `EVAL` may declare no key.
+    pub(super) omits_keys: bool,
     /// The source of most commands.
     focus: &'static Cases,
 }
@@ -101,6 +103,7 @@ impl Generator {
             far_key: Some(far_key),
             has_short_times: rng.random_bool(0.3),
             is_contended: rng.random_ratio(1, 8),
+            omits_keys: false,
             focus: any_file(&mut rng),
             rng,
         }
@@ -209,7 +212,7 @@ impl Generator {
         Some(op)
     }
 
-    /// The start of a call of [`SCRIPT`] or [`LIBRARY`]. It declares only one key.
+    /// The start of a call of [`SCRIPT`] or [`LIBRARY`]. It declares at most one key.
     fn script_call(&mut self, op: &Op) -> Args {
         let (suffix, function) =
             if !op.writes && self.rng.random() { ("_RO", "read") } else { ("", "run") };
@@ -217,7 +220,11 @@ impl Generator {
             [("EVAL", SCRIPT), ("EVALSHA", &sha1_hex(SCRIPT.as_bytes())), ("FCALL", function)];
         let (name, code) = *forms.choose(&mut self.rng).unwrap_or(&forms[0]);
         let key = op.keys.first().cloned().unwrap_or_else(|| self.key(b"a"));
-        vec![format!("{name}{suffix}").into(), code.into(), "1".into(), key.into()]
+        let keys = match self.omits_keys && name == "EVAL" && op.keys.len() == 1 {
+            true => vec!["0".into()],
+            false => vec!["1".into(), key.into()],
+        };
+        [vec![format!("{name}{suffix}").into(), code.into()], keys].concat()
     }
 }
 

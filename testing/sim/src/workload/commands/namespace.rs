@@ -105,6 +105,10 @@ impl Namespace {
         })
     }
 
+    pub(super) fn has_slots(&self) -> bool {
+        self.operator.tables().namespace(self.name).is_some_and(|it| !it.sharding().can_split())
+    }
+
     /// The stores with a replica of a key.
     pub(super) fn holders(&self, key: &str) -> BTreeSet<StoreId> {
         let tables = self.operator.tables();

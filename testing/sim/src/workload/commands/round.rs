@@ -71,6 +71,7 @@ impl Workload for Rounds {
             ordered: None,
             has_final_reads: false,
         };
+        round.generator.omits_keys = namespace.has_slots();
         let env = client.env.clone();
         // Any key of such a cache may vanish anyway.
         let flushes =
