@@ -32,6 +32,9 @@ impl Lane {
         [Lane::Control, Lane::Append, Lane::Forward, Lane::Origins, Lane::Bulk];
 }
 
+/// The most requests that may wait for a watch's next event on one store. They use [`Lane::Forward`].
+pub const MAX_LONG_POLLS: usize = 8192;
+
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {

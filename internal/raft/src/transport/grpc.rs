@@ -80,7 +80,8 @@ pub struct GrpcOptions {
     pub keep_alive_timeout: Duration,
     /// The largest encoded request or answer.
     pub max_message_bytes: usize,
-    /// The maximum number of unanswered requests per lane, at both sender and receiver.
+    /// The maximum number of unanswered requests per lane, at both sender and receiver. A lane with watches gets
+    /// [`super::MAX_LONG_POLLS`] more.
     pub max_in_flight: usize,
     /// Whether a caller needs the certificate of the store that it claims to be.
     pub require_certificate: bool,
@@ -93,7 +94,7 @@ impl Default for GrpcOptions {
             keep_alive_interval: Duration::from_millis(500),
             keep_alive_timeout: Duration::from_millis(1500),
             max_message_bytes: 16 << 20,
-            max_in_flight: 12_288,
+            max_in_flight: 4096,
             require_certificate: false,
         }
     }

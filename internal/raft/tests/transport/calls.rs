@@ -4,7 +4,7 @@ use crate::transport::harness::*;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use rdb_raft::transport::grpc::GrpcOptions;
-use rdb_raft::transport::{Lane, Transport, TransportError};
+use rdb_raft::transport::{Lane, MAX_LONG_POLLS, Transport, TransportError};
 use rdb_types::{Reason, RegionId};
 use std::time::{Duration, Instant};
 
@@ -138,6 +138,19 @@ async fn in_flight_calls_are_limited_per_lane() {
         answer.unwrap();
     }
     assert_eq!(text(call("echo again", Lane::Control).await).unwrap(), "echo again");
+}
+
+#[tokio::test]
+async fn the_lane_of_watches_serves_a_request_beside_all_long_polls() {
+    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
+    let server = Server::start_with(2, "127.0.0.1:0", &options).await;
+    let transport = dialler_with(&server.address, options);
+    let call = |body| transport.call(store(2), Lane::Forward, RegionId(1), body, LONG_TIMEOUT);
+    let poll = || rdb_proto::raft::peer_request::Body::NextPiece(Default::default());
+    let _polls = Vec::from_iter((0..MAX_LONG_POLLS).map(|_| call(poll())));
+    assert_eq!(text(call(request("echo")).await).unwrap(), "echo");
+    let _last = call(request("never"));
+    assert!(matches!(call(request("echo")).await, Err(TransportError::Unreachable { .. })));
 }
 
 #[tokio::test]

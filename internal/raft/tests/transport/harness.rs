@@ -87,6 +87,9 @@ impl PeerHandler for Scripted {
         request: peer_request::Body,
         _timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        if matches!(request, peer_request::Body::NextPiece(_)) {
+            return std::future::pending().boxed();
+        }
         let peer_request::Body::Propose(Propose { command }) = request else {
             return std::future::ready(Err(Error::invalid(
                 "body",

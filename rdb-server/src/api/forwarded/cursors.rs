@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep};
 const PIECE_BYTES: usize = 2 << 20;
 /// The most scans and listings that other stores may have open here. Each can hold a few pages.
 const MAX_SCANS: usize = 128;
-/// The most watches that other stores may have open here. Each has a request in flight, so a lane must allow more than this.
-const MAX_WATCHES: usize = 8192;
+/// The most watches that other stores may have open here. Each has a request in flight.
+const MAX_WATCHES: usize = rdb_raft::transport::MAX_LONG_POLLS;
 /// The idle timeout of a watch, which its store then resumes, and of a large message.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOST_AFTER: Duration = Duration::from_secs(10);

@@ -21,6 +21,7 @@ use super::MAX_WAIT;
 use super::calls::{CallResult, Calls, Waiting};
 use super::frames::Frames;
 use super::link::{Link, NoStream, Opened, explain};
+use crate::transport::MAX_LONG_POLLS;
 use crate::transport::{Lane, TransportError};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -155,7 +156,8 @@ impl LaneClient {
             Phase::Idle | Phase::Backoff { .. } | Phase::Opening | Phase::Open => {}
         }
         let in_flight = state.calls.len();
-        if in_flight >= self.link.options.max_in_flight {
+        let long_polls = if self.lane == Lane::Forward { MAX_LONG_POLLS } else { 0 };
+        if in_flight >= self.link.options.max_in_flight + long_polls {
             return Err(self.unreachable(&format!(
                 "too many requests in flight ({in_flight}) on its {:?} lane",
                 self.lane

@@ -14,6 +14,7 @@
 mod framed;
 
 use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES};
+use crate::transport::MAX_LONG_POLLS;
 use crate::transport::{Greeting, Handshake, PeerHandler};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -119,6 +120,7 @@ impl PeerService {
             handler: Arc::clone(&self.handler),
             max_in_flight: self.max_in_flight,
             max_message_bytes: self.max_message_bytes,
+            long_polls: 0,
             running: FuturesUnordered::new(),
         });
         Some((PeerResponse { id: first.id, body: Some(body) }, requests))
@@ -200,6 +202,8 @@ struct Requests {
     handler: Arc<dyn PeerHandler>,
     max_in_flight: usize,
     max_message_bytes: usize,
+    /// Raises the limit once the stream has carried a request that may be one. A stream does not name its lane.
+    long_polls: usize,
     /// A future yields `None` on timeout. The caller then treats the outcome as unknown, and an error that arrived just
     /// before its own timeout would contradict that.
     running: FuturesUnordered<BoxFuture<'static, Option<PeerResponse>>>,
@@ -251,12 +255,15 @@ impl Stream for InboundStream {
 
 impl Requests {
     fn is_full(&self) -> bool {
-        self.running.len() >= self.max_in_flight
+        self.running.len() >= self.max_in_flight + self.long_polls
     }
 
     /// Passes a request to the handler in stream order, and tracks its response future.
     fn start(&mut self, request: PeerRequest) {
         let PeerRequest { id, region_id, timeout_ms, body } = request;
+        if matches!(body, Some(peer_request::Body::NextPiece(_))) {
+            self.long_polls = MAX_LONG_POLLS;
+        }
         let body = match body {
             Some(peer_request::Body::Hello(_)) => {
                 Err(Error::invalid("body", "Hello belongs at the start of a stream"))
