@@ -42,7 +42,7 @@ const HELP: &[&str] = &[
 #[derive(Default)]
 pub(super) struct Names {
     pub(super) client: String,
-    library: String,
+    pub(super) library: String,
     library_version: String,
 }
 

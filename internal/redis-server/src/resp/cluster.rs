@@ -6,6 +6,7 @@
 //! Invariant: each key belongs to one master, because clients add up the answers of all.
 
 mod layout;
+mod stale_map;
 
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
@@ -24,7 +25,10 @@ use rdb_request::shard::ShardRef;
 use rdb_types::ShardSet;
 use rdb_types::counter::parse_integer;
 use rdb_types::sharding::{SLOTS, slot_of};
+use std::collections::VecDeque;
 use std::sync::Arc;
+
+pub(super) use stale_map::KnownMap;
 
 const HELP: &[&str] = &[
     "INFO | NODES | SHARDS | SLOTS | REPLICAS <node-id>",
@@ -142,29 +146,43 @@ impl Session {
         })
     }
 
-    /// A client that uses keys soon gets `MOVED`, and updates its map.
-    pub(super) fn note_use_of_map(&mut self, args: &[Bytes]) {
-        let current = self.shared.redis.new_masters();
-        let uses_map = |it: &Command| it.name == "cluster" || it.first_key(args).is_some();
-        if self.known_masters != current && table::find(args).is_ok_and(uses_map) {
-            self.known_masters = current;
+    /// Looks for signs that the client has the current slot map, in the next command and those that may run with it.
+    pub(super) fn note_use_of_map(&mut self, commands: &VecDeque<Args>) {
+        let masters = self.shared.redis.new_masters();
+        if self.known_map.is_current(masters) {
+            return;
+        }
+        let topology = self.shared.redis.topology();
+        for (at, args) in commands.iter().enumerate().take(stale_map::LOOKAHEAD) {
+            let Ok(command) = table::find(args) else { return };
+            let is_map = |name: &Bytes| matches!(&*word(name), "slots" | "shards" | "nodes");
+            let loads_map = command.name == "cluster" && args.get(1).is_some_and(is_map);
+            match command.first_key(args) {
+                Some(key) if self.redirection(&topology, command, key).is_none() => {
+                    self.known_map.note_slot(masters, slot_of(key));
+                }
+                key if at == 0 && (key.is_some() || loads_map) => {
+                    return self.known_map = KnownMap::of(masters);
+                }
+                _ => return,
+            }
         }
     }
 
-    /// Fails once if the client may send a command on all keys to too few masters. Such a command never gets `MOVED`.
+    /// Fails if the client may send a command on all keys to too few masters. Such a command never gets `MOVED`.
     pub(super) fn check_masters(&mut self) -> Outcome<()> {
-        let current = self.shared.redis.new_masters();
-        if std::mem::replace(&mut self.known_masters, current) == current
-            || self.shared.slot_namespace().is_none()
-        {
-            return Ok(());
+        let rejection = self.known_map.reject(self.shared.redis.new_masters(), &self.names.library);
+        match rejection.filter(|_| self.shared.slot_namespace().is_some()) {
+            None => Ok(()),
+            Some(code) => Err(Failure::Command(format!(
+                "{code} the cluster has a new master: reload the slot map, and send the command to every master again"
+            ))),
         }
-        Err(down("the cluster has a new master: reload the slot map, and send the command to every master again".to_owned()))
     }
 
     /// The shards that a command on all keys covers.
     pub(super) async fn own_shards(&self) -> Outcome<ShardSet> {
-        let lacks_slots = |it: Namespace| it.sharding.unwrap_or_default().slot_shards() == 0;
+        let lacks_slots = |it: Namespace| it.sharding.unwrap_or_default().slots_of(0).is_none();
         if self.shared.kind != Port::Cluster
             || self
                 .shared

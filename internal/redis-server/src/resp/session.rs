@@ -11,6 +11,7 @@ mod shedding;
 
 use super::atomic::{self, Blocked};
 use super::clients::{Names, Replies};
+use super::cluster::KnownMap;
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
 use super::{Port, Shared, direct, server_commands};
@@ -61,8 +62,7 @@ pub(super) struct Session {
     pub(super) replies: Replies,
     /// Whether `READONLY` or `READWRITE` was the last of the two.
     pub(super) is_readonly: Option<bool>,
-    /// [`crate::Redis::new_masters`] when the client last had a reason to update its slot map.
-    pub(super) known_masters: u64,
+    pub(super) known_map: KnownMap,
     /// The end of the last command that may have written, or read at the leader.
     written_at: Option<Instant>,
     /// Whether this store may still be relaying messages of this connection.
@@ -151,7 +151,7 @@ impl Session {
             is_resp3: false,
             replies: Replies::ON,
             is_readonly: None,
-            known_masters: shared.redis.new_masters(),
+            known_map: KnownMap::of(shared.redis.new_masters()),
             written_at: None,
             has_published: false,
             output: Output::default(),
@@ -356,10 +356,8 @@ impl Session {
     }
 
     async fn run_next(&mut self, commands: &mut VecDeque<Args>) {
-        if self.shared.kind == Port::Cluster
-            && let Some(args) = commands.front()
-        {
-            self.note_use_of_map(args);
+        if self.shared.kind == Port::Cluster {
+            self.note_use_of_map(commands);
         }
         if self.multi.is_none()
             && !self.is_in_subscriber_mode()

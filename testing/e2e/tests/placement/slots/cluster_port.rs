@@ -35,6 +35,13 @@ async fn keys_of_one_slot_work_together_in_both_modes_through_a_store_without_a_
             ("WATCH a b", "-CROSSSLOT"),
             ("EVAL return(redis.call('get','b')) 1 a", "-CROSSSLOT"),
             ("EVAL return(redis.call('keys','st*')) 1 a", "-CROSSSLOT"),
+            // A script without keys runs in the slot of the first that it uses.
+            ("EVAL return(redis.call('incr',ARGV[1])) 0 n{a}", ":1"),
+            ("EVAL return(redis.call('incr',ARGV[1])) 0 n{b}", ":1"),
+            ("EVAL_RO return(redis.call('keys','n{a}*')) 0", r#"["n{a}"]"#),
+            ("EVAL return(redis.call('del','n{a}')+redis.call('del','n{b}')) 0", "-CROSSSLOT"),
+            ("EVAL return(redis.call('keys','n*')) 0", "-CROSSSLOT"),
+            ("DEL n{a} n{b}", ":2"),
             ("SET b 2", "+OK"),
             ("HSET c f v", ":1"),
             ("INCR d", ":1"),
@@ -274,10 +281,13 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
         stores.cluster.move_leader(shard.id, 0).await;
     }
     assert_eq!(stores.owners().await, [0, 0]);
+    let [mut glide, mut busy, mut redirected] =
+        [stores.node(0).await, stores.node(0).await, stores.node(0).await];
+    glide.expect(&[("CLIENT SETINFO LIB-NAME GlidePy", "+OK")]).await;
     let [mut flusher, mut counter, mut updated, mut subscriber] =
         [stores.node(0).await, stores.node(0).await, stores.node(0).await, stores.node(0).await];
     counter.expect(&[("SET a 1", "+OK"), ("SET b 1", "+OK"), ("DBSIZE", ":2")]).await;
-    for client in [&mut flusher, &mut updated] {
+    for client in [&mut flusher, &mut updated, &mut busy, &mut redirected] {
         client.expect(&[("PING", "+PONG")]).await;
     }
     subscriber.expect(&[("PSUBSCRIBE *:news", "[")]).await;
@@ -285,7 +295,16 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
     stores.cluster.move_leader(shards[1].id, 1).await;
     assert_eq!(stores.owners().await, [0, 1]);
     flusher.expect(&[("FLUSHALL", "-CLUSTERDOWN the cluster has a new master")]).await;
-    counter.expect(&[("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", ":1")]).await;
+    let steps =
+        [("GET b", r#""1""#), ("CLUSTER INFO", ""), ("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", ":1")];
+    counter.expect(&steps).await;
+    glide.expect(&[("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", "-ERR"), ("DBSIZE", ":1")]).await;
+    redirected.expect(&[("GET a", "-MOVED"), ("DBSIZE", ":1")]).await;
+    let is_own = |key: &String| Sharding::of(2).shard_number(key.as_bytes()) == 0;
+    let keys = (0..600).map(|it| format!("key:{it}")).filter(is_own);
+    let gets = Vec::from_iter(keys.map(|key| format!("GET {key}")));
+    busy.pipeline(&Vec::from_iter(gets.iter().map(|it| (&**it, "$-1")))).await;
+    busy.expect(&[("DBSIZE", ":1")]).await;
     updated
         .expect(&[("CLUSTER SLOTS", "["), ("DBSIZE", ":1"), ("PUBLISH a:news hello", ":1")])
         .await;
@@ -293,4 +312,26 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
         subscriber.reply().await.contains("hello"),
         "without keyspace events, it stays connected"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_meta_leader_with_another_database_0_replaces_a_dead_owner() {
+    let mut stores = Stores::start(3, &SLOW_ELECTIONS, "--slot-shards 2").await;
+    stores.cluster.node_mut(2).set_flag("--resp-db", "0=default");
+    stores.cluster.stop(2).await;
+    stores.cluster.restart(2).await;
+    for shard in stores.shards().await {
+        stores.cluster.move_leader(shard.id, 0).await;
+    }
+    stores.cluster.move_leader(rdb_e2e::cluster::META, 2).await;
+    let await_owners = async |stores: &Stores, is_awaited: fn(Option<usize>) -> bool| {
+        eventually(SETTLE, "the owners change", async || {
+            let nodes = stores.node(1).await.run("CLUSTER NODES").await;
+            ensure(stores.owners_in(&nodes, 2).into_iter().all(is_awaited), nodes)
+        })
+        .await;
+    };
+    await_owners(&stores, |it| it == Some(0)).await;
+    stores.cluster.kill(0);
+    await_owners(&stores, |it| it > Some(0)).await;
 }
