@@ -18,7 +18,7 @@ pub struct Mesh {
     links: BTreeMap<(usize, usize), watch::Sender<bool>>,
     ports: Vec<Port>,
     tasks: JoinSet<()>,
-    reset: Arc<tokio::sync::Notify>,
+    shared: Arc<proxy::Shared>,
 }
 
 impl Mesh {
@@ -75,15 +75,20 @@ impl Mesh {
         target: std::net::SocketAddr,
         link_from: impl Fn(IpAddr) -> Option<Link> + Send + 'static,
     ) {
-        let reset = self.reset.clone();
+        let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            proxy::serve_by_source(listener, target, link_from, &reset).await
+            proxy::serve_by_source(listener, target, link_from, &shared).await
         });
     }
 
     /// Closes the open connections between all stores, and loses what they have in flight.
     pub fn reset(&self) {
-        self.reset.notify_waiters();
+        self.shared.reset.notify_waiters();
+    }
+
+    /// The bytes that all links have carried.
+    pub fn relayed_bytes(&self) -> usize {
+        self.shared.relayed_bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// A node's own loopback address in [`Mesh::by_source`].

@@ -7,6 +7,7 @@
 use bytes::{Bytes, BytesMut};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -28,53 +29,69 @@ pub struct Link {
     pub blocked: watch::Receiver<bool>,
 }
 
+/// What the proxies of a mesh share.
+#[derive(Default)]
+pub(crate) struct Shared {
+    /// Closes all open connections.
+    pub(crate) reset: Arc<Notify>,
+    pub(crate) relayed_bytes: AtomicUsize,
+}
+
 /// Forwards every connection on `listener` to `target`, until cancelled.
 pub async fn serve(listener: TcpListener, target: SocketAddr, link: Link) {
     serve_by_source(listener, target, |_| Some(link.clone()), &Arc::default()).await;
 }
 
-/// Like [`serve`], with a link for each source address. A connection without a link is closed, and so are all that
-/// are open when `reset` is notified.
+/// Like [`serve`], with a link for each source address. A connection without a link is closed.
 pub(crate) async fn serve_by_source(
     listener: TcpListener,
     target: SocketAddr,
     link_from: impl Fn(IpAddr) -> Option<Link>,
-    reset: &Arc<Notify>,
+    shared: &Arc<Shared>,
 ) {
     while let Ok((inbound, source)) = listener.accept().await {
         let Some(link) = link_from(source.ip()) else {
             continue;
         };
-        let reset = reset.clone().notified_owned();
+        let (reset, shared) = (shared.reset.clone().notified_owned(), shared.clone());
         tokio::spawn(async move {
             tokio::select! {
                 () = reset => {}
                 // An error just ends the connection, as it would without the proxy.
-                _ = forward(inbound, target, link) => {}
+                _ = forward(inbound, target, link, &shared) => {}
             }
         });
     }
 }
 
-async fn forward(inbound: TcpStream, target: SocketAddr, mut link: Link) -> std::io::Result<()> {
+async fn forward(
+    inbound: TcpStream,
+    target: SocketAddr,
+    mut link: Link,
+    shared: &Shared,
+) -> std::io::Result<()> {
     link.until_open().await;
     let outbound = TcpStream::connect(target).await?;
     inbound.set_nodelay(true)?;
     outbound.set_nodelay(true)?;
     let (from_caller, to_caller) = inbound.into_split();
     let (from_target, to_target) = outbound.into_split();
-    tokio::join!(pump(from_caller, to_target, link.clone()), pump(from_target, to_caller, link));
+    tokio::join!(
+        pump(from_caller, to_target, link.clone(), shared),
+        pump(from_target, to_caller, link, shared)
+    );
     Ok(())
 }
 
 /// Relays one direction until EOF.
-async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
+async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link, shared: &Shared) {
     let (sender, mut arriving) = mpsc::channel(CHUNKS);
     let send = read(from, sender, link.delay);
     let arrive = async {
         while let Some((due, bytes)) = arriving.recv().await {
             sleep_until(due).await;
             link.until_open().await;
+            shared.relayed_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
             if to.write_all(&bytes).await.is_err() {
                 break;
             }

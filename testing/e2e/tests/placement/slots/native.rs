@@ -150,30 +150,73 @@ async fn sessions_read_their_writes_in_every_shard_and_conflicts_are_restored() 
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_reads_large_values_in_turn_and_leaves_nothing_open_when_cancelled() {
+/// Two stores that each have half of 16 shards, with 40 keys. Two in three have large values.
+async fn with_large_values() -> (Stores, Plain, Vec<String>) {
     let stores = Stores::start(2, &[], "--slot-shards 16 --replicas 1").await;
     let plain = Plain::on(&stores.cluster, 0).await.namespace(NAME);
     let client = client_of(&stores.cluster, &[0]);
     let keys = Vec::from_iter((0..40).map(|number| format!("k{number:02}")));
     for (number, key) in keys.iter().enumerate() {
-        client
-            .put(
-                NAME,
-                key.clone(),
-                vec![7; if number % 3 == 0 { 9 } else { 200_000 }],
-                Default::default(),
-            )
-            .await
-            .unwrap();
+        let value = vec![7; if number % 3 == 0 { 9 } else { 200_000 }];
+        client.put(NAME, key.clone(), value, Default::default()).await.unwrap();
     }
-    stores.connect(0).await.expect(&[("HSET z f v", ":1")]).await;
-    let first = |limit| kv::ScanRequest { namespace: NAME.to_owned(), limit, ..Default::default() };
+    (stores, plain, keys)
+}
+
+fn first(limit: u32) -> kv::ScanRequest {
+    kv::ScanRequest { namespace: NAME.to_owned(), limit, ..Default::default() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_reads_large_values_in_turn() {
+    let (stores, plain, keys) = with_large_values().await;
     let found = plain.scan(first(40)).await.unwrap().0;
     assert!(found.iter().map(|it| &it.key[..]).eq(keys.iter().map(String::as_bytes)));
     assert_eq!(found.iter().map(|it| it.value.len()).sum::<usize>(), 26 * 200_000 + 14 * 9);
-    assert!(refused(plain.scan(first(41)).await).message.contains("holds a hash"));
 
+    let before = stores.cluster.mesh().relayed_bytes();
+    assert_eq!(plain.scan(first(2)).await.unwrap().0.len(), 2);
+    let relayed = stores.cluster.mesh().relayed_bytes() - before;
+    assert!(relayed < 400_000, "a scan of one large value moved {relayed} bytes between stores");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_collection_fails_a_listing_only_within_its_limit_and_sets_the_http_status() {
+    let stores = Stores::start(1, &[], "--slot-shards 4 --replicas 1").await;
+    let plain = Plain::on(&stores.cluster, 0).await.namespace(NAME);
+    stores.connect(0).await.expect(&[("SET a 1", "+OK"), ("HSET b f v", ":1")]).await;
+    assert_eq!(plain.scan(first(1)).await.unwrap().0.len(), 1);
+    assert!(refused(plain.scan(first(2)).await).message.contains("holds a hash"));
+    let listed = http::send(stores.cluster.http_addr(0), "GET", "/v1/kv/app?start=b", &[], &[]);
+    let listed = listed.await.unwrap();
+    assert!(listed.status >= 400 && listed.body.contains("WRONG_TYPE"), "{}", listed.body);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_scan_keeps_the_shard_open_whose_keys_come_last() {
+    let stores = Stores::start(2, &[], "--slot-shards 2 --replicas 1").await;
+    let (client, shards) = (client_of(&stores.cluster, &[0]), stores.shards().await);
+    assert_ne!(shards[0].stores, shards[1].stores);
+    let keys = (0..160).map(|it| format!("{{b}}{it}")).chain((0..4).map(|it| format!("{{d}}{it}")));
+    for key in keys {
+        client.put(NAME, key, vec![7; 300_000], Default::default()).await.unwrap();
+    }
+    let mut plain = Plain::on(&stores.cluster, shards[0].stores[0] as usize - 1).await;
+    let mut pages = plain.kv.scan(first(0)).await.unwrap().into_inner();
+    // The other store closes a cursor after 30 s without a request.
+    let (mut pace, mut count) = (tokio::time::interval(Duration::from_millis(500)), 0);
+    while let Some(page) = pages.message().await.unwrap() {
+        count += page.entries.len();
+        if count < 68 {
+            pace.tick().await;
+        }
+    }
+    assert_eq!(count, 164);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_scan_leaves_nothing_open() {
+    let (stores, plain, _) = with_large_values().await;
     for micros in (0..6000).step_by(15) {
         drop(
             tokio::time::timeout(Duration::from_micros(micros), plain.kv.clone().scan(first(0)))
