@@ -188,6 +188,38 @@ pub(crate) struct Discovery {
     shed_at: Mutex<Option<Instant>>,
     /// Counts the times that another store became a master while this one was.
     new_masters: AtomicU64,
+    newest_master_at: Mutex<Option<Instant>>,
+    /// By number: the count of new masters when this store last gave up a shard.
+    lost_shards: Mutex<BTreeMap<u32, u64>>,
+}
+
+impl Discovery {
+    /// Records what the slot maps of this store's clients may come to lack.
+    fn follow_owners(&self, me: StoreId, old: &SlotMap, new: &SlotMap) {
+        if old.owners == new.owners || !old.owners.contains(&Some(me)) {
+            return;
+        }
+        if new.owners.iter().any(|it| it.is_some() && !old.owners.contains(it)) {
+            *self.newest_master_at.lock() = Some(Instant::now());
+            self.new_masters.fetch_add(1, Ordering::Relaxed);
+        }
+        let (masters, mut lost) =
+            (self.new_masters.load(Ordering::Relaxed), self.lost_shards.lock());
+        for (number, (old, new)) in (0..).zip(old.owners.iter().zip(&new.owners)) {
+            if *old == Some(me) && old != new {
+                lost.insert(number, masters);
+            }
+        }
+    }
+
+    pub(crate) fn age_of_newest_master(&self) -> Duration {
+        self.newest_master_at.lock().map_or(Duration::MAX, |it| it.elapsed())
+    }
+
+    /// The shards that this store has given up since there were more new masters than this.
+    pub(crate) fn shards_lost_after(&self, masters: u64) -> ShardSet {
+        self.lost_shards.lock().iter().filter(|it| *it.1 > masters).map(|it| *it.0).collect()
+    }
 }
 
 impl Redis {
@@ -211,12 +243,8 @@ impl Redis {
     /// Updates the topology, and notifies or sheds clients. Call it regularly, also without a change.
     pub fn set_topology(&self, topology: Topology) {
         let (me, now) = (self.store_id, Arc::new(topology));
-        if let (Some(old), Some(new)) = (&self.topology().slots, &now.slots)
-            && old.owners != new.owners
-            && old.owners.contains(&Some(me))
-            && new.owners.iter().any(|it| it.is_some() && !old.owners.contains(it))
-        {
-            self.discovery.new_masters.fetch_add(1, Ordering::Relaxed);
+        if let (Some(old), Some(new)) = (&self.topology().slots, &now.slots) {
+            self.discovery.follow_owners(me, old, new);
         }
         let before = self.discovery.topology.send_replace(now.clone());
         now.masters().for_each(|(name, node)| self.follow_master(&now, &name, node));

@@ -78,16 +78,14 @@ pub fn is_cross_group(error: &Error) -> bool {
 }
 
 /// The error of a job without keys whose first key is in the shard with another [number](Sharding::shard_number).
-pub fn in_other_shard(sharding: Sharding, number: u32) -> Error {
-    let text = format!(
-        "in a sharded namespace, a script must stay in one {}: name one of its keys, as in KEYS[1]",
-        sharding.unit()
-    );
+pub fn in_other_shard(number: u32) -> Error {
+    let text =
+        "this script declares no key, and uses one of another shard: name that key, as in KEYS[1]";
     let error = Error::invalid("key", text).kind(Kind::CrossGroup);
     error.with(SHARD_NUMBER, number).outcome(Outcome::NotApplied)
 }
 
 /// The number in an error of [`in_other_shard`], unless an earlier attempt may have been applied.
-pub fn other_shard(error: &Error) -> Option<usize> {
+pub fn other_shard(error: &Error) -> Option<u32> {
     error.metadata.get(SHARD_NUMBER).filter(|_| !error.is_unknown())?.parse().ok()
 }

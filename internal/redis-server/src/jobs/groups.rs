@@ -27,7 +27,7 @@ const DELETED_KEYS: usize = 1024;
 
 impl Job {
     /// The key that decides the job's shard.
-    pub(super) fn first_key(&self) -> Option<Bytes> {
+    pub(crate) fn first_key(&self) -> Option<Bytes> {
         let named = || {
             self.commands.iter().find_map(|(command, args)| command.keys_of(args).first().cloned())
         };
@@ -92,6 +92,16 @@ impl Redis {
             return self.random_key(client, job).await.map(Some);
         }
         let is_scan = |(command, _): &(&Command, Args)| command.name == "randomkey";
+        // Its keys are most likely in a shard of its store.
+        if let Some(owned) = &job.owned
+            && let Some(shard) = self.numbered_shard(client, |number| owned.contains(number))
+        {
+            let job = Arc::new(job.clone());
+            return match self.run_in_shard(&Client { shard, ..client.clone() }, job.clone()).await {
+                Err(error) => self.run_in_other_shard(client, job, error).await.map(Some),
+                done => done.map(Some),
+            };
+        }
         let crossing = job.crossing(sharding);
         // The caller then runs the commands one by one.
         if job.is_optional && (crossing.is_some() || job.commands.iter().any(is_scan)) {
@@ -116,9 +126,19 @@ impl Redis {
         job: Arc<Job>,
         error: Error,
     ) -> Result<Done, Error> {
-        let shards = self.store.map().shards(client.shard.name());
-        let shard = other_shard(&error).and_then(|it| shards.into_iter().nth(it)).ok_or(error)?;
+        let Some(number) = other_shard(&error) else { return Err(error) };
+        let Some(shard) = self.numbered_shard(client, |it| it == number) else { return Err(error) };
+        // Local atomics hold only among the jobs of one store.
+        let is_foreign = job.owned.as_ref().is_some_and(|it| !it.contains(number));
+        if is_foreign && job.may_write() && self.store.is_eventual(&shard) {
+            return Err(error);
+        }
         self.run_in_shard(&Client { shard, ..client.clone() }, job).await
+    }
+
+    fn numbered_shard(&self, client: &Client, is_wanted: impl Fn(u32) -> bool) -> Option<ShardRef> {
+        let shards = self.store.map().shards(client.shard.name());
+        (0..).zip(shards).find(|(number, _)| is_wanted(*number)).map(|(_, shard)| shard)
     }
 
     async fn delete_many(&self, client: &Client, keys: &[Bytes]) -> Result<Done, Error> {

@@ -54,6 +54,8 @@ pub(crate) struct Job {
     pub(crate) writer: u64,
     /// The number that its client has selected. The store that runs it may map the numbers differently.
     pub(crate) database: Option<i64>,
+    /// For a script without keys on the Cluster port, the shards that its store owns.
+    pub(crate) owned: Option<Box<rdb_types::ShardSet>>,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
     /// The shard that gave the waiter its turn.

@@ -169,6 +169,7 @@ impl Redis {
         Box::pin(async move {
             let sent = request.job.unwrap_or_default();
             let mut job = Job {
+                owned: None,
                 is_linked: false,
                 turn_in: None,
                 commands: Vec::with_capacity(sent.commands.len()),

@@ -110,6 +110,9 @@ pub(super) async fn prepare(session: &mut Session, job: &mut Job) -> Writes {
         || session.database != 0 || session.shared.redis.is_database_of(b"0", &session.namespace);
     let has_script = job.commands.iter().any(|(it, _)| it.is_script() || it.is_fcall());
     job.database = (has_script && is_numbered()).then_some(session.database);
+    if has_script && job.first_key().is_none() {
+        job.owned = session.announced_shards().map(Box::new);
+    }
     job.is_monitored = session.shared.redis.monitors.is_active();
     let mut writes = Writes { only_reads: job.only_reads(), ..Writes::default() };
     if let Some(tracking) = &session.tracking {

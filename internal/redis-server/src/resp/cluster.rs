@@ -24,7 +24,7 @@ use rdb_redis::table;
 use rdb_request::shard::ShardRef;
 use rdb_types::ShardSet;
 use rdb_types::counter::parse_integer;
-use rdb_types::sharding::{SLOTS, slot_of};
+use rdb_types::sharding::{SLOT_SHARDS, SLOTS, slot_of};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -170,14 +170,29 @@ impl Session {
     }
 
     /// Fails if the client may send a command on all keys to too few masters. Such a command never gets `MOVED`.
-    pub(super) fn check_masters(&mut self) -> Outcome<()> {
-        let rejection = self.known_map.reject(self.shared.redis.new_masters(), &self.names.library);
+    pub(super) fn check_masters(&mut self, name: &str) -> Outcome<()> {
+        let redis = &self.shared.redis;
+        let (masters, age) = (redis.new_masters(), redis.discovery.age_of_newest_master());
+        let rejection = self.known_map.reject((masters, age), name, &self.names.library);
         match rejection.filter(|_| self.shared.slot_namespace().is_some()) {
             None => Ok(()),
             Some(code) => Err(Failure::Command(format!(
                 "{code} the cluster has a new master: reload the slot map, and send the command to every master again"
             ))),
         }
+    }
+
+    /// Adds the shards that the client may still take for this store's. Flushing a shard twice does no harm.
+    pub(super) fn with_former_shards(&self, own: ShardSet) -> ShardSet {
+        let former = self.shared.redis.discovery.shards_lost_after(self.known_map.masters());
+        let is_covered = |number: &u32| own.contains(*number) || former.contains(*number);
+        (0..*SLOT_SHARDS.end()).filter(is_covered).collect()
+    }
+
+    /// This store's shards, if this is the Cluster port and its masters divide the slots.
+    pub(super) fn announced_shards(&self) -> Option<ShardSet> {
+        let topology = self.shared.cluster_topology()?;
+        Some(self.slots_in(&topology)?.shards_of(self.shared.redis.store_id))
     }
 
     /// The shards that a command on all keys covers.

@@ -11,7 +11,7 @@ use rdb_redis::commands::server::{is_wanted, select_sections};
 use rdb_redis::reply::Reply;
 use rdb_runtime::host;
 use rdb_runtime::permits::Kind;
-use rdb_types::ShardSet;
+
 use std::fmt::Display;
 
 /// The Redis release whose commands these are. Clients choose features by it.
@@ -61,8 +61,8 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
     }
     let keyspace = databases::known(redis).into_iter().map(|(number, namespace)| async move {
         // A port that divides slots has only database 0.
-        let shards =
-            session.own_shards().await.ok().filter(|it| *it == ShardSet::ALL || number == 0)?;
+        let is_served = number == 0 || session.shared.slot_namespace().is_none();
+        let shards = session.own_shards().await.ok().filter(|_| is_served)?;
         let [keys, _] =
             redis.store.visible_size(context, &namespace, shards).await.filter(|it| it[0] > 0)?;
         let expiring = redis.store.expiring_keys(&namespace, shards).await;

@@ -16,7 +16,7 @@ use rdb_types::ShardSet;
 impl Session {
     pub(super) async fn run_on_all_keys(&mut self, name: &str, args: &[Bytes]) -> Outcome {
         if name != "scan" || args[1] == "0" {
-            self.check_masters()?;
+            self.check_masters(name)?;
         }
         let shards = self.own_shards().await?;
         match name {
@@ -40,6 +40,7 @@ impl Session {
                 let store = &self.shared.redis.store;
                 let (_, deadline) = store.admit_retrying(&self.context(), &self.namespace).await?;
                 store.check_unprotected(&self.namespace, deadline).await?;
+                let shards = self.with_former_shards(shards);
                 Ok(self.keyspace(&self.namespace, shards).flush().await.map(|()| Reply::ok())?)
             }
         }
@@ -110,10 +111,10 @@ impl Session {
     /// Empties the namespaces that have a database number. A port that divides slots has only database 0.
     pub(super) async fn flush_all(&mut self, args: &[Bytes]) -> Outcome {
         check_flush_options(args)?;
-        self.check_masters()?;
+        self.check_masters("flushall")?;
         let redis = &self.shared.redis;
-        let shards = self.own_shards().await?;
-        let namespaces = match shards == ShardSet::ALL {
+        let shards = self.with_former_shards(self.own_shards().await?);
+        let namespaces = match self.shared.slot_namespace().is_none() && shards == ShardSet::ALL {
             true => databases::all(redis).await?.into_values().collect(),
             false => [self.namespace.clone()].into(),
         };

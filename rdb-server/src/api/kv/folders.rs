@@ -106,7 +106,7 @@ impl KeyService {
             with_sizes,
         };
         let mut page = FolderPage::default();
-        if root.sharding().number_of_prefix(&folder.prefix).is_none() {
+        if root.sharding().interleaves() {
             let rows = self.router.shards_in(&root, &KeyRange::prefix(&folder.prefix));
             let reads = Vec::from_iter(
                 rows.into_iter().map(|shard| self.read_folder_in(shard, &folder, deadline)),

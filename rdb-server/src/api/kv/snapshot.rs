@@ -187,7 +187,7 @@ impl Snapshot {
     fn adopt(&self, group: &mut Group, key: &[u8]) -> Result<(), Error> {
         let number = group.sharding.shard_number(key);
         if self.records.as_ref().is_some_and(|it| it.bounds().number != number) {
-            return Err(in_other_shard(group.sharding, number));
+            return Err(in_other_shard(number));
         }
         group.key = Some(Bytes::copy_from_slice(key));
         Ok(())

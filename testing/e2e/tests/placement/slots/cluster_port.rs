@@ -294,11 +294,11 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
 
     stores.cluster.move_leader(shards[1].id, 1).await;
     assert_eq!(stores.owners().await, [0, 1]);
-    flusher.expect(&[("FLUSHALL", "-CLUSTERDOWN the cluster has a new master")]).await;
+
     let steps =
         [("GET b", r#""1""#), ("CLUSTER INFO", ""), ("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", ":1")];
     counter.expect(&steps).await;
-    glide.expect(&[("DBSIZE", "-CLUSTERDOWN"), ("DBSIZE", "-ERR"), ("DBSIZE", ":1")]).await;
+    glide.expect(&[("DBSIZE", "-ERR the cluster has a new master"), ("DBSIZE", "-ERR")]).await;
     redirected.expect(&[("GET a", "-MOVED"), ("DBSIZE", ":1")]).await;
     let is_own = |key: &String| Sharding::of(2).shard_number(key.as_bytes()) == 0;
     let keys = (0..600).map(|it| format!("key:{it}")).filter(is_own);
@@ -312,6 +312,14 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
         subscriber.reply().await.contains("hello"),
         "without keyspace events, it stays connected"
     );
+
+    let mut plain = stores.connect(0).await;
+    updated.expect(&[("FLUSHALL", "+OK")]).await;
+    plain.expect(&[("KEYS *", r#"["a"]"#)]).await;
+    flusher
+        .expect(&[("FLUSHALL", "-CLUSTERDOWN the cluster has a new master"), ("FLUSHALL", "+OK")])
+        .await;
+    plain.expect(&[("DBSIZE", ":0")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,4 +342,29 @@ async fn a_meta_leader_with_another_database_0_replaces_a_dead_owner() {
     await_owners(&stores, |it| it == Some(0)).await;
     stores.cluster.kill(0);
     await_owners(&stores, |it| it > Some(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_without_keys_writes_an_eventual_key_only_on_its_owner() {
+    let stores = Stores::start(3, &[], "--slot-shards 4 --mode eventual --atomics local").await;
+    let owners = stores.owners().await;
+    for (store, (key, owner)) in
+        (0..3).flat_map(|it| KEYS.iter().zip(&owners).map(move |shard| (it, shard)))
+    {
+        let [write, read] = [("EVAL", "incr"), ("EVAL_RO", "exists")]
+            .map(|(eval, command)| format!("{eval} return(redis.call('{command}','{key}')) 0"));
+        let written = if store == *owner { ":1" } else { "-CROSSSLOT this script declares no key" };
+        stores.node(store).await.expect(&[(&write, written), (&read, ":")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_owner_of_the_most_shards_possible_flushes_no_other_database() {
+    let stores = Stores::start(1, &[], "--slot-shards 256 --replicas 1").await;
+    let mut plain = stores.connect(0).await;
+    plain.expect(&[("SET a 1", "+OK"), ("SELECT 1", "+OK"), ("SET kept 1", "+OK")]).await;
+    let mut node = stores.node(0).await;
+    assert!(!node.run("INFO keyspace").await.contains("db1"));
+    node.expect(&[("FLUSHALL", "+OK"), ("DBSIZE", ":0")]).await;
+    plain.expect(&[("EXISTS kept", ":1")]).await;
 }

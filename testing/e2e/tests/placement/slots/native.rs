@@ -83,6 +83,11 @@ async fn scans_and_exports_are_ordered_and_see_one_snapshot_of_each_slot() {
     let has =
         ["a{t}", "b2", "k00/", "k01/", "k02/"].map(|it| page.matches(&format!("\"{it}\"")).count());
     assert_eq!(has, [1, 1, 1, 1, 0], "{page}");
+    for tag in KEYS {
+        plain.put(&format!("user:{{{tag}}}:name"), "1").await.unwrap();
+        let page = get(&format!("/v1/folders/app?prefix=user:%7B{tag}%7D:")).await.to_string();
+        assert!(page.contains(&format!("user:{{{tag}}}:name")), "{page}");
+    }
     let regions = get("/v1/regions?namespace=app").await;
     assert_eq!(regions["regions"][0]["slots"], serde_json::json!({ "first": 0, "last": 204 }));
     assert_eq!(get("/v1/namespaces/app").await["slot_shards"], 80);
