@@ -33,7 +33,7 @@ case "$name $*" in
   'systemctl is-enabled '*) echo enabled ;;
   'micromamba '*)
     log "$@"
-    for file in cargo-{deny,nextest} weed grpcurl python valkey-{server,cli,benchmark} redis-{cli,benchmark}; do program "$5/bin/$file"; done ;;
+    for file in actionlint cargo-{deny,nextest} weed grpcurl python valkey-{server,cli,benchmark} redis-{cli,benchmark}; do program "$5/bin/$file"; done ;;
   'python3 -m venv '*) program "$3/bin/python" ;;
   'python3 -m pip install '*) log "$@" && program "${*: -2:1}/clang/native/libclang.so" ;;
   'python3 '* | 'node '* | 'cc '* | 'c++ '*) [[ $* != *-fsyntax-only* ]] || cat >/dev/null ;;

@@ -34,7 +34,7 @@ cp deploy/systemd/flaredb{.service,-archive.service,-backup.*} "$root/usr/lib/sy
 "$bin/flaredb" man "$share/man/man1"
 scripts/licences.sh >"$doc/third-party-licences"
 gzip -9 --no-name "$share"/man/man1/* "$doc/third-party-licences"
-cp -R {README,CHANGELOG,ARCHITECTURE,CONTRIBUTING}.md LICENSE-* compose.yaml deploy/debian/copyright deploy docs specs "$doc/"
+cp -R {README,CHANGELOG,ARCHITECTURE,CONTRIBUTING,SECURITY}.md LICENSE-* compose.yaml deploy/debian/copyright deploy docs specs "$doc/"
 find rdb-proto/src examples \( -name node_modules -o -name '[._]*' \) -prune -o -type f ! -path 'rdb-proto/*.rs' -exec cp --parents -t "$doc" {} +
 
 # The packaged configuration is the example, with data_dir set.

@@ -28,6 +28,17 @@ else
   skipped "the shell scripts were not checked" "shellcheck is not installed"
 fi
 
+step "workflows (actionlint)"
+if have actionlint; then
+  actionlint .github/workflows/*.yml
+else
+  skipped "the GitHub workflows were not checked" "actionlint is not installed (scripts/verify-setup.sh)"
+fi
+
+step version
+scripts/check-version.sh
+scripts/test-check-version.sh
+
 step "set-up scripts"
 scripts/check-setup.sh
 
@@ -36,7 +47,7 @@ if have python-lint; then
   python=(--no-cache --config .config/ruff.toml examples testing/bench testing/e2e/tests/redis_clients scripts/test-chart scripts/*.py)
   python-lint -m ruff check "${python[@]}"
   python-lint -m ruff format --check "${python[@]}"
-  python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python testing/bench/*.py scripts/test-chart
+  python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python testing/bench/*.py scripts/test-chart scripts/check-links.py
 else
   skipped "the Python programs were not checked" "Ruff and mypy are not installed (scripts/verify-setup.sh)"
 fi
@@ -70,6 +81,7 @@ else
 fi
 
 step "links in the documentation"
+if have python3; then python3 scripts/check-links.py; else skipped "the links in the manual were not checked" "python3 is not installed"; fi
 # Using clippy as the wrapper reuses its results. Otherwise cargo would check our crates again.
 clippy=$(rustc --print sysroot)/bin/clippy-driver
 [[ ! -x $clippy ]] || export RUSTC_WORKSPACE_WRAPPER=$clippy CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
