@@ -165,7 +165,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("make test", "it runs this test"),
     ("make install", "this build's programs are on PATH instead"),
     (
-        "cargo install --locked --git \"file://$PWD\" rdb-server rdb-cli",
+        "cargo install --locked --git \"file://$PWD\" --target-dir target/install rdb-server rdb-cli",
         "compiles RocksDB and a release build",
     ),
     ("make deb", "scripts/test-deb.sh, which installs what it makes in a chroot"),
