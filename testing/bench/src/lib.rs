@@ -11,6 +11,7 @@
 //! | [`backup`] | the cost of a backup and a restore |
 //! | [`import`] | the rate of an import from Valkey |
 //! | [`memory`] | peak memory under a budget, and the time to restart |
+//! | [`soak`] | memory, disk use, open files and latency during a long run |
 //! | [`scale`] | each store's work as a cluster grows, idle replicas, splits and moves |
 //! | [`console`] | load times of the web console |
 //! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
@@ -43,6 +44,7 @@ mod report;
 mod resp;
 pub mod scale;
 pub mod sites;
+pub mod soak;
 pub mod suite;
 mod summary;
 pub mod switching;

@@ -8,7 +8,7 @@
 use clap::Parser;
 use rdb_bench::{
     archive, backup, churn, console, eventual, failover, import, memory, redis_failover, scale,
-    sites, suite, switching,
+    sites, soak, suite, switching,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -72,6 +72,10 @@ enum Command {
     /// Needs flaredb next to the rdb-server. make bench-sites installs redis-py and Valkey. Exits with 1
     /// if a write fails.
     Sites(sites::Args),
+    /// Check that memory, disk use, open files and latency level off under a queue, a cache and sessions
+    ///
+    /// Needs flaredb next to the rdb-server. Exits with 1 if a command fails or a store stops.
+    Soak(soak::Args),
     /// Measure write pauses while a namespace switches to strong and back under load
     ///
     /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
@@ -107,6 +111,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::RedisFailover(args)) => redis_failover::measure(args).await,
         Some(Command::Scale(args)) => scale::measure(args).await,
         Some(Command::Sites(args)) => sites::measure(args).await,
+        Some(Command::Soak(args)) => soak::measure(args, print).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
     }

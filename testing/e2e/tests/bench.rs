@@ -223,6 +223,16 @@ fn the_memory_run_restarts_its_store_and_passes_on_the_budget() {
 }
 
 #[test]
+fn the_soak_run_gives_a_verdict_on_each_figure() {
+    let server = format!("--rdb-server={}", server().display());
+    let run = bench(&["soak", "--duration=3s", "--rate=20", "--cap-mib=0", &server]);
+    let [out, err] = [run.stdout, run.stderr].map(|it| String::from_utf8(it).unwrap());
+    assert!(run.status.success(), "{out}\n{err}");
+    assert_eq!(out.matches(", then ").count(), 6, "{out}");
+    assert!(!out.contains("Memory, MiB: 0,") && !out.contains("Open files: 0,"), "{out}");
+}
+
+#[test]
 fn the_import_run_reports_its_floor() {
     if find_tool("valkey-server").is_none() {
         return;
