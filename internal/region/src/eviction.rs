@@ -18,7 +18,7 @@ mod tests;
 pub use read_times::{ReadTimes, hash_of};
 
 use crate::expiring::Scope;
-use crate::{layout, sweep};
+use crate::layout;
 use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rdb_proto::raft::{Eviction, EvictionOrder};
@@ -39,8 +39,8 @@ const PAGES_PER_SLICE: usize = 8;
 const SAMPLE_RANKS: usize = 1024;
 /// The first pass takes nothing until it has sampled this many keys.
 const FIRST_SAMPLE_KEYS: usize = 1 << 17;
-/// The rows from which the size of a collection is estimated.
-const SAMPLE_ROWS: usize = 16;
+/// The most rows, and bytes, that are read at each end of a collection to find its size.
+const SAMPLE: Size = [128, 1 << 20];
 /// How often `volatile-ttl` returns to the start of the index, where new keys may have appeared.
 const REWIND_MS: u64 = 1000;
 /// An LFU rank has the time of the last write in this many bits, below the count.
@@ -332,14 +332,22 @@ fn decode(stored: Bytes) -> Result<Record, StorageError> {
     Record::decode(stored).map_err(|it| StorageError::corruption("a record", it.to_string()))
 }
 
-/// Estimates the size of a collection's rows.
+/// The size of a collection's rows. That of a large one is estimated from its larger end, because rows of one kind sort
+/// together. Too high a result only delays an eviction, but too low a one makes it take many more keys.
 fn row_bytes(key: &[u8], record: &Record, replica: &Replica) -> Result<u64, StorageError> {
     let Some(header) = record.header() else { return Ok(0) };
-    let rows = layout::global_range(replica.scope.namespace, &KeyRange::prefix(&row_key(key, &[])));
-    let sizes = sweep::stored(replica.view, &rows)
-        .take(SAMPLE_ROWS)
-        .map(|it| it.map(|(key, row)| row.size_bytes(&key)));
-    let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
-    let rows = header.count * (1 + u64::from(record.kind == Kind::SortedSet));
-    Ok(rows * (sizes.iter().sum::<u64>() / sizes.len().max(1) as u64))
+    let range =
+        layout::global_range(replica.scope.namespace, &KeyRange::prefix(&row_key(key, &[])));
+    let (rows, mut estimate) = (header.count * (1 + u64::from(record.kind == Kind::SortedSet)), 0);
+    for is_reverse in [false, true] {
+        let (mut count, mut bytes) = (0, 0);
+        let mut all = replica.view.scan(Family::Data, &range, is_reverse);
+        while count < SAMPLE[0] && bytes < SAMPLE[1] {
+            let Some((key, stored)) = all.next().transpose()? else { return Ok(bytes) };
+            let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |it| it.user_key());
+            (count, bytes) = (count + 1, bytes + decode(stored)?.size_bytes(&key));
+        }
+        estimate = estimate.max(bytes).max(rows * (bytes / count));
+    }
+    Ok(estimate)
 }

@@ -137,3 +137,23 @@ async fn an_eviction_spares_a_write_on_the_other_side_of_a_partition() {
         assert!(report.namespaces.iter().all(|it| it.conflicts == 0), "{report:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_excess_evicts_few_collections_whose_first_rows_are_small() {
+    let redis = Redis::start(1, &[]).await;
+    for (database, fields) in [("0", 20), ("2", 200)] {
+        let mut resp = redis.select(0, database).await;
+        for key in 0..100 {
+            let command = format!("HSETEX k{key} EX 1000 FIELDS {fields}");
+            let field = |at| format!("{at} {}", "v".repeat(100_000 / fields));
+            assert_eq!(resp.run_with(&command, 0..fields, field).await, ":1");
+        }
+        resp.expect(&[("CONFIG SET maxmemory 10000000 maxmemory-policy allkeys-lru", "+OK")]).await;
+        eventually(START, "it has reached its target", async || {
+            let bytes = resp.info("used_memory_dataset:").await;
+            ensure(bytes <= 9_500_000, bytes.to_string())
+        })
+        .await;
+        resp.until_within("DBSIZE", 70..=95).await;
+    }
+}
