@@ -95,3 +95,19 @@ async fn a_quota_rejects_only_the_concurrent_writes_that_exceed_it() {
         assert!((1..CONNECTIONS).contains(&admitted), "{namespace}: {admitted}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rate_counts_each_command_of_a_pipeline() {
+    let redis = Redis::start(1, &[]).await;
+    let mut connection = redis.connect(0).await;
+    connection.expect(&[("SET k v", "+OK")]).await;
+    let rate =
+        SetQuota { namespace: "default".to_owned(), max_rate: Some(1), ..SetQuota::default() };
+    redis.cluster.client().set_quota(rate).await.unwrap();
+    connection.write("HINCRBY h f 1\r\n".repeat(200).as_bytes()).await;
+    let mut admitted = 0;
+    for _ in 0..200 {
+        admitted += usize::from(!connection.reply().await.starts_with("-QUOTAEXCEEDED"));
+    }
+    assert!((1..50).contains(&admitted), "{admitted}");
+}

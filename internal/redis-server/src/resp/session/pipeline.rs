@@ -100,9 +100,11 @@ impl Session {
         if direct_run == LONG_DIRECT_RUN.min(commands.len()) {
             return Vec::new();
         }
-        // A rate quota counts each plain command, but a job only once.
-        let merges_direct = namespace.is_some_and(|it| it.quota.max_rate == 0)
-            && store.support() >= Support::Batches;
+        // A rate quota would count the job only once.
+        if namespace.is_some_and(|it| it.quota.max_rate != 0) {
+            return Vec::new();
+        }
+        let merges_direct = namespace.is_some() && store.support() >= Support::Batches;
         let found = mergeable(commands.iter(), |args| {
             merges_direct || direct::batch_of(args, now_ms).is_none()
         });
