@@ -9,6 +9,7 @@ use super::session::Session;
 use crate::directives::{self, MAX_SCRIPT_TIMEOUT, NO_EVICTION, Setting, Treatment};
 use crate::store::{Namespace, UserChange};
 use bytes::Bytes;
+use rdb_proto::raft::Quota;
 use rdb_proto::raft::SetQuota;
 use rdb_redis::args::word;
 use rdb_redis::glob::Glob;
@@ -181,6 +182,13 @@ impl Changes {
     }
 }
 
+/// Whether a change turns eviction on, or lowers the size that it keeps.
+fn evicts_more(old: Quota, change: &SetQuota) -> bool {
+    let max_bytes = change.max_bytes.unwrap_or(old.max_bytes);
+    let new = Quota { max_bytes, evict: change.evict.unwrap_or(old.evict), ..old };
+    new.evicts() && (!old.evicts() || new.size_limits() < old.size_limits())
+}
+
 /// Checks all of the settings before it applies any. One that has its present value needs no grant.
 async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
     let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
@@ -221,6 +229,10 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
         seen.push(name);
     }
     let Changes { quota, events, password, of_store, needless } = changes;
+    let namespace = redis.store.namespace(&ShardRef::whole(&session.namespace));
+    if namespace.is_some_and(|it| evicts_more(it.quota, &quota)) {
+        redis.store.check_unprotected(&session.namespace, redis.default_deadline()).await?;
+    }
     if !of_store.is_empty() || !needless.is_empty() {
         redis.store.configure(&context, of_store.clone()).await?;
         redis.needless.lock().extend(needless);

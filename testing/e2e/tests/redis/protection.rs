@@ -56,6 +56,8 @@ async fn nothing_empties_a_protected_namespace_in_either_mode() {
     // Without local atomics, a blind transaction does not run in a batch.
     redis.expect(&[("MULTI", "+OK"), ("FLUSHDB", "+QUEUED")]).await;
     assert_protected(&redis.run("EXEC").await, "cart");
+    redis.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
+    assert_protected(&redis.run("CONFIG SET maxmemory 1").await, "cart");
 
     for change in ["ns update cart --atomics local", "ns set-mode cart strong"] {
         flaredb(cluster, change).await;
