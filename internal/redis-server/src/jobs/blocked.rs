@@ -6,6 +6,7 @@
 //! - Only the client's own future repeats its command, so dropping that future starts no further pop.
 //! - A timeout ends only a wait, never a repetition that may have popped.
 
+use super::job::UNCOMMITTED;
 use super::turns::POLL_TIME;
 use super::{Client, Done, Job};
 use crate::Redis;
@@ -249,7 +250,7 @@ impl Redis {
             let wake = tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(None),
-                () = timed_out => Wake::Unblocked { is_error: false },
+                () = timed_out => break,
                 wake = registration.wait(keys.clone()) => wake.unwrap_or(Wake::Turn),
                 error = self.until_denied(&client) => return Err(error),
             };
@@ -287,6 +288,17 @@ impl Redis {
                 Err(error) => return Err(error),
             }
         }
+        // It began behind waiters that may have died, so its keys may never have been empty.
+        if !is_reader && blocked.keys.iter().any(|it| it.version == UNCOMMITTED) {
+            drop(registration);
+            client.context.deadline = Some(self.default_deadline());
+            let last = Job { may_block: false, waiter: 0, turn_in: None, ..repeat };
+            let done = Box::pin(self.run_job(&client, last)).await?;
+            if done.has_written {
+                return Ok(Some(done.into_reply()));
+            }
+        }
+        Ok(Some(first.into_reply()))
     }
 
     /// Resolves once the client's token no longer lets it use the namespace.

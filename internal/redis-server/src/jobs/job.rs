@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// Differs from every version. It stands for that of a write that is not committed yet.
-const UNCOMMITTED: u64 = u64::MAX;
+pub(super) const UNCOMMITTED: u64 = u64::MAX;
 /// Longer replies from another store are not decoded on a worker.
 const INLINE_PACKED_BYTES: usize = 256 << 10;
 

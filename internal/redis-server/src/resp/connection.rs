@@ -6,6 +6,7 @@
 //! - No command is read or run while [`MAX_OUTPUT_BYTES`] of replies are unsent, or
 //!   [`MAX_ANONYMOUS_OUTPUT_BYTES`] before authentication.
 //! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
+//! - Commands that have been read still run after the client has closed its connection.
 //! - A blocked connection keeps reading, and its command is not polled again once the input has ended.
 
 use super::arrivals::Leaving;
@@ -25,7 +26,7 @@ use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
@@ -37,9 +38,11 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 const READ_BYTES: usize = 16 << 10;
 /// How long a connection may take to authenticate, where that is required.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit for delivering the last replies. Closing a socket with unread input would discard them.
+/// A `SYNC` whose client takes no chunk for this long ends, because its file takes disk space.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A retiring connection that has been idle for this long has no command on its way.
 const RETIRE_IDLE: Duration = Duration::from_millis(500);
+/// The time limit for delivering the last replies. Closing a socket with unread input would discard them.
 const LINGER: Duration = Duration::from_secs(1);
 /// The same for a client that is shed, which has done nothing wrong and may have many replies to read.
 const SHED_LINGER: Duration = Duration::from_secs(30);
@@ -61,6 +64,7 @@ pub(super) async fn serve(
         writer,
         output: Output::default(),
         is_flushed: true,
+        is_broken: false,
         charge: account.charge(0),
         input_bytes: 0,
         gauges,
@@ -93,11 +97,12 @@ pub(super) async fn serve(
                 tokio::select! {
                     biased;
                     is_busy = &mut step => break is_busy,
-                    sent = sender.send() => sent?,
+                    () = sender.send() => {}
                     () = &mut evicted => return Ok(()),
                 }
             };
         }
+        has_input &= !sender.is_broken;
         let Connection { session, input, parser, intake, .. } = &mut connection;
         if let Some(first) = session.blocked.take() {
             blocked = Some(first.wait(session, stop.clone()));
@@ -128,7 +133,7 @@ pub(super) async fn serve(
                     stop.cancel();
                 }
             }
-            sender.send().now_or_never().transpose()?;
+            sender.send().now_or_never();
             if evicted.as_mut().now_or_never().is_some() {
                 return Ok(());
             }
@@ -177,7 +182,8 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             () = &mut evicted => return Ok(()),
-            sent = sender.send(), if !sender.is_flushed => sent?,
+            () = sender.send(), if !sender.is_flushed => {}
+            () = sleep(DOWNLOAD_TIMEOUT), if session.download.is_some() && !sender.is_flushed => return Ok(()),
             () = stop.cancelled(), if !is_blocked => break,
             () = sleep_until(login_by), if must_log_in && !session.allows_anonymous() => break,
             () = intake.changed() => {}
@@ -206,7 +212,7 @@ pub(super) async fn serve(
     let is_flushed = sender.is_flushed;
     let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
     let close = async {
-        sender.send().await?;
+        sender.send().await;
         sender.writer.shutdown().await?;
         tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
     };
@@ -224,6 +230,8 @@ struct Sender<'a, W> {
     writer: W,
     output: Output,
     is_flushed: bool,
+    /// Whether a write has failed. Later replies are discarded.
+    is_broken: bool,
     charge: Charge,
     /// The part of the charge that is for commands.
     input_bytes: usize,
@@ -255,7 +263,16 @@ impl<W: AsyncWrite + Unpin> Sender<'_, W> {
     }
 
     /// Sends all replies. Cancelling it loses nothing.
-    async fn send(&mut self) -> io::Result<()> {
+    async fn send(&mut self) {
+        self.is_broken = self.is_broken || self.write().await.is_err();
+        if self.is_broken {
+            self.output = Output::default();
+            self.recharge();
+        }
+        self.is_flushed = true;
+    }
+
+    async fn write(&mut self) -> io::Result<()> {
         while self.output.has_remaining() {
             match self.writer.write_buf(&mut self.output).await? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -264,9 +281,7 @@ impl<W: AsyncWrite + Unpin> Sender<'_, W> {
             self.charge.note_drained();
             self.recharge();
         }
-        self.writer.flush().await?;
-        self.is_flushed = true;
-        Ok(())
+        self.writer.flush().await
     }
 }
 

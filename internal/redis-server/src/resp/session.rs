@@ -88,6 +88,8 @@ pub(super) struct Session {
     pub(super) arrival: Arc<super::arrivals::Arrival>,
     multi: Option<Multi>,
     watched: Watched,
+    /// The keys of a `WATCH` that has failed. `EXEC` aborts, as if they had changed.
+    unwatched: std::collections::BTreeSet<Bytes>,
     queued_bytes: usize,
     /// The number of upcoming commands that failed as a merged transaction and must run one by one.
     unmerged: usize,
@@ -167,6 +169,7 @@ impl Session {
             arrival: super::arrivals::Arrival::new(&shared.redis.arrivals),
             multi: None,
             watched: Watched::new(),
+            unwatched: Default::default(),
             queued_bytes: 0,
             unmerged: 0,
             merged: VecDeque::new(),

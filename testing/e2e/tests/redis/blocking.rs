@@ -136,3 +136,32 @@ async fn waiters_keep_their_order_through_a_leader_kill_and_a_lost_quorum() {
     assert_eq!(last.reply().await, r#"["q", "4"]"#);
     last.expect(&[("LRANGE taken 0 -1", r#"["0", "1", "2", "3"]"#)]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pop_behind_a_dead_waiter_does_not_time_out_on_a_full_list() {
+    let redis = Redis::start(3, &rdb_e2e::cluster::SLOW_ELECTIONS).await;
+    let mut leader = redis.connect(0).await;
+    leader.expect(&[("SET exists 1", "+OK")]).await;
+    redis.cluster.move_leader(DATA, 0).await;
+    let _dead = redis.block(1, "BLPOP q 0").await;
+    // Its store has registered it once this later waiter has had a turn.
+    let mut later = redis.block(1, "BLPOP other 0").await;
+    leader.expect(&[("RPUSH other 1", ":1")]).await;
+    later.reply().await;
+    redis.cluster.pause(1);
+    leader.expect(&[("RPUSH q job", ":1"), ("BLPOP q 0.1", r#"["q", "job"]"#)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_failed_without_a_quorum_aborts_the_transaction() {
+    let redis = Redis::start(3, &[]).await;
+    let mut client = redis.connect(0).await;
+    client.expect(&[("SET k 1", "+OK")]).await;
+    redis.cluster.mesh().isolate(0);
+    client.expect(&[("WATCH k", "-")]).await;
+    redis.cluster.mesh().heal();
+    client.until_within("EXISTS k", 1..=1).await;
+    for result in ["*-1", "[+OK]"] {
+        client.expect(&[("MULTI", "+OK"), ("SET k 2", "+QUEUED"), ("EXEC", result)]).await;
+    }
+}

@@ -187,3 +187,24 @@ async fn the_manual_lists_every_command() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_have_arrived_run_although_their_client_has_left() {
+    let redis = Redis::start(1, &[]).await;
+    let mut reader = redis.connect(0).await;
+    reader.expect(&[("SET n 0", "+OK")]).await;
+    redis.connect(0).await.write("MULTI\r\nINCR n\r\nEXEC\r\n".repeat(50).as_bytes()).await;
+    reader.until_within("INCRBY n 0", 50..=50).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_bounds_its_replies_about_the_server() {
+    let redis = Redis::start(1, &[]).await;
+    let mut client = redis.connect(0).await;
+    client.write(format!("MULTI\r\n{}EXEC\r\n", "CONFIG GET *\r\n".repeat(1000)).as_bytes()).await;
+    for _ in 0..=1000 {
+        client.reply().await;
+    }
+    let replies = client.reply().await;
+    assert!(replies.contains("maxmemory") && replies.contains("-ERR not run"));
+}

@@ -10,11 +10,14 @@ use rdb_redis::command::{Command, Handler};
 use rdb_redis::parse::{self, Args};
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::MAX_KEYS;
+use rdb_types::Reason;
 
 /// The most bytes of queued commands and watched keys.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
 const MAX_DEFERRED: usize = 1024;
+/// No more of them run once their replies have this size.
+const MAX_DEFERRED_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Multi {
@@ -44,6 +47,10 @@ impl Multi {
 /// `INFO` is among these because only the connection's own store knows its clients and its caller's databases.
 fn runs_on_session(command: &Command) -> bool {
     matches!(command.handler, Handler::Session) || command.name == "info"
+}
+
+fn is_about_request(reason: Reason) -> bool {
+    matches!(reason, Reason::InvalidArgument | Reason::WrongMode)
 }
 
 impl Session {
@@ -93,13 +100,25 @@ impl Session {
 
     pub(super) fn end_transaction(&mut self) -> (Option<Multi>, Watched) {
         self.queued_bytes = 0;
+        self.unwatched.clear();
         (self.multi.take(), std::mem::take(&mut self.watched))
     }
 
     pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
         self.check_queue(keys)?;
-        let marks = self.shared.redis.store.mark(&self.context(), &self.namespace, keys).await?;
+        let marks = match self.shared.redis.store.mark(&self.context(), &self.namespace, keys).await
+        {
+            Ok(marks) => marks,
+            // Clients do not expect WATCH to fail for such a reason, and some do not wait for its reply.
+            Err(error) if !error.is_denial() && !is_about_request(error.reason) => {
+                self.unwatched.extend(keys.iter().cloned());
+                self.queued_bytes += parse::size(keys);
+                return Err(error.into());
+            }
+            Err(error) => return Err(error.into()),
+        };
         for (key, mark) in keys.iter().zip(marks) {
+            self.unwatched.remove(key);
             self.watched.entry(key.clone()).or_insert(mark);
         }
         self.queued_bytes += parse::size(keys);
@@ -107,6 +126,7 @@ impl Session {
     }
 
     pub(super) async fn exec(&mut self) -> Outcome {
+        let is_unguarded = !self.unwatched.is_empty();
         let (multi, watched) = self.end_transaction();
         let Some(Multi { queue: commands, deferred, has_error: false }) = multi else {
             return Err(Failure::Command(
@@ -122,16 +142,24 @@ impl Session {
                 )));
             }
         }
+        if is_unguarded {
+            return Ok(Reply::NilArray);
+        }
         let replies =
             atomic::run(self, Job { watched, is_transaction: true, ..Job::of(commands) }).await?;
         let Some(mut committed) = replies.map(Vec::into_iter) else {
             return Ok(Reply::NilArray);
         };
-        let mut replies = Vec::new();
+        let (mut replies, mut deferred_bytes) = (Vec::new(), 0);
         for (position, command, args) in deferred {
             replies.extend(committed.by_ref().take(position - replies.len()));
-            let outcome = self.run_on_session(command, &args, false).await;
-            replies.push(outcome.unwrap_or_else(Reply::from));
+            let outcome = match deferred_bytes < MAX_DEFERRED_BYTES {
+                true => self.run_on_session(command, &args, false).await,
+                false => err("not run: the transaction's replies about the server are too large"),
+            };
+            let reply = outcome.unwrap_or_else(Reply::from);
+            deferred_bytes += reply.size();
+            replies.push(reply);
         }
         replies.extend(committed);
         Ok(Reply::Array(replies))
