@@ -103,7 +103,9 @@ impl RestoreService {
         let (lost, others) = (parts(true), parts(false));
         let is_one_restore =
             lost.restoring && lost.restore_id != 0 && lost.restore_id == others.restore_id;
-        Ok((others.keys > 0 && !others.restoring && !is_one_restore).then_some(lost))
+        // The mark outlasts the restore, so these shards are empty for another reason.
+        let is_flushed = lost.source != 0 && !lost.restoring && lost.keys == 0;
+        Ok((others.keys > 0 && !others.restoring && !is_one_restore && !is_flushed).then_some(lost))
     }
 
     /// Inspects all shards, and then sends a first or last step to those that must take it.

@@ -192,6 +192,11 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     cluster.kill_all(&[0, 1, 2]);
     assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
     cluster.restart(0).await;
+    holds(&through(&cluster, 1), "cart", "n", false).await;
+    // A second recovery finds the emptied shard, which is still lost.
+    cluster.stop(0).await;
+    assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
+    cluster.restart(0).await;
     let client = through(&cluster, 1);
     split(&client, "cart", "t").await;
 
@@ -206,4 +211,9 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
         client.describe_namespace("cart").await.unwrap().mode(),
         rdb_proto::kv::Mode::Eventual
     );
+
+    for key in ["n", "z"] {
+        client.delete("cart", key, Default::default()).await.unwrap();
+    }
+    assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("hold data"));
 }

@@ -96,10 +96,12 @@ impl MetaState {
                     None if range.span().0.is_empty() => (root.id, root.region_id),
                     None => (self.new_namespace_id(rows), self.new_region_id(rows)),
                 };
-                let is_automatic = self
-                    .row(rdb_types::NamespaceId(id))
-                    .is_some_and(crate::meta::shards::is_automatic);
-                let range = Shard { is_automatic, ..range };
+                let old = self.row(rdb_types::NamespaceId(id));
+                let is_automatic = old.is_some_and(crate::meta::shards::is_automatic);
+                // A shard that an earlier recovery has emptied may still await its restore.
+                let was_lost = old.is_some_and(crate::meta::shards::is_lost);
+                let is_lost = held.is_none_or(|it| was_lost && !it.is_restored);
+                let range = Shard { is_automatic, is_lost, ..range };
                 self.put_namespace(
                     rows,
                     NamespaceRow { id, region_id, shard: Some(range), ..root.clone() },
