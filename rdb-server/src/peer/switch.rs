@@ -411,7 +411,7 @@ impl SwitchMachine {
                     Some("it is running an anti-entropy sync".to_owned())
                 }
                 Ok(held) if held.unswept_rows > DRAINED_WRITES => {
-                    Some("it is removing the elements of a deleted collection".to_owned())
+                    Some("it is removing the elements of a deleted collection, or running a large command".to_owned())
                 }
                 Ok(held) if is_lost(&held.vector, logs()) => {
                     missing += skipped.writes(&held.vector, &all_writes);

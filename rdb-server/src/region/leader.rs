@@ -108,12 +108,15 @@ impl Region {
 
     /// Announces an eventual command that is applied in steps, until the claims are dropped. Also returns the writes that
     /// any earlier snapshot can have shown.
-    pub(crate) fn begin_steps(
+    pub(crate) async fn begin_steps(
         &self,
         namespace: NamespaceId,
         target: Bytes,
         source: Option<Bytes>,
     ) -> Result<([Claim; 2], VersionVector), Error> {
+        if let Some(due) = self.peer.eventual().steps().seal_due_by(namespace) {
+            tokio::time::sleep_until(due).await;
+        }
         let mut state = self
             .peer
             .stored_eventual_state(namespace)

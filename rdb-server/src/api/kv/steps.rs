@@ -82,7 +82,7 @@ impl KeyService {
         let source = txn.success.iter().map(key_of).find(|key| *key != target);
         let has_source = source.is_some();
         // The first step's compares show that the keys have not changed between their snapshot and this vector.
-        let (_running, seen) = region.begin_steps(id, target, source)?;
+        let (_running, seen) = region.begin_steps(id, target, source).await?;
         let step_rows = if self.is_eager() { 1 } else { STEP_ROWS };
         let (first, later) = in_place(true, || divide((txn, collections), step_rows));
         let response = commit(first).await?;

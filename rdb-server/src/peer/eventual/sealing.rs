@@ -58,9 +58,14 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
                 durable = Some(written).filter(|it| it.last_seal == served.last_seal);
             }
         }
-        return durable
-            .map(|durable| reply_of(epoch, &durable))
-            .ok_or_else(|| stale_epoch_error(namespace, epoch));
+        let durable = durable.ok_or_else(|| stale_epoch_error(namespace, epoch))?;
+        let mut reply = reply_of(epoch, &durable);
+        // Only a session asks for a sync.
+        if !ask.syncs_first && shared.steps.report_running(namespace) {
+            // Leaders of every release wait for this.
+            reply.unswept_rows = u32::MAX.into();
+        }
+        return Ok(reply);
     }
     if ask.promise {
         fetch_up_to_fence(shared, namespace, epoch, &fence, &ask).await?;

@@ -46,7 +46,7 @@ pub(super) async fn regions(client: &Client, namespace: &str, least: usize) -> V
     .await
 }
 
-pub(super) async fn switch(client: &Client, namespace: &str, mode: Mode) -> ModeChange {
+pub(crate) async fn switch(client: &Client, namespace: &str, mode: Mode) -> ModeChange {
     let (namespace, mode) = (namespace.to_owned(), mode_to_wire(mode));
     let request = UpdateNamespaceModeRequest { namespace, mode, wait: true, ..Default::default() };
     let (mut changes, mut last) =

@@ -53,3 +53,15 @@ async fn writes_during_a_rename_follow_all_of_it() {
     redis.converges("MGET b c", r#"[$-1, "x"]"#).await;
     redis.converges("DBSIZE", ":2").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switch_waits_for_a_rename() {
+    let (redis, [mut large, mut here, mut there]) =
+        start("HSET a", |at| format!("{at} {at:04000}")).await;
+    large.send("RENAME a b").await;
+    there.until_within("EXISTS b", 1..=1).await;
+    crate::placement::shards::switch(&redis.cluster.client(), "cart", rdb_types::Mode::Strong)
+        .await;
+    assert_eq!(large.reply().await, "+OK");
+    here.expect(&[("HLEN b", &format!(":{ELEMENTS}")), ("EXISTS a", ":0")]).await;
+}
