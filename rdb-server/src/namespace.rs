@@ -450,16 +450,21 @@ impl Namespaces {
         Ok(row)
     }
 
-    /// The stores that should not get a new region: silent ones, and those short of disk space.
+    /// The stores that should not get a new region: silent ones, and those whose disk is slow or short of space.
     pub(crate) fn unfit_stores(&self) -> Vec<u32> {
         let (tables, context) = (self.tables(), self.regions.context());
-        let level = |store| match store == context.me {
-            true => context.disk_levels.local(),
-            false => context.disk_levels.of(store),
+        let has_bad_disk = |store| match store == context.me {
+            true => {
+                context.disk_levels.local() != Level::Normal
+                    || context.disk_health.withdrawn().is_some()
+            }
+            false => {
+                context.disk_levels.of(store) != Level::Normal
+                    || context.leadership.is_withdrawn(store)
+            }
         };
         let stores = tables.stores.keys().filter(|_| tables.placement().is_some());
-        let unfit =
-            stores.filter(|it| self.regions.is_silent(**it) || level(**it) != Level::Normal);
+        let unfit = stores.filter(|it| self.regions.is_silent(**it) || has_bad_disk(**it));
         unfit.map(|store| store.get().into()).collect()
     }
 

@@ -106,6 +106,7 @@ impl ForwardedService {
         let in_flight = self.admit(from, &forward)?;
         let row = self.forwarded_row(&forward, deadline).await?;
         self.check_disk(&row, &forward)?;
+        self.check_fitness(&row, &forward)?;
         let min_epoch = forward.min_epoch;
         let mut reply = match self.answer(from, &row, forward, deadline).await {
             Ok(cursor) => self.first_piece(from, cursor.counted_as(in_flight)).await,

@@ -55,6 +55,16 @@ impl Leadership {
         health.reading = ClockReading { roster: None, ..reading.clone() };
     }
 
+    /// Whether another store answered its last probe, with a working disk and clock.
+    pub(crate) fn is_healthy(&self, store: StoreId) -> bool {
+        self.health.lock().get(&store).is_some_and(|it| it.healthy_since.is_some())
+    }
+
+    /// Whether another store rejects requests because its disk is slow.
+    pub(crate) fn is_withdrawn(&self, store: StoreId) -> bool {
+        self.health.lock().get(&store).is_some_and(|it| it.reading.is_withdrawn)
+    }
+
     fn admit_move(&self) -> bool {
         let mut moves = self.moves.lock();
         moves.retain(|at| at.elapsed() < Duration::from_secs(1));

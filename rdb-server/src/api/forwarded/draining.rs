@@ -1,4 +1,4 @@
-//! Moves the requests of other stores to other replicas before this store stops, and while its disk is slow.
+//! Moves the requests of other stores to other replicas before this store stops, and while its disk is slow or full.
 //!
 //! Invariant: once draining has begun, a request is either answered in full or rejected as not applied, unless
 //! [`DRAIN_TIMEOUT`] passes first.
@@ -9,6 +9,7 @@ use rdb_proto::raft::forward::{Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, peer_request};
 use rdb_raft::transport::Lane;
 use rdb_runtime::disk_health::rejection;
+use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
@@ -85,6 +86,31 @@ impl ForwardedService {
             }
             _ => Err(rejection(self.store_id).kind(Kind::Moved)),
         }
+    }
+
+    /// Rejects an eventual request that this replica cannot serve for lack of disk space or a correct clock, if a healthy
+    /// one can. The sender would otherwise keep to this one.
+    pub(super) fn check_fitness(&self, row: &NamespaceRow, forward: &Forward) -> Result<(), Error> {
+        let context = self.regions.context();
+        let is_unfit = match &forward.request {
+            Some(Request::Writes(_) | Request::EventualJobs(_)) => {
+                context.disk_levels.local() != Level::Normal
+                    || context.clock.excess_skew().is_some()
+            }
+            Some(Request::Reads(_) | Request::LocalJob(_) | Request::Scan(_)) => {
+                context.disk_levels.stalled()
+            }
+            _ => false,
+        };
+        let has_substitute = || {
+            let holders = self.namespaces.tables().holders(self.regions.region_of(row));
+            holders.iter().any(|it| *it != self.store_id && context.leadership.is_healthy(*it))
+        };
+        if !is_unfit || self.router.is_strong(row) || !has_substitute() {
+            return Ok(());
+        }
+        let text = format!("store {} has a full disk or a skewed clock", self.store_id);
+        Err(Error::new(Reason::NotReady, text).kind(Kind::Moved).outcome(Outcome::NotApplied))
     }
 
     /// Counts a request that draining must wait for, or rejects it if draining has begun.

@@ -1,7 +1,7 @@
 //! Readiness and the health of namespaces with placement, where a region's outage must not take its stores out of service.
 //!
-//! A store is unready if it is cut off from all its regions, if its metadata lags, or if a replica is corrupt. After a start it
-//! also waits for its replicas to catch up, so that a rolling restart does not stop the next voter too early.
+//! A store is unready if it is cut off from all its regions, if its metadata lags, or if a replica is corrupt or held back by a full disk.
+//! After a start it also waits for its replicas to catch up, so that a rolling restart does not stop the next voter too early.
 
 use super::{Check, Health, Note};
 use crate::stores::SILENCE;
@@ -30,7 +30,8 @@ impl Health {
         let (me, has_caught_up) =
             (self.store.context().me, self.has_caught_up.load(Ordering::Relaxed));
         let (mut corrupt, mut behind, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
-        let mut has_healthy = false;
+        let (mut has_healthy, is_disk_stalled) =
+            (false, self.store.context().disk_levels.stalled());
         for region in self.regions.all() {
             let id = region.id();
             let Some(problem) = region.problem() else {
@@ -43,7 +44,7 @@ impl Health {
                 corrupt.push(text);
             } else if !region.has_quorum() {
                 cut_off.push(text);
-            } else if id == RegionId::META || (!has_caught_up && stays()) {
+            } else if id == RegionId::META || ((!has_caught_up || is_disk_stalled) && stays()) {
                 behind.push(text);
             }
         }

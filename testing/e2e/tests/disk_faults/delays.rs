@@ -134,6 +134,20 @@ async fn a_store_without_a_replica_forwards_around_a_hung_one() {
                 - 1;
         disks.hang(bad, Io::Sync);
         writes_resume(&client, "placed", bad).await;
+        let mut names = (0..).map(|number| format!("new-{number}"));
+        eventually(START, "new namespaces avoid that store", async || {
+            for name in Vec::from_iter(names.by_ref().take(4)) {
+                let created = client.create_namespace_with_replicas(&name, Some(mode), 1).await;
+                created.map_err(|it| it.to_string())?;
+                let request =
+                    rdb_proto::placement::ListRegionsRequest { namespace: name, region_id: 0 };
+                let regions =
+                    client.list_regions(request).await.map_err(|it| it.to_string())?.regions;
+                ensure(regions[0].stores != [bad as u32 + 1], format!("{regions:?}"))?;
+            }
+            Ok(())
+        })
+        .await;
     }
 }
 

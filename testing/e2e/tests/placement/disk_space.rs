@@ -116,3 +116,35 @@ async fn a_blocked_split_and_a_blocked_removal_can_be_cancelled() {
     assert!(late.contains("cannot be cancelled"), "{late}");
     assert!(flaredb(&cluster, &["get", "-n", "placed", "key"]).await.unwrap().contains("kept"));
 }
+
+#[test]
+fn stores_turn_away_from_a_replica_whose_disk_is_full() {
+    on_a_small_disk(256, async |disk| {
+        let mut cluster = prepare(4, &["--memory", "32MiB", "--reserve", "16MiB"]);
+        cluster.node_mut(0).set_data_dir(disk.join("store"));
+        cluster.start_all().await.unwrap();
+        let client = enable(&cluster, true).await;
+        create_on(&client, "cart", Mode::Eventual, 1).await;
+        let outsider = client_of(&cluster, &[3]);
+        let write = async || {
+            let written = outsider.put("cart", "key", "v", Default::default()).await;
+            written.map(|it| it.receipt.unwrap().store_id).map_err(|it| it.to_string())
+        };
+        assert_eq!(write().await, Ok(1));
+        client.set_placement_paused(false).await.unwrap();
+        client.set_replicas("cart", 2, false).await.unwrap();
+        let region = region_where(&client, "cart", |it| it.voters.len() == 2).await;
+        client.set_placement_paused(true).await.unwrap();
+        assert!(region.stores.contains(&1) && !region.stores.contains(&4), "{region:?}");
+        assert_eq!(write().await, Ok(1));
+
+        let _filler = Filler::take(
+            &disk,
+            cluster.status(0).await.unwrap().disk.unwrap().free_bytes - (12 << 20),
+        );
+        eventually(SETTLE, "the other replica takes the writes", async || {
+            ensure(write().await? != 1, "it is not full yet")
+        })
+        .await;
+    });
+}
