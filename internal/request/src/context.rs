@@ -48,9 +48,9 @@ impl Caller {
 pub struct Credentials {
     /// The connection that the request came on, with its TLS identity. Unrelated to the origin of an eventual write.
     pub origin: Option<Arc<Origin>>,
-    /// The [`hash`] of the bearer token, or the slow hash of a chosen secret that has been verified.
+    /// The [`hash`] of the bearer token, or the slow hash of a password or chosen secret that has been verified.
     pub secret_hash: Option<[u8; 32]>,
-    /// The user whose password has been verified. As in Redis, the login outlasts that password.
+    /// The user whose password has been verified. On a Redis connection, the login outlasts that password.
     pub user: Option<Arc<Login>>,
 }
 

@@ -275,12 +275,17 @@ fn find_token<'a>(
         })?),
     };
     let token = token.map_err(Error::unauthenticated)?;
+    // As in Redis, a Redis connection that has logged in with a password stays logged in.
+    let is_lasting = user.is_some() && context.caller == Caller::Resp;
     match token.has_expired(now_ms) {
         true => Err(Error::unauthenticated(format!("token {} has expired", token.row.name))),
-        // As in Redis, a user that has logged in with a password stays logged in.
-        false if token.is_off() && user.is_none() => {
+        false if is_lasting => Ok(token),
+        false if token.is_off() => {
             Err(Error::unauthenticated(format!("user {} is disabled", token.row.name)))
         }
+        false if user.is_some() && !login::accepts(auth, token, *secret_hash, now_ms) => Err(
+            Error::unauthenticated(format!("the password of user {} has changed", token.row.name)),
+        ),
         false => Ok(token),
     }
 }

@@ -14,10 +14,22 @@ use tokio::time::{Instant, sleep};
 
 const FIRST_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn as_user(context: &RequestContext, token: &Token) -> Credentials {
+/// `secret_hash` is the stored hash that matched, if any had to.
+fn as_user(context: &RequestContext, token: &Token, secret_hash: Option<Hash>) -> Credentials {
     let login = Login { name: token.row.name.clone(), created_at_ms: token.row.created_at_ms };
     let origin = context.credentials.origin.clone();
-    Credentials { origin, secret_hash: None, user: Some(Arc::new(login)) }
+    Credentials { origin, secret_hash, user: Some(Arc::new(login)) }
+}
+
+/// Whether a user would still accept a login that matched this stored hash.
+pub(super) fn accepts(auth: &AuthState, token: &Token, hash: Option<Hash>, now_ms: u64) -> bool {
+    let user = token.row.user.as_ref();
+    let stored = user.iter().flat_map(|it| &it.passwords);
+    user.is_some_and(|it| it.takes_any_password)
+        || stored.filter_map(|it| passwords::parse_stored(it)).any(|it| Some(it.1) == hash)
+        || hash
+            .and_then(|it| auth.with_hash(&it, now_ms))
+            .is_some_and(|it| it.row.name == token.row.name)
 }
 
 impl Access {
@@ -30,7 +42,7 @@ impl Access {
             || (has_passwords && (is_named || credentials.secret_hash.is_some_and(is_unknown)))
     }
 
-    /// A login outlasts its password, so a store that has just started must not accept one that was replaced meanwhile.
+    /// A Redis login outlasts its password, so a store that has just started must not accept one that was replaced meanwhile.
     /// Without a quorum it goes on with the users that it knows.
     async fn refresh_users(&self) {
         let deadline = Instant::now() + FIRST_REFRESH_TIMEOUT;
@@ -90,7 +102,7 @@ impl Access {
                 true => {
                     Some(Credentials { secret_hash: Some(*hash), ..context.credentials.clone() })
                 }
-                false => token.row.user.is_some().then(|| as_user(context, token)),
+                false => token.row.user.is_some().then(|| as_user(context, token, Some(*hash))),
             }
         };
         if let Some(credentials) = of_token(&secret) {
@@ -100,7 +112,7 @@ impl Access {
         let token = token.and_then(|name| auth.named(name)).filter(|it| !it.is_off());
         let user = token.and_then(|it| it.row.user.as_ref());
         if name.is_some() && user.is_some_and(|it| it.takes_any_password) {
-            return Ok(token.map(|token| as_user(context, token)));
+            return Ok(token.map(|token| as_user(context, token, None)));
         }
         let stored = user.iter().flat_map(|it| &it.passwords);
         let stored = Vec::from_iter(stored.filter_map(|it| passwords::parse_stored(it)));
@@ -108,7 +120,7 @@ impl Access {
         let mut salts = Vec::from_iter(stored.iter().map(|it| it.0).chain(of_secrets));
         salts.dedup();
         let accept = |salt: &str, hash: &Hash| match stored.contains(&(salt, *hash)) {
-            true => token.map(|token| as_user(context, token)),
+            true => token.map(|token| as_user(context, token, Some(*hash))),
             false => of_token(hash),
         };
         let from = context.credentials.origin.as_ref().map(|it| it.address.ip());

@@ -192,6 +192,26 @@ async fn enabling_auth_revoking_and_rotating() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_ends_with_its_password_and_a_redis_connection_does_not() {
+    let (secure, port) = store(true).await;
+    let [mut root, mut user] = [(); 2].map(|()| connect_with(&secure.ca.files(), port.addr()));
+    root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK")]).await;
+    let mut client = KvClient::new(channel(secure.cluster.addr(0), secure.ca.files()).unwrap());
+    for end in ["resetpass >new", "<old", "off"] {
+        root.expect(&[("ACL SETUSER default reset on >old ~* +@all", "+OK")]).await;
+        user.expect(&[("AUTH old", "+OK")]).await;
+        let watch = kv::WatchRequest { namespace: "shop".to_owned(), ..Default::default() };
+        let mut watch = client.watch(request(watch, Some("old"))).await.unwrap().into_inner();
+        root.expect(&[("ACL SETUSER default >other", "+OK"), ("SET early 1", "+OK")]).await;
+        while !format!("{:?}", watch.message().await.unwrap().unwrap()).contains("early") {}
+        root.expect(&[(&format!("ACL SETUSER default {end}"), "+OK")]).await;
+        user.expect(&[("SET late 1", "+OK")]).await;
+        let watch = watch.inspect_ok(|it| assert!(!format!("{it:?}").contains("b\"late\"")));
+        assert_eq!(error_of(watch).await.code(), Code::Unauthenticated, "{end}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_expires() {
     let (secure, port) = store(true).await;
     let request =
