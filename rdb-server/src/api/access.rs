@@ -97,6 +97,12 @@ impl Access {
         }
     }
 
+    /// Audits an allowed call that has turned out to need it.
+    pub(super) fn record(&self, context: &RequestContext, call: &Call<'_>) {
+        let caller = self.authenticate(context, Operation::Metrics).ok();
+        self.audit.begin(context, caller.as_ref().and_then(Principal::token), call).finish(None);
+    }
+
     /// Keeps the tokens confirmed on an idle store, for `auth.max_grant_age`.
     pub(super) async fn confirm_tokens(self: Arc<Self>) {
         loop {

@@ -46,7 +46,7 @@ use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::{MetaState, shards};
 use rdb_request::context::RequestContext;
-use rdb_request::operation::Operation;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind as RecordKind;
@@ -81,6 +81,11 @@ pub struct BackupService {
     stores: Stores,
     access: Arc<Access>,
     backups: Sessions,
+}
+
+/// The call that stands for these namespaces in the audit log. No names means all.
+fn call_on((on_all, on_one): (Operation, Operation), names: &[String]) -> Call<'_> {
+    names.last().map_or(on_all.into(), |name| on_one.on(name).detail(names.join(" ")))
 }
 
 impl BackupService {
@@ -148,17 +153,16 @@ impl BackupService {
     async fn stream_as<T: Send + 'static, F>(
         &self,
         context: &RequestContext,
-        (on_all, on_one): (Operation, Operation),
+        operations: (Operation, Operation),
         names: &[String],
         work: impl FnOnce(Instant) -> F + Send,
     ) -> ApiResult<ApiStream<T>>
     where
         F: Future<Output = Result<ApiStream<T>, Error>> + Send,
     {
-        let mut calls: Vec<_> = names.iter().map(|name| on_one.on(name)).collect();
-        let call = calls.pop().map_or(on_all.into(), |call| call.detail(names.join(" ")));
-        for other in &calls {
-            self.gate.admit(context, other).map_err(ApiError::idempotent)?;
+        let call = call_on(operations, names);
+        for other in names.iter().take(names.len().saturating_sub(1)) {
+            self.gate.admit(context, &operations.1.on(other)).map_err(ApiError::idempotent)?;
         }
         let operation = call.operation;
         let (caller, items) = self.gate.run_as(context, call, work).await?;

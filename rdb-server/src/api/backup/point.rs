@@ -13,7 +13,7 @@ use super::plan::{Statuses, point_sources};
 use super::report::Report;
 use super::start::select;
 use super::views::Views;
-use super::{BackupService, send};
+use super::{BackupService, call_on, send};
 use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::region::Cut;
 use crate::stores::{Query, SILENCE};
@@ -73,9 +73,17 @@ impl BackupService {
         request: &'a PointRequest,
     ) -> BoxFuture<'a, ApiResult<ApiStream<Part>>> {
         Box::pin(async move {
+            // Auditing every point would flood the log.
+            let is_audited = request.last.is_none() || request.is_full;
+            let backup = (Operation::CreateBackup, Operation::BackUpNamespace);
             let work = |deadline| async move {
                 let attempt = self.pin_point(request, deadline).await?;
                 let (point, catalog) = self.describe_point(request, &attempt)?;
+                // The caller can make up `last`, so what is sent decides.
+                let has_tokens = catalog.as_ref().is_some_and(|it| !it.tokens.is_empty());
+                if !is_audited && (has_tokens || attempt.pins.has_whole_shard()) {
+                    self.access.record(context, &call_on(backup, &request.namespaces));
+                }
                 let (parts, receiver) = mpsc::channel(1);
                 let report = Report::new(self, &request.namespaces);
                 let same_shards = summary::with_same_shards(request.last.as_ref(), &point);
@@ -83,9 +91,8 @@ impl BackupService {
                 tasks::spawn(sender.run(point, catalog, report));
                 Ok(ReceiverStream::new(receiver).boxed())
             };
-            // Auditing every point would flood the log.
-            let operations = match request.last.is_none() || request.is_full {
-                true => (Operation::CreateBackup, Operation::BackUpNamespace),
+            let operations = match is_audited {
+                true => backup,
                 false => (Operation::ArchiveAll, Operation::ArchiveNamespace),
             };
             self.stream_as(context, operations, &request.namespaces, work).await

@@ -1,6 +1,7 @@
-//! Tests who may change the record of an archive.
+//! Tests who may change the record of an archive, and which points are audited.
 
 use super::Secure;
+use rdb_proto::archive::{Point, PointRequest, part::Kind};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -19,4 +20,25 @@ async fn a_reader_cannot_silence_the_archive_of_all_namespaces() {
     assert_eq!(archives, [("", 1), ("shop", 2)]);
     assert!(root.forget_archive("/all").await.unwrap());
     assert_eq!(root.cluster_status().await.unwrap().archives, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_is_audited_if_it_sends_a_whole_shard_or_the_tokens() {
+    let secure = Secure::with_auth(1, &[]).await;
+    let root = secure.root();
+    super::put(&root, "shop", "k").await.unwrap();
+    let take = async |last| {
+        let mut parts = root.take_point(PointRequest { last, ..Default::default() }).await.unwrap();
+        let Some(Kind::Point(point)) = parts.next().await.unwrap().unwrap().kind else { panic!() };
+        while parts.next().await.unwrap().is_some() {}
+        let is_backup =
+            |it: &&super::Value| it["operation"] == "CreateBackup" && it["token"] == "root";
+        (point, secure.audit(0).iter().filter(is_backup).count())
+    };
+    let (first, _) = take(None).await;
+    super::put(&root, "shop", "k").await.unwrap();
+    let (last, audited) = take(Some(first)).await;
+    assert_eq!(audited, 1);
+    assert_eq!(take(Some(Point { catalog_hash: Default::default(), ..last.clone() })).await.1, 2);
+    assert_eq!(take(Some(Point { namespaces: Vec::new(), ..last })).await.1, 3);
 }
