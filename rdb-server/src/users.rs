@@ -70,6 +70,24 @@ pub(crate) fn has_administrator(auth: &AuthState, changed: &[TokenRow], now_ms: 
     kept.chain(changed).any(is_administrator)
 }
 
+/// A rule as errors and the audit log show it. A word that is no rule may be a password without its `>`.
+pub(crate) fn without_password(word: &[u8]) -> String {
+    let is_harmless = match &*word.to_ascii_lowercase() {
+        [sign @ (b'>' | b'<' | b'#' | b'!'), ..] => return format!("{}...", char::from(*sign)),
+        b"on" | b"off" | b"nopass" | b"resetpass" | b"reset" => true,
+        // An error must name a misspelled command or permission.
+        [b'+' | b'-', name @ ..]
+            if name.iter().all(|it| it.is_ascii_lowercase() || b"@|".contains(it)) =>
+        {
+            true
+        }
+        [b'%', _, b'~', ..] => true,
+        _ => str::from_utf8(word).is_ok_and(|it| Rules::default().add(it).is_ok()),
+    };
+    let shown = if is_harmless { &word[..word.len().min(128)] } else { b"..." };
+    String::from_utf8_lossy(shown).replace(char::is_control, " ")
+}
+
 impl Editor<'_> {
     /// Applies the rules of `ACL SETUSER` to a token, or to a new user. An error shows no password.
     pub(crate) fn edit(
@@ -107,12 +125,7 @@ impl Editor<'_> {
         let mut rules = Rules::of(&user.rules);
         for word in words {
             self.apply(word, (&mut row, &mut user, &mut rules), &salt).map_err(|why| {
-                let shown = match word.first() {
-                    Some(b'>' | b'<') => format!("{}...", char::from(word[0])),
-                    _ => String::from_utf8_lossy(&word[..word.len().min(128)])
-                        .replace(char::is_control, " "),
-                };
-                format!("Error in ACL SETUSER modifier '{shown}': {why}")
+                format!("Error in ACL SETUSER modifier '{}': {why}", without_password(word))
             })?;
         }
         user.rules = rules.to_string();

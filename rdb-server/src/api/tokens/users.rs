@@ -31,11 +31,7 @@ fn of_rows(rows: Vec<TokenRow>) -> SetUsers {
 
 /// Describes rules for the audit log.
 fn without_passwords(rules: &[Bytes]) -> String {
-    let shown = rules.iter().take(100).map(|rule| match rule.first() {
-        Some(sign @ (b'>' | b'<' | b'#' | b'!')) => format!("{}...", char::from(*sign)),
-        _ => String::from_utf8_lossy(&rule[..rule.len().min(128)]).into_owned(),
-    });
-    Vec::from_iter(shown).join(" ")
+    Vec::from_iter(rules.iter().take(100).map(|rule| users::without_password(rule))).join(" ")
 }
 
 impl TokenService {

@@ -366,3 +366,24 @@ async fn the_monitor_grant_neither_shows_nor_runs_a_tenants_code() {
             .await;
     }
 }
+
+/// A store with a Redis port, and a connection of root.
+async fn connect_as_root() -> (Secure, rdb_testkit::ports::Port, Resp<Tunnel>) {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let port = resp::add_ports(&mut secure.cluster).remove(0);
+    secure.start(0..1).await;
+    let mut root = connect(&secure, port.addr());
+    root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK")]).await;
+    (secure, port, root)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mistyped_password_is_not_audited() {
+    let (secure, _port, mut root) = connect_as_root().await;
+    for word in ["hunter2", "#hunter2", "!hunter2", "+hunter2"] {
+        root.expect(&[(&format!("ACL SETUSER app on ~a* {word} +get"), "-ERR")]).await;
+        let record = secure.audit(0).pop().unwrap().to_string();
+        assert!(record.contains("rules=on ~a* ") && !record.contains("hunter"), "{record}");
+    }
+}
