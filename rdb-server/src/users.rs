@@ -149,6 +149,7 @@ impl Editor<'_> {
                 (row.hash, row.old_hash, row.salt) = Default::default();
                 if reset == b"reset" {
                     (user.is_off, *rules) = (true, Rules::default());
+                    row.client_certificate = false;
                 }
             }
             (_, [b'>', password @ ..]) if password.len() > MAX_PASSWORD_BYTES => {

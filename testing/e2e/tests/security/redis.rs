@@ -387,3 +387,16 @@ async fn a_mistyped_password_is_not_audited() {
         assert!(record.contains("rules=on ~a* ") && !record.contains("hunter"), "{record}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resetting_a_user_ends_login_by_certificate() {
+    let (secure, port, mut root) = connect_as_root().await;
+    let mut request = super::new_token("app", "read:shop");
+    request.client_certificate = true;
+    secure.root().create_token(request).await.unwrap();
+    let files = secure.certificate(rdb_tls::Identity::Client("app".to_owned()));
+    for (rules, reply) in [("resetpass", ":0"), ("reset on >new ~* +@all", "-NOAUTH")] {
+        root.expect(&[(&format!("ACL SETUSER app {rules}"), "+OK")]).await;
+        connect_with(&files, port.addr()).expect(&[("EXISTS k", reply)]).await;
+    }
+}
