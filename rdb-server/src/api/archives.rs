@@ -10,7 +10,7 @@ use crate::region::Regions;
 use rdb_proto::WIRE_MINOR_ARCHIVE_REPORTS;
 use rdb_proto::archives::{Archive, ReportArchiveRequest};
 use rdb_proto::raft::{ForgetArchive, command};
-use rdb_request::access::Authorize;
+use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
@@ -39,6 +39,15 @@ fn report_call(namespace: &str) -> Call<'_> {
     }
 }
 
+fn is_admin(caller: &Principal, namespace: &str) -> bool {
+    caller.may(&Operation::UpdateNamespace.on(namespace))
+}
+
+/// Empty while auth is off.
+fn name_of(caller: &Principal) -> &str {
+    caller.token().map_or("", |token| &token.row.name)
+}
+
 fn not_applied(error: Error) -> Error {
     error.outcome(Outcome::NotApplied)
 }
@@ -58,11 +67,34 @@ impl ArchiveService {
         context: &RequestContext,
         request: &ReportArchiveRequest,
     ) -> ApiResult<()> {
-        let work = |deadline| self.record(request.clone(), deadline);
+        let work = |deadline| self.record(context, request.clone(), deadline);
         self.gate.run(context, report_call(&request.namespace), work).await
     }
 
-    async fn record(&self, request: ReportArchiveRequest, deadline: Instant) -> Result<(), Error> {
+    /// Otherwise any reader of a namespace could hide the lag of its archive.
+    fn check_owner(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        record: &Archive,
+    ) -> Result<(), Error> {
+        if is_admin(caller, &record.namespace) || record.reporter == name_of(caller) {
+            return Ok(());
+        }
+        let text = format!(
+            "another token has reported this archive: use that one, or run `flaredb backup forget` with the grant admin:{}",
+            record.namespace
+        );
+        let call = report_call(&record.namespace).detail(record.archive.clone());
+        Err(self.access.deny(context, caller.token(), &call, Error::permission_denied(text)))
+    }
+
+    async fn record(
+        &self,
+        context: &RequestContext,
+        request: ReportArchiveRequest,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let ReportArchiveRequest { archive, namespace, through_ms, every_ms } = request;
         if !(1..=MAX_LOCATION_BYTES).contains(&archive.len()) || archive.contains(char::is_control)
         {
@@ -81,6 +113,16 @@ impl ArchiveService {
             tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.require_wire_minor(WIRE_MINOR_ARCHIVE_REPORTS, "record an archive's lag")?;
         }
+        let (caller, _) = self.gate.admit(context, &report_call(&namespace))?;
+        let key = (archive.clone(), namespace.clone());
+        let is_own = tables.archives.get(&key).is_some_and(|it| it.reporter == name_of(&caller));
+        if !is_own && !is_admin(&caller, &namespace) {
+            tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+            tables
+                .archives
+                .get(&key)
+                .map_or(Ok(()), |it| self.check_owner(context, &caller, it))?;
+        }
         let now_ms = self.regions.context().clock.unix_ms();
         let report = Archive {
             archive,
@@ -89,6 +131,7 @@ impl ArchiveService {
             every_ms: every_ms.min(MAX_EVERY_MS),
             first_report_ms: now_ms,
             lag_ms: 0,
+            reporter: name_of(&caller).to_owned(),
         };
         // Only progress costs a log entry. If the local metadata lags, the next report makes up for it.
         if tables.updated_archive(&report)?.is_none() {
@@ -106,12 +149,13 @@ impl ArchiveService {
             let (caller, _) = self.gate.admit(context, &Operation::Connect.into())?;
             let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
             let records = tables.archives.values().filter(|it| it.archive == archive);
-            let namespaces = Vec::from_iter(records.map(|it| it.namespace.clone()));
+            let namespaces = Vec::from_iter(records.clone().map(|it| it.namespace.clone()));
             if namespaces.is_empty() {
                 return Ok(false);
             }
-            for namespace in &namespaces {
-                self.access.check(context, &caller, &report_call(namespace))?;
+            for record in records {
+                self.access.check(context, &caller, &report_call(&record.namespace))?;
+                self.check_owner(context, &caller, record)?;
             }
             let forget = command::Kind::ForgetArchive(ForgetArchive {
                 archive: archive.to_owned(),

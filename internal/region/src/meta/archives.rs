@@ -39,7 +39,8 @@ impl MetaState {
         if let Some(old) = self.archives.get(&(report.archive.clone(), report.namespace.clone())) {
             let through_ms =
                 if report.through_ms == 0 { old.through_ms } else { report.through_ms };
-            let new = Archive { through_ms, every_ms: report.every_ms, ..old.clone() };
+            let reporter = report.reporter.clone();
+            let new = Archive { through_ms, every_ms: report.every_ms, reporter, ..old.clone() };
             return Ok(Some(new).filter(|new| new != old));
         }
         let alike = self.archives.values().filter(|it| it.namespace == report.namespace);

@@ -5,7 +5,7 @@ use rdb_proto::archive::{Point, PointRequest, part::Kind};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_cannot_silence_the_archive_of_all_namespaces() {
+async fn a_reader_cannot_silence_the_archive_of_another_token() {
     let secure = Secure::with_auth(1, &[]).await;
     let (root, every) = (secure.root(), Duration::from_secs(1));
     let reader = secure.with_token(0, &secure.token("reader", "read:shop").await);
@@ -18,6 +18,14 @@ async fn a_reader_cannot_silence_the_archive_of_all_namespaces() {
     let archives = root.cluster_status().await.unwrap().archives;
     let archives = Vec::from_iter(archives.iter().map(|it| (&*it.namespace, it.through_ms)));
     assert_eq!(archives, [("", 1), ("shop", 2)]);
+    // An admin takes a record over, even without progress.
+    for archive in ["/all", "/shop"] {
+        root.report_archive(archive, "shop", 2, every).await.unwrap();
+        assert!(reader.report_archive(archive, "shop", 3, every).await.unwrap_err().is_denied());
+        assert!(reader.forget_archive(archive).await.unwrap_err().is_denied());
+    }
+    let admin = secure.with_token(0, &secure.token("admin", "admin:shop").await);
+    assert!(admin.forget_archive("/shop").await.unwrap());
     assert!(root.forget_archive("/all").await.unwrap());
     assert_eq!(root.cluster_status().await.unwrap().archives, []);
 }
