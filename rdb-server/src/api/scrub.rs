@@ -1,6 +1,7 @@
 //! Starts and polls a scrub of one namespace on the stores that hold it. [`crate::scrub`] runs it on each.
 
 use super::ApiResult;
+use super::access::Access;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::namespaces::{NamespaceService, holders};
@@ -9,6 +10,7 @@ use crate::namespace::Namespaces;
 use crate::router::Router;
 use crate::stores::Stores;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use rdb_proto::raft::{PollScrub, ScrubProgress, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
 use rdb_raft::transport::{Lane, TransportError};
@@ -16,12 +18,15 @@ use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, Reason, StoreId};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store answers a poll from memory. After this long it counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many audited scrubs are remembered.
+const MAX_AUDITED: usize = 64;
 
 /// Polls scrubs.
 pub(crate) struct ScrubService {
@@ -30,6 +35,9 @@ pub(crate) struct ScrubService {
     namespaces: Namespaces,
     stores: Stores,
     router: Router,
+    access: Arc<Access>,
+    /// The latest scrubs, so that only the first poll of each is audited.
+    audited: Mutex<VecDeque<PollScrub>>,
 }
 
 impl ScrubService {
@@ -44,6 +52,8 @@ impl ScrubService {
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
             router: handles.router.clone(),
+            access: handles.access.clone(),
+            audited: Mutex::default(),
         })
     }
 
@@ -56,6 +66,9 @@ impl ScrubService {
         let work = |deadline: Instant| async move {
             let row = self.catalog.find_namespace(&request.namespace, deadline).await?;
             let poll = PollScrub { namespace_id: row.id, scrub_id: request.scrub_id };
+            if self.is_first(poll) {
+                self.access.record(context, &Operation::Scrub.on(&request.namespace));
+            }
             // Leaves time to report the stores that did answer.
             let timeout = POLL_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
             let stores = holders(&self.namespaces.tables(), &row).into_iter();
@@ -63,6 +76,16 @@ impl ScrubService {
             Ok(PollResponse { stores: join_all(polls).await })
         };
         self.gate.run(context, Operation::Scrub.on(&request.namespace), work).await
+    }
+
+    fn is_first(&self, poll: PollScrub) -> bool {
+        let mut audited = self.audited.lock();
+        let is_first = !audited.contains(&poll);
+        if is_first {
+            audited.push_front(poll);
+            audited.truncate(MAX_AUDITED);
+        }
+        is_first
     }
 
     /// Answers a poll of this store's replicas.

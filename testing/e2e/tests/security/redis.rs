@@ -400,3 +400,23 @@ async fn resetting_a_user_ends_login_by_certificate() {
         connect_with(&files, port.addr()).expect(&[("EXISTS k", reply)]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flushing_exporting_and_scrubbing_are_audited_once() {
+    let (secure, _port, mut redis) = connect_as_root().await;
+    let (root, before) = (secure.root(), secure.audit(0).len());
+    redis.expect(&[("FLUSHALL", "+OK")]).await;
+    for prefix in ["", "key"] {
+        root.export("shop", prefix, super::ReadOptions::default()).await.unwrap();
+    }
+    for _ in 0..2 {
+        root.poll_scrub("shop", 1).await.unwrap();
+    }
+    let summary = |it: &super::Value| {
+        ["token", "operation", "namespace", "detail"]
+            .map(|field| it[field].as_str().unwrap_or("-"))
+            .join(" ")
+    };
+    let expected = ["root Delete - FLUSHALL shop", "root Scan shop export", "root Scrub shop -"];
+    assert_eq!(Vec::from_iter(secure.audit(0)[before..].iter().map(summary)), expected);
+}
