@@ -26,6 +26,8 @@ const OPTIONS: [(c_int, c_long); 2] = [(PURGE_DELAY, 100), (ARENA_PURGE_MULTIPLI
 
 /// The period over which a worker's idleness is measured. A purge visits every page of the worker's heap.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// How long an idle thread of the blocking pool stays. It keeps the freed memory of its heap until it ends.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// A block of this size has a mimalloc page to itself.
 const LARGE_BYTES: usize = 128 << 10;
 /// A thread reclaims each time that it has allocated this much in large blocks.
@@ -119,11 +121,12 @@ pub(crate) fn configure(budget_bytes: usize) {
     }
 }
 
-/// Makes the runtime's workers purge when they are idle. Only a heap's own thread can purge it.
+/// Makes the runtime's workers purge when they are idle, and its other threads end. Only a heap's own thread can purge it.
 pub(crate) fn purge_when_idle(runtime: &mut tokio::runtime::Builder) {
     thread_local! {
         static IDLENESS: RefCell<Idleness> = RefCell::new(Idleness::since(Instant::now()));
     }
+    runtime.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_stop(|| mi_collect(true));
     runtime.on_thread_park(|| {
         if IDLENESS.with_borrow_mut(|idleness| idleness.park(Instant::now())) {
             mi_collect(true);

@@ -22,6 +22,7 @@ mod write;
 
 pub(crate) use call::Served;
 pub(crate) use pages::{PageTimeout, Pages};
+pub(crate) use read::is_unread;
 pub(crate) use shards::give_up;
 
 use crate::namespace::Namespaces;

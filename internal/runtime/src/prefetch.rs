@@ -12,6 +12,8 @@ use tokio::sync::Semaphore;
 
 /// One prefetch stops after this much, which fits in the smallest cache.
 const MAX_BYTES: usize = 4 << 20;
+/// A batch of gets may end after this much. Values that are loaded beyond it could be evicted before the next batch.
+const MAX_GET_BYTES: usize = 1 << 20;
 /// Fewer keys are not worth waking another thread.
 const MIN_KEYS_PER_READER: usize = 4;
 
@@ -50,18 +52,18 @@ pub fn prefetch(
     }
 }
 
-/// Divides `keys` and [`MAX_BYTES`] among the readers.
+/// Divides `keys` and the byte limit among the readers.
 async fn load_in_parts(
     keys: &[Bytes],
     readers: Readers,
     load: impl Fn(&[Bytes], usize) + Clone + Send + 'static,
 ) {
-    let share = match readers {
-        Readers::One => keys.len(),
-        Readers::Many => keys.len().div_ceil(*MAX_READERS),
+    let (share, max_bytes) = match readers {
+        Readers::One => (keys.len(), MAX_GET_BYTES),
+        Readers::Many => (keys.len().div_ceil(*MAX_READERS), MAX_BYTES),
     };
     let parts = keys.chunks(share.max(MIN_KEYS_PER_READER));
-    let max_bytes = MAX_BYTES / parts.len().max(1);
+    let max_bytes = max_bytes / parts.len().max(1);
     let loads = parts.map(|part| {
         let (part, load) = (part.to_vec(), load.clone());
         async move {
@@ -110,7 +112,8 @@ mod tests {
             calls.sort();
             let (parts, limits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
             assert_eq!(parts.concat(), keys);
-            assert_eq!(limits, vec![MAX_BYTES / threads; threads]);
+            let max_bytes = if matches!(readers, Readers::One) { MAX_GET_BYTES } else { MAX_BYTES };
+            assert_eq!(limits, vec![max_bytes / threads; threads]);
         }
     }
 }

@@ -268,15 +268,17 @@ impl ForwardedService {
     async fn serve_reads(
         &self,
         row: &NamespaceRow,
-        reads: forward::Reads,
+        forward::Reads { reads, may_end_early }: forward::Reads,
         deadline: Instant,
     ) -> Result<forward::Results, Error> {
         let read =
             |get: kv::GetRequest| Read { key: get.key, options: get.read.unwrap_or_default() };
-        let reads = Vec::from_iter(reads.reads.into_iter().map(read));
+        let reads = Vec::from_iter(reads.into_iter().map(read));
         let _permit = self.router.admit_reads(&reads)?;
-        let found =
-            self.router.read_here(row, &Vec::from_iter(&reads), Policy::until(deadline)).await;
+        let found = self
+            .router
+            .read_here(row, &Vec::from_iter(&reads), Policy::until(deadline), may_end_early)
+            .await;
         if let Some(Err(moved)) = found.iter().find(|it| it.as_ref().is_err_and(is_moved)) {
             return Err(moved.clone());
         }

@@ -21,6 +21,11 @@ impl Bucket {
         self.used += taken as f64;
         taken
     }
+
+    /// Returns tokens that were not used.
+    pub(super) fn refund(&mut self, count: usize) {
+        self.used = (self.used - count as f64).max(0.0);
+    }
 }
 
 #[cfg(test)]

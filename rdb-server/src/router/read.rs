@@ -10,6 +10,7 @@ use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::GetRequest;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
+use rdb_redis_server::store::unread;
 use rdb_request::admission::AdmissionPermit;
 use rdb_request::retry::{Effect, Policy};
 use rdb_request::shard::ShardRef;
@@ -22,6 +23,8 @@ use tokio::time::Instant;
 /// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
 /// GB.
 const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
+/// The same for a caller that asks again for the rest. It charges the client budget only after the read.
+const EARLY_END_BYTES: usize = 1 << 20;
 
 impl Router {
     /// Reads keys, with one barrier per region. Results are in request order.
@@ -74,12 +77,13 @@ impl Router {
         self.reads.take_reads(reads.len(), reads.iter().map(|read| read.key.len()).sum())
     }
 
-    /// Reads from this store's replicas.
+    /// Reads from this store's replicas. With `may_end_early`, it leaves the keys after [`EARLY_END_BYTES`] unread.
     pub(crate) async fn read_here(
         &self,
         row: &NamespaceRow,
         reads: &[&Read],
         policy: Policy,
+        may_end_early: bool,
     ) -> Results<Found> {
         let key = |read: &&Read| GlobalKey::new(NamespaceId(row.id), &read.key);
         let loaded =
@@ -89,6 +93,7 @@ impl Router {
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
         for read in reads {
             let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
+                _ if may_end_early && bytes >= EARLY_END_BYTES => Err(unread()),
                 true => match self.region_of(row, &read.key) {
                     Ok(region) => region.read(row, read, &mut waits).await,
                     Err(error) => Err(error.without_outcome()),
@@ -114,15 +119,16 @@ struct PointReads<'a> {
 }
 
 impl PointReads<'_> {
+    /// The caller discards all results after the first unread key, so a batch that spans shards must not end early.
+    fn may_end_early(&self, items: &[Item]) -> bool {
+        self.is_limited && self.policy.is_persistent && items.len() == self.reads.len()
+    }
+
     fn check_size(&self) -> Result<(), Error> {
         if !self.is_limited || self.bytes.load(Ordering::Relaxed) < MAX_RESPONSE_VALUE_BYTES {
             return Ok(());
         }
-        Err(if self.policy.is_persistent {
-            rdb_redis_server::store::unread()
-        } else {
-            response_too_large()
-        })
+        Err(if self.policy.is_persistent { unread() } else { response_too_large() })
     }
 
     fn counted(&self, results: Results<Found>) -> Results<Found> {
@@ -153,7 +159,8 @@ impl Operation for PointReads<'_> {
             if let Err(error) = self.check_size() {
                 return (vec![Err(error); reads.len()], None);
             }
-            (self.counted(self.router.read_here(row, &reads, self.policy).await), None)
+            let found = self.router.read_here(row, &reads, self.policy, self.may_end_early(items));
+            (self.counted(found.await), None)
         }))
     }
 
@@ -163,7 +170,9 @@ impl Operation for PointReads<'_> {
             let Read { key, options } = self.reads[item.at].clone();
             GetRequest { key, read: Some(options), ..Default::default() }
         };
-        Ok((Request::Reads(forward::Reads { reads: items.iter().map(get).collect() }), items.len()))
+        let reads = items.iter().map(get).collect();
+        let reads = forward::Reads { reads, may_end_early: self.may_end_early(items) };
+        Ok((Request::Reads(reads), items.len()))
     }
 
     fn decode(&self, answer: Answer) -> BoxFuture<'_, Result<Results<Found>, Error>> {
@@ -179,6 +188,12 @@ impl Operation for PointReads<'_> {
             Ok(self.counted(results.into_iter().map(found).collect()))
         })
     }
+}
+
+/// Whether the caller will ask for the key again, so that this attempt must not count.
+pub(crate) fn is_unread(error: &Error) -> bool {
+    error.reason == Reason::Refused
+        && unread().metadata.keys().all(|it| error.metadata.contains_key(it))
 }
 
 fn response_too_large() -> Error {

@@ -19,6 +19,7 @@ use super::group::{Group, OpResult};
 use crate::api::ApiError;
 use crate::api::rate::Bucket;
 use crate::region::{Read, Receipts, Snapshot};
+use crate::router::is_unread;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -152,6 +153,11 @@ impl KeyService {
             [] => Vec::new().into_iter(),
             _ => group.execute(&self.router, receipts, policy).await.into_iter(),
         };
+        let failed = results.as_slice().iter().filter_map(|(_, it)| it.as_ref().err());
+        let unread = failed.filter(|it| is_unread(&it.error)).count();
+        if unread > 0 && matches!(rate, Rate::Check) {
+            self.quotas.0.lock().entry(row.id).or_default().rate.refund(unread);
+        }
         let merged = ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
             Some(error) => Some((id, Err(ApiError::new(error, false)))),
             None => results.next(),

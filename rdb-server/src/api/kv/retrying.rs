@@ -11,6 +11,7 @@
 use super::KeyService;
 use super::group::{Group, OpOutput, Validated, positions_of};
 use super::txn::response_of;
+use crate::router::is_unread;
 use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -208,6 +209,7 @@ impl KeyService {
             if operations.clone().any(|it| it == kind) {
                 let of_kind = results.iter().zip(operations.clone()).filter(|(_, it)| *it == kind);
                 let errors = of_kind.map(|(result, _)| result.as_ref().err());
+                let errors = errors.filter(|it| !it.is_some_and(is_unread));
                 self.metrics.record_requests(kind.name(), namespace, [started.elapsed()], errors);
             }
         }

@@ -195,3 +195,20 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
     assert_no_findings().await;
     assert_eq!(metric(expiry).await, None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_reads_large_values_one_by_one_and_counts_each_once() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let port = rdb_e2e::resp::add_ports(&mut cluster).remove(0);
+    cluster.start_all().await.unwrap();
+    let (client, value) = (cluster.client(), "x".repeat(1 << 20));
+    let mut redis = rdb_e2e::resp::Resp::connect(port.addr()).await;
+    assert_eq!(redis.call(&["SET", "k", &value]).await, "+OK");
+    client.set_quota(SetQuota { max_rate: Some(40), ..quota("default") }).await.unwrap();
+    redis.pipeline(&[("GET k", "\"x"); 32]).await;
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    let metrics = http::send_raw(cluster.http_addr(0), request).await.unwrap().body;
+    // Each batch has one duration.
+    assert!(metrics.contains("request_seconds_count{method=\"Get\",mode=\"strong\"} 32\n"));
+    assert_eq!(metrics.matches("requests_total{method=\"Get\"").count(), 1, "none failed");
+}
