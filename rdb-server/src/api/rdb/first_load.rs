@@ -23,6 +23,8 @@ pub(crate) struct FirstLoad {
     known: PathBuf,
     /// What to say of a file or a store that is ignored.
     warning: Option<String>,
+    /// What to say of a known file, which is not loaded again.
+    notice: Option<String>,
 }
 
 const KNOWN_FILES: &str = "known-rdb-files";
@@ -151,12 +153,26 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     let warning = warning.or(others.first().map(|other| {
         format!("{} is a new store: it lacks the data in {}", dir.display(), other.display())
     }));
+    let skipped = directives.rdb_file.as_ref().filter(|it| file.is_none() && it.exists());
+    let notice = skipped.filter(|_| warning.is_none()).map(|path| {
+        format!(
+            "{} is not loaded, because this store has its own data. To start from the file, move {} away; `flaredb import` can add its keys",
+            path.display(),
+            dir.display()
+        )
+    });
+    // A known file that is newer than the list has been put back.
+    let modified = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
+    let (warning, notice) = match skipped.is_some_and(|it| modified(it) > modified(&known)) {
+        true => (warning.or(notice), None),
+        false => (warning, notice),
+    };
     match file {
         Some((path, _)) if !is_alone => Err(format!(
             "only a lone store loads {} by itself: move it away, start the cluster, and run `flaredb import` on it",
             path.display()
         )),
-        file => Ok(FirstLoad { file, marker, known, warning }),
+        file => Ok(FirstLoad { file, marker, known, warning, notice }),
     }
 }
 
@@ -164,6 +180,7 @@ impl FirstLoad {
     /// Writes or removes the marker. Call it before the data directory is opened.
     pub(crate) fn begin(&self) -> Result<(), String> {
         self.warning.iter().for_each(|it| tracing::warn!("{it}"));
+        self.notice.iter().for_each(|it| tracing::info!("{it}"));
         let (Some(marker), Some((_, fingerprint))) = (&self.marker, &self.file) else {
             return self.finish();
         };

@@ -166,7 +166,15 @@ async fn a_new_store_loads_the_rdb_file_once_and_whole_even_if_it_is_killed_mean
 
     store.connect().await.expect(&[("SAVE", "+OK")]).await;
     store.kill().await;
+    let warns = |log: String| {
+        log.lines().find(|it| it.contains("is not loaded")).map(|it| it.contains("WARN"))
+    };
     store.start("--dir .").await;
+    assert_eq!(warns(store.log()), Some(false), "{}", store.log());
+    store.kill().await;
+    std::fs::write(store.path("dump.rdb"), &file).unwrap();
+    store.start("--dir .").await;
+    assert_eq!(warns(store.log()), Some(true), "{}", store.log());
     store.kill().await;
     source.expect(&[("SET later 1", "+OK"), ("SAVE", "+OK")]).await;
     std::fs::copy(valkey.path("dump.rdb"), store.path("dump.rdb")).unwrap();
