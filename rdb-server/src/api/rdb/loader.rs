@@ -193,7 +193,12 @@ impl Loader {
     /// Returns the number of keys.
     async fn load_file(&self, config: &Config, path: &Path) -> Result<u64, String> {
         let databases = retrying(|| self.redis.databases()).await.map_err(|it| it.message)?;
-        let first = databases.get(&0).cloned();
+        // A `dbN` that does not exist would cost a namespace only for the functions.
+        let tables = self.handles.namespaces.tables();
+        let (present, unused): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            databases.clone().into_iter().partition(|(number, name)| {
+                *name != format!("db{number}") || tables.namespace(name).is_some()
+            });
         let (sender, mut parts) = mpsc::channel(4);
         let (path, limit, now_ms) =
             (path.to_owned(), config.limits.max_value.as_bytes(), self.handles.router.unix_ms());
@@ -206,7 +211,7 @@ impl Loader {
         });
         let writing = async move {
             let (mut in_flight, mut bytes, mut keys) = (FuturesUnordered::new(), 0, 0);
-            let (mut namespaces, mut is_open) = (BTreeSet::from_iter(first), true);
+            let (mut namespaces, mut is_open) = (BTreeSet::from_iter(present.into_values()), true);
             while is_open || !in_flight.is_empty() {
                 let has_space = in_flight.len() < MAX_IN_FLIGHT[0] && bytes < MAX_IN_FLIGHT[1];
                 tokio::select! {
@@ -232,6 +237,13 @@ impl Loader {
             (written?, read.flatten().map_err(|it| it.to_string())?);
         let libraries = sources.iter().map(|it| library_of(it)).collect::<Result<Vec<_>, _>>();
         let add = libraries.map_err(|failure| format!("a function: {failure:?}"))?;
+        let left_out = unused.iter().filter(|(_, name)| !namespaces.contains(*name));
+        let left_out = Vec::from_iter(left_out.map(|(number, _)| *number));
+        if !add.is_empty() && !left_out.is_empty() {
+            tracing::warn!(
+                "the empty databases {left_out:?} get no functions: run FUNCTION LOAD in any that needs them"
+            );
+        }
         // Redis has one set of functions for all databases.
         for namespace in namespaces.into_iter().filter(|_| !add.is_empty()) {
             let change = ChangeLibraries {

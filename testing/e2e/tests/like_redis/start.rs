@@ -199,3 +199,15 @@ async fn a_store_with_only_a_socket_admits_nobody_on_its_other_ports() {
     let response = rdb_e2e::http::get(addr.parse().unwrap(), "/v1/kv/default/k").await.unwrap();
     assert_eq!(response.status, 401, "{}", response.body);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_database_with_a_namespace_gets_the_functions_of_the_rdb_file() {
+    let Some(mut valkey) = Server::valkey() else { return };
+    let (mut store, mut source) = (Server::flaredb(), valkey.start("").await);
+    source.load_library().await;
+    source.expect(&[("SAVE", "+OK")]).await;
+    std::fs::copy(valkey.path("dump.rdb"), store.path("dump.rdb")).unwrap();
+    let mut client = store.start("--dir . --databases 4 --resp-db 2=cart").await;
+    client.expect(&[("SELECT 2", "+OK"), ("FCALL_RO get 1 k", "$-1")]).await;
+    assert!(store.log().contains("get no functions"), "{}", store.log());
+}
