@@ -223,8 +223,11 @@ impl Export {
             Ok(count)
         });
         let count = written.await?;
-        if let Some(receipt) = source.stalest(receipt).filter(|_| self.stale) {
-            exit::note(&format!("flaredb: {}", receipt::staleness(&receipt)));
+        match source.stalest(receipt) {
+            Some(receipt) if self.stale => {
+                exit::note(&format!("flaredb: {}", receipt::staleness(&receipt)))
+            }
+            receipt => source::warn_if_behind(namespace, receipt),
         }
         if self.file.prefix.is_none()
             && client.libraries(namespace).await.is_ok_and(|it| !it.is_empty())

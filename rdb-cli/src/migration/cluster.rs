@@ -8,7 +8,7 @@ use super::side::{Continuity, Emit, Event, Eviction, Pair, Side};
 use super::wait;
 use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
-use crate::cmd::export::source::record_of;
+use crate::cmd::export::source::{is_behind, record_of};
 use crate::cmd::import::write::{is_loaded, now_ms, within_rate};
 use crate::exit::Error;
 use crate::records::{Part, Record};
@@ -36,8 +36,6 @@ const EVICTION_WAIT: Duration = Duration::from_secs(2);
 const PAGE_ELEMENTS: u32 = 1000;
 /// The usual time within which a watch reports a write. The comparison finds those that take longer.
 const WATCH_DELAY: Duration = Duration::from_millis(50);
-/// An eventual replica that has not heard from all others for this long is no source for a comparison.
-const MAX_STALENESS_MS: u64 = 5000;
 
 pub(crate) struct Cluster {
     client: Client,
@@ -146,7 +144,7 @@ impl Cluster {
             .and_then(|it| it.receipt)
             .filter(|it| it.mode() == Mode::Eventual)
         {
-            if receipt.staleness_bound_ms > MAX_STALENESS_MS {
+            if is_behind(&receipt) {
                 let name = &pair.namespace;
                 return Err(Error::Io(format!(
                     "namespace {name} may have writes on a store that cannot be reached; --stale accepts that"

@@ -4,7 +4,7 @@
 
 use super::compression::Sink;
 use super::replaced::Replaced;
-use super::source::Source;
+use super::source::{Source, warn_if_behind};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::migration::cluster;
@@ -15,7 +15,7 @@ use crate::records::Record;
 use crate::text;
 use bytes::Bytes;
 use clap::ValueEnum;
-use rdb_client::{Client, ScanOptions};
+use rdb_client::{Client, Receipt, ScanOptions};
 use rdb_redis::dump::{FileWriter, Shape, Version, put_library, put_string};
 use rdb_redis::elements::Element;
 use rdb_redis_server::elements::from_message;
@@ -90,7 +90,7 @@ impl RdbExport {
         };
         let (mut has_streams, mut has_deadlines) = (false, false);
         for (database, namespace) in &export.namespaces {
-            let mut source = export.open(namespace).await?;
+            let (mut source, _) = export.open(namespace).await?;
             exit::note(&format!("flaredb: namespace {namespace} becomes database {database}"));
             while !has_deadlines && let Some(records) = source.next().await? {
                 has_streams |= records.iter().any(|it| it.kind() == Kind::Stream);
@@ -116,8 +116,8 @@ impl RdbExport {
         Ok(export)
     }
 
-    async fn open(&self, namespace: &str) -> Result<Source, Error> {
-        Ok(Source::open(self.client.clone(), namespace, self.options.clone(), false).await?.0)
+    async fn open(&self, namespace: &str) -> Result<(Source, Option<Receipt>), Error> {
+        Source::open(self.client.clone(), namespace, self.options.clone(), false).await
     }
 
     /// Returns the number of keys.
@@ -130,7 +130,7 @@ impl RdbExport {
         self.libraries.iter().for_each(|it| put_library(&mut file.buffer, it));
         for (database, namespace) in &self.namespaces {
             file.select(*database);
-            let mut source = self.open(namespace).await?;
+            let (mut source, receipt) = self.open(namespace).await?;
             while let Some(records) = source.next().await? {
                 for record in records {
                     count += usize::from(!record.is_continuation());
@@ -145,6 +145,7 @@ impl RdbExport {
                 }
                 out.write(&file.take()).await?;
             }
+            warn_if_behind(namespace, source.stalest(receipt));
         }
         out.write(&file.finish()).await.map(|()| count)
     }

@@ -3,7 +3,7 @@
 //! A strong namespace is read with the `Export` call, whose one snapshot covers the elements of collections. A scan
 //! serves the other cases: it resumes in an eventual namespace, and every release has it.
 
-use crate::exit::Error;
+use crate::exit::{self, Error};
 use crate::records::{Part, Record};
 use crate::text;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use tonic::Code;
 
 const PAGE_ELEMENTS: u32 = 1000;
+const MAX_STALENESS_MS: u64 = 5000;
 
 pub(super) struct Source {
     reader: Reader,
@@ -58,6 +59,19 @@ fn not_for_csv(key: &[u8], type_name: &str) -> Error {
 
 fn stalest(one: Option<Receipt>, other: Option<Receipt>) -> Option<Receipt> {
     one.into_iter().chain(other).max_by_key(|it| it.staleness_bound_ms)
+}
+
+/// Whether an eventual replica has not heard from all others for so long that one of them is probably down.
+pub(crate) fn is_behind(receipt: &Receipt) -> bool {
+    receipt.mode() == Mode::Eventual && receipt.staleness_bound_ms > MAX_STALENESS_MS
+}
+
+pub(super) fn warn_if_behind(namespace: &str, stalest: Option<Receipt>) {
+    if stalest.as_ref().is_some_and(is_behind) {
+        exit::note(&format!(
+            "flaredb: warning: namespace {namespace} may have writes on a store that cannot be reached, and the export lacks those"
+        ));
+    }
 }
 
 impl Source {

@@ -1,10 +1,12 @@
 //! Exports from and imports into real stores.
 
-use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, records, start};
+use super::real_stores::{TIMEOUT, client, endpoints, json, prepare, put_all, records, start};
 use super::{run, run_with_input};
 use flate2::read::GzEncoder;
+use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
 use std::io::Read;
+use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_imports_without_loss() {
@@ -155,4 +157,22 @@ async fn an_import_outlasts_a_restart() {
     let imported = import.await.unwrap();
     assert_eq!(imported.code, 0, "{}", imported.err);
     assert_eq!(records(&client, "default").await.len(), 10_000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_names_an_eventual_namespace_whose_writes_have_not_arrived() {
+    let mut cluster = prepare(3, &["--namespace-mode", "db2=eventual"]);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
+    cluster.start_all().await.unwrap();
+    let [at, isolated] = [0, 2].map(|it| cluster.addr(it).to_string());
+    json(&isolated, &["ns", "describe", "db2"]);
+    mesh.isolate(2);
+    json(&isolated, &["put", "-n", "db2", "k", "v"]);
+    for flags in [["-n", "db2"]] {
+        let warns = async || {
+            let ran = run(&at, &[&["export"], &flags[..]].concat());
+            ensure(ran.code == 0 && ran.err.contains("namespace db2 may have writes"), ran.err)
+        };
+        eventually(TIMEOUT, "the export warns", warns).await.unwrap();
+    }
 }
