@@ -272,7 +272,7 @@ impl Side for Cluster {
     }
 
     fn databases(&mut self) -> Result<BTreeMap<u32, u64>, Error> {
-        Ok(wait(self.numbering.in_use(&self.client))?)
+        Ok(wait(self.numbering.in_use(&self.client, &self.read))?)
     }
 
     fn count(&mut self, _: u32, namespace: &str) -> Result<Option<u64>, Error> {

@@ -1,11 +1,13 @@
 //! Pairs the numbers of Redis databases with the namespaces in which `SELECT` finds them.
 
 use crate::args::Shared;
+use crate::cmd::export::source::is_behind;
 use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
-use rdb_client::{Client, ClientError};
-use rdb_types::NamespaceName;
+use futures::future::try_join_all;
+use rdb_client::{Client, ClientError, ReadOptions, ScanOptions};
 use rdb_types::grant::{Grant, Keys, Level};
+use rdb_types::{NamespaceName, Reason};
 use std::collections::BTreeMap;
 
 /// A smaller difference between the clocks is ignored.
@@ -33,6 +35,28 @@ pub(crate) fn collision([one, other]: [u32; 2], namespace: &str) -> Error {
     Error::Usage(format!(
         "databases {one} and {other} would overwrite each other in namespace {namespace}. Change the stores' --resp-db, or copy one database at a time, with -n"
     ))
+}
+
+/// False also for a namespace that is gone, or that the token may not read.
+async fn may_have_keys(
+    client: &Client,
+    namespace: &str,
+    read: &ReadOptions,
+) -> Result<bool, ClientError> {
+    let first =
+        ScanOptions { limit: 1, keys_only: true, read: read.clone(), ..ScanOptions::default() };
+    let mut pages = client.scanner(namespace, first);
+    while let Some(page) = pages.next().await {
+        match page {
+            Ok(page)
+                if page.entries.is_empty() && !page.receipt.as_ref().is_some_and(is_behind) => {}
+            Err(error) if error.is_denied() || error.reason == Some(Reason::NamespaceNotFound) => {
+                break;
+            }
+            page => return page.map(|_| true),
+        }
+    }
+    Ok(false)
 }
 
 impl Numbering {
@@ -92,21 +116,27 @@ impl Numbering {
     }
 
     /// The databases that may have keys, with their numbers of keys.
-    pub(crate) async fn in_use(&self, client: &Client) -> Result<BTreeMap<u32, u64>, ClientError> {
-        let may_have_keys = client
-            .list_namespaces()
-            .await?
-            .into_iter()
-            .filter(|it| it.keys > 0 || it.regions == 0 || it.missing_regions > 0);
-        Ok(may_have_keys.filter_map(|it| Some((self.database_of(&it.name)?, it.keys))).collect())
+    pub(crate) async fn in_use(
+        &self,
+        client: &Client,
+        read: &ReadOptions,
+    ) -> Result<BTreeMap<u32, u64>, ClientError> {
+        let all = client.list_namespaces().await?.into_iter().map(async |it| {
+            let Some(number) = self.database_of(&it.name) else { return Ok(None) };
+            // The count is that of one replica, which may lag.
+            let is_used = it.keys > 0
+                || it.regions == 0
+                || it.missing_regions > 0
+                || may_have_keys(client, &it.name, read).await?;
+            Ok::<_, ClientError>(is_used.then_some((number, it.keys)))
+        });
+        Ok(try_join_all(all).await?.into_iter().flatten().collect())
     }
 
     /// Names what an export of all databases leaves out.
     pub(crate) async fn omissions(&self, client: &Client) -> Result<Vec<String>, ClientError> {
         let (mut notes, mut unnumbered) = (Vec::new(), Vec::new());
-        for name in
-            client.list_namespaces().await?.into_iter().filter(|it| it.keys > 0).map(|it| it.name)
-        {
+        for name in client.list_namespaces().await?.into_iter().map(|it| it.name) {
             notes.extend(self.numbers_of(&name).skip(1).map(|it| format!("database {it} is a second number of namespace {name}, and needs an export of its own")));
             unnumbered.extend(self.database_of(&name).is_none().then_some(name));
         }

@@ -77,7 +77,7 @@ impl RdbExport {
                 .for_each(|it| exit::note(&format!("flaredb: {it}")));
             // A mapped namespace exists only after its first write.
             namespaces.retain(|_, name| numbering.database_of(name) == Some(0));
-            for number in numbering.in_use(&client).await?.into_keys() {
+            for number in numbering.in_use(&client, &options.read).await?.into_keys() {
                 namespaces.insert(number, numbering.namespace_of(number)?);
             }
         }

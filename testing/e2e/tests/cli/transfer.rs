@@ -168,7 +168,8 @@ async fn an_export_names_an_eventual_namespace_whose_writes_have_not_arrived() {
     json(&isolated, &["ns", "describe", "db2"]);
     mesh.isolate(2);
     json(&isolated, &["put", "-n", "db2", "k", "v"]);
-    for flags in [["-n", "db2"]] {
+    // The second includes the namespace, although this store counts no key in it.
+    for flags in [["-n", "db2"], ["--format", "rdb"]] {
         let warns = async || {
             let ran = run(&at, &[&["export"], &flags[..]].concat());
             ensure(ran.code == 0 && ran.err.contains("namespace db2 may have writes"), ran.err)
