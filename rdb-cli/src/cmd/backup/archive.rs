@@ -13,12 +13,15 @@ mod time;
 
 use crate::exit::Error;
 use crate::location::{Folder, Location};
+use futures::{Stream, StreamExt, stream};
 use index::Index;
 use name::Entry;
 use rdb_proto::archive::Point;
+use std::io::{self, Read};
 
 /// The size of the first read of a point's description.
 const HEAD_BYTES: u64 = 16 << 10;
+const DOWNLOADS_IN_FLIGHT: usize = 32;
 
 /// The name by which the cluster reports an archive's lag.
 pub(super) fn reported_name(location: &Location) -> String {
@@ -74,6 +77,20 @@ impl Archive {
                 None => return file::read_head(&start[..], entry).map(|(point, _)| point),
             }
         }
+    }
+
+    /// Opens the files of a chain in order, and downloads ahead.
+    fn files(
+        &self,
+        chain: &[Entry],
+    ) -> impl Stream<Item = (Entry, io::Result<Box<dyn Read + Send>>)> {
+        let download = move |&entry: &Entry| {
+            let folder = self.folder.clone();
+            let opened =
+                tokio::spawn(async move { folder.open(&entry.to_string(), entry.bytes).await });
+            async move { (entry, opened.await.map_err(io::Error::from).flatten()) }
+        };
+        stream::iter(chain).map(download).buffered(DOWNLOADS_IN_FLIGHT)
     }
 
     fn path_of(&self, name: impl std::fmt::Display) -> String {

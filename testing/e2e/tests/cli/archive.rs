@@ -222,7 +222,7 @@ async fn a_missing_or_damaged_file_is_named_before_anything_is_written() {
     shell.expect("ns describe copy", 3, "").await;
 
     // The next follower continues from the last point that works.
-    let _follower = shell.follow("");
+    let mut follower = shell.follow("");
     shell.settle().await;
     shell.expect("backup restore ARCHIVE --at latest -n default --as copy", 0, "").await;
     assert_eq!(records(&client, "copy").await, records(&client, "default").await);
@@ -232,6 +232,16 @@ async fn a_missing_or_damaged_file_is_named_before_anything_is_written() {
     std::fs::write(&files[0], "").unwrap();
     let has_new_chain = async || ensure(full_points() == 2, "not yet");
     eventually(TIMEOUT, "a damaged full point is replaced", has_new_chain).await.unwrap();
+    shell.expect("backup verify ARCHIVE --at latest", 0, "").await;
+
+    // No follower continues a chain with a file that was truncated while none ran.
+    shell.settle().await;
+    follower.kill().await.unwrap();
+    let middle = shell.files().into_iter().nth_back(1).unwrap();
+    let bytes = std::fs::read(&middle).unwrap();
+    std::fs::write(middle, &bytes[..bytes.len() - 1]).unwrap();
+    let _follower = shell.follow("");
+    shell.settle().await;
     shell.expect("backup verify ARCHIVE --at latest", 0, "").await;
 }
 
@@ -291,7 +301,8 @@ async fn an_encrypted_archive_is_continued_and_listed_without_its_secret_key() {
         follower.kill().await.unwrap();
     }
     let files = shell.files();
-    assert_eq!(files.iter().filter(|it| it.to_string_lossy().contains("_full_")).count(), 1);
+    // The second follower cannot check the files of the first.
+    assert_eq!(files.iter().filter(|it| it.to_string_lossy().contains("_full_")).count(), 2);
     for file in files {
         let text = String::from_utf8_lossy(&std::fs::read(file).unwrap()).into_owned();
         assert!(text.contains("age-encryption.org") && !text.contains("confidential"));

@@ -11,12 +11,12 @@
 mod chain;
 mod taker;
 
-use super::Archive;
 use super::name::{Entry, source_of};
+use super::{Archive, file};
 use crate::args::{self, Shared};
 use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
-use crate::location::{Location, NewFile, Recipients};
+use crate::location::{Keys, Location, NewFile, Recipients};
 use crate::signals::Signals;
 use chain::{Schedule, Tip};
 use clap::Args;
@@ -121,6 +121,10 @@ impl Follow {
     }
 }
 
+fn note_unusable(file: &str, why: &str) {
+    exit::note(&format!("flaredb: starting with a full point, because {file} is unusable: {why}"));
+}
+
 impl Follower<'_> {
     /// Continues from the latest point whose chain is complete.
     async fn resume(&self) -> Result<(), Error> {
@@ -145,13 +149,32 @@ impl Follower<'_> {
                         self.archive.location
                     )));
                 }
-                self.stored.replace(Some(Tip::of_chain(&chain, point)));
+                let mut tip = Tip::of_chain(&chain, point);
+                // Without the secret key, an encrypted file cannot be checked.
+                tip.is_unchecked = tip.point.recipients != 0;
+                if !tip.is_unchecked
+                    && let Some((file, why)) = self.first_unusable(&chain).await
+                {
+                    note_unusable(&file, &why);
+                    tip.break_chain(last);
+                }
+                self.stored.replace(Some(tip));
             }
-            Err((file, why)) => exit::note(&format!(
-                "flaredb: starting with a full point, because {file} is unusable: {why}"
-            )),
+            Err((file, why)) => note_unusable(&file, &why),
         }
         Ok(())
+    }
+
+    /// Reads a chain. Returns the path of its first corrupt file, and the reason.
+    async fn first_unusable(&self, chain: &[Entry]) -> Option<(String, String)> {
+        let mut files = self.archive.files(chain);
+        while let Some((entry, input)) = files.next().await {
+            let read = |input| file::read(input, &entry, &Keys::new(), |_| Ok(()));
+            if let Err(why) = input.map_err(|error| error.to_string()).and_then(read) {
+                return Some((self.archive.path_of(entry), why));
+            }
+        }
+        None
     }
 
     fn check_source(&self, source: u32) -> Result<(), Error> {

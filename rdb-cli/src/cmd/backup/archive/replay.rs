@@ -12,7 +12,7 @@ use crate::exit::{self, Error};
 use crate::location::{Identities, Input, Keys, Location};
 use crate::signals::Signals;
 use clap::Args;
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use rdb_proto::archive::{Namespace, Point};
 use rdb_proto::backup::Block;
 use rdb_region::archive::Replay;
@@ -22,7 +22,6 @@ use std::io::{BufWriter, Seek, Write};
 use std::sync::Arc;
 use tempfile::TempDir;
 
-const DOWNLOADS_IN_FLIGHT: usize = 32;
 const DATABASE_MEMORY_BYTES: usize = 192 << 20;
 
 /// The flags that select a point of an archive.
@@ -228,14 +227,8 @@ impl Search {
     }
 
     async fn replay(&self, chain: &[Entry], keys: &Keys, replay: &mut Replay) -> Result<(), Error> {
-        let download = |entry: &Entry| {
-            let (folder, entry) = (self.archive.folder.clone(), *entry);
-            tokio::spawn(async move { folder.open(&entry.to_string(), entry.bytes).await })
-        };
-        let mut files = stream::iter(chain).map(download).buffered(DOWNLOADS_IN_FLIGHT);
-        for entry in chain {
-            let Some(opened) = files.next().await else { break };
-            let input = opened.map_err(std::io::Error::from).flatten();
+        let mut files = self.archive.files(chain);
+        while let Some((ref entry, input)) = files.next().await {
             let input = input.map_err(|error| self.unusable(entry, &error.to_string()))?;
             let mut failure = None;
             let add = |part| replay.add(part).map_err(|error| failure.insert(error).to_string());

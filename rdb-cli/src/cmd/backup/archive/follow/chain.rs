@@ -23,6 +23,8 @@ pub(super) struct Tip {
     /// The size of the files after that.
     changed_bytes: u64,
     is_broken: bool,
+    /// Whether it has files of an earlier follower that this one cannot read.
+    pub(super) is_unchecked: bool,
 }
 
 impl Tip {
@@ -30,7 +32,7 @@ impl Tip {
     pub(super) fn of_chain(chain: &[Entry], point: Point) -> Tip {
         let changed_bytes = chain[1..].iter().map(|it| it.bytes).sum();
         let (full, file) = (chain[0], chain[chain.len() - 1]);
-        Tip { point, file, full, changed_bytes, is_broken: false }
+        Tip { point, file, full, changed_bytes, is_broken: false, is_unchecked: false }
     }
 
     /// The tip after the next point, which has a file unless it is unchanged.
@@ -94,7 +96,11 @@ impl Schedule {
             taken.point.time_ms.abs_diff(stored.full.time_ms) >= self.keep_ms.min(24 * HOUR_MS);
         let is_long = stored.changed_bytes > 2 * stored.full.bytes.max(MIN_FULL_BYTES);
         let is_readable = taken.point.namespaces.iter().all(|it| it.unread.is_empty());
-        if (is_old || is_long) && is_readable { Wanted::Full } else { Wanted::Changes }
+        if (is_old || is_long || stored.is_unchecked) && is_readable {
+            Wanted::Full
+        } else {
+            Wanted::Changes
+        }
     }
 
     /// The file for a point. An unchanged one gets none, unless it shows that the follower ran.
@@ -161,6 +167,8 @@ mod tests {
         assert_eq!(wanted(&next(Some(&full), 1000 + 24 * HOUR_MS, 0)), Wanted::Full);
         assert_eq!(schedule().wanted(&next(None, 4000, 1), Some(&long), 0), Wanted::Changes);
         assert_eq!(schedule().wanted(&short, Some(&short), 5), Wanted::NewChain);
+        short.is_unchecked = true;
+        assert_eq!(wanted(&short), Wanted::Full);
         short.break_chain(&full.file);
         assert_eq!(wanted(&short), Wanted::NewChain);
     }
