@@ -10,9 +10,11 @@ mod s3;
 pub(crate) use encryption::{Cipher, Identities, Input, Keys, Recipients, decrypt};
 pub(crate) use folder::{Folder, NewFile};
 
-use crate::exit::Error;
+use crate::cmd::import::write::now_ms;
+use crate::exit::{self, Error};
 use crate::signals::Signals;
 use rdb_server::config::{ThisHost, expand_home};
+use rdb_status::text::utc;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -37,6 +39,13 @@ pub(crate) struct Existing {
 
 impl Existing {
     const HEAD_BYTES: u64 = 64 << 10;
+    /// About what the header of an encrypted file takes.
+    const OVERHEAD_BYTES: u64 = 1 << 10;
+
+    /// Whether it has over twice the size of a new file, before that is encrypted.
+    pub(crate) fn is_far_larger(&self, bytes: u64) -> bool {
+        2 * bytes + Existing::OVERHEAD_BYTES < self.bytes
+    }
 
     pub(crate) fn is_encrypted(&self) -> bool {
         encryption::is_encrypted(&self.head)
@@ -111,6 +120,22 @@ impl Location {
         Error::Usage(format!(
             "{self} {why}. It is unchanged: choose another name, or give --yes to replace it"
         ))
+    }
+
+    /// Gives the file a second name, so that it survives being replaced.
+    pub(crate) async fn preserve(&self, why: &str) -> Result<(), Error> {
+        let suffix = format!(".before-{}", utc(now_ms()).replace(':', "-"));
+        let copy = match self {
+            Location::Standard => return Ok(()),
+            Location::Path(path) => link(path, &suffix).map(Location::Path),
+            Location::S3(object) => object.copy(&suffix).await.map(Location::S3),
+        };
+        let copy =
+            copy.map_err(|error| self.kept(&format!("{why}, and cannot be copied: {error}")))?;
+        exit::note(&format!(
+            "flaredb: warning: {self} {why}, so it is kept as {copy}. With --yes, it is only replaced"
+        ));
+        Ok(())
     }
 
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
@@ -224,6 +249,15 @@ impl Location {
             _ => Error::Io(format!("cannot write {self}: {error}")),
         }
     }
+}
+
+/// Links or copies a file to its name with a suffix.
+fn link(path: &Path, suffix: &str) -> io::Result<PathBuf> {
+    let path = fs::canonicalize(path)?;
+    let mut copy = path.clone();
+    copy.as_mut_os_string().push(suffix);
+    fs::hard_link(&path, &copy).or_else(|_| fs::copy(&path, &copy).map(drop))?;
+    File::open(&copy)?.sync_all().map(|()| copy)
 }
 
 fn directory_of(path: &Path) -> &Path {

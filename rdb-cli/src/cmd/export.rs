@@ -180,8 +180,7 @@ impl Export {
                 false => Replaced::at(file, !self.file.recipients.is_empty()).await,
             };
             let count = fill(&mut sink, &mut old).await?;
-            old.check(file)?;
-            sink.finish().await.map(|()| count)
+            old.check(file, count, sink.finish().await?).await.map(|()| count)
         });
         written.await
     }

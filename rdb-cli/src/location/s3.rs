@@ -112,6 +112,13 @@ impl Object {
         Ok(Existing { bytes, head })
     }
 
+    /// Copies the object to its name with a suffix.
+    pub(super) async fn copy(&self, suffix: &str) -> io::Result<Object> {
+        let key = Path::parse(format!("{}{suffix}", self.key)).map_err(io::Error::other)?;
+        Settings::from_env()?.client(&self.bucket)?.copy(&self.key, &key).await?;
+        Ok(Object { bucket: self.bucket.clone(), key })
+    }
+
     pub(super) async fn upload(&self) -> io::Result<Upload> {
         Upload::begin(&Settings::from_env()?.client(&self.bucket)?, &self.key).await
     }

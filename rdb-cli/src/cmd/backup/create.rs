@@ -1,10 +1,10 @@
 //! `flaredb backup create`: copies the blocks that a store streams into a file.
 
 use super::contents::{Checker, Contents};
-use super::{Missing, client_of_one_cluster, format, report};
+use super::{Missing, client_of_one_cluster, format, report, verify};
 use crate::args::{self, Shared};
 use crate::exit::{self, Error};
-use crate::location::{Existing, Location, Recipients, Writer};
+use crate::location::{Existing, Identities, Location, Recipients, Writer};
 use crate::output;
 use crate::signals::Signals;
 use clap::Args;
@@ -15,8 +15,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// About what the header of an encrypted file takes.
-const OVERHEAD_BYTES: u64 = 1 << 10;
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
@@ -52,6 +50,9 @@ impl Create {
                 && let Some(old) = self.file.existing().await
             {
                 self.check_replacing(&old, &contents, bytes).map_err(|why| self.file.kept(why))?;
+                if old.is_far_larger(bytes) || self.loses_records(&old, &contents, shared).await {
+                    self.file.preserve("holds data that this backup lacks").await?;
+                }
             }
             Ok((client, contents))
         });
@@ -86,10 +87,8 @@ impl Create {
         new: &Contents,
         bytes: u64,
     ) -> Result<(), &'static str> {
-        let (is_empty, is_far_smaller) = (
-            new.namespaces.iter().all(|it| it.records == 0),
-            2 * bytes + OVERHEAD_BYTES < old.bytes,
-        );
+        let (is_empty, is_far_smaller) =
+            (new.namespaces.iter().all(|it| it.records == 0), old.is_far_larger(bytes));
         if old.is_encrypted() {
             return if is_empty && is_far_smaller {
                 Err("holds data, and this backup has none")
@@ -115,6 +114,24 @@ impl Create {
             true => Err("is a complete backup, and this one lacks regions that cannot be reached"),
             false => Ok(()),
         }
+    }
+
+    /// Whether most records would be lost, or with `-n` another namespace. Only `-n` is worth reading a large file.
+    async fn loses_records(&self, old: &Existing, new: &Contents, shared: &Shared) -> bool {
+        let only = shared.given_namespace();
+        let old = match only {
+            Some(_) if !old.is_encrypted() => {
+                let file = self.file.open(&Identities::default()).await;
+                file.and_then(|it| verify(&self.file, &it)).ok()
+            }
+            _ => Contents::read(&old.head[..]).ok(),
+        };
+        let records = |it: &Contents| it.namespaces.iter().map(|it| it.records).sum::<u64>();
+        let is_other = |name: &str| only.is_some_and(|it| it != name);
+        old.is_some_and(|old| {
+            records(&old) > 2 * records(new)
+                || old.namespaces.iter().any(|it| it.records > 0 && is_other(&it.namespace.name))
+        })
     }
 
     async fn start_when_available(&self, shared: &Shared) -> Result<(Client, BackupBlocks), Error> {

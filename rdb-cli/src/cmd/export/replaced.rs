@@ -1,11 +1,11 @@
-//! Keeps an export from replacing somebody else's file, if most of its keys would be lost.
+//! Keeps an export from replacing somebody else's file, if most of its keys would be lost, and preserves an earlier export that is far larger.
 //!
 //! An earlier export is recognized by its first bytes: only a server's RDB file starts with properties, and the text formats are
 //! always sorted, and laid out in one way.
 
 use crate::cmd::import::rdb::MAX_STRING_BYTES;
 use crate::exit::Error;
-use crate::location::{Identities, Location};
+use crate::location::{Existing, Identities, Location};
 use crate::migration::keys;
 use crate::migration::table::{Id, Table};
 use crate::records::{self, csv, jsonl};
@@ -17,6 +17,7 @@ const FIRST_FIELDS: [&str; 3] = [r#"{"key"#, r#"{"expires_at_ms":""#, r#"{"eleme
 
 pub(super) enum Replaced {
     Nothing,
+    Export(Existing),
     Unreadable,
     /// The keys that have not been exported yet, and the numbers of those and of the others.
     Keys(Table<()>, [u64; 2]),
@@ -69,7 +70,7 @@ impl Replaced {
             && records::decompress(Box::new(&old.head[..]))
                 .is_ok_and(|(head, ..)| is_export(&head));
         if is_ours || (is_encrypted && old.is_encrypted()) {
-            return Replaced::Nothing;
+            return Replaced::Export(old);
         }
         let (mut keys, mut count) = (Table::default(), 0);
         let read =
@@ -86,8 +87,17 @@ impl Replaced {
         }
     }
 
-    pub(super) fn check(&self, file: &Location) -> Result<(), Error> {
+    /// Takes the number of keys and the size of the new export.
+    pub(super) async fn check(
+        &self,
+        file: &Location,
+        count: usize,
+        bytes: u64,
+    ) -> Result<(), Error> {
         match *self {
+            Replaced::Export(ref old) if old.is_far_larger(bytes) || (count == 0 && bytes < old.bytes && !old.is_encrypted()) => {
+                file.preserve("holds data that this export lacks").await
+            }
             Replaced::Unreadable => Err(file.kept("is not an earlier export")),
             Replaced::Keys(_, [lost, kept]) if lost > kept => Err(file.kept(&format!(
                 "is not an earlier export, and would lose {lost} of its {}. To load it, use `flaredb import`", keys(lost + kept)

@@ -44,6 +44,31 @@ async fn a_backup_replaces_only_an_earlier_one_of_its_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_or_export_with_more_data_is_kept_beside_the_new_one() {
+    let ((cluster, _ports, mut store), dir) = (start(&[]).await, tempfile::tempdir().unwrap());
+    let at = endpoints(&cluster);
+    // Returns whether the old file has survived.
+    let keeps = |command: &[&str], name: &str| {
+        let file = dir.path().join(name);
+        let old = fs::read(&file).ok();
+        expect(&at, &[command, &[file.to_str().unwrap()]].concat(), 0, "");
+        let mut others = fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path());
+        others.any(|it| it != file && fs::read(it).ok() == old)
+    };
+    let all = [(&["backup", "create"][..], "a"), (&["export"], "a.rdb"), (&["export"], "a.csv.gz")];
+    store.expect(&[("SET k v", "+OK"), ("SELECT 1", "+OK"), ("SET k v", "+OK")]).await;
+    for (command, name) in all.repeat(2) {
+        assert!(!keeps(command, name), "{name}");
+    }
+    assert!(keeps(&["backup", "create", "-n", "default"], "a"));
+    assert!(!keeps(&["backup", "create", "-n", "default"], "a"));
+    store.expect(&[("FLUSHALL", "+OK")]).await;
+    for (command, name) in all {
+        assert!(keeps(command, name), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_a_tiny_cache_nor_an_empty_name_empties_a_namespace() {
     let (cluster, _ports, mut store) = start(&[]).await;
     let at = endpoints(&cluster);

@@ -120,6 +120,12 @@ async fn a_backup_goes_to_s3_and_back() {
     assert!(records(&client, "copy").await == records(&client, "default").await);
 
     put_all(&client, "small", [("k".into(), "v".into())]).await;
+    let ran = s3.flaredb(&at, SECRET, &["backup", "create", url, "-n", "small"]).await;
+    let stderr = String::from_utf8_lossy(&ran.stderr);
+    let kept = stderr.split_once("kept as ").and_then(|it| it.1.split_once(". ")).expect(&stderr).0;
+    let ran = s3.flaredb(&at, SECRET, &["backup", "verify", kept]).await;
+    assert!(String::from_utf8_lossy(&ran.stdout).contains("default"), "{ran:?}");
+
     let url = "s3://backups/small.csv.gz";
     for args in [["export", url, "-n", "small"], ["import", url, "-n", "imported"]] {
         assert!(s3.flaredb(&at, SECRET, &args).await.status.success(), "{args:?}");
