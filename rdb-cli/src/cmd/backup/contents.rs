@@ -1,6 +1,7 @@
 //! Checks the order and the totals of a backup's blocks, and summarizes them.
 
 use super::format::Decoder;
+use crate::cmd::import::write::now_ms;
 use crate::{output, text};
 use bytes::Bytes;
 use prost::Message;
@@ -11,6 +12,7 @@ use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
+use rdb_types::deadlines::is_due;
 use rdb_types::element::user_key;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -29,6 +31,8 @@ pub(super) struct Summary {
     pub(super) namespace: Namespace,
     /// Strings and collections.
     pub(super) records: u64,
+    /// Those that had not expired when the file was read.
+    pub(super) unexpired: u64,
     pub(super) collections: u64,
     rows: u64,
     /// The key and the expiry time of the last record, if it belongs to a collection.
@@ -132,6 +136,7 @@ impl Summary {
         }
         self.owner = kind.is_collection().then(identity).flatten();
         self.records += 1;
+        self.unexpired += u64::from(!is_due(record.expires_at_ms, now_ms()));
         self.collections += u64::from(kind.is_collection());
         self.bytes += (record.key.len() + record.value.len()) as u64;
         self.measure(&record.key, if kind.is_collection() { &[] } else { &record.value[..] })

@@ -389,8 +389,11 @@ impl Job<'_> {
         self.run.target.keys > 0 && !self.run.target.restoring
     }
 
+    /// A flush keeps the record of a restore, so at least half of the keys must be there too.
     fn was_restored(&self) -> bool {
-        self.run.target.source == self.source && !self.run.target.restoring
+        let Run { target, only_lost, .. } = &self.run;
+        let has_keys = *only_lost || 2 * target.keys >= self.summary.unexpired;
+        target.source == self.source && !target.restoring && has_keys
     }
 
     fn is_done(&self) -> bool {

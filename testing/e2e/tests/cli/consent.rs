@@ -95,3 +95,19 @@ fn a_rotated_secret_replaces_no_other_kind_of_file() {
         "choose another file",
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flushed_namespace_does_not_count_as_restored() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, file) = (endpoints(&cluster), cluster.dir().join("backup").display().to_string());
+    let restore = ["backup", "restore", &file, "--tokens"];
+    store.expect(&[("SET k v", "+OK"), ("SELECT 1", "+OK"), ("MSET a 1 b 2 c 3", "+OK")]).await;
+    expect(&at, &["backup", "create", &file], 0, "");
+    for flush in ["FLUSHALL", "FLUSHDB"] {
+        store.expect(&[(flush, "+OK")]).await;
+        expect(&at, &restore, 0, "");
+        store.expect(&[("DBSIZE", ":3")]).await;
+    }
+    store.expect(&[("FLUSHDB", "+OK"), ("SET heartbeat 1", "+OK")]).await;
+    expect(&at, &restore, 1, "hold data: db1.");
+}
