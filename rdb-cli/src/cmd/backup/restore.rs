@@ -17,7 +17,7 @@ use prost::Message;
 use rdb_client::Client;
 use rdb_proto::backup::{self, InspectResponse, Target, block::Kind, restore_request::Step};
 use rdb_proto::{convert, kv, raft};
-use rdb_status::text::mode;
+use rdb_status::text::{mode, utc};
 use rdb_types::{Mode, Reason, Sharding};
 use run::Run;
 use serde_json::json;
@@ -103,7 +103,14 @@ impl Restore {
             );
             jobs.clear();
         }
+        self.note_earlier_point(location, &contents.header, &jobs).await;
         check(&jobs, &cluster)?;
+        if self.at.is_relative() && !jobs.is_empty() {
+            let time = utc(contents.header.created_at_ms);
+            exit::note(&format!(
+                "flaredb: if this restore is interrupted, run it again with --at {time}"
+            ));
+        }
         for job in jobs.iter_mut().filter(|job| !job.is_done()) {
             job.choose_sharding(&client, self.slot_shards, &cluster).await?;
         }
@@ -166,6 +173,26 @@ impl Restore {
         self.missing.check(&contents, shared.given_namespace(), "was restored")
     }
 
+    /// Names the time of the archive from which an occupied namespace was restored.
+    async fn note_earlier_point(
+        &self,
+        location: &Location,
+        header: &backup::Header,
+        jobs: &[Job<'_>],
+    ) {
+        let is_other =
+            |it: &&Job<'_>| it.holds_data() && ![0, it.source].contains(&it.run.target.source);
+        let Some(Job { run, summary, .. }) = jobs.iter().find(is_other) else { return };
+        let is_source = |id: &str| source_of(id, &summary.namespace.name) == run.target.source;
+        if let Some(time) = self.at.time_of(location, &header.backup_id, is_source).await {
+            exit::note(&format!(
+                "flaredb: {} was restored from another point. To finish that restore, give --at {}",
+                run.name,
+                utc(time)
+            ));
+        }
+    }
+
     fn select<'c>(
         &self,
         contents: &'c Contents,
@@ -180,7 +207,7 @@ impl Restore {
                 Job {
                     summary,
                     sharding: None,
-                    source: xxh3_64(format!("{}/{name}", contents.header.backup_id).as_bytes()),
+                    source: source_of(&contents.header.backup_id, name),
                     run: Run::new(self.new_name.as_ref().unwrap_or(name), Target::default()),
                 }
             })
@@ -263,6 +290,11 @@ async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), 
     }
     crate::cmd::token::warn_if_disabled(client).await;
     Ok(())
+}
+
+/// Identifies a namespace of a backup.
+fn source_of(backup_id: &str, namespace: &str) -> u64 {
+    xxh3_64(format!("{backup_id}/{namespace}").as_bytes())
 }
 
 /// Whether an earlier run restored every namespace, and they are in use.

@@ -39,6 +39,25 @@ pub(crate) struct At {
 }
 
 impl At {
+    /// Whether the same flags may select another point later.
+    pub(crate) fn is_relative(&self) -> bool {
+        matches!(self.at, Some(Time::Latest | Time::Ago(_)))
+    }
+
+    /// The time of the point whose backup id `is_wanted`. `other_id` is that of another point, with the same flags.
+    pub(crate) async fn time_of(
+        &self,
+        location: &Location,
+        other_id: &str,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Option<u64> {
+        let (_, selection) = self.at.and(other_id.split_once('-'))?;
+        let index = Archive::open(location).ok()?.index().await.ok()?;
+        let found =
+            index.restorable().rfind(|it| is_wanted(&format!("{:016x}-{selection}", it.id)));
+        found.map(|it| it.time_ms)
+    }
+
     /// Opens a backup file, or makes one from an archive. `only` names the namespace that is needed.
     pub(crate) async fn open(
         &self,
