@@ -359,11 +359,17 @@ impl Side for Cluster {
         Ok(wait(libraries(&self.client, &pair.namespace))?)
     }
 
-    fn load_libraries(&mut self, pair: &Pair, sources: &[Bytes]) -> Result<(), Error> {
-        let (known, mut all) = (
-            if self.dry_run || sources.is_empty() { Vec::new() } else { self.libraries(pair)? },
-            BTreeMap::new(),
-        );
+    fn load_libraries(
+        &mut self,
+        pair: &Pair,
+        sources: &[Bytes],
+        outdated: &[String],
+    ) -> Result<(), Error> {
+        if sources.is_empty() && outdated.is_empty() {
+            return Ok(());
+        }
+        let (known, mut all) =
+            (if self.dry_run { Vec::new() } else { self.libraries(pair)? }, BTreeMap::new());
         for source in known.iter().chain(sources) {
             let library = rdb_redis_server::library_of(source).map_err(|failure| match failure {
                 Failure::Command(text) => text,
@@ -375,9 +381,11 @@ impl Side for Cluster {
                     why.escape_debug()
                 ))
             })?;
-            all.insert(library.name.clone(), library);
+            if sources.contains(source) || !outdated.contains(&library.name) {
+                all.insert(library.name.clone(), library);
+            }
         }
-        if self.dry_run || sources.iter().all(|it| known.contains(it)) {
+        if self.dry_run || (outdated.is_empty() && sources.iter().all(|it| known.contains(it))) {
             return Ok(());
         }
         if or_empty(wait(self.client.describe_namespace(&pair.namespace)).map(Some))?.is_none() {

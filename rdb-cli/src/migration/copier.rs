@@ -14,7 +14,7 @@ use super::table::Id;
 use super::target::Target;
 use crate::exit::Error;
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 /// What the command line asks of the engine.
@@ -46,6 +46,8 @@ pub(super) struct Copier {
     pub(super) source: Box<dyn Side>,
     pub(super) target: Target,
     pub(super) databases: Vec<Database>,
+    /// The code of the libraries that have been copied, by namespace.
+    pub(super) libraries: HashMap<String, Vec<Bytes>>,
     pub(super) status: Status,
     /// Of the source.
     pub(super) changes: Changes,
@@ -74,6 +76,7 @@ impl Copier {
             source,
             target,
             databases: Vec::new(),
+            libraries: HashMap::new(),
             status,
             changes,
             gap: Continuity::Unbroken,

@@ -27,8 +27,6 @@ pub(super) struct Database {
     pub(super) losses: Losses,
     /// The keys to copy again at the end: those that failed, and streams, because Redis reports no change of their groups.
     pub(super) unsure: BTreeSet<Bytes>,
-    /// The code of the libraries that have been copied.
-    pub(super) libraries: Vec<Bytes>,
 }
 
 #[derive(Default)]
@@ -60,7 +58,6 @@ impl Database {
             ledger: Ledger::new(options.mode.delete),
             losses: Losses::new(!options.is_import),
             unsure: BTreeSet::new(),
-            libraries: Vec::new(),
         }
     }
 

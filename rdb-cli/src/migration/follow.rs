@@ -147,8 +147,8 @@ impl Follower {
             self.copier.changes.lose();
             for database in &mut self.copier.databases {
                 database.ledger.roll_back();
-                database.libraries.clear();
             }
+            self.copier.libraries.clear();
         }
         Ok(continuity)
     }

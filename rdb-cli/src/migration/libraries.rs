@@ -2,7 +2,7 @@
 
 use super::copier::Copier;
 use super::database::Database;
-use super::side::{Pair, Side};
+use super::side::Pair;
 use crate::exit::Error;
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -11,49 +11,82 @@ fn name_of(code: &Bytes) -> Option<String> {
     Some(rdb_redis_server::library_of(code).ok()?.name)
 }
 
-impl Database {
-    /// Loads those that have changed in the source, unless another client has replaced their copy.
-    fn load_libraries(&mut self, target: &mut dyn Side, all: Vec<Bytes>) -> Result<(), Error> {
-        let mut changed =
-            Vec::from_iter(all.iter().filter(|it| !self.libraries.contains(it)).cloned());
-        if !changed.is_empty() && !self.libraries.is_empty() {
-            let found = target.libraries(&self.pair)?;
-            let foreign =
-                Vec::from_iter(self.libraries.iter().filter(|it| !found.contains(it)).map(name_of));
-            changed.retain(|it| !foreign.contains(&name_of(it)));
-        }
-        target.load_libraries(&self.pair, &changed).map(|()| self.libraries = all)
-    }
+/// Whether two libraries cannot be loaded together, because they have a function of the same name.
+fn collide(one: &Bytes, other: &Bytes) -> bool {
+    let [Ok(one), Ok(other)] = [one, other].map(|it| rdb_redis_server::library_of(it)) else {
+        return false;
+    };
+    let has = |name: &str| one.functions.iter().any(|it| it.name.eq_ignore_ascii_case(name));
+    one.name != other.name && other.functions.iter().any(|it| has(&it.name))
 }
 
 impl Copier {
     pub(super) fn copy_libraries(&mut self) -> Result<(), Error> {
-        let Copier { options, source, target, databases, status, .. } = self;
-        let mut first = HashMap::new();
-        target.host.check_lease()?;
-        for database in databases {
-            let namespace = database.pair.namespace.clone();
+        self.target.host.check_lease()?;
+        let (mut first, mut wanted) = (HashMap::new(), Vec::new());
+        for Database { pair, .. } in &self.databases {
+            let namespace = &pair.namespace;
             let mut is_consistent = |code: &Bytes| {
                 let Some(name) = name_of(code) else { return true };
                 let (kept, owner) =
                     first.entry(name.clone()).or_insert((code.clone(), namespace.clone()));
                 if kept != code {
                     let what = format!("library {name} of namespace {namespace}");
-                    status.lock().list(what.as_bytes(), &format!("namespace {owner} has another version. Remove the outdated one with FUNCTION DELETE"));
+                    self.status.lock().list(what.as_bytes(), &format!("namespace {owner} has another version. Remove the outdated one with FUNCTION DELETE"));
                 }
                 kept == code
             };
-            let all = source
-                .libraries(&database.pair)
-                .map(|all| Vec::from_iter(all.into_iter().filter(&mut is_consistent)));
-            match all.and_then(|all| database.load_libraries(&mut *target.side, all)) {
-                Err(error) if !options.mode.follow => status
-                    .lock()
-                    .list(format!("the functions of {namespace}").as_bytes(), &error.to_string()),
+            let all = self.source.libraries(pair);
+            wanted.push((
+                pair.clone(),
+                all.map(|all| Vec::from_iter(all.into_iter().filter(&mut is_consistent))),
+            ));
+        }
+        let is_complete = wanted.iter().all(|(_, all)| all.is_ok());
+        let is_gone = |name: &str| is_complete && !first.contains_key(name);
+        for (pair, all) in wanted {
+            match all.and_then(|all| self.load_libraries(&pair, all, is_gone)) {
+                Err(error) if !self.options.mode.follow => self.status.lock().list(
+                    format!("the functions of {}", pair.namespace).as_bytes(),
+                    &error.to_string(),
+                ),
                 copied => copied?,
             }
         }
         Ok(())
+    }
+
+    /// Loads those that have changed in the source, unless another client has replaced their copy.
+    ///
+    /// Removes the copies of those that are gone from the source. Another library is removed by `--delete` if it is in the way, and by
+    /// `--delete --yes` unless it may serve other databases.
+    fn load_libraries(
+        &mut self,
+        pair: &Pair,
+        all: Vec<Bytes>,
+        is_gone: impl Fn(&str) -> bool,
+    ) -> Result<(), Error> {
+        let (options, target) = (&self.options, &mut self.target.side);
+        let copied = self.libraries.entry(pair.namespace.clone()).or_default();
+        let mut changed = Vec::from_iter(all.iter().filter(|it| !copied.contains(it)).cloned());
+        let may_remove = options.mode.delete || !copied.is_empty();
+        let found = if may_remove { target.libraries(pair)? } else { Vec::new() };
+        let foreign = Vec::from_iter(copied.iter().filter(|it| !found.contains(it)).map(name_of));
+        changed.retain(|it| !foreign.contains(&name_of(it)));
+        let removes_any =
+            options.accepts_loss() && (options.is_import || options.database.is_none());
+        let outdated = found.iter().filter_map(|old| {
+            let (name, is_copy) = (name_of(old)?, copied.contains(old));
+            let is_in_the_way = changed.iter().any(|it| collide(old, it));
+            let is_outdated = match is_gone(&name) {
+                true => is_copy || removes_any || (is_in_the_way && options.mode.delete),
+                false => {
+                    is_in_the_way && changed.iter().any(|it| name_of(it).as_ref() == Some(&name))
+                }
+            };
+            is_outdated.then_some(name)
+        });
+        target.load_libraries(pair, &changed, &Vec::from_iter(outdated)).map(|()| *copied = all)
     }
 
     /// The first lines of the libraries that the target lacks. It may have more.

@@ -461,7 +461,21 @@ impl Side for Redis {
         })
     }
 
-    fn load_libraries(&mut self, _: &Pair, sources: &[Bytes]) -> Result<(), Error> {
+    fn load_libraries(
+        &mut self,
+        _: &Pair,
+        sources: &[Bytes],
+        outdated: &[String],
+    ) -> Result<(), Error> {
+        for name in outdated {
+            let replies = self
+                .on_all(|node| node.connection.call(&[b"FUNCTION", b"DELETE", name.as_bytes()]))?;
+            // Another node of a cluster may never have had it.
+            if let Some(Err(failure)) = replies.into_iter().next().map(reply::Reply::check) {
+                let why = format!("the library cannot be deleted: {}", failure.into_message());
+                self.status.lock().list(name.as_bytes(), &why);
+            }
+        }
         for code in sources {
             let replies = self
                 .on_all(|node| node.connection.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code]))?;

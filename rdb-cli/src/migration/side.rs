@@ -97,8 +97,13 @@ pub(crate) trait Side {
     fn eviction(&mut self, pair: &Pair) -> Result<Eviction, Error>;
     /// The code of the libraries of functions.
     fn libraries(&mut self, pair: &Pair) -> Result<Vec<Bytes>, Error>;
-    /// Adds libraries, or replaces those with their names.
-    fn load_libraries(&mut self, pair: &Pair, sources: &[Bytes]) -> Result<(), Error>;
+    /// Removes the libraries with the `outdated` names. Then adds libraries, or replaces those with their names.
+    fn load_libraries(
+        &mut self,
+        pair: &Pair,
+        sources: &[Bytes],
+        outdated: &[String],
+    ) -> Result<(), Error>;
     /// Reports later changes, for as long as it is [`Continuity::Unbroken`]. Repeating it has no effect.
     fn follow(&mut self, pair: &Pair, changes: &Changes) -> Result<(), Error>;
     /// Waits for the reports of the changes so far.

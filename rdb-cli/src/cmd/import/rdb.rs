@@ -147,7 +147,7 @@ impl RdbImport {
         status.lock().is_writing = !self.dry_run;
         self.write(&mut cluster, &pairs, status)?;
         for pair in pairs.values() {
-            if let Err(error) = cluster.load_libraries(pair, &survey.libraries) {
+            if let Err(error) = cluster.load_libraries(pair, &survey.libraries, &[]) {
                 status.lock().list(
                     format!("the functions, to {}", pair.namespace).as_bytes(),
                     &error.to_string(),

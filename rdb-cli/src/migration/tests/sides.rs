@@ -169,7 +169,7 @@ impl Side for Memory {
         self.call().map(|_| Vec::new())
     }
 
-    fn load_libraries(&mut self, _: &Pair, _: &[Bytes]) -> Result<(), Error> {
+    fn load_libraries(&mut self, _: &Pair, _: &[Bytes], _: &[String]) -> Result<(), Error> {
         self.call().map(drop)
     }
 

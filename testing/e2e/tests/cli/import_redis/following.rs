@@ -266,3 +266,32 @@ async fn a_default_ttl_is_refused_before_anything_is_copied() {
     store.expect(&[("SELECT 1", "+OK"), ("TTL second", ":-1")]).await;
     Follower::start(&at, &["export", &url]).await.finish(0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renamed_and_deleted_libraries_follow_the_source() {
+    async fn load(redis: &mut Resp, library: &str, function: &str) {
+        let code = format!(
+            "#!lua name={library}\nredis.register_function('{function}', function() return '{library}' end)"
+        );
+        assert_eq!(redis.call(&["FUNCTION", "LOAD", &code]).await, format!("{library:?}"));
+    }
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, url) = (endpoints(&cluster), valkey.url());
+    load(&mut store, "mine", "m").await;
+    load(&mut valkey.redis, "v1", "f").await;
+    load(&mut valkey.redis, "gone", "g").await;
+    let follower = Follower::start(&at, &["import", &url]).await;
+    run_all(&mut valkey.redis, &["FUNCTION FLUSH"]).await;
+    load(&mut valkey.redis, "v2", "f").await;
+    follower.finish(0).await;
+    store.expect(&[("FCALL f 0", "\"v2"), ("FCALL g 0", "-ERR"), ("FCALL m 0", "\"mine")]).await;
+
+    run_all(&mut store, &["FUNCTION FLUSH"]).await;
+    load(&mut store, "v3", "f").await;
+    load(&mut valkey.redis, "other", "o").await;
+    for (flags, other) in [(&["--delete"][..], "\"other"), (&["--delete", "--yes"], "-ERR")] {
+        json(&at, &[&["export", &url], flags].concat());
+        valkey.redis.expect(&[("FCALL f 0", "\"v3"), ("FCALL o 0", other)]).await;
+    }
+}
