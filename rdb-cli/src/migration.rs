@@ -33,7 +33,7 @@ pub(crate) mod evicted;
 mod follow;
 mod lease;
 mod ledger;
-mod libraries;
+pub(crate) mod libraries;
 pub(crate) mod limits;
 mod losses;
 pub(crate) mod numbering;

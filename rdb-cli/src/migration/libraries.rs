@@ -20,6 +20,11 @@ fn collide(one: &Bytes, other: &Bytes) -> bool {
     one.name != other.name && other.functions.iter().any(|it| has(&it.name))
 }
 
+/// The warning about a database without keys.
+pub(crate) fn lacks_functions(pair: &Pair, error: &Error) -> String {
+    format!("warning: the empty database {} gets no functions: {error}", pair.database)
+}
+
 impl Copier {
     pub(super) fn copy_libraries(&mut self) -> Result<(), Error> {
         self.target.host.check_lease()?;
@@ -51,6 +56,18 @@ impl Copier {
                     &error.to_string(),
                 ),
                 copied => copied?,
+            }
+        }
+        let all = Vec::from_iter(first.values().map(|(code, _)| code.clone()));
+        if all.is_empty() && self.libraries.values().all(Vec::is_empty) {
+            return Ok(());
+        }
+        for pair in self.target.host.for_functions()? {
+            // The token may have no grant for a namespace that gets no keys.
+            if self.databases.iter().all(|it| it.pair.namespace != pair.namespace)
+                && let Err(error) = self.load_libraries(&pair, all.clone(), is_gone)
+            {
+                self.status.lock().note(&lacks_functions(&pair, &error));
             }
         }
         Ok(())

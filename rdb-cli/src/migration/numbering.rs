@@ -1,5 +1,7 @@
 //! Pairs the numbers of Redis databases with the namespaces in which `SELECT` finds them.
 
+use super::limits::Limits;
+use super::side::Pair;
 use crate::args::Shared;
 use crate::cmd::export::source::is_behind;
 use crate::cmd::import::write::now_ms;
@@ -131,6 +133,31 @@ impl Numbering {
             Ok::<_, ClientError>(is_used.then_some((number, it.keys)))
         });
         Ok(try_join_all(all).await?.into_iter().flatten().collect())
+    }
+
+    /// The databases whose namespaces exist or are mapped, and a note that names the others.
+    pub(crate) async fn for_functions(
+        &self,
+        client: &Client,
+    ) -> Result<(Vec<Pair>, Option<String>), ClientError> {
+        let existing = client.list_namespaces().await?;
+        let (mut pairs, mut others) = (Vec::new(), Vec::new());
+        for (&database, name) in &self.selectable {
+            let is_present =
+                *name != usual_name(database) || existing.iter().any(|it| it.name == *name);
+            match is_present && !name.is_empty() {
+                true => pairs.push(Pair {
+                    database,
+                    namespace: name.clone(),
+                    limits: Limits::default(),
+                }),
+                false => others.push(database),
+            }
+        }
+        let note = format!(
+            "the empty databases {others:?} get no functions: run FUNCTION LOAD in any that needs them"
+        );
+        Ok((pairs, (!others.is_empty()).then_some(note)))
     }
 
     /// Names what an export of all databases leaves out.

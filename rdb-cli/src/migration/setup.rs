@@ -219,6 +219,16 @@ impl Host for Setup {
         Ok((pair, earlier))
     }
 
+    fn for_functions(&mut self) -> Result<Vec<Pair>, Error> {
+        let Migration { takes_all, dry_run, shared, .. } = &self.migration;
+        if !self.is_import() || !takes_all || *dry_run {
+            return Ok(Vec::new());
+        }
+        let (pairs, note) = wait(self.numbering.for_functions(&shared.client()?))?;
+        note.iter().for_each(|it| self.status.lock().note(it));
+        Ok(pairs)
+    }
+
     fn check_lease(&self) -> Result<(), Error> {
         self.lease.check(|it| self.can_do_without_record(it))
     }

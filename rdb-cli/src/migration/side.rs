@@ -127,6 +127,10 @@ pub(super) trait Host {
         database: u32,
         counts: [Option<u64>; 2],
     ) -> Result<(Pair, Vec<Migration>), Error>;
+    /// The databases that get the source's functions even without keys.
+    fn for_functions(&mut self) -> Result<Vec<Pair>, Error> {
+        Ok(Vec::new())
+    }
     /// Fails unless the migration still holds its lease.
     fn check_lease(&self) -> Result<(), Error>;
     /// Whether the source is a namespace that has been flushed. A server reports that with its changes instead.

@@ -10,6 +10,7 @@ use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
 use crate::migration::consent::needs_yes;
 use crate::migration::evicted::Written;
+use crate::migration::libraries::lacks_functions;
 use crate::migration::limits::Limits;
 use crate::migration::numbering::{Numbering, collision};
 use crate::migration::progress::Status;
@@ -152,6 +153,16 @@ impl RdbImport {
                     format!("the functions, to {}", pair.namespace).as_bytes(),
                     &error.to_string(),
                 );
+            }
+        }
+        let takes_all = self.database.is_none() && self.shared.given_namespace().is_none();
+        if takes_all && !self.dry_run && !survey.libraries.is_empty() {
+            let (all, note) = wait(numbering.for_functions(&self.shared.client()?))?;
+            note.iter().for_each(|it| status.lock().note(it));
+            for pair in all.iter().filter(|it| !pairs.contains_key(&it.database)) {
+                if let Err(error) = cluster.load_libraries(pair, &survey.libraries, &[]) {
+                    status.lock().note(&lacks_functions(pair, &error));
+                }
             }
         }
         report(status, true, self.dry_run, &self.shared)

@@ -166,3 +166,19 @@ async fn fields_that_keep_expiring_are_not_taken_for_another_clients_writes() {
     export.finish(0).await;
     until(&mut back.redis, "HLEN h", ":3000").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_database_gets_the_functions_or_is_named() {
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&["--resp-db", "1=cart"]).await;
+    let (at, url, file) = (endpoints(&cluster), valkey.url(), valkey.file("dump.rdb"));
+    json(&at, &["ns", "create", "db3"]);
+    valkey.redis.load_library().await;
+    run_all(&mut valkey.redis, &["SAVE"]).await;
+    for args in [&["import", &file][..], &["import", &url, "--all-databases"]] {
+        expect(&at, args, 0, "the empty databases [2, 4, ");
+        for select in ["SELECT 1", "SELECT 3"] {
+            run_all(&mut store, &[select, "FCALL_RO get 1 k", "FUNCTION FLUSH"]).await;
+        }
+    }
+}
