@@ -100,6 +100,12 @@ impl FileImport {
                 keys(target.keys)
             ));
         }
+        if target.policies.as_ref().is_some_and(|it| it.ttl_ms > 0) {
+            let name = &target.name;
+            exit::note(&format!(
+                "flaredb: keys without an expiry get the default TTL of namespace {name}"
+            ));
+        }
         let mut code = ExitCode::SUCCESS;
         if !self.dry_run {
             // A cluster that was down from the start is reported at once.

@@ -18,6 +18,9 @@ async fn an_export_imports_without_loss() {
         .await;
     json(&at, &["put", "expiring", "v", "--ttl", "1h"]);
     let expected = records(&client, "default").await;
+    json(&at, &["ns", "create", "brief", "--ttl", "1h"]);
+    let ran = run_with_input(&at, &["import", "-", "-n", "brief"], br#"{"key":"k","value":"v"}"#);
+    assert!(ran.code == 0 && ran.err.contains("default TTL"), "{}", ran.err);
     for format in ["csv", "jsonl"] {
         let file = cluster.dir().join(format!("export.{format}")).display().to_string();
         assert_eq!(run(&at, &["export", &file]).code, 0);
