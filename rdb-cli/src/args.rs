@@ -35,7 +35,7 @@ pub(crate) struct Shared {
     /// Use only stores of this cluster [default: the first cluster that responds]
     #[arg(long, global = true, value_name = "UUID", env = "FLAREDB_CLUSTER_ID")]
     #[arg(help_heading = "Global options")]
-    cluster_id: Option<String>,
+    pub(crate) cluster_id: Option<String>,
 
     /// The namespace
     #[arg(

@@ -263,6 +263,9 @@ async fn two_followers_an_unwritable_target_and_another_cluster_damage_nothing()
     let stranger = Shell { endpoints: endpoints(&other), ..Shell::of(&cluster) };
     stranger.expect("backup follow ARCHIVE", 1, "another cluster").await;
     shell.expect("backup follow ARCHIVE -n default", 1, "another -n").await;
+    let mistyped = "backup follow ARCHIVE --cluster-id 00000000-0000-4000-8000-000000000001";
+    let said = shell.run(mistyped).await.err;
+    assert!(said.contains("pinned to cluster") && !said.contains("recovered"), "{said}");
 
     // A file in the place of the directory makes every write fail. A follower may create the directory first.
     let (archive, aside) = (cluster.dir().join("archive"), cluster.dir().join("aside"));

@@ -216,9 +216,14 @@ impl Follower<'_> {
             Error::Stopped(_) | Error::Usage(_) => true,
             Error::Client(it) if it.is_denied() => true,
             Error::Client(it) if it.reason == Some(Reason::Refused) => {
-                exit::note(
-                    "flaredb: a recovered cluster counts as another one: follow it into a new archive, and run `flaredb backup forget` for the old one",
-                );
+                // A --cluster-id that is not the archive's is just wrong.
+                let given = self.shared.cluster_id.as_deref().filter(|it| !it.is_empty());
+                let given = given.map(|id| source_of(id, self.shared.given_namespace()));
+                if given.is_none() || given == self.source.get() {
+                    exit::note(
+                        "flaredb: a recovered cluster counts as another one: follow it into a new archive, and run `flaredb backup forget` for the old one",
+                    );
+                }
                 true
             }
             // Until the archive has a point, the cause is probably a mistake in the command.
