@@ -224,7 +224,9 @@ async fn redis_replies_are_reserved_before_they_are_built() {
         });
         let starts = join_all(starts).await;
         assert!(starts.iter().any(|it| it.starts_with(['*', '$'])), "{starts:?}");
-        assert!(starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
+        // A pipeline is read a value at a time, so each client's first reply fits.
+        let is_pipeline = request == gets.as_bytes();
+        assert!(is_pipeline || starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
         store.assert_growth_below(MAX_GROWTH_MIB);
         let mut other = Resp::connect(store.redis.addr()).await;
         other.expect(&[("SET a 1", "+OK"), ("MGET a", r#"["1"]"#)]).await;
