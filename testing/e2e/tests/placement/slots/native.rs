@@ -123,8 +123,10 @@ async fn sessions_read_their_writes_in_every_shard_and_conflicts_are_restored() 
 
     stores.cluster.mesh().isolate(2);
     for key in ["a", "c"] {
-        last.put(key, "lost").await.unwrap();
-        session.on_endpoint(0).put(NAME, key, "new", Default::default()).await.unwrap();
+        let lost = last.put(key, "lost").await.unwrap().version;
+        // Within one tick of the clocks, the higher store id wins.
+        let first = session.on_endpoint(0);
+        while first.put(NAME, key, "new", Default::default()).await.unwrap().version < lost {}
     }
     // A client up to 0.4.0 sends only the token of the shard that responded last, which this store has.
     assert_eq!(refused(last.scan(of_released.clone()).await).reason, "STALE_REPLICA");
