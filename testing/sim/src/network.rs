@@ -395,9 +395,6 @@ impl Network {
     fn trace_message(&self, what: &str, envelope: &Envelope, bytes: usize) {
         let Envelope { from, to, region, .. } = envelope;
         let kind = kind(&envelope.body);
-        // A snapshot's size varies by a byte between replays. Its rows hold request ids from the system's RNG.
-        let bytes =
-            if matches!(envelope.body, peer_request::Body::ReadRegion(_)) { 0 } else { bytes };
         self.0.trace.record(format_args!("{what} {from}>{to} region {region} {kind} {bytes} B"));
     }
 }

@@ -251,8 +251,9 @@ impl SimStore {
         if self.seed.wrapping_add(self.incarnation).is_multiple_of(2) {
             core.manager().context().row_indexes.index_eagerly();
         }
+        api.keys.seed_request_ids(self.seed ^ (self.incarnation << 32));
         if self.defers_rows {
-            api.keys.defer_rows_eagerly(self.seed ^ (self.incarnation << 32));
+            api.keys.defer_rows_eagerly();
         }
         core.start();
         let file = self.config.clone();

@@ -28,10 +28,13 @@ impl KeyService {
             && tables.require_wire_minor(WIRE_MINOR_LARGE_COMMITS, "").is_ok()
     }
 
-    /// Treats some small commits and flushes as large. For the simulator, which also needs repeatable request ids then, because
-    /// they name the uploads.
-    pub fn defer_rows_eagerly(&self, first_request: u64) {
-        self.next_request.store(first_request, Relaxed);
+    /// Makes this store's request ids repeatable, for the simulator.
+    pub fn seed_request_ids(&self, first: u64) {
+        self.next_request.store(first, Relaxed);
+    }
+
+    /// Treats some small commits and flushes as large, for the simulator.
+    pub fn defer_rows_eagerly(&self) {
         self.defers_eagerly.store(true, Relaxed);
     }
 
