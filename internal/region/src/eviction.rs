@@ -23,7 +23,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rdb_proto::raft::{Eviction, EvictionOrder};
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::collection::{Kind, row_key};
+use rdb_types::collection::row_key;
 use rdb_types::{GlobalKey, Mode, Record, Timestamp};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -39,8 +39,8 @@ const PAGES_PER_SLICE: usize = 8;
 const SAMPLE_RANKS: usize = 1024;
 /// The first pass takes nothing until it has sampled this many keys.
 const FIRST_SAMPLE_KEYS: usize = 1 << 17;
-/// The most rows, and bytes, that are read at each end of a collection to find its size.
-const SAMPLE: Size = [128, 1 << 20];
+/// The size that is given to a collection with more rows than a slice may read. It ends the round, so that the cache is measured again.
+const UNMEASURED: u64 = 1 << 48;
 /// How often `volatile-ttl` returns to the start of the index, where new keys may have appeared.
 const REWIND_MS: u64 = 1000;
 /// An LFU rank has the time of the last write in this many bits, below the count.
@@ -67,8 +67,9 @@ pub struct Victim {
     pub key: Bytes,
     /// Its timestamp, or in an eventual namespace its change tag.
     pub version: u64,
-    /// Its size, which for a collection is an estimate.
+    /// Its size. That of a collection is counted only as far as needed.
     pub bytes: u64,
+    has_rows: bool,
     rank: u64,
 }
 
@@ -157,7 +158,11 @@ impl Selector {
             }
             match self.pool.pop() {
                 Some(it) if self.raised_by_reads(it.rank, &it.key, replica) > it.rank => {}
-                Some(victim) => {
+                Some(mut victim) => {
+                    if victim.has_rows {
+                        victim.bytes +=
+                            row_bytes(&victim.key, replica, wanted[1].saturating_sub(bytes))?;
+                    }
                     bytes += victim.bytes;
                     victims.push(victim);
                 }
@@ -285,8 +290,14 @@ impl Selector {
         if is_sorted || Some(rank) <= self.threshold {
             let version =
                 if self.mode == Mode::Strong { record.timestamp.0 } else { record.change_tag() };
-            let bytes = record.size_bytes(key) + row_bytes(key, record, replica)?;
-            self.pool.push(Victim { key: Bytes::copy_from_slice(key), version, bytes, rank });
+            let (bytes, has_rows) = (record.size_bytes(key), record.header().is_some());
+            self.pool.push(Victim {
+                key: Bytes::copy_from_slice(key),
+                version,
+                bytes,
+                has_rows,
+                rank,
+            });
             return Ok(());
         }
         self.spared += 1;
@@ -320,9 +331,10 @@ fn expired(replica: &Replica, from: &Bytes) -> Result<(Vec<Victim>, Option<Bytes
         read_bytes += stored.len() as u64;
         let (key, record) = (key.user_key(), decode(stored)?);
         if record.kind.is_collection() && !record.tombstone && record.is_expired_at(scope.now_ms) {
-            let bytes = record.size_bytes(&key) + row_bytes(&key, &record, replica)?;
-            victims
-                .insert(key.clone(), Victim { key, version: record.change_tag(), bytes, rank: 0 });
+            let rows = row_bytes(&key, replica, u64::MAX)?;
+            read_bytes += rows;
+            let (version, bytes) = (record.change_tag(), record.size_bytes(&key) + rows);
+            victims.insert(key.clone(), Victim { key, version, bytes, has_rows: true, rank: 0 });
         }
     }
     Ok((victims.into_values().collect(), None))
@@ -332,22 +344,18 @@ fn decode(stored: Bytes) -> Result<Record, StorageError> {
     Record::decode(stored).map_err(|it| StorageError::corruption("a record", it.to_string()))
 }
 
-/// The size of a collection's rows. That of a large one is estimated from its larger end, because rows of one kind sort
-/// together. Too high a result only delays an eviction, but too low a one makes it take many more keys.
-fn row_bytes(key: &[u8], record: &Record, replica: &Replica) -> Result<u64, StorageError> {
-    let Some(header) = record.header() else { return Ok(0) };
+/// Adds up a collection's rows, until they have `enough` bytes. An estimate that is too low would evict many more keys.
+fn row_bytes(key: &[u8], replica: &Replica, enough: u64) -> Result<u64, StorageError> {
     let range =
         layout::global_range(replica.scope.namespace, &KeyRange::prefix(&row_key(key, &[])));
-    let (rows, mut estimate) = (header.count * (1 + u64::from(record.kind == Kind::SortedSet)), 0);
-    for is_reverse in [false, true] {
-        let (mut count, mut bytes) = (0, 0);
-        let mut all = replica.view.scan(Family::Data, &range, is_reverse);
-        while count < SAMPLE[0] && bytes < SAMPLE[1] {
-            let Some((key, stored)) = all.next().transpose()? else { return Ok(bytes) };
-            let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |it| it.user_key());
-            (count, bytes) = (count + 1, bytes + decode(stored)?.size_bytes(&key));
+    let (mut rows, mut bytes) = (replica.view.scan(Family::Data, &range, false), 0);
+    while bytes < enough {
+        let Some((key, stored)) = rows.next().transpose()? else { break };
+        let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |it| it.user_key());
+        bytes += decode(stored)?.size_bytes(&key);
+        if bytes >= SLICE[1] {
+            return Ok(UNMEASURED);
         }
-        estimate = estimate.max(bytes).max(rows * (bytes / count));
     }
-    Ok(estimate)
+    Ok(bytes)
 }
