@@ -114,6 +114,8 @@ impl Region {
         target: Bytes,
         source: Option<Bytes>,
     ) -> Result<([Claim; 2], VersionVector), Error> {
+        // It counts as running while it waits, so that no later report can start a seal.
+        let claims = self.peer.eventual().steps().begin(namespace, target, source);
         if let Some(due) = self.peer.eventual().steps().seal_due_by(namespace) {
             tokio::time::sleep_until(due).await;
         }
@@ -122,7 +124,7 @@ impl Region {
             .stored_eventual_state(namespace)
             .map_err(|it| it.outcome(Outcome::NotApplied))?;
         state.vector.join(&state.partial);
-        Ok((self.peer.eventual().steps().begin(namespace, target, source), state.vector))
+        Ok((claims, state.vector))
     }
 
     /// Returns a receiver that is notified after this replica has applied entries.
