@@ -14,6 +14,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// - `starts`: the data directory's incarnation, which counts its starts.
 /// - `forwarded/NAMESPACE`: the upper bound on the request ids of eventual writes that went to other stores.
 /// - `forwarded-ahead/NAMESPACE`: a tighter bound on those that came from a fast clock.
+/// - `forwarded-to/NAMESPACE`: the replica that was last sent such a write with an id that has no time.
 /// - `seen/STORE`: the last incarnation seen of that store.
 pub fn row(name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + name.len());

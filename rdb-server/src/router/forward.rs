@@ -16,7 +16,7 @@ pub(crate) use answer::Answer;
 
 use super::Router;
 use crate::region::Search;
-use affinity::{Affinity, Sent};
+use affinity::{Affinity, Sent, State};
 use prost::Message;
 use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
@@ -155,10 +155,12 @@ impl Router {
         let (affinity, shape) = (self.affinities.of(row, &tables), Shape::of(&request));
         let corrupt = affinity.state.lock().corrupt.take();
         search.avoided = corrupt.or_else(|| self.affinities.stopping());
-        let (is_strong, current) = (self.is_strong(row), affinity.state.lock().store);
+        let is_strong = self.is_strong(row);
+        let State { store: current, stored_replica, .. } = *affinity.state.lock();
         let preferred = match self.regions.serving(row) {
             Ok(_) => Some(self.me),
             Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
+            Err(_) if current == self.me && !is_strong => stored_replica.or(Some(current)),
             Err(_) => Some(current),
         };
         let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
@@ -192,7 +194,8 @@ impl Router {
         };
         if is_sticky && store != self.me {
             let committer = &self.regions.context().committer;
-            let stored = affinity.store_bound(committer, row, id_ms, now_ms);
+            let untimed_to = (!untimed.is_empty()).then_some(store);
+            let stored = affinity.store_bound(committer, row, id_ms, now_ms, untimed_to);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
         }
         let id_ms = if untimed.is_empty() { id_ms } else { id_ms.max(now_ms) };

@@ -330,6 +330,33 @@ async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_resta
     Plain::on(&cluster, 1).await.namespace("cart").put_as(trusted).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_store_sends_the_retry_of_an_untimed_id_to_the_same_replica() {
+    let mut cluster = prepare(4, &SLOW_ELECTIONS);
+    cluster.add_mesh(Duration::ZERO).await;
+    cluster.start_all().await.unwrap();
+    let admin = enable(&cluster, true).await;
+    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
+    let plain = Plain::on(&cluster, store).await.namespace("cart");
+    // The store's first choice misses the write.
+    let first = plain.get("k").await.unwrap().receipt.unwrap().store_id as usize - 1;
+    cluster.kill(first);
+    let others = (0..4).filter(|it| ![store, first].contains(it));
+    others.for_each(|it| cluster.mesh().partition(first, it));
+    eventually(SETTLE, "another replica serves", async || {
+        plain.get("k").await.map_err(|it| format!("{it:?}"))
+    })
+    .await;
+    let put = kv::PutRequest { request_id: "order-7".into(), ..identified("k") };
+    let written = plain.put_as(put.clone()).await.unwrap();
+    cluster.restart(first).await;
+    cluster.kill(store);
+    cluster.restart(store).await;
+    let plain = Plain::on(&cluster, store).await.namespace("cart");
+    assert_eq!(plain.put_as(put).await.unwrap().version, written.version);
+}
+
 /// The store forwards its first write for an epoch that has ended, and must send it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_batch_with_two_kinds_of_request_ids_keeps_its_order() {
