@@ -91,6 +91,7 @@ impl Verdict {
             None => verdict.check_no_space(answer),
         }
         verdict.check_restores(answer);
+        verdict.note_lost_shards(answer);
         verdict.check_security(answer);
         verdict.check_backup(answer);
         verdict.check_archives(answer);

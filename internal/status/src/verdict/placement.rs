@@ -3,6 +3,7 @@
 use super::{Verdict, abbreviate_list, trust};
 use crate::view::{name, plan};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
+use rdb_proto::kv::Mode;
 use rdb_proto::placement::{RegionInfo, RegionState};
 use rdb_proto::raft::planned_replica::Role;
 use rdb_proto::raft::{MemberState, RegionReport, StoreStatus};
@@ -198,7 +199,21 @@ impl Verdict {
         zones.into_keys().collect()
     }
 
-    /// Reports the regions in which so many disks are full that no quorum can accept data.
+    /// Notes the namespaces with shards that a recovery has emptied, until those are restored.
+    pub(super) fn note_lost_shards(&mut self, answer: &ClusterStatusResponse) {
+        for root in answer.namespaces.iter().filter(|row| !row.deleted) {
+            let shards = answer.shards.iter().filter_map(|row| row.shard.as_ref());
+            let lost = shards.filter(|it| it.root_id == root.id && it.is_lost).count();
+            if lost > 0 {
+                self.notes.push(format!(
+"a recovery emptied {lost} of the shards of namespace {0}: `flaredb backup restore FILE -n {0}` fills only those",
+root.name
+));
+            }
+        }
+    }
+
+    /// Reports the regions in which so many disks are full that they cannot accept data.
     pub(super) fn check_full_regions(
         &mut self,
         answer: &ClusterStatusResponse,
@@ -212,7 +227,14 @@ impl Verdict {
         let is_blocked = |region: &&RegionInfo| {
             let available = || region.voters.iter().filter(|it| !region.unavailable.contains(it));
             let with_space = available().filter(|store| !full.contains(store)).count();
-            with_space < available().count() && with_space <= region.voters.len() / 2
+            let mut rows =
+                answer.namespaces.iter().filter(|it| region.namespaces.contains(&it.name));
+            // Any replica accepts eventual writes.
+            let needed = match rows.all(|it| it.mode() == Mode::Eventual) {
+                true => 1,
+                false => region.voters.len() / 2 + 1,
+            };
+            with_space < available().count() && with_space < needed
         };
         let serving = all.iter().filter(|it| it.state() != RegionState::NoQuorum);
         let blocked =

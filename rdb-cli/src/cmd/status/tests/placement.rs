@@ -126,6 +126,18 @@ fn full_disks_stop_only_their_regions() {
         &Verdict::of(&answer).no_space,
         "too many voters of region 5 are out of disk space",
     );
+    answer.namespaces[2].set_mode(rdb_proto::kv::Mode::Eventual);
+    assert!(Verdict::of(&answer).no_space.is_empty());
+}
+
+#[test]
+fn lost_shards_are_a_note() {
+    let mut answer = placed(9, 3, 0);
+    let row = answer.namespaces[0].clone();
+    let shard = |is_lost| rdb_proto::raft::Shard { root_id: row.id, is_lost, ..Default::default() };
+    answer.shards =
+        [false, true].map(|it| NamespaceRow { shard: Some(shard(it)), ..row.clone() }).into();
+    assert_says(&Verdict::of(&answer).notes, "a recovery emptied 1 of the shards of namespace n1");
 }
 
 #[test]
