@@ -223,6 +223,9 @@ pub trait Keys {
         namespaces: BTreeSet<String>,
     ) -> Pending<'a, BTreeSet<String>>;
 
+    /// Adds a flush to the audit log.
+    fn record_flush(&self, context: &RequestContext, detail: String);
+
     /// Fails if the namespace is protected against a flush. It checks no grant.
     fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()>;
 }

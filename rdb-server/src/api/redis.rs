@@ -48,7 +48,7 @@ use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
-use rdb_request::operation::Operation;
+use rdb_request::operation::{Call, Operation};
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
@@ -326,6 +326,10 @@ impl Keys for RedisStore {
         namespaces: BTreeSet<String>,
     ) -> Pending<'a, BTreeSet<String>> {
         Box::pin(self.check_flush(context, namespaces))
+    }
+
+    fn record_flush(&self, context: &RequestContext, detail: String) {
+        self.access.record(context, &Call::from(Operation::Delete).detail(detail));
     }
 
     fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()> {

@@ -41,7 +41,11 @@ impl Session {
                 let (_, deadline) = store.admit_retrying(&self.context(), &self.namespace).await?;
                 store.check_unprotected(&self.namespace, deadline).await?;
                 let shards = self.with_former_shards(shards);
-                Ok(self.keyspace(&self.namespace, shards).flush().await.map(|()| Reply::ok())?)
+                let flushed = self.keyspace(&self.namespace, shards).flush().await;
+                if !flushed.as_ref().is_err_and(|it| it.is_denial()) {
+                    store.record_flush(&self.context(), format!("FLUSHDB {}", self.namespace));
+                }
+                Ok(flushed.map(|()| Reply::ok())?)
             }
         }
     }
@@ -119,6 +123,8 @@ impl Session {
             false => [self.namespace.clone()].into(),
         };
         let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
+        let names = Vec::from_iter(namespaces.iter().map(String::as_str)).join(" ");
+        redis.store.record_flush(&self.context(), format!("FLUSHALL {names}"));
         for namespace in namespaces {
             self.written.add_all(&namespace);
             self.keyspace(&namespace, shards).flush().await?;

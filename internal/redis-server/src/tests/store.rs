@@ -210,6 +210,7 @@ impl Keys for MapStore {
     fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
         unreachable!()
     }
+    fn record_flush(&self, _: &RequestContext, _: String) {}
     fn check_flush<'a>(
         &'a self,
         _: &'a RequestContext,

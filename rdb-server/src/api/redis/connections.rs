@@ -86,9 +86,6 @@ impl RedisStore {
             self.access.check(context, &caller, &Operation::Delete.on(name))?;
             tables.check_unprotected(name)?;
         }
-        let names = Vec::from_iter(namespaces.iter().map(String::as_str)).join(" ");
-        self.access
-            .record(context, &Call::from(Operation::Delete).detail(format!("FLUSHALL {names}")));
         Ok(namespaces)
     }
 }

@@ -405,7 +405,7 @@ async fn resetting_a_user_ends_login_by_certificate() {
 async fn flushing_exporting_and_scrubbing_are_audited_once() {
     let (secure, _port, mut redis) = connect_as_root().await;
     let (root, before) = (secure.root(), secure.audit(0).len());
-    redis.expect(&[("FLUSHALL", "+OK")]).await;
+    redis.expect(&[("FLUSHALL", "+OK"), ("FLUSHDB", "+OK")]).await;
     for prefix in ["", "key"] {
         root.export("shop", prefix, super::ReadOptions::default()).await.unwrap();
     }
@@ -417,6 +417,11 @@ async fn flushing_exporting_and_scrubbing_are_audited_once() {
             .map(|field| it[field].as_str().unwrap_or("-"))
             .join(" ")
     };
-    let expected = ["root Delete - FLUSHALL shop", "root Scan shop export", "root Scrub shop -"];
+    let expected = [
+        "root Delete - FLUSHALL shop",
+        "root Delete - FLUSHDB shop",
+        "root Scan shop export",
+        "root Scrub shop -",
+    ];
     assert_eq!(Vec::from_iter(secure.audit(0)[before..].iter().map(summary)), expected);
 }
