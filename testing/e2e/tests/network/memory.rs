@@ -3,11 +3,12 @@
 use crate::network::raw::{Connection, get};
 use futures::future::join_all;
 use rdb_e2e::calls::{CallError, Plain};
-use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::cluster::{Cluster, START, eventually};
 use rdb_e2e::http;
 use rdb_e2e::resp::{self, Resp, encode};
 use rdb_proto::kv::{self, TxnOp, TxnRequest, batch_request::Op};
 use rdb_testkit::ports::Port;
+use rdb_testkit::wait::ensure;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -224,11 +225,18 @@ async fn redis_replies_are_reserved_before_they_are_built() {
         });
         let starts = join_all(starts).await;
         assert!(starts.iter().any(|it| it.starts_with(['*', '$'])), "{starts:?}");
-        // A pipeline is read a value at a time, so each client's first reply fits.
-        let is_pipeline = request == gets.as_bytes();
-        assert!(is_pipeline || starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
-        store.assert_growth_below(MAX_GROWTH_MIB);
         let mut other = Resp::connect(store.redis.addr()).await;
+        if request == gets.as_bytes() {
+            // Each client's first reply fits, and a later one is rejected.
+            eventually(START, "a GET is rejected", async || {
+                let errors = other.run("INFO errorstats").await;
+                ensure(errors.contains("OVERLOADED"), errors)
+            })
+            .await;
+        } else {
+            assert!(starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
+        }
+        store.assert_growth_below(MAX_GROWTH_MIB);
         other.expect(&[("SET a 1", "+OK"), ("MGET a", r#"["1"]"#)]).await;
     }
 }
