@@ -100,19 +100,24 @@ impl Location {
     }
 
     /// Returns `None` if a write would destroy nothing, or if the credentials for S3 allow only writing.
-    pub(crate) async fn existing(&self) -> Option<Existing> {
+    pub(crate) async fn existing(&self) -> Result<Option<Existing>, Error> {
         let existing = match self {
-            Location::Standard => return None,
-            Location::S3(object) => object.existing().await.ok()?,
+            Location::Standard => None,
+            Location::S3(object) => object.existing().await.map_err(|error| {
+                Error::Io(format!(
+                    "cannot write {self}: cannot check what it would replace: {error}"
+                ))
+            })?,
             Location::Path(path) => {
-                let (metadata, mut head) =
-                    (fs::metadata(path).ok().filter(|it| it.is_file())?, Vec::new());
-                let _ = File::open(path)
-                    .and_then(|it| it.take(Existing::HEAD_BYTES).read_to_end(&mut head));
-                Existing { bytes: metadata.len(), head }
+                fs::metadata(path).ok().filter(|it| it.is_file()).map(|metadata| {
+                    let mut head = Vec::new();
+                    let _ = File::open(path)
+                        .and_then(|it| it.take(Existing::HEAD_BYTES).read_to_end(&mut head));
+                    Existing { bytes: metadata.len(), head }
+                })
             }
         };
-        Some(existing).filter(|it| it.bytes > 0)
+        Ok(existing.filter(|it| it.bytes > 0))
     }
 
     /// The error for a file that is not replaced.

@@ -136,7 +136,7 @@ impl Api {
         let scrub = scrub::ScrubService::new(handles, &gate, &catalog);
         let probes = health::ProbeService::new(handles, &gate, Health::new(core));
         let primary = primary::PrimaryService::new(handles, &gate, probes.health().clone());
-        let saver = rdb::Saver::new(handles, &gate, &backup);
+        let saver = rdb::Saver::new(handles, &gate, &backup, &keys);
         let redis_store = redis::RedisStore::new(
             handles,
             &gate,

@@ -209,10 +209,13 @@ impl Namespaces {
             .or_else(|error| if is_local_enough { Ok(()) } else { Err(write_not_applied(error)) })
     }
 
-    /// Reports a flush to the namespace's exports. The flush goes ahead even if this fails, as it must without a quorum.
+    /// Reports a flush to the namespace's exports and lost shards. The flush goes ahead even if this fails, as it must without a quorum.
     pub(crate) async fn note_flush(&self, name: &str, deadline: Instant) {
         const TIMEOUT: Duration = Duration::from_secs(1);
-        if self.tables().unaware_of_flush(name).next().is_some()
+        let tables = self.tables();
+        let has_lost = tables.lost_shards(name).next().is_some()
+            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_SLOTS, "").is_ok();
+        if (has_lost || tables.unaware_of_flush(name).next().is_some())
             && let Ok(meta) = self.meta_region()
         {
             let _ = meta

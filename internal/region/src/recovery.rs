@@ -63,7 +63,7 @@ pub fn describe(
         mode: convert::mode_to_wire(it.mode),
         attempt: it.attempt,
         shard: it.shard.clone(),
-        is_restored: !it.is_restoring() && it.restore.as_ref().is_some_and(|it| it.source != 0),
+        is_restored: it.is_restored(),
         ..Held::default()
     });
     let dropped =

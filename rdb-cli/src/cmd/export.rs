@@ -177,7 +177,7 @@ impl Export {
             let mut sink = Sink::new(out, is_gzip);
             let mut old = match self.yes {
                 true => Replaced::Nothing,
-                false => Replaced::at(file, !self.file.recipients.is_empty()).await,
+                false => Replaced::at(file, !self.file.recipients.is_empty()).await?,
             };
             let count = fill(&mut sink, &mut old).await?;
             old.check(file, count, sink.finish().await?).await.map(|()| count)

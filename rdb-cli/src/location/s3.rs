@@ -97,11 +97,13 @@ impl Object {
         }
     }
 
-    pub(super) async fn existing(&self) -> io::Result<Existing> {
-        let response = Settings::from_env()?
-            .client(&self.bucket)?
-            .get_opts(&self.key, GetOptions::default())
-            .await?;
+    pub(super) async fn existing(&self) -> io::Result<Option<Existing>> {
+        use object_store::Error::{NotFound, PermissionDenied};
+        let client = Settings::from_env()?.client(&self.bucket)?;
+        let response = match client.get_opts(&self.key, GetOptions::default()).await {
+            Err(NotFound { .. } | PermissionDenied { .. }) => return Ok(None),
+            response => response?,
+        };
         let (bytes, mut chunks, mut head) =
             (response.meta.size, response.into_stream(), Vec::new());
         while (head.len() as u64) < Existing::HEAD_BYTES
@@ -109,7 +111,7 @@ impl Object {
         {
             head.extend(chunk);
         }
-        Ok(Existing { bytes, head })
+        Ok(Some(Existing { bytes, head }))
     }
 
     /// Copies the object to its name with a suffix.

@@ -44,6 +44,8 @@ pub(crate) struct Cluster {
     dry_run: bool,
     read: ReadOptions,
     numbering: Numbering,
+    /// Whether it is the source of all databases.
+    exports_all: bool,
     /// Whether each database was eventual at its last read.
     eventual: BTreeMap<u32, bool>,
     /// By database.
@@ -95,6 +97,7 @@ impl Cluster {
             read,
             watches: BTreeMap::new(),
             numbering: Numbering::default(),
+            exports_all: false,
             eventual: BTreeMap::new(),
         })
     }
@@ -112,8 +115,8 @@ impl Cluster {
         Ok((Pair { database, namespace, limits }, notes))
     }
 
-    pub(super) fn with(self, numbering: Numbering) -> Cluster {
-        Cluster { numbering, ..self }
+    pub(super) fn with(self, numbering: Numbering, exports_all: bool) -> Cluster {
+        Cluster { numbering, exports_all, ..self }
     }
 
     /// The follower after which the application may have moved to a namespace, if the cluster can tell.
@@ -356,7 +359,12 @@ impl Side for Cluster {
     }
 
     fn libraries(&mut self, pair: &Pair) -> Result<Vec<Bytes>, Error> {
-        Ok(wait(libraries(&self.client, &pair.namespace))?)
+        let own = wait(libraries(&self.client, &pair.namespace))?;
+        if !self.exports_all {
+            return Ok(own);
+        }
+        let (empty, spare) = wait(self.numbering.spare_libraries(&self.client, &self.read))?;
+        Ok(own.into_iter().filter(|_| !empty.contains(&pair.namespace)).chain(spare).collect())
     }
 
     fn load_libraries(

@@ -20,6 +20,17 @@ fn collide(one: &Bytes, other: &Bytes) -> bool {
     one.name != other.name && other.functions.iter().any(|it| has(&it.name))
 }
 
+/// Whether a name keeps two different libraries from being loaded together.
+pub(crate) fn clash(one: &Bytes, other: &Bytes) -> bool {
+    one != other && (name_of(one) == name_of(other) || collide(one, other))
+}
+
+/// Fails if a namespace that gets no keys would lose a library, which may be another application's.
+pub(crate) fn check_kept(own: &[Bytes], new: &[Bytes]) -> Result<(), Error> {
+    let replaced = own.iter().find(|old| new.iter().any(|it| clash(old, it))).and_then(name_of);
+    replaced.map_or(Ok(()), |name| Err(Error::Io(format!("it keeps its own library {name}"))))
+}
+
 /// The warning about a database without keys.
 pub(crate) fn lacks_functions(pair: &Pair, error: &Error) -> String {
     format!("warning: the empty database {} gets no functions: {error}", pair.database)
@@ -65,12 +76,21 @@ impl Copier {
         for pair in self.target.host.for_functions()? {
             // The token may have no grant for a namespace that gets no keys.
             if self.databases.iter().all(|it| it.pair.namespace != pair.namespace)
-                && let Err(error) = self.load_libraries(&pair, all.clone(), is_gone)
+                && let Err(error) = self
+                    .check_replaceable(&pair, &all)
+                    .and_then(|()| self.load_libraries(&pair, all.clone(), is_gone))
             {
                 self.status.lock().note(&lacks_functions(&pair, &error));
             }
         }
         Ok(())
+    }
+
+    fn check_replaceable(&mut self, pair: &Pair, all: &[Bytes]) -> Result<(), Error> {
+        let mut own = self.target.side.libraries(pair)?;
+        let copied = self.libraries.get(&pair.namespace).map_or(&[][..], Vec::as_slice);
+        own.retain(|it| !copied.contains(it) && !self.options.accepts_loss());
+        check_kept(&own, all)
     }
 
     /// Loads those that have changed in the source, unless another client has replaced their copy.

@@ -2,10 +2,12 @@
 
 use super::limits::Limits;
 use super::side::Pair;
+use super::{cluster, libraries::clash};
 use crate::args::Shared;
 use crate::cmd::export::source::is_behind;
 use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
+use bytes::Bytes;
 use futures::future::try_join_all;
 use rdb_client::{Client, ClientError, ReadOptions, ScanOptions};
 use rdb_types::grant::{Grant, Keys, Level};
@@ -133,6 +135,38 @@ impl Numbering {
             Ok::<_, ClientError>(is_used.then_some((number, it.keys)))
         });
         Ok(try_join_all(all).await?.into_iter().flatten().collect())
+    }
+
+    /// The namespaces of the databases without keys, and those of their libraries that clash with no other's. They may be outdated
+    /// copies from an import, so a database with keys wins.
+    pub(crate) async fn spare_libraries(
+        &self,
+        client: &Client,
+        read: &ReadOptions,
+    ) -> Result<(Vec<String>, Vec<Bytes>), ClientError> {
+        let (in_use, mut taken) = (self.in_use(client, read).await?, Vec::new());
+        let names = client.list_namespaces().await?.into_iter().map(|it| it.name);
+        let numbered =
+            BTreeMap::from_iter(names.filter_map(|it| Some((self.database_of(&it)?, it))));
+        let (used, empty): (Vec<_>, Vec<_>) =
+            numbered.into_iter().partition(|it| in_use.contains_key(&it.0));
+        let libraries_of = async |name| {
+            cluster::libraries(client, name)
+                .await
+                .or_else(|it| it.is_denied().then(Vec::new).ok_or(it))
+        };
+        for (_, name) in &used {
+            taken.extend(libraries_of(name).await?);
+        }
+        let first_spare = taken.len();
+        for (_, name) in &empty {
+            for library in libraries_of(name).await? {
+                if taken.iter().all(|it| *it != library && !clash(it, &library)) {
+                    taken.push(library);
+                }
+            }
+        }
+        Ok((empty.into_iter().map(|it| it.1).collect(), taken.split_off(first_spare)))
     }
 
     /// The databases whose namespaces exist or are mapped, and a note that names the others.

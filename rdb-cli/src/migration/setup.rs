@@ -37,7 +37,7 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
     let numbering = wait(Numbering::fetch(&shared, dry_run))?;
     let (namespace, mut notes) = (numbering.first_namespace(&shared)?, Vec::new());
     let cluster = Cluster::new(&shared, status.clone(), dry_run, access.stale && !is_import)?
-        .with(numbering.clone());
+        .with(numbering.clone(), takes_all && !is_import);
     // A mistyped name must not read as an empty source.
     if !is_import && (!takes_all || namespace == shared.namespace) {
         wait(shared.client()?.describe_namespace(&namespace))?;

@@ -83,7 +83,7 @@ impl RestoreService {
                 targets = inspections.try_collect().await?;
                 for name in names {
                     if let Some(root) = tables.namespace(name)
-                        && tables.shards_of(root).any(meta::shards::is_lost)
+                        && tables.lost_shards(name).next().is_some()
                     {
                         lost.extend(
                             Box::pin(self.inspect_lost(root, deadline))

@@ -63,6 +63,7 @@ impl Peer {
                     report.fences = state.fences.iter().map(Fence::to_wire).collect();
                     report.complete_since = state.complete_since.map(|it| it.0);
                     report.restoring = state.is_restoring();
+                    report.is_restored = state.is_restored();
                     report.conflicts += state.quarantined.rows;
                     report.conflicts_dropped += state.quarantined.dropped;
                 }

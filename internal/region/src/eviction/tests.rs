@@ -1,6 +1,7 @@
 use super::*;
 use rand::SeedableRng;
 use rdb_storage::{Engine, MemoryEngine, WriteBatch};
+use rdb_types::collection::Kind;
 use rdb_types::{NamespaceId, RegionId};
 
 const NOW_MS: u64 = 1_800_000_000_000;

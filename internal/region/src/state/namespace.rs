@@ -145,6 +145,11 @@ impl NamespaceState {
         }
     }
 
+    /// Whether its last restore has finished, and was not an abort.
+    pub fn is_restored(&self) -> bool {
+        !self.is_restoring() && self.restore.as_ref().is_some_and(|it| it.source != 0)
+    }
+
     /// Whether a restore began and has not finished. The namespace then serves no client.
     pub fn is_restoring(&self) -> bool {
         let restore = self.restore.as_ref();

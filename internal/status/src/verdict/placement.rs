@@ -201,9 +201,14 @@ impl Verdict {
 
     /// Notes the namespaces with shards that a recovery has emptied, until those are restored.
     pub(super) fn note_lost_shards(&mut self, answer: &ClusterStatusResponse) {
+        let regions = answer.stores.iter().flat_map(|it| &it.status).flat_map(|it| &it.regions);
+        let restored = regions.flat_map(|it| &it.namespaces).filter(|it| it.is_restored);
+        let restored = BTreeSet::from_iter(restored.map(|it| it.namespace_id));
+        let shards = answer.shards.iter().filter(|row| !restored.contains(&row.id));
+        let lost =
+            Vec::from_iter(shards.filter_map(|row| row.shard.as_ref()).filter(|it| it.is_lost));
         for root in answer.namespaces.iter().filter(|row| !row.deleted) {
-            let shards = answer.shards.iter().filter_map(|row| row.shard.as_ref());
-            let lost = shards.filter(|it| it.root_id == root.id && it.is_lost).count();
+            let lost = lost.iter().filter(|it| it.root_id == root.id).count();
             if lost > 0 {
                 self.notes.push(format!(
 "a recovery emptied {lost} of the shards of namespace {0}: `flaredb backup restore FILE -n {0}` fills only those",

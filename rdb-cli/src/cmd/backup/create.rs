@@ -47,10 +47,13 @@ impl Create {
             let (client, blocks) = self.start_when_available(shared).await?;
             let (contents, bytes) = copy(blocks, out).await?;
             if !self.yes
-                && let Some(old) = self.file.existing().await
+                && let Some(old) = self.file.existing().await?
             {
                 self.check_replacing(&old, &contents, bytes).map_err(|why| self.file.kept(why))?;
-                if old.is_far_larger(bytes) || self.loses_records(&old, &contents, shared).await {
+                if old.is_far_larger(bytes)
+                    || may_have_holes(&old, &contents)
+                    || self.loses_records(&old, &contents, shared).await
+                {
                     self.file.preserve("holds data that this backup lacks").await?;
                 }
             }
@@ -62,9 +65,10 @@ impl Create {
             }
             error => error,
         })?;
-        // A stale backup can be of any age, so it must not silence the alert.
+        // A stale backup can be of any age, so it must not silence the alert. Nor may one that lacks a namespace.
         if shared.given_namespace().is_none()
             && !self.stale
+            && contents.header.skipped_namespaces.is_empty()
             && let Err(error) = confirm(&client, &contents.header).await
         {
             exit::note(&format!(
@@ -96,14 +100,14 @@ impl Create {
                 Ok(())
             };
         }
-        let header = match format::Decoder::new(&old.head[..]).and_then(|mut it| it.next()) {
-            Ok(Some(Kind::Header(header))) => header,
+        let header = match header_of(old) {
+            Some(header) => header,
             _ if old.head.starts_with(format::MAGIC) => return Ok(()),
             _ => return Err("is not a backup"),
         };
-        let was_empty = Contents::read(&old.head[..])
-            .is_ok_and(|it| it.namespaces.iter().all(|it| it.records == 0));
-        if header.cluster_id != new.header.cluster_id && (is_far_smaller || is_empty) && !was_empty
+        if header.cluster_id != new.header.cluster_id
+            && (is_far_smaller || is_empty)
+            && !has_no_records(old)
         {
             return Err(
                 "is the backup of another cluster with far more data. To load it, use `flaredb backup restore`",
@@ -162,6 +166,23 @@ impl Create {
         let blocks = client.start_backup(request).await?;
         Ok((client, blocks))
     }
+}
+
+fn header_of(file: &Existing) -> Option<Header> {
+    match format::Decoder::new(&file.head[..]).and_then(|mut it| it.next()) {
+        Ok(Some(Kind::Header(header))) => Some(header),
+        _ => None,
+    }
+}
+
+fn has_no_records(file: &Existing) -> bool {
+    Contents::read(&file.head[..]).is_ok_and(|it| it.namespaces.iter().all(|it| it.records == 0))
+}
+
+/// Whether the old file may be needed to finish a restore, or to fill the shards that a recovery has lost.
+fn may_have_holes(old: &Existing, new: &Contents) -> bool {
+    let is_other_cluster = header_of(old).is_some_and(|it| it.cluster_id != new.header.cluster_id);
+    (is_other_cluster || !new.header.skipped_namespaces.is_empty()) && !has_no_records(old)
 }
 
 /// Also returns the size.

@@ -310,8 +310,9 @@ fn occupied<'c>(jobs: &[Job<'c>], select: impl Fn(&Job<'c>) -> bool) -> String {
 
 /// Checks that every namespace can be restored, before any is changed.
 fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
-    // Namespaces that an interrupted run finished are skipped.
-    let names = occupied(jobs, |job| job.holds_data() && !job.is_done());
+    // Namespaces that an interrupted run finished are skipped. After a complete run, the others were flushed.
+    let was_complete = jobs.iter().all(Job::has_source);
+    let names = occupied(jobs, |job| job.holds_data() && (was_complete || !job.is_done()));
     if !names.is_empty() {
         return Err(Error::Io(format!(
             "nothing was restored, because these namespaces hold data: {names}. Delete them, restore one under another name with -n NAME --as NEW, or use --tokens-only"
@@ -425,7 +426,12 @@ impl Job<'_> {
     fn was_restored(&self) -> bool {
         let Run { target, only_lost, .. } = &self.run;
         let has_keys = *only_lost || 2 * target.keys >= self.summary.unexpired;
-        target.source == self.source && !target.restoring && has_keys
+        self.has_source() && has_keys
+    }
+
+    /// Whether the last restore of the namespace was from this backup, and has finished.
+    fn has_source(&self) -> bool {
+        self.run.target.source == self.source && !self.run.target.restoring
     }
 
     fn is_done(&self) -> bool {
@@ -491,8 +497,15 @@ impl Job<'_> {
         let (expired, records) =
             run.load(client, std::iter::from_fn(|| steps.next_if(is_records))).await?;
         let (_, conflicts) = run.load(client, steps).await?;
+        let abort = (records == self.summary.records).then(|| run.superseded());
+        if let Some(abort) = &abort {
+            exit::note(
+                "flaredb: warning: this backup has no key in those ranges. If it was taken after the recovery, restore an earlier one",
+            );
+            abort.begin(client, backup::Begin::default()).await?;
+        }
         run.switch_to(client, namespace.mode).await?;
-        run.finish(client).await?;
+        abort.as_ref().unwrap_or(run).finish(client).await?;
         Ok(self.item(expired, (records, conflicts)))
     }
 

@@ -68,6 +68,7 @@ impl RdbExport {
     ) -> Result<RdbExport, Error> {
         let (client, mut namespaces) =
             (shared.client()?, BTreeMap::from([(0, shared.namespace.clone())]));
+        let (mut empty, mut spare) = (Vec::new(), Vec::new());
         if shared.given_namespace().is_none() {
             let numbering = Numbering::fetch(shared, false).await?;
             numbering
@@ -80,12 +81,15 @@ impl RdbExport {
             for number in numbering.in_use(&client, &options.read).await?.into_keys() {
                 namespaces.insert(number, numbering.namespace_of(number)?);
             }
+            if options.prefix.is_empty() {
+                (empty, spare) = numbering.spare_libraries(&client, &options.read).await?;
+            }
         }
         let mut export = RdbExport {
             client,
             options,
             namespaces,
-            libraries: BTreeSet::new(),
+            libraries: BTreeSet::from_iter(spare),
             version: Version::REDIS_5,
         };
         let (mut has_streams, mut has_deadlines) = (false, false);
@@ -97,7 +101,7 @@ impl RdbExport {
                 has_deadlines = records.iter().any(Record::has_field_expiry);
             }
             drop(source);
-            if export.options.prefix.is_empty() {
+            if export.options.prefix.is_empty() && !empty.contains(namespace) {
                 export.libraries.extend(cluster::libraries(&export.client, namespace).await?);
             }
         }

@@ -64,19 +64,19 @@ async fn visit_keys(file: &Location, mut visit: impl FnMut(&[u8])) -> Option<()>
 
 impl Replaced {
     /// An encrypted file cannot be read, and is taken for an earlier export if the new one `is_encrypted` too.
-    pub(super) async fn at(file: &Location, is_encrypted: bool) -> Replaced {
-        let Some(old) = file.existing().await else { return Replaced::Nothing };
+    pub(super) async fn at(file: &Location, is_encrypted: bool) -> Result<Replaced, Error> {
+        let Some(old) = file.existing().await? else { return Ok(Replaced::Nothing) };
         let is_ours = !old.head.is_empty()
             && records::decompress(Box::new(&old.head[..]))
                 .is_ok_and(|(head, ..)| is_export(&head));
         if is_ours || (is_encrypted && old.is_encrypted()) {
-            return Replaced::Export(old);
+            return Ok(Replaced::Export(old));
         }
         let (mut keys, mut count) = (Table::default(), 0);
         let read =
             visit_keys(file, |key| count += u64::from(keys.set(Id::of(key), Some(())).is_none()))
                 .await;
-        read.map_or(Replaced::Unreadable, |()| Replaced::Keys(keys, [count, 0]))
+        Ok(read.map_or(Replaced::Unreadable, |()| Replaced::Keys(keys, [count, 0])))
     }
 
     pub(super) fn note_exported(&mut self, key: &[u8]) {

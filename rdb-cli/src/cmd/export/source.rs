@@ -41,6 +41,8 @@ struct Scan {
     entries: VecDeque<KeyValue>,
     /// The cursor and the version of the first entry, if it is a collection that has been read in part.
     position: Option<(Bytes, u64)>,
+    /// The rest of the first entry instead, if it is read from a snapshot.
+    snapshot: Option<ExportPages>,
     /// The receipt with the highest staleness bound, among the pages after the first.
     stalest: Option<Receipt>,
 }
@@ -106,8 +108,17 @@ impl Source {
         let mut pages = client.scanner(namespace, options).single_snapshot().with_collections();
         let first = pages.next().await.transpose()?.unwrap_or_default();
         let (namespace, entries) = (namespace.to_owned(), first.entries.into());
-        let scan =
-            Scan { client, namespace, read, is_csv, pages, entries, position: None, stalest: None };
+        let scan = Scan {
+            client,
+            namespace,
+            read,
+            is_csv,
+            pages,
+            entries,
+            position: None,
+            snapshot: None,
+            stalest: None,
+        };
         Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv }, first.receipt))
     }
 
@@ -158,6 +169,10 @@ pub(crate) fn record_of(part: collections::Part, parts: &mut u64) -> Result<Reco
 impl Scan {
     /// Returns the next strings, or one page of a collection.
     async fn next(&mut self) -> Result<Option<Vec<collections::Part>>, Error> {
+        if let Some(mut pages) = self.snapshot.take() {
+            let page = pages.next().await?;
+            return Ok(Some(self.parts_of_first(pages, page)));
+        }
         if self.entries.is_empty() {
             let Some(page) = self.pages.next().await else {
                 return Ok(None);
@@ -172,7 +187,19 @@ impl Scan {
             if self.is_csv {
                 require_string(entry)?;
             }
-            return Ok(Some(Vec::from_iter(self.read_page(entry.key.clone()).await?)));
+            let (key, is_first) = (entry.key.clone(), self.position.is_none());
+            let part = self.read_page(key.clone()).await?;
+            // Pages fail if the collection changes between them. They serve only where there is no snapshot, as without a quorum.
+            if is_first
+                && self.position.is_some()
+                && let Ok(mut pages) =
+                    self.client.export(&self.namespace, key, self.read.clone()).await
+                && let Ok(page) = pages.next().await
+            {
+                self.position = None;
+                return Ok(Some(self.parts_of_first(pages, page)));
+            }
+            return Ok(Some(Vec::from_iter(part)));
         }
         let strings = self.entries.drain(..strings).map(|entry| collections::Part {
             key: entry.key,
@@ -182,6 +209,21 @@ impl Scan {
             ..Default::default()
         });
         Ok(Some(strings.collect()))
+    }
+
+    /// Takes the parts of the first entry from a page of the keys that start with it.
+    fn parts_of_first(
+        &mut self,
+        rest: ExportPages,
+        page: Option<ExportResponse>,
+    ) -> Vec<collections::Part> {
+        let (has_ended, mut parts) = (page.is_none(), page.unwrap_or_default().parts);
+        let others = parts.extract_if(.., |it| it.key != self.entries[0].key).count();
+        match has_ended || others > 0 || parts.last().is_some_and(|it| !it.more) {
+            true => drop(self.entries.pop_front()),
+            false => self.snapshot = Some(rest),
+        }
+        parts
     }
 
     /// Returns `None` if the collection has been deleted since the scan listed it.

@@ -10,7 +10,7 @@ use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
 use crate::migration::consent::needs_yes;
 use crate::migration::evicted::Written;
-use crate::migration::libraries::lacks_functions;
+use crate::migration::libraries::{check_kept, lacks_functions};
 use crate::migration::limits::Limits;
 use crate::migration::numbering::{Numbering, collision};
 use crate::migration::progress::Status;
@@ -160,7 +160,11 @@ impl RdbImport {
             let (all, note) = wait(numbering.for_functions(&self.shared.client()?))?;
             note.iter().for_each(|it| status.lock().note(it));
             for pair in all.iter().filter(|it| !pairs.contains_key(&it.database)) {
-                if let Err(error) = cluster.load_libraries(pair, &survey.libraries, &[]) {
+                let kept =
+                    cluster.libraries(pair).and_then(|own| check_kept(&own, &survey.libraries));
+                if let Err(error) =
+                    kept.and_then(|()| cluster.load_libraries(pair, &survey.libraries, &[]))
+                {
                     status.lock().note(&lacks_functions(pair, &error));
                 }
             }

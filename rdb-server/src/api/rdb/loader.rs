@@ -73,7 +73,7 @@ fn read(
 ) -> io::Result<Vec<Bytes>> {
     let file = BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
     let (mut reader, mut libraries) = (FileReader::new(file, max_value_bytes)?, Vec::new());
-    let is_due = |at_ms| (1..=now_ms).contains(&at_ms);
+    let (is_due, mut numbers) = (|at_ms| (1..=now_ms).contains(&at_ms), BTreeMap::new());
     while let Some(item) = reader.item()? {
         let (database, key, expires_at_ms) = match item {
             Item::Key { database, name, expires_at_ms } => (database, name, expires_at_ms),
@@ -87,10 +87,16 @@ fn read(
             reader.value(&mut |_| Ok(()))?;
             continue;
         }
-        let Some(namespace) = databases.get(&database).cloned() else {
+        let Some(namespace) = databases.get(&database) else {
             return Err(io::Error::other(format!("it has database {database}: raise --databases")));
         };
-        let expires_at_ms = i64::try_from(expires_at_ms).unwrap_or(i64::MAX);
+        if let Some(other) = numbers.insert(namespace, database).filter(|it| *it != database) {
+            return Err(io::Error::other(format!(
+                "databases {other} and {database} would share namespace {namespace}: change --resp-db"
+            )));
+        }
+        let (namespace, expires_at_ms) =
+            (namespace.clone(), i64::try_from(expires_at_ms).unwrap_or(i64::MAX));
         let empty = LoadRequest { namespace, key, expires_at_ms, ..LoadRequest::default() };
         let (mut request, mut bytes) = (LoadRequest { replace: true, ..empty.clone() }, 0);
         let contents = reader.value(&mut |element| {

@@ -12,6 +12,7 @@ use super::super::handles::Handles;
 use super::encoder::{Disk, Encoder};
 use super::first_load::note_files;
 use super::{directory_of, sync_directory_of};
+use crate::api::kv::KeyService;
 use crate::config::EngineKind;
 use crate::namespace::Namespaces;
 use crate::router::Router;
@@ -21,12 +22,13 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use rdb_redis_server::store::{Save, Saves};
 use rdb_region::meta::members::refused;
-use rdb_request::context::RequestContext;
+use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{disk_space, tasks};
 use rdb_storage::Space;
 use rdb_types::Reason;
+use rdb_types::ShardSet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -41,6 +43,7 @@ type Pages = BoxStream<'static, Result<NamedPage, Error>>;
 pub(in crate::api) struct Saver {
     gate: Arc<Gate>,
     backup: Arc<BackupService>,
+    keys: Arc<KeyService>,
     namespaces: Namespaces,
     router: Router,
     /// Held while a file is written.
@@ -65,6 +68,7 @@ impl Saver {
         handles: &Handles,
         gate: &Arc<Gate>,
         backup: &Arc<BackupService>,
+        keys: &Arc<KeyService>,
     ) -> Arc<Saver> {
         let config = gate.config();
         // A job that waits for a later time must not take the store's start for a save.
@@ -80,6 +84,7 @@ impl Saver {
         Arc::new(Saver {
             gate: gate.clone(),
             backup: backup.clone(),
+            keys: keys.clone(),
             namespaces: handles.namespaces.clone(),
             router: handles.router.clone(),
             turn: Default::default(),
@@ -123,11 +128,17 @@ impl Saver {
         Ok(self.backup.export_together(names, self.gate.default_deadline()).await?.boxed())
     }
 
-    /// The code of the databases' functions. Redis has one set for all, so the lowest database wins where names clash.
-    fn libraries(&self, databases: &Databases) -> Vec<Bytes> {
+    /// The code of the databases' functions. Redis has one set for all, so the lowest database with keys wins where names clash.
+    async fn libraries(&self, databases: &Databases) -> Vec<Bytes> {
+        let (context, mut ranked) = (RequestContext::new(Caller::Local, None), Vec::new());
+        for (number, name) in databases {
+            let size = self.keys.visible_size(&context, name, ShardSet::ALL).await;
+            ranked.push((size.is_some_and(|[keys, _]| keys == 0), number, name));
+        }
+        ranked.sort();
         let (tables, mut sources, mut names) =
             (self.namespaces.tables(), Vec::new(), BTreeSet::new());
-        for namespace in databases.values() {
+        for (_, _, namespace) in ranked {
             for library in tables.libraries_of(namespace).iter() {
                 let functions = library
                     .functions
@@ -143,7 +154,7 @@ impl Saver {
                     tracing::warn!(
                         namespace,
                         library,
-                        "the RDB file lacks a library whose names a lower database uses; `flaredb backup create` keeps both"
+                        "the RDB file lacks a library whose names another database uses; `flaredb backup create` keeps both"
                     );
                 }
             }
@@ -158,11 +169,8 @@ impl Saver {
         databases: &Databases,
         mut pages: Pages,
     ) -> Result<(), Error> {
-        let mut encoder = Encoder::new(
-            self.disk(),
-            out.try_clone().map_err(failure)?,
-            &self.libraries(databases),
-        );
+        let libraries = self.libraries(databases).await;
+        let mut encoder = Encoder::new(self.disk(), out.try_clone().map_err(failure)?, &libraries);
         while let Some((name, page)) = pages.next().await.transpose()? {
             let number = databases.iter().find(|it| *it.1 == name).map(|it| *it.0);
             let number =

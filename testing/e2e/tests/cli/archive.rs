@@ -320,6 +320,29 @@ async fn an_encrypted_archive_is_continued_and_listed_without_its_secret_key() {
     shell.expect(restore, 1, "--identity").await;
     shell.expect(&format!("{restore} --identity key"), 0, "").await;
     assert_eq!(records(&client, "copy").await.len(), 2);
+
+    std::fs::write(shell.files().pop().unwrap(), "x").unwrap();
+    shell.expect("backup follow ARCHIVE", 2, "is encrypted").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shorter_keep_needs_consent() {
+    let cluster = start(1, &[]).await;
+    let shell = Shell::of(&cluster);
+    let mut follower = shell.follow("");
+    shell.settle().await;
+    follower.kill().await.unwrap();
+    let first = shell.files().remove(0);
+    let mut follower = shell.follow("--keep 200ms");
+    for _ in 0..5 {
+        shell.settle().await;
+    }
+    follower.kill().await.unwrap();
+    assert!(first.exists());
+    let _follower = shell.follow("--keep 200ms --yes");
+    eventually(TIMEOUT, "the archive is pruned", async || ensure(!first.exists(), "not yet"))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -132,3 +132,25 @@ async fn a_backup_goes_to_s3_and_back() {
     }
     assert_eq!(records(&client, "imported").await, records(&client, "small").await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_that_cannot_be_examined_is_not_replaced() {
+    use axum::http::{Method, StatusCode};
+    let answer =
+        async |method| if method == Method::GET { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let answer = move |method: Method| async move {
+        let upload =
+            "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>";
+        (answer(method).await, [("etag", "1")], upload)
+    };
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+    let cluster = start(1, &[]).await;
+    let mut command = Command::new(rdb_e2e::process::cli());
+    command.env_clear().env("AWS_ENDPOINT_URL", endpoint);
+    command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
+    command.args(["--endpoints", &endpoints(&cluster), "backup", "create", "s3://backups/b"]);
+    let stderr = String::from_utf8(command.output().await.unwrap().stderr).unwrap();
+    assert!(stderr.contains("cannot check what it would replace"), "{stderr}");
+}

@@ -211,3 +211,16 @@ async fn an_empty_database_with_a_namespace_gets_the_functions_of_the_rdb_file()
     client.expect(&[("SELECT 2", "+OK"), ("FCALL_RO get 1 k", "$-1")]).await;
     assert!(store.log().contains("get no functions"), "{}", store.log());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_databases_of_an_rdb_file_are_not_merged() {
+    let Some(mut valkey) = Server::valkey() else { return };
+    let (mut store, mut source) = (Server::flaredb(), valkey.start("").await);
+    source
+        .expect(&[("SET k 0", "+OK"), ("SELECT 1", "+OK"), ("SET k 1", "+OK"), ("SAVE", "+OK")])
+        .await;
+    std::fs::copy(valkey.path("dump.rdb"), store.path("dump.rdb")).unwrap();
+    store
+        .refuses("--dir . --resp-db 1=default", "databases 0 and 1 would share namespace default")
+        .await;
+}

@@ -201,6 +201,15 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     split(&client, "cart", "t").await;
 
     let restore = ["backup", "restore", &file, "-n", "cart", "-o", "json", "--timeout", "30s"];
+    // A backup from after the recovery neither replaces the earlier one, nor counts as the restore of those ranges.
+    let later = format!("{file}-later");
+    std::fs::copy(&file, &later).unwrap();
+    flaredb(&cluster, &["backup", "create", &later]).await.unwrap();
+    let mut files = std::fs::read_dir(cluster.dir()).unwrap().flatten();
+    assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("backup-later.before-")));
+    flaredb(&cluster, &["backup", "restore", &later, "-n", "cart", "--timeout", "30s"])
+        .await
+        .unwrap();
     let restored = flaredb(&cluster, &restore).await.unwrap();
     assert!(restored.replace(' ', "").contains(r#""records":"2""#), "{restored}");
     assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("already restored"));
@@ -215,5 +224,28 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     for key in ["n", "z"] {
         client.delete("cart", key, Default::default()).await.unwrap();
     }
+    assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("hold data"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_ends_the_restore_of_only_the_lost_ranges() {
+    use super::shard_outages::{create_on_two_stores, flaredb};
+    let mut cluster = prepare(3, &["--resp-db", "1=cart"]);
+    let ports = rdb_e2e::resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    create_on_two_stores(&client, "cart").await;
+    for key in ["a", "z"] {
+        put(&client, "cart", key, "saved").await;
+    }
+    let file = cluster.dir().join("backup").display().to_string();
+    flaredb(&cluster, &["backup", "create", &file]).await.unwrap();
+    cluster.kill_all(&[0, 1, 2]);
+    assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
+    cluster.restart(0).await;
+    holds(&through(&cluster, 1), "cart", "z", false).await;
+    let mut redis = super::forwarding::select(ports[0].addr(), "cart").await;
+    redis.expect(&[("FLUSHDB", "+OK"), ("SET a new", "+OK")]).await;
+    let restore = ["backup", "restore", &file, "-n", "cart", "--timeout", "30s"];
     assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("hold data"));
 }

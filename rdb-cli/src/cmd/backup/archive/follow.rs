@@ -22,7 +22,8 @@ use chain::{Schedule, Tip};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use rdb_client::Client;
-use rdb_status::text::{bytes, utc};
+use rdb_proto::archive::Point;
+use rdb_status::text::{age, bytes, utc};
 use rdb_types::Reason;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -57,6 +58,9 @@ pub(crate) struct Follow {
     /// Once a minute, pause writes briefly to read all strong namespaces at one instant
     #[arg(long)]
     aligned: bool,
+    /// Accept a --keep that is shorter than the archive's
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     recipients: Recipients,
 }
@@ -94,7 +98,7 @@ impl Follow {
             return Err(Error::Usage("--keep must be at least as long as --every".to_owned()));
         }
         self.recipients.cipher(&self.archive)?;
-        let follower = Follower {
+        let mut follower = Follower {
             options: &self,
             shared,
             archive: Archive::open(&self.archive)?,
@@ -127,11 +131,17 @@ fn note_unusable(file: &str, why: &str) {
 
 impl Follower<'_> {
     /// Continues from the latest point whose chain is complete.
-    async fn resume(&self) -> Result<(), Error> {
+    async fn resume(&mut self) -> Result<(), Error> {
         let index = self.archive.index().await?;
         if let Some(first) = index.entries().first() {
             self.source.set(Some(first.source));
             index.other_than(first.source).map_or(Ok(()), |_| Err(self.foreign()))?;
+        }
+        for entry in index.entries().iter().rev() {
+            if let Ok(point) = self.archive.head(entry).await {
+                self.adopt_settings(&point)?;
+                break;
+            }
         }
         let present_ms = index.present_ms(now_ms());
         let Some(last) = index.restorable().rfind(|it| it.time_ms <= present_ms) else {
@@ -142,13 +152,6 @@ impl Follower<'_> {
             async |it: &Entry| archive.head(it).await.map_err(|why| (archive.path_of(it), why));
         match head(&chain[0]).await.and(head(last).await) {
             Ok(point) => {
-                self.check_source(source_of(&point.cluster_id, self.shared.given_namespace()))?;
-                if point.recipients != 0 && self.options.recipients.is_empty() {
-                    return Err(Error::Usage(format!(
-                        "{} is encrypted: give --encrypt-to, or choose a new place for an archive that is not",
-                        self.archive.location
-                    )));
-                }
                 let mut tip = Tip::of_chain(&chain, point);
                 // Without the secret key, an encrypted file cannot be checked.
                 tip.is_unchecked = tip.point.recipients != 0;
@@ -161,6 +164,25 @@ impl Follower<'_> {
                 self.stored.replace(Some(tip));
             }
             Err((file, why)) => note_unusable(&file, &why),
+        }
+        Ok(())
+    }
+
+    /// Keeps a forgotten or mistyped flag from ending the encryption, or from pruning the history.
+    fn adopt_settings(&mut self, last: &Point) -> Result<(), Error> {
+        self.check_source(source_of(&last.cluster_id, self.shared.given_namespace()))?;
+        let location = &self.archive.location;
+        if last.recipients != 0 && self.options.recipients.is_empty() {
+            return Err(Error::Usage(format!(
+                "{location} is encrypted: give --encrypt-to, or choose a new place for an archive that is not"
+            )));
+        }
+        if last.keep_ms > self.schedule.keep_ms && !self.options.yes {
+            let keep = age(last.keep_ms);
+            exit::note(&format!(
+                "flaredb: warning: {location} continues with its --keep of {keep}. To shorten that, add --yes"
+            ));
+            self.schedule.keep_ms = last.keep_ms;
         }
         Ok(())
     }

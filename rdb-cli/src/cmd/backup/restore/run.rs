@@ -33,6 +33,11 @@ impl Run {
         Run { only_lost: lost.is_some(), ..Run::new(name, target) }
     }
 
+    /// A later attempt on the same shards.
+    pub(super) fn superseded(&self) -> Run {
+        Run { only_lost: self.only_lost, ..Run::new(&self.name, self.target) }
+    }
+
     /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
     pub(super) async fn begin(&self, client: &Client, begin: backup::Begin) -> Result<(), Error> {
         if self.target.restoring {

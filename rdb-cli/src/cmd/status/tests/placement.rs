@@ -138,6 +138,8 @@ fn lost_shards_are_a_note() {
     answer.shards =
         [false, true].map(|it| NamespaceRow { shard: Some(shard(it)), ..row.clone() }).into();
     assert_says(&Verdict::of(&answer).notes, "a recovery emptied 1 of the shards of namespace n1");
+    status(&mut answer, 1).regions[2].namespaces[0].is_restored = true;
+    assert!(Verdict::of(&answer).notes.iter().all(|it| !it.contains("recovery")));
 }
 
 #[test]

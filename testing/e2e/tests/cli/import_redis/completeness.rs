@@ -182,3 +182,56 @@ async fn an_empty_database_gets_the_functions_or_is_named() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_without_keys_keeps_its_functions_but_wins_no_name() {
+    async fn load(redis: &mut rdb_e2e::resp::Resp, select: &str, name: &str, result: u32) {
+        let code = format!(
+            "#!lua name={name}\nredis.register_function('{name}', function() return {result} end)"
+        );
+        run_all(redis, &[select]).await;
+        assert_eq!(redis.call(&["FUNCTION", "LOAD", "REPLACE", &code]).await, format!("{name:?}"));
+    }
+    let Some(mut valkey) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, url, file) = (endpoints(&cluster), valkey.url(), valkey.file("dump.rdb"));
+    load(&mut valkey.redis, "SELECT 0", "price", 1).await;
+    run_all(&mut valkey.redis, &["SAVE"]).await;
+    load(&mut store, "SELECT 3", "price", 3).await;
+    for args in [&["import", &file][..], &["import", &url, "--all-databases"]] {
+        expect(&at, args, 0, "keeps its own library price");
+        store.expect(&[("FCALL price 0", ":3")]).await;
+    }
+
+    run_all(&mut store, &["SET k v"]).await;
+    load(&mut store, "SELECT 4", "drained", 4).await;
+    expect(&at, &["export", &url, "--all-databases", "--delete", "--yes"], 0, "");
+    valkey.redis.expect(&[("FCALL price 0", ":3"), ("FCALL drained 0", ":4")]).await;
+    let exported = cluster.dir().join("out.rdb");
+    expect(&at, &["export", exported.to_str().unwrap()], 0, "");
+    run_all(&mut store, &["SAVE"]).await;
+    for file in [exported, cluster.node(0).data_dir().join("dump.rdb")] {
+        let text = String::from_utf8_lossy(&std::fs::read(file).unwrap()).into_owned();
+        assert!(
+            text.contains("return 3") && text.contains("return 4") && !text.contains("return 1"),
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_eventual_hash_is_exported_to_a_file() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    json(&at, &["ns", "create", "db1", "--mode", "eventual"]);
+    run_all(&mut store, &["SELECT 1", "MSET a 1 hat 1"]).await;
+    assert_eq!(store.run_with("HSET h", 0..5000, |it| format!("{it} v")).await, ":5000");
+    let export = tokio::task::spawn_blocking(move || run(&at, &["export", "-n", "db1"]));
+    while !export.is_finished() {
+        run_all(&mut store, &["HINCRBY h busy 1"]).await;
+    }
+    let ran = export.await.unwrap();
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    let count = |part: &str| ran.out().matches(part).count();
+    assert_eq!((count(r#""v""#), count(r#""hat""#)), (5000, 1));
+}
