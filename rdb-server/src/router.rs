@@ -76,6 +76,9 @@ pub(crate) fn scan_weight(parts: u32) -> u32 {
     MAX_SCAN_PARTS / parts.clamp(1, MAX_SCAN_PARTS)
 }
 
+/// This many of the largest results fit in the largest client budget twice.
+const LARGE_READS: usize = 4;
+
 /// Routes requests to regions.
 #[derive(Clone)]
 pub struct Router {
@@ -83,6 +86,8 @@ pub struct Router {
     regions: Regions,
     namespaces: Namespaces,
     scans: Arc<Semaphore>,
+    /// The turns of point reads with large results.
+    large_reads: Arc<Semaphore>,
     reads: AdmissionLimiter,
     affinities: Arc<forward::Affinities>,
     /// The pending shards that are known to exist.
@@ -97,6 +102,7 @@ impl Router {
             reads: AdmissionLimiter::new(regions.context().max_inflight),
             affinities: Arc::new(forward::Affinities::load(regions.context())),
             born: Arc::default(),
+            large_reads: Arc::new(Semaphore::new(LARGE_READS)),
             regions,
             namespaces,
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS * MAX_SCAN_PARTS as usize)),

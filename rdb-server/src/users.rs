@@ -32,6 +32,8 @@ const UNKNOWN_PASSWORD: &str = "The password you are trying to remove from the u
 /// What a change needs from its surroundings.
 pub(crate) struct Editor<'a> {
     pub(crate) now_ms: u64,
+    /// The namespace of database 0.
+    pub(crate) first_namespace: &'a str,
     pub(crate) new_salt: &'a dyn Fn() -> String,
     pub(crate) slow_hash: &'a dyn Fn(&str, &Hash) -> Hash,
 }
@@ -57,7 +59,7 @@ pub(crate) fn has_administrator(auth: &AuthState, changed: &[TokenRow], now_ms: 
         let has_secret = !row.hash.is_empty();
         let may_manage =
             row.user.as_ref().map_or(has_secret && row.grants.contains(&root), |user| {
-                (has_secret || user.takes_any_password || !user.passwords.is_empty())
+                (has_secret || auth.takes_any_password(row) || !user.passwords.is_empty())
                     && !user.is_off
                     && user.grants.contains(&root)
                     && Rules::of(&user.rules).allows("acl", "setuser")
@@ -129,7 +131,11 @@ impl Editor<'_> {
             })?;
         }
         user.rules = rules.to_string();
-        let grants = if user.is_off { Vec::new() } else { implied_grants(&user.grants, &rules) };
+        let grants = if user.is_off {
+            Vec::new()
+        } else {
+            implied_grants(&user.grants, &rules, self.first_namespace)
+        };
         Ok(TokenRow { grants, user: Some(user), ..row })
     }
 
@@ -201,7 +207,7 @@ impl Given<'_> {
 }
 
 /// The part of `grants` that gives nothing beyond the rules.
-fn implied_grants(grants: &[String], rules: &Rules) -> Vec<String> {
+fn implied_grants(grants: &[String], rules: &Rules, first_namespace: &str) -> Vec<String> {
     if rules.allows_category("all") && rules.readable_prefixes().any(|it| it == ("", true)) {
         return grants.to_vec();
     }
@@ -216,6 +222,8 @@ fn implied_grants(grants: &[String], rules: &Rules) -> Vec<String> {
             Grant::Monitor => continue,
             Grant::Namespace { level, namespace, prefix } => (*level, &**namespace, &**prefix),
         };
+        let is_confined = namespace == "*" && !rules.allows("select", "");
+        let namespace = if is_confined { first_namespace } else { namespace };
         for (prefix, is_writable) in rules.readable_prefixes() {
             let level = level.min(if is_writable { most } else { Level::Read });
             let longer = if prefix.len() > granted.len() { prefix } else { granted };

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The most memory that the subscriptions of one connection take.
-const MAX_SUBSCRIPTION_BYTES: usize = 32 << 20;
+pub(crate) const MAX_SUBSCRIPTION_BYTES: usize = 32 << 20;
 /// The approximate memory of a subscription, beyond its name.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 

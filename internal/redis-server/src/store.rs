@@ -32,7 +32,7 @@ use rdb_request::access::Principal;
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
-use rdb_request::operation::Operation;
+use rdb_request::operation::{Call, Operation};
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
@@ -223,8 +223,8 @@ pub trait Keys {
         namespaces: BTreeSet<String>,
     ) -> Pending<'a, BTreeSet<String>>;
 
-    /// Adds a flush to the audit log.
-    fn record_flush(&self, context: &RequestContext, detail: String);
+    /// Adds a flush that has ended to the audit log.
+    fn record_flush(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>);
 
     /// Fails if the namespace is protected against a flush. It checks no grant.
     fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()>;

@@ -99,8 +99,17 @@ impl Access {
 
     /// Audits an allowed call that has turned out to need it.
     pub(super) fn record(&self, context: &RequestContext, call: &Call<'_>) {
+        self.record_result(context, call, None);
+    }
+
+    pub(super) fn record_result(
+        &self,
+        context: &RequestContext,
+        call: &Call<'_>,
+        error: Option<&Error>,
+    ) {
         let caller = self.authenticate(context, Operation::Metrics).ok();
-        self.audit.begin(context, caller.as_ref().and_then(Principal::token), call).finish(None);
+        self.audit.begin(context, caller.as_ref().and_then(Principal::token), call).finish(error);
     }
 
     /// Keeps the tokens confirmed on an idle store, for `auth.max_grant_age`.
@@ -282,7 +291,11 @@ fn find_token<'a>(
     };
     let token = token.map_err(Error::unauthenticated)?;
     // As in Redis, a Redis connection that has logged in with a password stays logged in.
-    let is_lasting = user.is_some() && context.caller == Caller::Resp;
+    let is_locked = || {
+        token.row.user.iter().any(|it| it.takes_any_password)
+            && !auth.takes_any_password(&token.row)
+    };
+    let is_lasting = user.is_some() && context.caller == Caller::Resp && !is_locked();
     match token.has_expired(now_ms) {
         true => Err(Error::unauthenticated(format!("token {} has expired", token.row.name))),
         false if is_lasting => Ok(token),

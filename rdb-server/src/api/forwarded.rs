@@ -277,7 +277,13 @@ impl ForwardedService {
         let _permit = self.router.admit_reads(&reads)?;
         let found = self
             .router
-            .read_here(row, &Vec::from_iter(&reads), Policy::until(deadline), may_end_early)
+            .read_here(
+                row,
+                &Vec::from_iter(&reads),
+                Policy::until(deadline),
+                may_end_early,
+                &Default::default(),
+            )
             .await;
         if let Some(Err(moved)) = found.iter().find(|it| it.as_ref().is_err_and(is_moved)) {
             return Err(moved.clone());

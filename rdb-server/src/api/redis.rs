@@ -328,8 +328,8 @@ impl Keys for RedisStore {
         Box::pin(self.check_flush(context, namespaces))
     }
 
-    fn record_flush(&self, context: &RequestContext, detail: String) {
-        self.access.record(context, &Call::from(Operation::Delete).detail(detail));
+    fn record_flush(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>) {
+        self.access.record_result(context, call, error);
     }
 
     fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()> {

@@ -13,7 +13,7 @@ use crate::region::Regions;
 use crate::router::Router;
 use crate::security::{hash_chosen, read_root_token};
 use crate::stores::Stores;
-use crate::users::MAX_PASSWORD_BYTES;
+use crate::users::{MAX_PASSWORD_BYTES, has_administrator};
 use bytes::Bytes;
 use rdb_proto::auth::{self, TokenChange};
 use rdb_proto::raft::change_auth::{Change, Rotate};
@@ -88,6 +88,10 @@ impl TokenService {
                 return Err(refused(text.to_owned()));
             }
             let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+            if tables.auth.row.is_by_default_user {
+                let text = "auth follows the password and the rules of the user default, which may admit anyone. To require a token, restart a store with --root-token-file";
+                return Err(refused(text.to_owned()));
+            }
             let mut unsecured = self.security_statuses().await;
             unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
             if !tables.auth.row.enabled && !unsecured.is_empty() {
@@ -288,6 +292,17 @@ impl TokenService {
                 "a token named {} was revoked, and certificates with that name would log in again: choose another name",
                 row.name
             )));
+        }
+        if let Change::Revoke(name) = &change
+            && let Some(token) = tables.auth.named(name).filter(|_| tables.auth.has_users())
+        {
+            let is_managed = |rows| has_administrator(&tables.auth, rows, self.router.unix_ms());
+            let changed = [rdb_region::meta::auth::revoked(&token.row)];
+            if is_managed(&[]) && !is_managed(&changed) {
+                return Err(refused(format!(
+                    "{name} is the last one with the root grant that can log in: create another first"
+                )));
+            }
         }
         let needs_users = match &change {
             Change::Create(row) | Change::Restore(row) => {

@@ -18,12 +18,13 @@ use rdb_runtime::error::Error;
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
 /// GB.
 const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
-/// The same for a caller that asks again for the rest. It charges the client budget only after the read.
+/// The same for a caller that asks again for the rest. Callers charge the client budget only after the read, so the others take
+/// turns beyond this size.
 const EARLY_END_BYTES: usize = 1 << 20;
 
 impl Router {
@@ -37,21 +38,22 @@ impl Router {
         self.read_within(shard, reads, policy, true).await
     }
 
-    /// Like [`Router::read`]. Unless `is_limited`, the size limit applies only to each attempt.
+    /// Like [`Router::read`]. Only with `may_end_early` does a persistent read end after [`EARLY_END_BYTES`].
     pub(crate) async fn read_within(
         &self,
         shard: &ShardRef,
         reads: &[Read],
         policy: Policy,
-        is_limited: bool,
+        may_end_early: bool,
     ) -> Results<Found> {
         let (_permit, row) =
             match policy.retry(|| self.start_reads(shard, reads, policy.deadline)).await {
                 Ok(started) => started,
                 Err(error) => return vec![Err(error); reads.len()],
             };
+        let may_end_early = may_end_early && policy.is_persistent;
         let reads =
-            PointReads { router: self, reads, policy, is_limited, bytes: AtomicUsize::new(0) };
+            PointReads { router: self, reads, policy, may_end_early, bytes: AtomicUsize::new(0) };
         self.call(shard, &row, &reads, policy).await
     }
 
@@ -77,31 +79,44 @@ impl Router {
         self.reads.take_reads(reads.len(), reads.iter().map(|read| read.key.len()).sum())
     }
 
-    /// Reads from this store's replicas. With `may_end_early`, it leaves the keys after [`EARLY_END_BYTES`] unread.
+    /// Reads from this store's replicas. `bytes` counts the values of all parts of the request. With `may_end_early`, it leaves
+    /// the keys after [`EARLY_END_BYTES`] unread.
     pub(crate) async fn read_here(
         &self,
         row: &NamespaceRow,
         reads: &[&Read],
         policy: Policy,
         may_end_early: bool,
+        bytes: &AtomicUsize,
     ) -> Results<Found> {
         let key = |read: &&Read| GlobalKey::new(NamespaceId(row.id), &read.key);
         let loaded =
             prefetch(&self.regions.context().engine, &mut reads.iter().map(key), Readers::One);
         loaded.during(Phase::Disk).await;
         let mut waits = Waits::accepting(policy.recency, policy.deadline);
-        let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
+        let (mut answers, mut turn) = (Vec::with_capacity(reads.len()), None);
         for read in reads {
-            let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
-                _ if may_end_early && bytes >= EARLY_END_BYTES => Err(unread()),
-                true => match self.region_of(row, &read.key) {
-                    Ok(region) => region.read(row, read, &mut waits).await,
-                    Err(error) => Err(error.without_outcome()),
-                },
-                false => Err(response_too_large()),
-            };
+            let total = bytes.load(Ordering::Relaxed);
+            let is_large = total >= EARLY_END_BYTES;
+            if is_large && !may_end_early && turn.is_none() {
+                turn = Some(
+                    timeout_at(policy.deadline, self.large_reads.acquire())
+                        .during(Phase::Admission)
+                        .await,
+                );
+            }
+            let answer =
+                match total < MAX_RESPONSE_VALUE_BYTES && turn.as_ref().is_none_or(Result::is_ok) {
+                    _ if may_end_early && is_large => Err(unread()),
+                    true => match self.region_of(row, &read.key) {
+                        Ok(region) => region.read(row, read, &mut waits).await,
+                        Err(error) => Err(error.without_outcome()),
+                    },
+                    false if policy.is_persistent => Err(unread()),
+                    false => Err(response_too_large()),
+                };
             if let Ok(Found { record: Some(record), .. }) = &answer {
-                bytes += record.value.len();
+                bytes.fetch_add(record.value.len(), Ordering::Relaxed);
             }
             answers.push(answer);
         }
@@ -113,19 +128,14 @@ struct PointReads<'a> {
     router: &'a Router,
     reads: &'a [Read],
     policy: Policy,
-    is_limited: bool,
+    may_end_early: bool,
     /// The size of the values so far, over all shards.
     bytes: AtomicUsize,
 }
 
 impl PointReads<'_> {
-    /// The caller discards all results after the first unread key, so a batch that spans shards must not end early.
-    fn may_end_early(&self, items: &[Item]) -> bool {
-        self.is_limited && self.policy.is_persistent && items.len() == self.reads.len()
-    }
-
     fn check_size(&self) -> Result<(), Error> {
-        if !self.is_limited || self.bytes.load(Ordering::Relaxed) < MAX_RESPONSE_VALUE_BYTES {
+        if self.bytes.load(Ordering::Relaxed) < MAX_RESPONSE_VALUE_BYTES {
             return Ok(());
         }
         Err(if self.policy.is_persistent { unread() } else { response_too_large() })
@@ -159,8 +169,9 @@ impl Operation for PointReads<'_> {
             if let Err(error) = self.check_size() {
                 return (vec![Err(error); reads.len()], None);
             }
-            let found = self.router.read_here(row, &reads, self.policy, self.may_end_early(items));
-            (self.counted(found.await), None)
+            let found =
+                self.router.read_here(row, &reads, self.policy, self.may_end_early, &self.bytes);
+            (found.await, None)
         }))
     }
 
@@ -171,7 +182,7 @@ impl Operation for PointReads<'_> {
             GetRequest { key, read: Some(options), ..Default::default() }
         };
         let reads = items.iter().map(get).collect();
-        let reads = forward::Reads { reads, may_end_early: self.may_end_early(items) };
+        let reads = forward::Reads { reads, may_end_early: self.may_end_early };
         Ok((Request::Reads(reads), items.len()))
     }
 

@@ -139,7 +139,8 @@ impl Declarations {
         let words =
             Vec::from_iter([&b"reset"[..]].into_iter().chain(words).map(Bytes::copy_from_slice));
         let new_salt = &|| passwords::salt([0; 16]);
-        Editor { now_ms: 0, new_salt, slow_hash: &|_, sha| *sha }.edit(&name, None, &words)?;
+        Editor { now_ms: 0, first_namespace: "default", new_salt, slow_hash: &|_, sha| *sha }
+            .edit(&name, None, &words)?;
         match self.users.insert(name.clone(), words) {
             Some(_) => Err(format!("the user {name} is declared twice")),
             None => Ok(()),
@@ -154,7 +155,8 @@ impl Declarations {
     /// Whether they turn auth on.
     pub(crate) fn restrict_default(&self) -> bool {
         let new_salt = &|| passwords::salt([0; 16]);
-        let editor = Editor { now_ms: 0, new_salt, slow_hash: &|_, sha| *sha };
+        let editor =
+            Editor { now_ms: 0, first_namespace: "default", new_salt, slow_hash: &|_, sha| *sha };
         let open = rdb_region::meta::auth::default_user().user;
         let is_restricted =
             |words| !editor.edit(DEFAULT_USER, None, words).is_ok_and(|row| row.user == open);

@@ -7,6 +7,7 @@ use rdb_proto::raft::{ChangeAuth, SetUsers};
 use rdb_region::meta::MetaState;
 
 const EDITOR: Editor = Editor {
+    first_namespace: "default",
     now_ms: 1,
     new_salt: &|| passwords::salt(rand::random()),
     slow_hash: &|salt, sha| hash(&[salt.as_bytes(), sha].concat()),
@@ -26,6 +27,7 @@ fn other_protocols_get_only_what_every_command_could_do() {
         (None, "on ~* +@all -config|set", "write:*"),
         (None, "on ~* +@all -flushall", "read:*"),
         (None, "on ~* +@all -hget", ""),
+        (None, "on ~* +@read", "read:default"),
         (None, "on ~a* %R~b* %W~c* ~d ~e?* +@all", "write:*/a read:*/b"),
         (token("write:shop/ab"), "resetkeys ~a* ~abc* ~b*", "write:shop/ab write:shop/abc"),
         (token("read:shop"), "+@all", "read:shop"),

@@ -133,6 +133,9 @@ impl Session {
             ("setuser", [_, rules @ ..]) if rules.len() > MAX_RULES => {
                 return err(format_args!("ACL SETUSER takes at most {MAX_RULES} rules"));
             }
+            ("setuser", [name, ..]) if name.first().is_some_and(|it| b"><#!".contains(it)) => {
+                return err("the user name is missing: a password stands in its place");
+            }
             ("setuser", [name, rules @ ..]) => {
                 let change = UserChange::Set { name: name_of(name), rules: rules.to_vec() };
                 self.change_users(change).await.map(|_| Reply::ok())?

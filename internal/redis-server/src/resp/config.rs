@@ -9,6 +9,7 @@ use super::session::Session;
 use crate::directives::{self, MAX_SCRIPT_TIMEOUT, NO_EVICTION, Setting, Treatment};
 use crate::store::{Namespace, UserChange};
 use bytes::Bytes;
+use rdb_proto::raft::Eviction;
 use rdb_proto::raft::Quota;
 use rdb_proto::raft::SetQuota;
 use rdb_redis::args::word;
@@ -182,11 +183,12 @@ impl Changes {
     }
 }
 
-/// Whether a change turns eviction on, or lowers the size that it keeps.
+/// Whether a change turns eviction on, extends it to all keys, or lowers the size that it keeps.
 fn evicts_more(old: Quota, change: &SetQuota) -> bool {
     let max_bytes = change.max_bytes.unwrap_or(old.max_bytes);
     let new = Quota { max_bytes, evict: change.evict.unwrap_or(old.evict), ..old };
-    new.evicts() && (!old.evicts() || new.size_limits() < old.size_limits())
+    let widens = new.evict() == Eviction::AllkeysLru && old.evict() != Eviction::AllkeysLru;
+    new.evicts() && (!old.evicts() || widens || new.size_limits() < old.size_limits())
 }
 
 /// Checks all of the settings before it applies any. One that has its present value needs no grant.

@@ -5,8 +5,7 @@
 use super::Port;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use crate::channels::Channels;
-use crate::channels::Subscriber;
+use crate::channels::{Channels, MAX_SUBSCRIPTION_BYTES, Subscriber, size_of_subscriptions};
 use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
 use futures::future::select_all;
@@ -92,6 +91,10 @@ impl Session {
             "subscribe" | "unsubscribe" => Kind::Channel,
             _ => unreachable!("{name} does not change subscriptions"),
         };
+        if !name.ends_with("unsubscribe") {
+            // The confirmations take as much again, for a moment.
+            self.reserve(2 * size_of_subscriptions(&args[1..]).min(MAX_SUBSCRIPTION_BYTES)).await?;
+        }
         let mut subscriber = self.subscriber.take().unwrap_or_else(|| {
             let mailbox = Mailbox::new(self.id.unsigned_abs(), &self.reservation.account);
             Subscriber::new(redis.clone(), mailbox)

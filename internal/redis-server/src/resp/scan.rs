@@ -9,7 +9,9 @@ use bytes::Bytes;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_request::operation::{Call, Operation};
 use rdb_request::shard::ShardRef;
+use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::ShardSet;
 
@@ -37,17 +39,27 @@ impl Session {
             }
             _ => {
                 check_flush_options(args)?;
-                let store = &self.shared.redis.store;
-                let (_, deadline) = store.admit_retrying(&self.context(), &self.namespace).await?;
-                store.check_unprotected(&self.namespace, deadline).await?;
+                let (redis, context) = (&self.shared.redis, self.context());
+                let call = Operation::Delete.on(&self.namespace).detail("FLUSHDB".to_owned());
                 let shards = self.with_former_shards(shards);
-                let flushed = self.keyspace(&self.namespace, shards).flush().await;
-                if !flushed.as_ref().is_err_and(|it| it.is_denial()) {
-                    store.record_flush(&self.context(), format!("FLUSHDB {}", self.namespace));
-                }
-                Ok(flushed.map(|()| Reply::ok())?)
+                let flush = async {
+                    let (_, deadline) =
+                        redis.store.admit_retrying(&context, &self.namespace).await?;
+                    redis.access.authorize(&context, &call)?;
+                    redis.store.check_unprotected(&self.namespace, deadline).await?;
+                    self.keyspace(&self.namespace, shards).flush().await
+                };
+                self.audit_flush(&call, flush.await)
             }
         }
+    }
+
+    /// A denial has been audited already.
+    fn audit_flush(&self, call: &Call<'_>, result: Result<(), Error>) -> Outcome {
+        if !result.as_ref().is_err_and(Error::is_denial) {
+            self.shared.redis.store.record_flush(&self.context(), call, result.as_ref().err());
+        }
+        Ok(result.map(|()| Reply::ok())?)
     }
 
     fn keyspace<'a>(&'a self, namespace: &'a str, shards: ShardSet) -> Keyspace<'a> {
@@ -122,13 +134,18 @@ impl Session {
             true => databases::all(redis).await?.into_values().collect(),
             false => [self.namespace.clone()].into(),
         };
-        let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
-        let names = Vec::from_iter(namespaces.iter().map(String::as_str)).join(" ");
-        redis.store.record_flush(&self.context(), format!("FLUSHALL {names}"));
-        for namespace in namespaces {
-            self.written.add_all(&namespace);
-            self.keyspace(&namespace, shards).flush().await?;
-        }
-        Ok(Reply::ok())
+        let mut call = Call::from(Operation::Delete).detail("FLUSHALL".to_owned());
+        let flush = async {
+            let existing = self.shared.redis.store.check_flush(&self.context(), namespaces).await?;
+            let names = Vec::from_iter(existing.iter().map(String::as_str)).join(" ");
+            call.detail = Some(format!("FLUSHALL {names}"));
+            for namespace in existing {
+                self.written.add_all(&namespace);
+                self.keyspace(&namespace, shards).flush().await?;
+            }
+            Ok(())
+        };
+        let result = flush.await;
+        self.audit_flush(&call, result)
     }
 }

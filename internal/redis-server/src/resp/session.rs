@@ -203,9 +203,19 @@ impl Session {
     pub(super) fn buffered_bytes(&self) -> usize {
         let merged: usize = self.merged.iter().flatten().map(Reply::size).sum();
         self.queued_bytes
+            + (self.watched.len() + self.unwatched.len()) * multi::WATCH_OVERHEAD_BYTES
             + merged
             + self.flights.bytes()
             + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
+    }
+
+    /// Waits until the client budget has space for what a command is about to keep.
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<(), rdb_runtime::error::Error> {
+        let deadline = self.shared.redis.default_deadline();
+        while let Err(error) = self.reservation.cover(bytes) {
+            self.reservation.recover(error, deadline).await?;
+        }
+        Ok(())
     }
 
     /// The size of the open transaction, if there is one.

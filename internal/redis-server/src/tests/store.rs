@@ -210,7 +210,13 @@ impl Keys for MapStore {
     fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
         unreachable!()
     }
-    fn record_flush(&self, _: &RequestContext, _: String) {}
+    fn record_flush(
+        &self,
+        _: &RequestContext,
+        _: &rdb_request::operation::Call<'_>,
+        _: Option<&Error>,
+    ) {
+    }
     fn check_flush<'a>(
         &'a self,
         _: &'a RequestContext,

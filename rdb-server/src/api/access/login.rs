@@ -25,7 +25,7 @@ fn as_user(context: &RequestContext, token: &Token, secret_hash: Option<Hash>) -
 pub(super) fn accepts(auth: &AuthState, token: &Token, hash: Option<Hash>, now_ms: u64) -> bool {
     let user = token.row.user.as_ref();
     let stored = user.iter().flat_map(|it| &it.passwords);
-    user.is_some_and(|it| it.takes_any_password)
+    auth.takes_any_password(&token.row)
         || stored.filter_map(|it| passwords::parse_stored(it)).any(|it| Some(it.1) == hash)
         || hash
             .and_then(|it| auth.with_hash(&it, now_ms))
@@ -111,7 +111,7 @@ impl Access {
         let token = str::from_utf8(name.unwrap_or(DEFAULT_USER.as_bytes())).ok();
         let token = token.and_then(|name| auth.named(name)).filter(|it| !it.is_off());
         let user = token.and_then(|it| it.row.user.as_ref());
-        if name.is_some() && user.is_some_and(|it| it.takes_any_password) {
+        if name.is_some() && token.is_some_and(|it| auth.takes_any_password(&it.row)) {
             return Ok(token.map(|token| as_user(context, token, None)));
         }
         let stored = user.iter().flat_map(|it| &it.passwords);

@@ -136,33 +136,88 @@ impl KeyService {
             Rate::Counted => ids.len(),
             Rate::Check => self.take_rate(row, ids.len()),
         };
-        let mut errors: Vec<_> =
-            (0..ids.len()).map(|at| (at >= admitted).then(|| rate_exceeded(row))).collect();
-        let _reservation = match &group {
-            Group::Writes { ops, .. } if row.shard.is_some() || self.router.is_local(row) => {
-                self.reserve(row, &ops[..admitted], &mut errors, policy).await
+        group.retain(|at| at < admitted);
+        let (mut results, mut next) = (Vec::with_capacity(ids.len()), Some(group));
+        let rechecks_until = halfway_to(policy.deadline);
+        while let Some(mut group) = next.take() {
+            let mut errors = vec![None; group.ids().len()];
+            let mut _reservation = None;
+            match &mut group {
+                Group::Writes { shard, ids, ops }
+                    if row.shard.is_some() || self.router.is_local(row) =>
+                {
+                    _reservation = self.reserve(row, ops, &mut errors, policy).await;
+                    if let Some(at) =
+                        first_doubtful(ops, &errors).filter(|_| Instant::now() < rechecks_until)
+                    {
+                        errors.truncate(at);
+                        next = Some(Group::Writes {
+                            shard: shard.clone(),
+                            ids: ids.split_off(at),
+                            ops: ops.split_off(at),
+                        });
+                    }
+                }
+                Group::Reads { reads, .. } => {
+                    self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]))
+                }
+                Group::Writes { .. } => {}
             }
-            Group::Reads { reads, .. } => {
-                self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]));
-                None
-            }
-            _ => None,
-        };
-        group.retain(|at| errors[at].is_none());
-        let mut results = match group.ids() {
-            [] => Vec::new().into_iter(),
-            _ => group.execute(&self.router, receipts, policy).await.into_iter(),
-        };
-        let failed = results.as_slice().iter().filter_map(|(_, it)| it.as_ref().err());
-        let unread = failed.filter(|it| is_unread(&it.error)).count();
-        if unread > 0 && matches!(rate, Rate::Check) {
-            self.quotas.0.lock().entry(row.id).or_default().rate.refund(unread);
+            let ids = group.ids().to_vec();
+            group.retain(|at| errors[at].is_none());
+            let mut executed = match group.ids() {
+                [] => Vec::new().into_iter(),
+                _ => group.execute(&self.router, receipts, policy).await.into_iter(),
+            };
+            results.extend(ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
+                Some(error) => Some((id, Err(ApiError::new(error, false)))),
+                None => executed.next(),
+            }));
         }
-        let merged = ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
-            Some(error) => Some((id, Err(ApiError::new(error, false)))),
-            None => results.next(),
-        });
-        merged.collect()
+        // The caller asks again for everything from the first unread key.
+        let read =
+            results.iter().position(|(_, it)| it.as_ref().is_err_and(|it| is_unread(&it.error)));
+        if let (Some(read), Rate::Check) = (read, rate) {
+            self.quotas.0.lock().entry(row.id).or_default().rate.refund(admitted - read);
+        }
+        results.extend(
+            ids[admitted..].iter().map(|id| (*id, Err(ApiError::new(rate_exceeded(row), false)))),
+        );
+        results
+    }
+
+    /// Whether each key holds a collection, and the size of its value. Only one response of values is in memory at a time.
+    async fn stored_values(
+        &self,
+        row: &NamespaceRow,
+        mut keys: BTreeSet<Bytes>,
+        policy: Policy,
+    ) -> BTreeMap<Bytes, Result<Option<(bool, usize)>, Error>> {
+        let (shard, mut stored) = (ShardRef::whole(&row.name), BTreeMap::new());
+        while !keys.is_empty() {
+            let reads = std::mem::take(&mut keys)
+                .into_iter()
+                .map(|key| Read { key, options: Default::default() });
+            let reads = Vec::from_iter(reads);
+            let found = self.router.read_within(&shard, &reads, policy, false).await;
+            let has_progress = found.iter().any(Result::is_ok);
+            for (Read { key, .. }, found) in reads.into_iter().zip(found) {
+                match found {
+                    Err(it)
+                        if has_progress && (is_unread(&it) || it.reason == Reason::Overloaded) =>
+                    {
+                        _ = keys.insert(key)
+                    }
+                    found => drop(stored.insert(
+                        key,
+                        found.map(|it| {
+                            it.record.map(|it| (it.kind.is_collection(), it.value.len()))
+                        }),
+                    )),
+                }
+            }
+        }
+        stored
     }
 
     /// The size of a namespace in this store's replicas.
@@ -281,8 +336,7 @@ impl KeyService {
         let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
         let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
         let stored = || self.counted_size(row);
-        let sweeps_until =
-            policy.deadline - policy.deadline.saturating_duration_since(Instant::now()) / 2;
+        let sweeps_until = halfway_to(policy.deadline);
         if row.evicts() && Box::pin(self.await_eviction(row, sweeps_until)).await {
             // A write that is larger than the cache would evict every other key, and then its own.
             let mut bytes = vec![0; ops.len()];
@@ -316,25 +370,13 @@ impl KeyService {
                 && self.may_shrink(row);
             if (0..2).any(|at| upper_bound[at] + EXACT_CHECK_MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
-                let reads = puts
-                    .iter()
-                    .map(|(_, put)| Read { key: put.key.clone(), options: Default::default() });
-                let found = self
-                    .router
-                    .read_within(
-                        &ShardRef::whole(&row.name),
-                        &Vec::from_iter(reads),
-                        policy,
-                        !policy.is_persistent,
-                    )
-                    .await;
-                for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
-                    match found.map(|found| found.record) {
-                        Ok(Some(old)) if put.is_header && old.kind.is_collection() => {
-                            *size = [0, 0]
-                        }
-                        Ok(Some(old)) => {
-                            let freed = if put.appends { 0 } else { old.value.len() };
+                let keys = puts.iter().map(|(_, put)| put.key.clone()).collect();
+                let found = Box::pin(self.stored_values(row, keys, policy)).await;
+                for ((at, put), (_, size)) in puts.iter().zip(&mut growth) {
+                    match found[&put.key].clone() {
+                        Ok(Some((true, _))) if put.is_header => *size = [0, 0],
+                        Ok(Some((_, old_bytes))) => {
+                            let freed = if put.appends { 0 } else { old_bytes };
                             *size = [0, put.value_bytes.saturating_sub(freed) as u64];
                         }
                         Ok(None) => {}
@@ -374,6 +416,24 @@ impl KeyService {
             tokio::time::sleep(if may_shrink { SWEEP_INTERVAL } else { RECHECK_INTERVAL }).await;
         }
     }
+}
+
+fn halfway_to(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
+
+/// The first rejected write that may fit once the admitted ones before it are applied. Each was checked against the state before all.
+fn first_doubtful(ops: &[(WriteOp, u64)], errors: &[Option<Error>]) -> Option<usize> {
+    (0..ops.len()).find(|at| {
+        let Some(error) = errors[*at].as_ref().filter(|it| it.reason == Reason::QuotaExceeded)
+        else {
+            return false;
+        };
+        let is_of_bytes = error.metadata.values().any(|it| it == "max_bytes");
+        let mut earlier = ops[..*at].iter().zip(errors).filter(|it| it.1.is_none());
+        earlier
+            .any(|((op, _), _)| is_of_bytes || op.kind() != Kind::Put || op.key == ops[*at].0.key)
+    })
 }
 
 /// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.

@@ -3,9 +3,10 @@
 use crate::network::raw::{Connection, get};
 use futures::future::join_all;
 use rdb_e2e::calls::{CallError, Plain};
-use rdb_e2e::cluster::{Cluster, START, eventually};
+use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::http;
 use rdb_e2e::resp::{self, Resp, encode};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, TxnOp, TxnRequest, batch_request::Op};
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
@@ -279,4 +280,37 @@ async fn small_redis_replies_take_little_memory() {
         assert!(redis.call(&["EVAL", &script, "0"]).await.starts_with("[:1, :"));
     }
     assert_eq!(redis.run("GET runs").await, r#""2""#);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_reads_an_old_value_once() {
+    let store = Store::start(&["--request-timeout", "1m"]).await;
+    let quota = rdb_proto::raft::SetQuota {
+        namespace: "default".into(),
+        max_keys: Some(1000),
+        ..Default::default()
+    };
+    store.cluster.client().set_quota(quota).await.unwrap();
+    let mut redis = Resp::connect(store.redis.addr()).await;
+    redis.write("SET large x\r\n".repeat(500).as_bytes()).await;
+    for _ in 0..500 {
+        assert_eq!(redis.reply().await, "+OK");
+    }
+    store.assert_growth_below(60);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watched_keys_and_subscriptions_are_reserved_before_they_are_kept() {
+    for (command, count) in [("WATCH", 200_000), ("SUBSCRIBE", 60_000)] {
+        let store = Store::start(&["--request-timeout", "2s"]).await;
+        let request = |client| {
+            let names = Vec::from_iter((0..count).map(|it| format!("{client}.{it}")));
+            encode(&Vec::from_iter([command].into_iter().chain(names.iter().map(String::as_str))))
+        };
+        let (addr, requests) = (store.redis.addr(), Vec::from_iter((0..20).map(request)));
+        let mut streams = join_all(requests.iter().map(|it| send(addr, it))).await;
+        let starts = join_all(streams.iter_mut().map(async |it| it.read_u8().await.unwrap())).await;
+        assert!(starts.contains(&b'-') && starts.iter().any(|it| *it != b'-'), "{starts:?}");
+        store.assert_growth_below(MAX_GROWTH_MIB);
+    }
 }

@@ -182,3 +182,12 @@ async fn a_store_without_a_replica_refuses_and_so_does_a_sharded_namespace() {
     flaredb(cluster, "ns update shop --no-protect").await;
     redis.expect(&[("FLUSHDB", "+OK"), ("EXISTS k z", ":0")]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_protected_cache_does_not_start_to_evict_keys_without_an_expiry() {
+    let stores = Redis::start(1, &[]).await;
+    let mut redis = stores.connect(0).await;
+    redis.expect(&[("CONFIG SET maxmemory 10mb maxmemory-policy volatile-lru", "+OK")]).await;
+    flaredb(&stores.cluster, "ns update default --protect").await;
+    assert_protected(&redis.run("CONFIG SET maxmemory-policy allkeys-lru").await, "default");
+}

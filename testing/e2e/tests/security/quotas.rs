@@ -212,3 +212,26 @@ async fn a_pipeline_reads_large_values_one_by_one_and_counts_each_once() {
     assert!(metrics.contains("request_seconds_count{method=\"Get\",mode=\"strong\"} 32\n"));
     assert_eq!(metrics.matches("requests_total{method=\"Get\"").count(), 1, "none failed");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_is_admitted_like_its_commands_one_by_one() {
+    let mut cluster =
+        Cluster::prepare(1, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
+    let port = rdb_e2e::resp::add_ports(&mut cluster).remove(0);
+    cluster.start_all().await.unwrap();
+    let mut redis = rdb_e2e::resp::Resp::connect(port.addr()).await;
+    for name in ["default", "cart"] {
+        cluster.client().set_quota(SetQuota { max_keys: Some(2), ..quota(name) }).await.unwrap();
+        let commands = [
+            "SET a 1", "SET a 2", "SET a 3", "SET b 1", "SET c 1", "SET c 2", "DEL b", "SET d 1",
+            "SET e 1",
+        ];
+        redis.write(format!("{}\r\n", commands.join("\r\n")).as_bytes()).await;
+        let mut kinds = String::new();
+        for _ in commands {
+            kinds += &redis.reply().await[..1];
+        }
+        assert_eq!(kinds, "++++--:+-", "{name}");
+        redis.expect(&[("SELECT 1", "+OK")]).await;
+    }
+}

@@ -419,9 +419,55 @@ async fn flushing_exporting_and_scrubbing_are_audited_once() {
     };
     let expected = [
         "root Delete - FLUSHALL shop",
-        "root Delete - FLUSHDB shop",
+        "root Delete shop FLUSHDB",
         "root Scan shop export",
         "root Scrub shop -",
     ];
     assert_eq!(Vec::from_iter(secure.audit(0)[before..].iter().map(summary)), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_default_user_without_a_password_is_no_way_around_a_root_token() {
+    let mut secure = Secure::prepare(1, &[]);
+    let port = resp::add_ports(&mut secure.cluster).remove(0);
+    secure.cluster.start_all().await.unwrap();
+    connect(&secure, port.addr()).expect(&[("ACL SETUSER default -flushall", "+OK")]).await;
+    let error = secure
+        .client(0, &super::credentials_of(secure.ca.files()))
+        .enable_auth(Default::default())
+        .await
+        .unwrap_err();
+    assert!(error.message.contains("--root-token-file"), "{error}");
+
+    secure.cluster.kill(0);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    secure.cluster.restart(0).await;
+    let mut redis = connect(&secure, port.addr());
+    eventually(START, "the root token is applied", async || {
+        let reply = redis.run("EXISTS k").await;
+        ensure(reply.starts_with("-NOAUTH"), reply)
+    })
+    .await;
+    redis.expect(&[("AUTH default wrong", "-WRONGPASS"), ("EXISTS k", "-NOAUTH")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_that_cannot_log_in_does_not_replace_the_last_root_token() {
+    let (secure, _port, mut redis) = connect_as_root().await;
+    redis
+        .expect(&[
+            ("ACL SETUSER ops on ~* &* +@all", "+OK"),
+            ("ACL SETUSER >hunter2 on", "-ERR the user name"),
+        ])
+        .await;
+    assert!(secure.root().revoke_token("root").await.unwrap_err().message.contains("can log in"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_is_audited_with_its_result() {
+    let (secure, _port, mut redis) = connect_as_root().await;
+    secure.root().set_protected("shop", true).await.unwrap();
+    redis.expect(&[("FLUSHDB", "-"), ("FLUSHALL", "-")]).await;
+    let results = secure.audit(0).into_iter().rev().take(2).map(|it| it["result"].clone());
+    assert_eq!(Vec::from_iter(results), ["REFUSED"; 2]);
 }

@@ -14,6 +14,8 @@ use rdb_types::Reason;
 
 /// The most bytes of queued commands and watched keys.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// The approximate memory of a watched key, beyond its name.
+pub(super) const WATCH_OVERHEAD_BYTES: usize = 256;
 /// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
 const MAX_DEFERRED: usize = 1024;
 /// No more of them run once their replies have this size.
@@ -106,6 +108,11 @@ impl Session {
 
     pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
         self.check_queue(keys)?;
+        if let Err(error) = self.reserve(keys.len() * WATCH_OVERHEAD_BYTES).await {
+            // The empty key stands for them all.
+            self.unwatched.insert(Bytes::new());
+            return Err(error.into());
+        }
         let marks = match self.shared.redis.store.mark(&self.context(), &self.namespace, keys).await
         {
             Ok(marks) => marks,

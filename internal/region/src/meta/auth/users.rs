@@ -62,10 +62,15 @@ pub(super) fn validate(row: &TokenRow) -> Result<(), Error> {
 impl AuthState {
     /// The user of callers without credentials, while auth is on.
     pub fn anonymous(&self) -> Option<&Arc<Token>> {
-        let takes_any = |it: &&Arc<Token>| {
-            it.row.user.as_ref().is_some_and(|user| user.takes_any_password && !user.is_off)
-        };
-        self.named(DEFAULT_USER).filter(takes_any).filter(|_| self.row.is_by_default_user)
+        self.named(DEFAULT_USER)
+            .filter(|it| self.row.enabled && self.takes_any_password(&it.row) && !it.is_off())
+    }
+
+    /// Whether a user has `nopass`. That of `default` does not count beside a root token, even if its row is older than that.
+    pub fn takes_any_password(&self, row: &TokenRow) -> bool {
+        let follows_user = !self.row.enabled || self.row.is_by_default_user;
+        row.user.as_ref().is_some_and(|it| it.takes_any_password)
+            && (follows_user || row.name != DEFAULT_USER)
     }
 
     /// The row to store for a change of `default`, which may turn auth on or off.
