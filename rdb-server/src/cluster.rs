@@ -362,6 +362,12 @@ impl Cluster {
         self.outdated.get().cloned()
     }
 
+    /// Stops this store for good, because its directory has turned out to be outdated.
+    pub(crate) fn end_outdated(&self, why: &Error) {
+        self.state.lock().stop(why, None);
+        self.ended.notify_one();
+    }
+
     /// If this store has stopped because it formed a second cluster, the ids for `--separate-from`, separated by commas.
     pub fn claimed_by(&self) -> Option<String> {
         self.state.lock().claimed_by.clone()

@@ -341,7 +341,7 @@ impl Peer {
             context.clock.clone(),
             context.policies.clone(),
             takeover::Takeovers::new(context),
-            context.fatal.clone(),
+            (context.fatal.clone(), context.cluster.clone()),
             stop.clone(),
         ));
         tasks::spawn_vital(propose_ticks(Arc::downgrade(&peer), context.clock.clone(), stop));

@@ -8,6 +8,7 @@
 //!   Beyond that limit, a sender gets an error instead of blocking.
 
 mod heartbeats;
+mod reversion;
 
 use crate::sleep::Sleep;
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
@@ -50,6 +51,7 @@ pub struct Inbound {
     last_no_space_at: Mutex<Option<Instant>>,
     answers_early: AtomicBool,
     acknowledged: Acknowledged,
+    reversion: Arc<Mutex<reversion::Reversion>>,
 }
 
 /// The latest leader, and the highest log position that this replica has acknowledged to it.
@@ -82,12 +84,18 @@ impl Inbound {
             last_no_space_at: Mutex::default(),
             answers_early: false.into(),
             acknowledged: Arc::default(),
+            reversion: Arc::default(),
         }
     }
 
     /// Sets whether the leader may send its commit index late, because nobody reads or watches this replica.
     pub fn let_commits_wait(&self, can_wait: bool) {
         self.commits_can_wait.store(can_wait, Relaxed);
+    }
+
+    /// Whether the log lacks entries that this replica has acknowledged to its leader.
+    pub fn has_reverted(&self) -> bool {
+        self.reversion.lock().is_proven()
     }
 
     /// Discards a partly received snapshot, to free space on a full disk.
@@ -142,6 +150,7 @@ impl Inbound {
             return ready(Ok(reply));
         }
         let (region, commits_can_wait) = (self.region, self.commits_can_wait.load(Relaxed));
+        let prev_is_acknowledged = request.prev_is_acknowledged;
         let request = match wire::append(request) {
             Ok(request) => request,
             Err(error) => return ready(Err(invalid("append", &error))),
@@ -156,12 +165,19 @@ impl Inbound {
             return ready(Err(Error::new(Reason::Overloaded, message).with("region", region)));
         };
         let (raft, acknowledged) = (self.raft.clone(), self.acknowledged.clone());
-        let (vote, last) = (request.vote, wire::last_of(&request));
+        let (vote, last, reversion) =
+            (request.vote, wire::last_of(&request), self.reversion.clone());
         let mut reply = async move {
             let result = raft.append_entries(request).await.map_err(|it| stopped(region, it))?;
             drop(permit);
             let reply = wire::append_reply_to_wire(&result, last);
+            if reply.result() == raft::append_reply::Result::Conflict && prev_is_acknowledged {
+                reversion.lock().record_conflict(Instant::now());
+            }
             if reply.result() == raft::append_reply::Result::Success {
+                if last.is_some() {
+                    *reversion.lock() = Default::default();
+                }
                 let mut acknowledged = acknowledged.lock();
                 if *acknowledged < Some((vote, last)) {
                     *acknowledged = Some((vote, last));

@@ -342,8 +342,13 @@ impl Outbound {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
         self.announced.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::SeqCst);
         let urgency = self.urgency(to);
-        let message =
-            AppendRequest { prev_checksum, ..wire::append_to_wire(request, &self.quorum) };
+        // Only heartbeats use that lane, and openraft gives them the follower's matched position.
+        let prev_is_acknowledged = lane == Lane::Control;
+        let message = AppendRequest {
+            prev_checksum,
+            prev_is_acknowledged,
+            ..wire::append_to_wire(request, &self.quorum)
+        };
         let response = self.call(to, lane, peer_request::Body::Append(message), timeout);
         let decode = move |response| match response {
             Ok(peer_response::Body::Append(reply)) => {

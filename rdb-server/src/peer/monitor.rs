@@ -167,7 +167,7 @@ pub(super) async fn monitor_replica(
     clock: Arc<StoreClock>,
     policies: Arc<PolicyTable>,
     mut takeovers: Takeovers,
-    fatal: watch::Sender<Option<Ending>>,
+    (fatal, cluster): (watch::Sender<Option<Ending>>, Arc<crate::cluster::Cluster>),
     stop: CancellationToken,
 ) {
     let (mut leader, mut available) = (None, true);
@@ -268,6 +268,14 @@ pub(super) async fn monitor_replica(
                 );
             }
             available = has_quorum;
+        }
+        if peer.inbound.has_reverted() {
+            let why = format!(
+                "this data directory is an older copy: its log of region {region} lacks entries that this store has acknowledged. \
+                 Never start a store from a copy or a disk snapshot. Use its current directory, or replace it with `rdb-server --join ... --replace`"
+            );
+            return cluster
+                .end_outdated(&rdb_runtime::error::Error::new(rdb_types::Reason::Refused, why));
         }
         if let Some(why) = peer.log.contradicted() {
             tracing::error!(region, "{why}");

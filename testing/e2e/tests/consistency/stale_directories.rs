@@ -84,7 +84,31 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
     cluster.restart(0).await;
 }
 
-/// A copy of the incarnation that the others saw last is undetectable, so it can lose acknowledged writes. A store that
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_snapshot_of_the_last_run_stops_when_it_meets_the_leader() {
+    let mut cluster = Cluster::start(3, &SLOW_ELECTIONS).await;
+    cluster.move_leader(DATA, 0).await;
+    cluster.pause(1);
+    let copied = copy_of(&cluster, 1);
+    cluster.resume(1);
+    cluster.kill(2);
+    put_all(&cluster, 0, "after").await;
+    cluster.restart(2).await;
+    cluster.kill(1);
+    cluster.node_mut(1).set_data_dir(copied);
+    for _ in 0..2 {
+        cluster.launch(1);
+        assert_eq!(cluster.node_mut(1).wait_exit(EXIT_TIMEOUT).await.unwrap().code(), Some(1));
+        assert!(
+            cluster
+                .node(1)
+                .log_since_start()
+                .contains("lacks entries that this store has acknowledged")
+        );
+    }
+}
+
+/// Without its leader, a copy of the incarnation that the others saw last is undetectable, so it can lose acknowledged writes. A store that
 /// still has them stops with an error and does not discard them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
