@@ -21,6 +21,7 @@ mod watch;
 mod write;
 
 pub(crate) use call::Served;
+pub(crate) use forward::effect_of;
 pub(crate) use pages::{PageTimeout, Pages};
 pub(crate) use read::is_unread;
 pub(crate) use shards::give_up;

@@ -187,6 +187,11 @@ impl DiskLevels {
         Level::from_wire(u32::from(self.local.load(Ordering::Relaxed)))
     }
 
+    /// Whether the local disk is so full that this store rejects replicated writes, and falls behind.
+    pub fn is_paused(&self) -> bool {
+        self.stalled() || self.local() == Level::Full
+    }
+
     /// Whether the local disk is too full even for deletes.
     pub fn stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)

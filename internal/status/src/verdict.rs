@@ -529,7 +529,7 @@ impl Verdict {
                 "it rejects new data (NO_SPACE), but reads and deletes still work"
             }
             _ => {
-                "it rejects new data (NO_SPACE) and falls behind the other stores, but reads and deletes still work"
+                "it rejects new data (NO_SPACE) and falls behind the other stores, so its strong reads may fail"
             }
         };
         let do_next = match disk.stalled {

@@ -210,8 +210,14 @@ impl ForwardedService {
             Request::Watch(watch) => {
                 let watch =
                     router.watch_here(row, &self.keys.validate_watch(watch)?, deadline).await?;
-                self.cursors.watch(stream::unfold(watch, |mut watch| async move {
-                    Some((watch.next().await, watch))
+                let state = (watch, Box::pin(futures::FutureExt::fuse(self.until_unfit(row))));
+                self.cursors.watch(stream::unfold(state, |(mut watch, mut unfit)| async move {
+                    let next = tokio::select! {
+                    biased;
+                    error = &mut unfit => Err(error),
+                    next = watch.next() => next,
+                    };
+                    Some((next, (watch, unfit)))
                 }))?
             }
             Request::ReadTxn(txn) => {

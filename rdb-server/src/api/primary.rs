@@ -240,7 +240,7 @@ impl PrimaryService {
                     || self.regions.is_within_staleness(tables, row))
         };
         own == Fitness::Down
-            && !self.regions.context().disk_levels.stalled()
+            && !self.regions.context().disk_levels.is_paused()
             && tables.namespaces.values().any(is_served)
             && self.health.serves_eventual()
     }

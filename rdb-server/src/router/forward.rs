@@ -81,7 +81,7 @@ impl Shape {
     }
 }
 
-pub(super) fn effect_of(request: &Request) -> Effect {
+pub(crate) fn effect_of(request: &Request) -> Effect {
     let writes = Shape::of(request).writes;
     Effect { writes, is_single_use: writes, is_for_one_epoch: false }
 }

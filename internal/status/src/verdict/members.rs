@@ -58,7 +58,10 @@ impl Verdict {
             (true, MemberState::Joining) if store.status.as_ref().is_some_and(lacks_space) => {
                 ", but its disk is full: free disk space there. After a rebuild, its old files are in the corrupt-* directory".to_owned()
             }
-            (true, _) => ": `flaredb member list` shows its progress".to_owned(),
+            (true, MemberState::Leaving) if store.status.as_ref().is_some_and(lacks_space) => {
+", but its disk is full, which can block the removal: free disk space there".to_owned()
+}
+(true, _) => ": `flaredb member list` shows its progress".to_owned(),
             (false, MemberState::Joining) => {
                 format!(
                     " and unreachable, which blocks switches to strong: start it again, correct its --advertise-addr, or run `flaredb member remove {id}`"

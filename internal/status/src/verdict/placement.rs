@@ -204,7 +204,11 @@ impl Verdict {
         let regions = answer.stores.iter().flat_map(|it| &it.status).flat_map(|it| &it.regions);
         let restored = regions.flat_map(|it| &it.namespaces).filter(|it| it.is_restored);
         let restored = BTreeSet::from_iter(restored.map(|it| it.namespace_id));
-        let shards = answer.shards.iter().filter(|row| !restored.contains(&row.id));
+        let shards = answer
+            .shards
+            .iter()
+            .chain(&answer.namespaces)
+            .filter(|row| !restored.contains(&row.id));
         let lost =
             Vec::from_iter(shards.filter_map(|row| row.shard.as_ref()).filter(|it| it.is_lost));
         for root in answer.namespaces.iter().filter(|row| !row.deleted) {

@@ -118,7 +118,7 @@ fn problem_of(store: &StoreSummary, report: &RegionReport) -> Option<&'static st
         (status.is_stopping, "is shutting down"),
         (status.slow_disk_ms > 0, "has a slow or hung disk"),
         (!report.damage.is_empty(), "is corrupt"),
-        (disk.stalled, "is out of disk space"),
+        (disk.stalled || disk.room > 0, "is out of disk space"),
         (report.resyncing || !report.behind.is_empty(), "is catching up"),
         (!report.quorum, "has no contact with a leader"),
     ];

@@ -4,6 +4,8 @@
 //! [`DRAIN_TIMEOUT`] passes first.
 
 use super::ForwardedService;
+use crate::region::Regions;
+use crate::router::{Router, effect_of};
 use futures::future::join_all;
 use rdb_proto::raft::forward::{Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, peer_request};
@@ -93,24 +95,30 @@ impl ForwardedService {
     pub(super) fn check_fitness(&self, row: &NamespaceRow, forward: &Forward) -> Result<(), Error> {
         let context = self.regions.context();
         let is_unfit = match &forward.request {
-            Some(Request::Writes(_) | Request::EventualJobs(_)) => {
+            // A handover needs these.
+            None | Some(Request::Inspect(_)) => false,
+            Some(it) if effect_of(it).writes => {
                 context.disk_levels.local() != Level::Normal
                     || context.clock.excess_skew().is_some()
             }
-            Some(Request::Reads(_) | Request::LocalJob(_) | Request::Scan(_)) => {
-                context.disk_levels.stalled()
+            Some(_) => context.disk_levels.is_paused(),
+        };
+        if is_unfit { check_last_resort(&self.router, &self.regions, row) } else { Ok(()) }
+    }
+
+    /// Ends a watch when its replica stops receiving the others' writes, so that the sender resumes it elsewhere.
+    pub(super) fn until_unfit(&self, row: &NamespaceRow) -> impl Future<Output = Error> + use<> {
+        let (router, regions, row) = (self.router.clone(), self.regions.clone(), row.clone());
+        async move {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                if regions.context().disk_levels.is_paused()
+                    && let Err(error) = check_last_resort(&router, &regions, &row)
+                {
+                    return error;
+                }
             }
-            _ => false,
-        };
-        let has_substitute = || {
-            let holders = self.namespaces.tables().holders(self.regions.region_of(row));
-            holders.iter().any(|it| *it != self.store_id && context.leadership.is_healthy(*it))
-        };
-        if !is_unfit || self.router.is_strong(row) || !has_substitute() {
-            return Ok(());
         }
-        let text = format!("store {} has a full disk or a skewed clock", self.store_id);
-        Err(Error::new(Reason::NotReady, text).kind(Kind::Moved).outcome(Outcome::NotApplied))
     }
 
     /// Counts a request that draining must wait for, or rejects it if draining has begun.
@@ -134,4 +142,16 @@ impl ForwardedService {
             _ => Ok(Some(in_flight)),
         }
     }
+}
+
+/// Fails if another replica of an eventual namespace is healthy.
+fn check_last_resort(router: &Router, regions: &Regions, row: &NamespaceRow) -> Result<(), Error> {
+    let (context, holders) = (regions.context(), regions.tables().holders(regions.region_of(row)));
+    if router.is_strong(row)
+        || !holders.iter().any(|it| *it != context.me && context.leadership.is_healthy(*it))
+    {
+        return Ok(());
+    }
+    let text = format!("store {} has a full disk or a skewed clock", context.me);
+    Err(Error::new(Reason::NotReady, text).kind(Kind::Moved).outcome(Outcome::NotApplied))
 }

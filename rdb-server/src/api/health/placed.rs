@@ -30,8 +30,7 @@ impl Health {
         let (me, has_caught_up) =
             (self.store.context().me, self.has_caught_up.load(Ordering::Relaxed));
         let (mut corrupt, mut behind, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut has_healthy, is_disk_stalled) =
-            (false, self.store.context().disk_levels.stalled());
+        let (mut has_healthy, is_disk_full) = (false, self.store.context().disk_levels.is_paused());
         for region in self.regions.all() {
             let id = region.id();
             let Some(problem) = region.problem() else {
@@ -44,7 +43,7 @@ impl Health {
                 corrupt.push(text);
             } else if !region.has_quorum() {
                 cut_off.push(text);
-            } else if id == RegionId::META || ((!has_caught_up || is_disk_stalled) && stays()) {
+            } else if id == RegionId::META || ((!has_caught_up || is_disk_full) && stays()) {
                 behind.push(text);
             }
         }

@@ -184,6 +184,15 @@ impl View {
                 stores_with_verb(&missing)
             )));
         }
+        let status = self.statuses.get(&store).and_then(|it| it.as_ref().ok());
+        let is_paused = status.and_then(|it| it.disk).is_some_and(|it| it.stalled || it.room > 1);
+        let mut held = status.iter().flat_map(|it| &it.regions).flat_map(|it| &it.namespaces);
+        if !accept_missing && is_paused && held.any(|it| it.mode() == rdb_proto::kv::Mode::Eventual)
+        {
+            return Err(refused(format!(
+                "cannot drain store {store}, because its disk is full: free disk space there, or pass --accept-missing. Eventual writes that only it holds are then lost"
+            )));
+        }
         // The store responds, so the flag can only mean that draining it fails.
         if accept_missing && missing.is_empty() {
             missing.insert(store);

@@ -148,3 +148,38 @@ fn stores_turn_away_from_a_replica_whose_disk_is_full() {
         .await;
     });
 }
+
+#[test]
+fn readers_leave_a_replica_that_has_paused_its_replication() {
+    on_a_small_disk(256, async |disk| {
+        let mut cluster = prepare(4, &["--memory", "32MiB", "--reserve", "16MiB"]);
+        cluster.node_mut(0).set_data_dir(disk.join("store"));
+        cluster.start_all().await.unwrap();
+        let client = enable(&cluster, true).await;
+        create_on(&client, "cart", Mode::Eventual, 1).await;
+        let outsider = rdb_e2e::calls::Plain::on(&cluster, 3).await.namespace("cart");
+        let mut watched = super::forwarding::watch(&outsider, "key").await;
+        client.set_placement_paused(false).await.unwrap();
+        client.set_replicas("cart", 2, false).await.unwrap();
+        let region = region_where(&client, "cart", |it| it.voters.len() == 2).await;
+        client.set_placement_paused(true).await.unwrap();
+        let healthy = client_of(&cluster, &[*region.stores.iter().max().unwrap() as usize - 1]);
+        assert_eq!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
+
+        let _filler = Filler::take(
+            &disk,
+            cluster.status(0).await.unwrap().disk.unwrap().free_bytes - (6 << 20),
+        );
+        eventually(SETTLE, "the removal names the disk", async || {
+            let said = flaredb(&cluster, &["member", "remove", "1", "--dry-run"]).await;
+            ensure(
+                said.as_ref().is_err_and(|it| it.contains("its disk is full")),
+                format!("{said:?}"),
+            )
+        })
+        .await;
+        put(&healthy, "cart", "key", "new").await;
+        assert_eq!(super::forwarding::values_until(&mut watched, "new").await, ["new"]);
+        assert_ne!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
+    });
+}

@@ -221,6 +221,9 @@ fn a_store_cannot_stop_while_any_of_its_regions_needs_its_vote() {
     let mut answer = placed(9, 5, 0);
     assert_eq!(blocked(&answer, &[1, 4, 7]), "", "a whole zone");
     assert_eq!(blocked(&answer, &[7, 8]), "5: 1 of 3 voters would remain");
+    status(&mut answer, 8).disk = Some(DiskStatus { room: 1, ..Default::default() });
+    assert!(blocked(&answer, &[7]).contains("store 8 is out of disk space"));
+    status(&mut answer, 8).disk = None;
     status(&mut answer, 9).regions[2].behind = "it applies its log".to_owned();
     assert_eq!(blocked(&answer, &[7]), "5: 1 of 3 voters would remain; store 9 is catching up");
     stop(&mut answer, [8, 9]);
