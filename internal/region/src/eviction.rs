@@ -52,10 +52,17 @@ pub fn target(limit: u64) -> u64 {
 }
 
 /// What a part of a cache must evict, for the whole to reach its [`target`].
-pub fn share_of_excess(part: Size, whole: Size, limits: Size) -> Size {
+///
+/// A share of less than one key becomes a chance. A small part would otherwise lose a key in every round.
+pub fn share_of_excess(part: Size, whole: Size, limits: Size, rng: &mut impl Rng) -> Size {
+    let excess = [0, 1].map(|at| whole[at].saturating_sub(target(limits[at])));
+    let fraction = |at: usize, of: u64| of as f64 / whole[at].max(1) as f64;
+    let of_keys = fraction(0, excess[0].max(1)).max(fraction(1, excess[1]));
+    if part[0] < whole[0] && !rng.random_bool((of_keys * part[0] as f64).min(1.0)) {
+        return [0; 2];
+    }
     [0, 1].map(|at| {
-        let excess = whole[at].saturating_sub(target(limits[at]));
-        let share = u128::from(excess) * u128::from(part[at].min(whole[at]));
+        let share = u128::from(excess[at]) * u128::from(part[at].min(whole[at]));
         share.div_ceil(whole[at].max(1).into()) as u64
     })
 }

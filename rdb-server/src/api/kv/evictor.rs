@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(10);
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// A region evicts for at most this long before the size is measured again.
 const ROUND: Duration = Duration::from_millis(500);
-/// Once a cache has been over its quota for this long, every eventual replica evicts. The lowest may be unable to.
+/// For each such period that a cache stays over its quota, one more eventual replica evicts. The lowest may be unable to.
 const TAKEOVER: Duration = Duration::from_secs(1);
 /// How long an eventual replica waits for the newest metadata.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl KeyService {
     pub(super) async fn run_evictor(&self, name: &str, cache: &Cache) {
         let budget = host::memory_limit_bytes().map_or(0, |it| it / 32).clamp(16 << 20, 1 << 30);
         let (mut selectors, mut size, mut pause) = (Selectors::new(), [0; 2], Duration::ZERO);
-        let (mut changed_at, mut relieved_at) = (Instant::now(), Instant::now());
+        let (mut changed_at, mut stuck_since) = (Instant::now(), None);
         loop {
             sleep(pause).await;
             pause = 10 * INTERVAL;
@@ -80,7 +80,9 @@ impl KeyService {
                 changed_at = Instant::now();
             }
             if (0..2).all(|at| size[at] <= limits[at] || size[at] < before[at]) {
-                relieved_at = Instant::now();
+                stuck_since = None;
+            } else {
+                stuck_since.get_or_insert_with(Instant::now);
             }
             let max_bytes = budget / self.caches.load().len().max(1) as u64;
             if let Some(larger) = cache.reads.load().grown_for(size[0], max_bytes) {
@@ -88,7 +90,8 @@ impl KeyService {
             }
             // The elements of an evicted collection count until they are swept, and would otherwise empty the cache.
             let counted = [size[0], if is_sweeping { 0 } else { size[1] }];
-            let parts = self.parts_of(root, counted, relieved_at.elapsed() >= TAKEOVER);
+            let parts =
+                self.parts_of(root, counted, stuck_since.map_or(Duration::ZERO, |it| it.elapsed()));
             selectors = self.shrink_all(root, parts, selectors, cache).await;
             pause = if root.shard.is_some() { self.size_interval(root) } else { INTERVAL };
             pause *= if changed_at.elapsed() < IDLE_AFTER { 1 } else { 10 };
@@ -96,20 +99,20 @@ impl KeyService {
         }
     }
 
-    fn parts_of(&self, root: &NamespaceRow, size: Size, takes_over: bool) -> Vec<Part> {
+    fn parts_of(&self, root: &NamespaceRow, size: Size, stuck_for: Duration) -> Vec<Part> {
         let (tables, limits) =
             (self.namespaces.tables(), root.quota.unwrap_or_default().size_limits());
         let part = |row: &NamespaceRow, region: Region| {
             let (mode, epoch) = region.mode_and_epoch(NamespaceId(row.id))?;
-            let is_lowest = || {
-                tables
-                    .holders(region.id())
-                    .into_iter()
-                    .all(|it| it >= self.store_id || self.regions.is_silent(it))
+            let is_next = || {
+                let holders = tables.holders(region.id()).into_iter();
+                let ahead =
+                    holders.filter(|it| *it < self.store_id && !self.regions.is_silent(*it));
+                stuck_for >= TAKEOVER * ahead.count() as u32
             };
-            let is_mine =
-                if mode == Mode::Strong { region.is_leader() } else { takes_over || is_lowest() };
-            let excess = share_of_excess(region.usage(NamespaceId(row.id))?.into(), size, limits);
+            let own = region.usage(NamespaceId(row.id))?.into();
+            let is_mine = if mode == Mode::Strong { region.is_leader() } else { is_next() };
+            let excess = share_of_excess(own, size, limits, &mut tasks::random());
             is_mine.then(|| Part { row: row.clone(), region, mode, epoch, excess })
         };
         let regions = |row| {

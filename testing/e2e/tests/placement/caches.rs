@@ -51,3 +51,34 @@ async fn shards_evict_together_through_splits_and_both_switches() {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_replica_takes_over_the_eviction() {
+    let mut cluster = prepare(3, &["--resp-db", "1=pages"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let admin = client_of(&cluster, &[1]);
+    admin.create_namespace("pages", Some(Mode::Eventual), None).await.unwrap();
+    let mut redis = select(ports[1].addr(), "pages").await;
+    let sets = Vec::from_iter((0..4000).map(|at| format!("SET {at} v")));
+    redis.pipeline(&Vec::from_iter(sets.iter().map(|it| (it.as_str(), "+OK")))).await;
+    redis
+        .expect(&[("WAIT 2 0", ":2"), ("CONFIG SET maxmemory-policy allkeys-random", "+OK")])
+        .await;
+    cluster.move_leader(rdb_e2e::cluster::META, 1).await;
+    cluster.pause(0);
+    admin
+        .set_quota(SetQuota {
+            namespace: "pages".to_owned(),
+            max_keys: Some(2500),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let mut other = select(ports[2].addr(), "pages").await;
+    for redis in [&mut redis, &mut other] {
+        redis.until_within("DBSIZE", 0..=2375).await;
+    }
+    other.expect(&[("SET k v", "+OK"), ("WAIT 1 0", ":1")]).await;
+    redis.until_within("DBSIZE", 2300..=2376).await;
+}
