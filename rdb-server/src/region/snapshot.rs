@@ -23,7 +23,7 @@ use rdb_request::read_budget::ReadBudget;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::collection::Kind;
-use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Record, deadlines};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -235,13 +235,26 @@ impl Snapshot {
             let tag = |it: Record| (it.change_tag() << 1) | u64::from(part.is_live(&it));
             (self.eventual_state(part)?.last_timestamp.0, record.map_or(0, tag))
         };
-        Ok(KeyMark { namespace_id: self.namespace.0, epoch: part.receipt.epoch, revision, version })
+        let (epoch, deadline_ms) = (part.receipt.epoch, self.next_deadline_ms(key)?);
+        Ok(KeyMark { namespace_id: self.namespace.0, epoch, revision, version, deadline_ms })
+    }
+
+    /// When the next visible field of a hash expires, or 0. That changes no version until the field is removed.
+    fn next_deadline_ms(&self, key: &[u8]) -> Result<u64, Error> {
+        let all = self.get(key)?.map(|it| it.deadlines()).filter(|it| it.count > 0);
+        let Some(all) = all else { return Ok(0) };
+        let start = deadlines::subkey(all.first_ms.max(self.time_ms(key) + 1), &[]);
+        let range = KeyRange::new(start, deadlines::subkey(u64::MAX, &[]));
+        let next = self.rows(key, &range, false).next().transpose()?;
+        Ok(next.and_then(|(subkey, _)| deadlines::parse_subkey(&subkey)).map_or(0, |it| it.0))
     }
 
     /// Whether a key has changed since it was marked, or may have.
     pub(crate) fn has_changed(&self, key: &Bytes, before: KeyMark) -> Result<bool, Error> {
         let now = self.mark(key)?;
-        if (now.namespace_id, now.epoch) != (before.namespace_id, before.epoch) {
+        if (now.namespace_id, now.epoch) != (before.namespace_id, before.epoch)
+            || deadlines::is_due(before.deadline_ms, self.time_ms(key))
+        {
             return Ok(true);
         }
         // A tombstone has a version too, whose lowest bit is 0, but only until it is garbage-collected.

@@ -58,7 +58,7 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
 async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: usize) -> Vec<Reply> {
     let redis = &session.shared.redis;
     let mut keys: Vec<_> = commands.iter().take(count).map(|args| args[1].clone()).collect();
-    let records = loop {
+    let mut records = loop {
         let mut records =
             redis.store.get_all(&session.read_context(), &session.namespace, &keys).await;
         if let Some(read) = records
@@ -85,12 +85,21 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
     };
     let gets = Vec::from_iter(commands.drain(..keys.len()));
     let now_ms = redis.store.unix_ms().unsigned_abs();
-    if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
+    let is_due = |record: &rdb_types::Record| (1..=now_ms).contains(&record.expires_at_ms);
+    if records.iter().flatten().flatten().any(is_due)
+        && let Some(get) = table::named(b"get")
     {
-        let commands =
-            gets.into_iter().filter_map(|args| Some((table::named(&args[0])?, args))).collect();
+        let commands = gets.iter().map(|args| (get, args.clone())).collect();
         if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
             return replies;
+        }
+        // The keys may be in several shards.
+        for (args, record) in gets.into_iter().zip(&mut records) {
+            if record.iter().flatten().any(is_due)
+                && matches!(Box::pin(atomic::run_one(session, get, args)).await, Ok(Reply::Nil))
+            {
+                *record = Ok(None);
+            }
         }
     }
     let count =

@@ -136,3 +136,23 @@ async fn a_deadline_loses_no_increment() {
     redis.converges("GET replaced", r#""text""#).await;
     redis.converges("HEXPIRETIME same FIELDS 1 f", "[:4000000000]").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_field_that_expires_changes_a_watched_hash() {
+    let stores = Redis::start(3, &[]).await;
+    stores.allow_atomics().await;
+    let mut redis = stores.select(0, "1").await;
+    // The field is not removed while a replica is away.
+    stores.cluster.mesh().isolate(2);
+    redis
+        .expect(&[
+            ("HSET k a 1 b 1", ":2"),
+            ("HPEXPIRE k 1000 FIELDS 1 a", "[:1]"),
+            ("WATCH k", "+OK"),
+        ])
+        .await;
+    let was_visible = redis.run("HEXISTS k a").await == ":1";
+    redis.until_within("HEXISTS k a", 0..=0).await;
+    redis.expect(&[("MULTI", "+OK"), ("HSET k c 1", "+QUEUED")]).await;
+    assert!(redis.run("EXEC").await == "*-1" || !was_visible);
+}
