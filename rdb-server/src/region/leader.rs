@@ -114,6 +114,7 @@ impl Region {
         target: Bytes,
         source: Option<Bytes>,
     ) -> Result<([Claim; 2], VersionVector), Error> {
+        self.peer.eventual().steps().give_way(namespace).await;
         // It counts as running while it waits, so that no later report can start a seal.
         let claims = self.peer.eventual().steps().begin(namespace, target, source);
         if let Some(due) = self.peer.eventual().steps().seal_due_by(namespace) {

@@ -50,15 +50,19 @@ impl Router {
         }
     }
 
-    /// Like [`Router::write_with`], for a caller that has the row.
-    pub(crate) async fn write_row(
+    /// Makes one attempt at a replica that serves no new requests.
+    pub(crate) async fn write_leaving(
         &self,
-        shard: &ShardRef,
-        row: &NamespaceRow,
-        ops: Vec<(WriteOp, u64)>,
-        receipts: Receipts,
-        policy: Policy,
-    ) -> Results<Written> {
+        (region, row): (&Region, &NamespaceRow),
+        op: WriteOp,
+        deadline: tokio::time::Instant,
+    ) -> Result<Written, Error> {
+        let ops = self.prepare(row, vec![(op, 0)]);
+        region.write(row, &[&ops[0]], Receipts::Omit, deadline).await.0.swap_remove(0)
+    }
+
+    /// Sets the fields that depend on the namespace and on the stores' versions.
+    fn prepare(&self, row: &NamespaceRow, ops: Vec<(WriteOp, u64)>) -> Vec<WriteOp> {
         let marks_ttl = row.policies.as_ref().is_some_and(|policies| policies.ttl_ms != 0)
             && self.namespaces.tables().require_wire_minor(WIRE_MINOR_DEFAULT_TTL, "").is_ok();
         // Only a namespace with a region of its own can be sharded.
@@ -76,6 +80,19 @@ impl Router {
             let budget = support.map_or(0, |()| ops[first].rewrite_budget);
             ops[first..].iter_mut().for_each(|op| op.rewrite_budget = budget);
         }
+        ops
+    }
+
+    /// Like [`Router::write_with`], for a caller that has the row.
+    pub(crate) async fn write_row(
+        &self,
+        shard: &ShardRef,
+        row: &NamespaceRow,
+        ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
+        policy: Policy,
+    ) -> Results<Written> {
+        let ops = self.prepare(row, ops);
         let is_within_quota = row.shard.is_some() || (row.quota.is_some() && self.is_local(row));
         self.call(
             shard,

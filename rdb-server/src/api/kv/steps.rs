@@ -63,7 +63,10 @@ impl KeyService {
         if let [Some(error)] = rejection {
             return Err(error);
         }
+        let row = shard.row(&self.namespaces.tables()).unwrap_or(&root).clone();
         let commit = async |(txn, collections): Step| {
+            let is_later = collections.later_step.is_some();
+            let must_finish_here = || is_later && region.check_serving(true).is_err();
             let deadline = deadline.max(self.gate.default_deadline());
             let policy = Policy::persistent(deadline).here_only();
             // A write would create the namespace again if it has been deleted.
@@ -71,13 +74,22 @@ impl KeyService {
             let (jobs, request_id) = (vec![JobRecord::default()], self.new_request_id());
             let op =
                 WriteOp { jobs, epoch, request_id, ..op_of(Write::Collections(txn, collections))? };
-            let mut written =
-                self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, policy).await;
-            let written = written.swap_remove(0)?;
+            let routed = match must_finish_here() {
+                true => None,
+                false => self
+                    .router
+                    .write_with(shard, vec![(op.clone(), 0)], Receipts::Omit, policy)
+                    .await
+                    .pop(),
+            };
+            let written = match routed.filter(|it| it.is_ok() || !must_finish_here()) {
+                Some(written) => written?,
+                None => self.router.write_leaving((region, &row), op, deadline).await?,
+            };
             context.record_positions(written.applied.position);
             response_of(written)
         };
-        let id = NamespaceId(shard.row(&self.namespaces.tables()).map_or(root.id, |it| it.id));
+        let id = NamespaceId(row.id);
         let target = collections.writes[0].key.clone();
         let source = txn.success.iter().map(key_of).find(|key| *key != target);
         let has_source = source.is_some();

@@ -20,9 +20,11 @@ pub(crate) struct Steps {
     targets: Claims,
     /// The keys that the last steps will delete.
     pub(in crate::peer) sources: Claims,
-    /// When a leader last heard that a namespace had none running.
-    reported_idle: Mutex<BTreeMap<NamespaceId, Instant>>,
+    reports: Mutex<BTreeMap<NamespaceId, Reports>>,
 }
+
+/// When a leader last asked about a namespace, and when it last heard that no command was running.
+type Reports = (Instant, Option<Instant>);
 
 impl Steps {
     /// Records a command until the result is dropped.
@@ -40,15 +42,31 @@ impl Steps {
 
     /// Tells a leader that prepares a seal whether a command is running.
     pub(super) fn report_running(&self, namespace: NamespaceId) -> bool {
-        let (is_running, mut idle) = (!self.keys(namespace).is_empty(), self.reported_idle.lock());
-        idle.retain(|_, at| at.elapsed() < SEAL_DELAY);
-        idle.extend((!is_running).then(|| (namespace, Instant::now())));
+        let (mut reports, now) = (self.reports.lock(), Instant::now());
+        let is_running = !self.keys(namespace).is_empty();
+        reports.retain(|_, (asked, _)| now - *asked < SEAL_DELAY);
+        let idle = if is_running { reports.get(&namespace).and_then(|it| it.1) } else { Some(now) };
+        reports.insert(namespace, (now, idle));
         is_running
+    }
+
+    /// Holds a new command back while a leader prepares a seal, which would otherwise never find a gap. A leader that has had
+    /// its gap is waiting for something else.
+    pub(crate) async fn give_way(&self, namespace: NamespaceId) {
+        let mut idle_since = Instant::now();
+        let is_asked =
+            || self.reports.lock().get(&namespace).is_some_and(|it| it.0.elapsed() < SEAL_DELAY);
+        while is_asked() && idle_since.elapsed() < 2 * SEAL_DELAY {
+            tokio::time::sleep(SEAL_DELAY / 20).await;
+            if !self.keys(namespace).is_empty() {
+                idle_since = Instant::now();
+            }
+        }
     }
 
     /// The time until which a seal may begin without regard to a new command.
     pub(crate) fn seal_due_by(&self, namespace: NamespaceId) -> Option<Instant> {
-        self.reported_idle.lock().get(&namespace).map(|at| *at + SEAL_DELAY)
+        Some(self.reports.lock().get(&namespace)?.1? + SEAL_DELAY)
     }
 
     /// The keys that are being written.

@@ -65,3 +65,37 @@ async fn a_switch_waits_for_a_rename() {
     assert_eq!(large.reply().await, "+OK");
     here.expect(&[("HLEN b", &format!(":{ELEMENTS}")), ("EXISTS a", ":0")]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switch_finds_a_gap_between_renames() {
+    let (redis, [mut large, ..]) = start("HSET a", |at| format!("{at} {at:02000}")).await;
+    let client = redis.cluster.client();
+    let switched = std::cell::Cell::new(false);
+    let switch = async {
+        crate::placement::shards::switch(&client, "cart", rdb_types::Mode::Strong).await;
+        switched.set(true);
+    };
+    large.send("RENAME a b").await;
+    let renames = async {
+        for command in
+            ["RENAME b a", "RENAME a b"].into_iter().cycle().take_while(|_| !switched.get())
+        {
+            large.send(command).await;
+            assert_eq!(large.reply().await, "+OK");
+        }
+    };
+    tokio::join!(switch, renames);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_of_the_store_waits_for_a_rename() {
+    let (redis, [mut large, _, mut there]) = start("HSET a", |at| format!("{at} {at:04000}")).await;
+    let client = redis.cluster.client();
+    large.send("RENAME a b").await;
+    there.until_within("EXISTS b", 1..=1).await;
+    let removal = rdb_proto::admin::RemoveMemberRequest { store_id: 1, ..Default::default() };
+    client.remove_member(removal).await.unwrap();
+    assert_eq!(large.reply().await, "+OK");
+    there.until_within("EXISTS a", 0..=0).await;
+    there.expect(&[("HLEN b", &format!(":{ELEMENTS}"))]).await;
+}

@@ -176,10 +176,15 @@ impl Round<'_, '_> {
         // This check must follow `enter`. If `enter` sees an eventual period that began after this store was
         // retired, the check sees the retirement too.
         let me = self.shared.core.me;
-        let rejection = self.shared.core.cell.with(|summary| match summary.retired.contains(&me) {
-            true => Some(Error::leaving(me).kind(rdb_runtime::error::Kind::Moved)),
-            false => {
-                summary.splits.contains_key(&namespace).then(|| Error::moved(self.shared.home))
+        // A later step names the epoch of its first, so the fence that the retirement made due is still to come, and waits for it.
+        let is_later_step =
+            |op: &WriteOp| op.collection_writes().is_some_and(|it| it.later_step.is_some());
+        let rejection = self.shared.core.cell.with(|summary| {
+            match summary.retired.contains(&me) && !ops.iter().all(is_later_step) {
+                true => Some(Error::leaving(me).kind(rdb_runtime::error::Kind::Moved)),
+                false => {
+                    summary.splits.contains_key(&namespace).then(|| Error::moved(self.shared.home))
+                }
             }
         });
         if let Some(rejection) = rejection {
