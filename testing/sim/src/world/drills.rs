@@ -92,8 +92,12 @@ impl World {
         if is_timely && self.has(Caches) && self.has(Crashes) {
             self.expire_in_cache_during_outage().await?;
         }
+        if is_timely && self.has(Caches) && self.has(Partitions) {
+            self.evict_without_lowest_replica().await?;
+        }
         if is_timely && self.has(Commands) {
             self.write_between_steps().await?;
+            self.switch_among_renames().await?;
         }
         if is_timely && self.has(Fields) && self.has(Weather) {
             self.write_among_expiring_fields().await?;
@@ -120,6 +124,8 @@ impl World {
             self.damage_journal().await;
         } else if is_redundant && self.has(Clocks) && self.skewed.is_empty() {
             self.start_with_wrong_clock().await?;
+        } else if is_timely && self.has(Copies) && self.options.seed.is_multiple_of(2) {
+            self.start_from_disk_snapshot().await?;
         } else if is_timely && self.has(Grey) {
             self.hang_leaders_disk().await?;
         } else if can_forward && self.has(Slots) && self.skewed.is_empty() {

@@ -9,7 +9,7 @@ use crate::plan::Keep;
 use crate::store::SimStore;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use rdb_types::StoreId;
+use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -61,5 +61,34 @@ impl World {
         self.counts.exercise(Feature::Copies);
         self.during(sleep(Duration::from_secs(2))).await?;
         self.write_everywhere(|name| name == "default").await
+    }
+
+    /// A follower returns from a snapshot of its last run, without the entries that it has acknowledged since.
+    pub(super) async fn start_from_disk_snapshot(&mut self) -> Option<()> {
+        let name = "reverted";
+        self.create_unsharded(name, Mode::Strong).await?;
+        self.settle_map().await?;
+        self.run_job(name, self.ids()[0], "SET k 0").await?;
+        let replicas = self.replicas_of(name);
+        let (_, leader, peer) =
+            replicas.iter().find(|(_, id, it)| it.report().leader == u32::from(id.get()))?;
+        let (victim, term) = (replicas.iter().find(|it| it.1 != *leader)?.1, peer.report().term);
+        let disk = self.stores[&victim].disk.copy().ok()?;
+        self.run_job(name, *leader, "SET k 1").await?;
+        self.during(sleep(Duration::from_secs(1))).await?;
+        self.crash(victim, Keep::Everything, Duration::ZERO).await;
+        let mut store = self.stores.remove(&victim)?;
+        store.disk = disk;
+        self.findings.check(NAME, store.start_unobserved(&self.network, &self.trace).map(drop));
+        self.run_job(name, *leader, "SET k 2").await?;
+        // A new leader knows nothing of those entries, and sends them again.
+        let has_stopped = |_: &World| match store.failure() {
+            Some(why) if why.contains("older copy") => Ok(()),
+            None if peer.report().term != term => Ok(()),
+            other => Err(format!("the snapshot of store {victim} ended with {other:?}")),
+        };
+        let verdict = self.poll((0, 30_000), has_stopped).await?;
+        self.findings.check(NAME, verdict);
+        Some(())
     }
 }

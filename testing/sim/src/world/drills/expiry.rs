@@ -52,6 +52,31 @@ impl World {
         self.settle_map().await
     }
 
+    /// The lowest replica evicts. Only one other may take its place.
+    pub(super) async fn evict_without_lowest_replica(&mut self) -> Option<()> {
+        let (name, operator) = ("shrinking-cache", self.operator.clone());
+        self.create_unsharded(name, Mode::Eventual).await?;
+        self.settle_map().await?;
+        let holders = self.holders(name)?.0;
+        let sets = Vec::from_iter((0..200).map(|at| format!("SET {at} v")));
+        self.run_job(name, holders[1], &sets.join(";")).await?;
+        self.during(sleep(Duration::from_secs(3))).await?;
+        self.outages.begin(Outage::Isolate, &holders[..1], FOR_GOOD_MS);
+        let quota =
+            SetQuota { namespace: name.to_owned(), max_keys: Some(120), ..SetQuota::default() };
+        let quota = quota.with_policy("allkeys-random")?;
+        self.command(|| operator.set_quota(quota.clone())).await?;
+        self.during(sleep(Duration::from_secs(10))).await?;
+        let found = self.run_job(name, holders[1], "DBSIZE").await?;
+        self.expect(
+            EVICTS,
+            matches!(found[..], [Reply::Integer(100..=120)]),
+            format!("{found:?} of 120 keys are left"),
+        )?;
+        self.heal().await;
+        self.settle_map().await
+    }
+
     /// Each removal of a field changes the version of its hash, more often than a job can commit.
     pub(super) async fn write_among_expiring_fields(&mut self) -> Option<()> {
         let (name, store) = ("expiring-fields", self.pick(&self.ids()));

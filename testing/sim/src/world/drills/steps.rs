@@ -1,14 +1,18 @@
-//! A second client writes halfway through an eventual command that is applied in steps.
+//! A second client writes, or an operator switches, halfway through an eventual command that is applied in steps.
 
 use super::World;
 use crate::client::CALL_TIMEOUT;
+use crate::invariants::liveness;
+use crate::operator::eventually;
 use crate::workload::jobs::{numbers_of, run};
 use futures::future::join;
+use rdb_redis::reply::Reply;
 use rdb_types::Mode;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const KEEPS: &str = "a large command keeps a later write";
+const WHOLE: &str = "a switch finds a gap between large commands";
 /// A large command, the write, and a read that must give 7.
 const RACES: [[&str; 3]; 2] = [
     ["ZREMRANGEBYSCORE {k}a 0 1", "ZADD {k}a 7 49", "ZSCORE {k}a 49"],
@@ -40,5 +44,35 @@ impl World {
             self.counts.add("writes during large commands");
         }
         Some(())
+    }
+
+    pub(super) async fn switch_among_renames(&mut self) -> Option<()> {
+        let (name, net, operator) = ("renamed", self.client_net.clone(), self.operator.clone());
+        self.create_unsharded(name, Mode::Eventual).await?;
+        self.settle_map().await?;
+        let store = self.pick(&self.holders(name)?.0);
+        let members = String::from_iter((10..50).map(|it| format!(" {it}")));
+        self.run_job(name, store, &format!("SADD {{k}}a{members}")).await?;
+        let is_strong = || {
+            operator
+                .tables()
+                .namespace(name)
+                .is_some_and(|it| it.mode() == rdb_proto::kv::Mode::Strong)
+        };
+        let renames = async {
+            let give_up = Instant::now() + liveness::WITHIN;
+            for job in ["RENAME {k}a {k}b", "RENAME {k}b {k}a"].into_iter().cycle() {
+                if is_strong() || Instant::now() > give_up {
+                    break;
+                }
+                drop(net.call(store, CALL_TIMEOUT * 2, run(name, job)).await);
+            }
+        };
+        let switch = eventually(liveness::WITHIN, || operator.switch_to(name, Mode::Strong, None));
+        let ((), asked) = self.during(join(renames, switch)).await?;
+        self.expect(WHOLE, is_strong(), format!("the switch has not ended: {asked:?}"))?;
+        let found = self.run_job(name, store, "SCARD {k}a; SCARD {k}b").await?;
+        let is_whole = [[40, 0], [0, 40]].iter().any(|it| found == it.map(Reply::Integer));
+        self.expect(WHOLE, is_whole, format!("the two sets have {found:?} members"))
     }
 }
