@@ -30,7 +30,7 @@ use heartbeats::Heartbeats;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
@@ -179,6 +179,8 @@ pub(crate) struct Outbound {
     pub(crate) announced: AtomicU64,
     pub(crate) lease: Mutex<Lease>,
     urgencies: Mutex<BTreeMap<StoreId, Arc<Urgency>>>,
+    /// For each follower, the lowest position that it has rejected since it last accepted an append.
+    conflicts: Arc<Mutex<BTreeMap<StoreId, Option<crate::LogId>>>>,
 }
 
 /// Called when data read for another replica is corrupt.
@@ -204,6 +206,7 @@ impl RegionNetwork {
             announced: AtomicU64::new(0),
             lease: Mutex::default(),
             urgencies: Mutex::default(),
+            conflicts: Arc::default(),
         };
         RegionNetwork { outbound: Arc::new(outbound), log: None }
     }
@@ -358,7 +361,29 @@ impl Outbound {
             Ok(other) => Err(unexpected("append", &other)),
             Err(error) => Err(rpc_error(error)),
         };
-        response.map(decode).boxed()
+        let (conflicts, pause) = (self.conflicts.clone(), *self.settings.election.wait().end());
+        // A follower that has lost entries rejects the same append forever. Without a pause it would get no heartbeat, from
+        // which it can tell.
+        let pace = move |result| async move {
+            let is_repeated = match &result {
+                _ if lane == Lane::Control => false,
+                Ok(Err(AppendError::Conflict { .. })) => {
+                    let mut conflicts = conflicts.lock();
+                    let lowest = conflicts.get(&to).copied();
+                    conflicts.insert(to, lowest.map_or(prev, |it| it.min(prev)));
+                    lowest == Some(prev)
+                }
+                _ => {
+                    conflicts.lock().remove(&to);
+                    false
+                }
+            };
+            if is_repeated {
+                sleep(pause).await;
+            }
+            result
+        };
+        response.map(decode).then(pace).boxed()
     }
 }
 
