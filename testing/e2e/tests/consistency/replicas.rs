@@ -237,7 +237,13 @@ async fn lagging_follower_is_unready_and_fails_reads_fast() {
     for number in 0..1200 {
         store.put(&format!("k{number}"), &large).await.unwrap();
     }
-    store.put("k299", "x").await.unwrap();
+    // The leader truncates its log once a second, however fast the writes were.
+    let written_at = Instant::now();
+    eventually(LONG_TIMEOUT, "the log is truncated", async || {
+        store.put("k299", "x").await.unwrap();
+        rdb_testkit::wait::ensure(written_at.elapsed() > Duration::from_secs(2), "not yet")
+    })
+    .await;
     cluster.resume(follower);
 
     let http = cluster.http_addr(follower);
