@@ -318,9 +318,12 @@ fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
             job.run.name
         )));
     }
-    // Namespaces that an interrupted run finished are skipped. After a complete run, the others were flushed.
+    // Namespaces that an interrupted run finished are skipped. After a complete run, so are only those that look unchanged.
     let was_complete = jobs.iter().all(Job::has_source);
-    let names = occupied(jobs, |job| job.holds_data() && (was_complete || !job.is_done()));
+    let is_skipped = |job: &Job<'_>| {
+        job.is_done() && (!was_complete || job.run.target.keys == job.summary.unexpired)
+    };
+    let names = occupied(jobs, |job| job.holds_data() && !is_skipped(job));
     if !names.is_empty() {
         return Err(Error::Io(format!(
             "nothing was restored, because these namespaces hold data: {names}. Delete them, restore one under another name with -n NAME --as NEW, or use --tokens-only"

@@ -452,7 +452,7 @@ async fn changes_are_stored_while_no_full_point_fits() {
     follower.kill().await.unwrap();
 
     // A full point is always due, and no file may reach 1 MiB.
-    let script = r#"trap '' XFSZ; ulimit -f 1000; exec "$0" --endpoints "$1" backup follow archive --every 100ms --keep 1s"#;
+    let script = r#"trap '' XFSZ; ulimit -f 1000; exec "$0" --endpoints "$1" backup follow archive --every 100ms --keep 1s --yes"#;
     let mut limited = Command::new("sh");
     limited.args(["-c", script]).arg(rdb_e2e::process::cli()).arg(endpoints(&cluster));
     let mut limited = limited

@@ -110,7 +110,7 @@ async fn a_flushed_namespace_does_not_count_as_restored() {
     }
     store.expect(&[("FLUSHDB", "+OK"), ("SET heartbeat 1", "+OK")]).await;
     expect(&at, &restore, 1, "hold data: db1.");
-    // The first namespace has as many keys as in the backup, but other ones.
-    store.expect(&[("FLUSHALL", "+OK"), ("SELECT 0", "+OK"), ("SET heartbeat 1", "+OK")]).await;
+    // The first namespace has more keys than in the backup, but other ones.
+    store.expect(&[("FLUSHALL", "+OK"), ("SELECT 0", "+OK"), ("MSET x 1 y 1", "+OK")]).await;
     expect(&at, &restore, 1, "hold data: default.");
 }

@@ -430,18 +430,15 @@ async fn flushing_exporting_and_scrubbing_are_audited_once() {
 async fn a_default_user_without_a_password_is_no_way_around_a_root_token() {
     let mut secure = Secure::prepare(1, &[]);
     let port = resp::add_ports(&mut secure.cluster).remove(0);
-    secure.cluster.start_all().await.unwrap();
+    secure.start(0..1).await;
     connect(&secure, port.addr()).expect(&[("ACL SETUSER default -flushall", "+OK")]).await;
-    let error = secure
-        .client(0, &super::credentials_of(secure.ca.files()))
-        .enable_auth(Default::default())
-        .await
-        .unwrap_err();
+    let error =
+        secure.client(0, &secure.ca.anonymous()).enable_auth(Default::default()).await.unwrap_err();
     assert!(error.message.contains("--root-token-file"), "{error}");
 
     secure.cluster.kill(0);
     secure.ca.require_token(&mut secure.cluster.nodes[0]);
-    secure.cluster.restart(0).await;
+    secure.start(0..1).await;
     let mut redis = connect(&secure, port.addr());
     eventually(START, "the root token is applied", async || {
         let reply = redis.run("EXISTS k").await;

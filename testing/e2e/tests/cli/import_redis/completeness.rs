@@ -205,7 +205,7 @@ async fn a_database_without_keys_keeps_its_functions_but_wins_no_name() {
 
     run_all(&mut store, &["SET k v"]).await;
     load(&mut store, "SELECT 4", "drained", 4).await;
-    expect(&at, &["export", &url, "--all-databases", "--delete", "--yes"], 0, "");
+    expect(&at, &["export", &url, "--delete", "--yes"], 0, "");
     valkey.redis.expect(&[("FCALL price 0", ":3"), ("FCALL drained 0", ":4")]).await;
     let exported = cluster.dir().join("out.rdb");
     expect(&at, &["export", exported.to_str().unwrap()], 0, "");
@@ -228,7 +228,7 @@ async fn a_busy_eventual_hash_is_exported_to_a_file() {
     assert_eq!(store.run_with("HSET h", 0..5000, |it| format!("{it} v")).await, ":5000");
     let export = tokio::task::spawn_blocking(move || run(&at, &["export", "-n", "db1"]));
     while !export.is_finished() {
-        run_all(&mut store, &["HINCRBY h busy 1"]).await;
+        run_all(&mut store, &["HSET h busy 1", "HDEL h busy"]).await;
     }
     let ran = export.await.unwrap();
     assert_eq!(ran.code, 0, "{}", ran.err);
