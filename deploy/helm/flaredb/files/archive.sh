@@ -4,7 +4,8 @@
 #   ARCHIVE_TO         a directory or s3://BUCKET/PREFIX
 #   ARCHIVE_EVERY      the interval between points
 #   ARCHIVE_KEEP       how long a point is kept
+#   ARCHIVE_YES        not empty: accept an ARCHIVE_KEEP that is shorter than the archive's
 #   BACKUP_ENCRYPT_TO  public keys of age, separated by commas; optional
 set -eu
 
-exec flaredb backup follow "$ARCHIVE_TO" --every "$ARCHIVE_EVERY" --keep "$ARCHIVE_KEEP" ${BACKUP_ENCRYPT_TO:+"--encrypt-to=$BACKUP_ENCRYPT_TO"}
+exec flaredb backup follow "$ARCHIVE_TO" --every "$ARCHIVE_EVERY" --keep "$ARCHIVE_KEEP" ${ARCHIVE_YES:+--yes} ${BACKUP_ENCRYPT_TO:+"--encrypt-to=$BACKUP_ENCRYPT_TO"}

@@ -339,10 +339,24 @@ async fn a_shorter_keep_needs_consent() {
     }
     follower.kill().await.unwrap();
     assert!(first.exists());
-    let _follower = shell.follow("--keep 200ms --yes");
+    let mut shorter = shell.follow("--keep 200ms --yes");
     eventually(TIMEOUT, "the archive is pruned", async || ensure(!first.exists(), "not yet"))
         .await
         .unwrap();
+
+    let mut longer = shell.follow("");
+    for _ in 0..5 {
+        shell.settle().await;
+    }
+    let kept = shell.files();
+    for _ in 0..5 {
+        shell.settle().await;
+    }
+    assert!(kept.iter().all(|it| it.exists()));
+    shorter.kill().await.unwrap();
+    longer.kill().await.unwrap();
+    shell.files().iter().for_each(|it| std::fs::write(it, "x").unwrap());
+    shell.expect("backup follow ARCHIVE", 1, "cannot read the retention").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

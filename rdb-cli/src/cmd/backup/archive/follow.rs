@@ -26,6 +26,7 @@ use rdb_proto::archive::Point;
 use rdb_status::text::{age, bytes, utc};
 use rdb_types::Reason;
 use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use taker::{Taken, Taker};
@@ -42,6 +43,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Each report is a write to the meta region.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// How many of the newest files are tried for the settings of an archive.
+const MAX_HEADS: usize = 8;
 const REMOVALS_IN_FLIGHT: usize = 16;
 
 #[derive(Args, Debug)]
@@ -58,7 +61,7 @@ pub(crate) struct Follow {
     /// Once a minute, pause writes briefly to read all strong namespaces at one instant
     #[arg(long)]
     aligned: bool,
-    /// Accept a --keep that is shorter than the archive's
+    /// Accept a --keep that is shorter than the archive's, or an archive whose settings cannot be read
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -74,6 +77,10 @@ struct Follower<'a> {
     stored: RefCell<Option<Tip>>,
     /// The source of the files that were there at the start.
     source: Cell<Option<u32>>,
+    /// The files that this process has written or listed.
+    known: RefCell<HashSet<u64>>,
+    /// The longest retention of another follower that has written meanwhile.
+    others_keep_ms: Cell<u64>,
     /// Whether this process has stored a point.
     has_begun: Cell<bool>,
     /// When a full point last failed. The changes may still fit, and pruning then makes space.
@@ -105,6 +112,8 @@ impl Follow {
             schedule: Schedule::new(self.every, self.keep),
             stored: RefCell::default(),
             source: Cell::default(),
+            known: RefCell::default(),
+            others_keep_ms: Cell::default(),
             has_begun: Cell::default(),
             full_failed_at: Cell::default(),
             wants_pruning: Notify::new(),
@@ -137,12 +146,24 @@ impl Follower<'_> {
             self.source.set(Some(first.source));
             index.other_than(first.source).map_or(Ok(()), |_| Err(self.foreign()))?;
         }
-        for entry in index.entries().iter().rev() {
-            if let Ok(point) = self.archive.head(entry).await {
-                self.adopt_settings(&point)?;
-                break;
+        let mut unreadable = None;
+        for entry in index.entries().iter().rev().take(MAX_HEADS) {
+            match self.archive.head(entry).await {
+                Ok(point) => {
+                    unreadable = None;
+                    self.adopt_settings(&point)?;
+                    break;
+                }
+                Err(why) => unreadable = Some(why),
             }
         }
+        if let Some(why) = unreadable.filter(|_| !self.options.yes) {
+            return Err(Error::Io(format!(
+                "cannot read the retention and the encryption of {}: {why}. To go on with these flags, add --yes",
+                self.archive.location
+            )));
+        }
+        self.known.replace(index.entries().iter().map(|it| it.id).collect());
         let present_ms = index.present_ms(now_ms());
         let Some(last) = index.restorable().rfind(|it| it.time_ms <= present_ms) else {
             return Ok(());
@@ -261,6 +282,7 @@ impl Follower<'_> {
             let entry = match entry {
                 Some(entry) => {
                     let bytes = self.store(&entry, taken).await;
+                    self.known.borrow_mut().insert(entry.id);
                     if entry.parent == 0 {
                         self.full_failed_at.set(bytes.is_err().then(Instant::now));
                     }
@@ -374,8 +396,15 @@ impl Follower<'_> {
             self.stored.borrow_mut().iter_mut().for_each(|tip| tip.break_chain(&last));
             return Ok(());
         }
+        let foreign = index.entries().iter().rfind(|it| !self.known.borrow().contains(&it.id));
+        if let Some(foreign) = foreign {
+            let keep_ms = self.archive.head(foreign).await.map_err(Error::Io)?.keep_ms;
+            self.others_keep_ms.set(keep_ms.max(self.others_keep_ms.get()));
+        }
+        self.known.replace(index.entries().iter().map(|it| it.id).collect());
         // One wrong clock must not empty the archive.
-        let cutoff_ms = last.time_ms.min(now_ms()).saturating_sub(self.schedule.keep_ms);
+        let keep_ms = self.schedule.keep_ms.max(self.others_keep_ms.get());
+        let cutoff_ms = last.time_ms.min(now_ms()).saturating_sub(keep_ms);
         let mut expired = index.expired(cutoff_ms);
         expired.retain(|entry| entry.source == last.source);
         let folder = &self.archive.folder;
