@@ -363,7 +363,7 @@ impl Side for Cluster {
         if !self.exports_all {
             return Ok(own);
         }
-        let (empty, spare) = wait(self.numbering.spare_libraries(&self.client, &self.read))?;
+        let (empty, spare) = wait(self.numbering.spare_libraries(&self.client, &self.read, drop))?;
         Ok(own.into_iter().filter(|_| !empty.contains(&pair.namespace)).chain(spare).collect())
     }
 

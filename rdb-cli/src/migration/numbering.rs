@@ -143,6 +143,7 @@ impl Numbering {
         &self,
         client: &Client,
         read: &ReadOptions,
+        mut warn: impl FnMut(String),
     ) -> Result<(Vec<String>, Vec<Bytes>), ClientError> {
         let (in_use, mut taken) = (self.in_use(client, read).await?, Vec::new());
         let names = client.list_namespaces().await?.into_iter().map(|it| it.name);
@@ -161,7 +162,11 @@ impl Numbering {
         let first_spare = taken.len();
         for (_, name) in &empty {
             for library in libraries_of(name).await? {
-                if taken.iter().all(|it| *it != library && !clash(it, &library)) {
+                if taken.iter().any(|it| clash(it, &library)) {
+                    warn(format!(
+                        "warning: a library of the empty namespace {name} is left out, because another database uses its names"
+                    ));
+                } else if !taken.contains(&library) {
                     taken.push(library);
                 }
             }

@@ -63,7 +63,11 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
                 notes.push(format!("Redis clients see namespace {namespace} as database 0; to keep the number, use -n {name}"));
             }
         }
-        (false, true) => notes.extend(wait(numbering.omissions(&shared.client()?))?),
+        (false, true) => {
+            let (client, read) = (shared.client()?, rdb_client::ReadOptions::stale());
+            notes.extend(wait(numbering.omissions(&client))?);
+            wait(numbering.spare_libraries(&client, &read, |it| notes.push(it)))?;
+        }
         (false, false) => {
             let other = numbering.database_of(&namespace).filter(|it| *it != database);
             notes.extend(other.map(|it| format!("Redis clients see namespace {namespace} as database {it}; to keep the number, end the URL with /{it}")));

@@ -52,6 +52,7 @@ impl Create {
                 self.check_replacing(&old, &contents, bytes).map_err(|why| self.file.kept(why))?;
                 if old.is_far_larger(bytes)
                     || may_have_holes(&old, &contents)
+                    || (old.is_encrypted() && has_lost_shards(&client, &contents).await)
                     || self.loses_records(&old, &contents, shared).await
                 {
                     self.file.preserve("holds data that this backup lacks").await?;
@@ -94,7 +95,9 @@ impl Create {
         let (is_empty, is_far_smaller) =
             (new.namespaces.iter().all(|it| it.records == 0), old.is_far_larger(bytes));
         if old.is_encrypted() {
-            return if is_empty && is_far_smaller {
+            return if self.recipients.is_empty() {
+                Err("is encrypted, and this backup is not")
+            } else if is_empty && is_far_smaller {
                 Err("holds data, and this backup has none")
             } else {
                 Ok(())
@@ -183,6 +186,17 @@ fn has_no_records(file: &Existing) -> bool {
 fn may_have_holes(old: &Existing, new: &Contents) -> bool {
     let is_other_cluster = header_of(old).is_some_and(|it| it.cluster_id != new.header.cluster_id);
     (is_other_cluster || !new.header.skipped_namespaces.is_empty()) && !has_no_records(old)
+}
+
+/// Whether a recovery has emptied shards that are not restored yet. Not every token may ask.
+async fn has_lost_shards(client: &Client, new: &Contents) -> bool {
+    let sharded = new.namespaces.iter().filter(|it| it.namespace.sharded);
+    let names = Vec::from_iter(sharded.map(|it| it.namespace.name.clone()));
+    !names.is_empty()
+        && client
+            .inspect_restore(names)
+            .await
+            .is_ok_and(|it| it.lost.values().any(|it| it.source == 0))
 }
 
 /// Also returns the size.

@@ -311,7 +311,7 @@ fn occupied<'c>(jobs: &[Job<'c>], select: impl Fn(&Job<'c>) -> bool) -> String {
 /// Checks that every namespace can be restored, before any is changed.
 fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
     if let Some(job) =
-        jobs.iter().find(|job| job.run.only_lost && job.holds_data() && !job.is_done())
+        jobs.iter().find(|job| job.run.only_lost && job.holds_data() && job.run.target.source == 0)
     {
         return Err(Error::Io(format!(
             "nothing was restored, because the lost shards of {0} hold data by now. Do not delete {0}, whose other shards are newer than the backup: restore it with -n {0} --as NEW, and copy the missing keys",

@@ -82,7 +82,11 @@ impl RdbExport {
                 namespaces.insert(number, numbering.namespace_of(number)?);
             }
             if options.prefix.is_empty() {
-                (empty, spare) = numbering.spare_libraries(&client, &options.read).await?;
+                (empty, spare) = numbering
+                    .spare_libraries(&client, &options.read, |it| {
+                        exit::note(&format!("flaredb: {it}"))
+                    })
+                    .await?;
             }
         }
         let mut export = RdbExport {

@@ -188,10 +188,12 @@ impl Scan {
                 require_string(entry)?;
             }
             let (key, is_first) = (entry.key.clone(), self.position.is_none());
-            let part = self.read_page(key.clone()).await?;
+            let part = self.read_page(key.clone()).await;
+            let is_string_now =
+                matches!(&part, Err(Error::Client(it)) if it.metadata.contains_key("type"));
             // Pages fail if the collection changes between them. They serve only where there is no snapshot, as without a quorum.
             if is_first
-                && self.position.is_some()
+                && (self.position.is_some() || is_string_now)
                 && let Ok(mut pages) =
                     self.client.export(&self.namespace, key, self.read.clone()).await
                 && let Ok(page) = pages.next().await
@@ -199,7 +201,7 @@ impl Scan {
                 self.position = None;
                 return Ok(Some(self.parts_of_first(pages, page)));
             }
-            return Ok(Some(Vec::from_iter(part)));
+            return Ok(Some(Vec::from_iter(part?)));
         }
         let strings = self.entries.drain(..strings).map(|entry| collections::Part {
             key: entry.key,

@@ -208,7 +208,7 @@ async fn a_database_without_keys_keeps_its_functions_but_wins_no_name() {
     expect(&at, &["export", &url, "--delete", "--yes"], 0, "");
     valkey.redis.expect(&[("FCALL price 0", ":3"), ("FCALL drained 0", ":4")]).await;
     let exported = cluster.dir().join("out.rdb");
-    expect(&at, &["export", exported.to_str().unwrap()], 0, "");
+    expect(&at, &["export", exported.to_str().unwrap()], 0, "empty namespace default is left out");
     run_all(&mut store, &["SAVE"]).await;
     for file in [exported, cluster.node(0).data_dir().join("dump.rdb")] {
         let text = String::from_utf8_lossy(&std::fs::read(file).unwrap()).into_owned();
