@@ -138,6 +138,17 @@ impl Reloader {
         if new.config.store.id == AUTO_STORE_ID {
             new.config.store.id = self.config.load().store.id;
         }
+        let old = self.config.load_full();
+        let next = old.reloaded(&new.config);
+        if next.auth != old.auth
+            && let Err(error) = crate::security::check_users(&next)
+        {
+            tracing::error!(%error, "the new configuration was rejected");
+            return Err(Error::invalid(
+                "config",
+                format!("the new configuration was rejected: {error}"),
+            ));
+        }
         let (mut changed, mut waiting) = self.apply_reloadable(&new.config);
         let mut warnings = new.warnings;
         let error = self.security.get().and_then(|security| security.reload());

@@ -167,6 +167,14 @@ async fn a_cluster_without_tls_gets_no_password() {
         ("SET k v", "+OK"),
     ];
     Resp::connect(ports[1].addr()).await.expect(&steps).await;
+    let file = cluster.dir().join("store.toml");
+    std::fs::write(&file, "").unwrap();
+    cluster.kill(1);
+    cluster.node_mut(1).set_flag("--config", file.to_str().unwrap());
+    cluster.restart(1).await;
+    std::fs::write(&file, "[auth]\nrequirepass = \"one\"\n").unwrap();
+    let error = cluster.client().on_endpoint(1).reload().await.unwrap_err();
+    assert!(error.message.contains("passwords need TLS"), "{error}");
     cluster.kill(0);
     cluster.node_mut(0).remove_flag("--peer");
     cluster.node_mut(0).set_flag("--requirepass", "one");
