@@ -180,8 +180,10 @@ pub(crate) struct Outbound {
     pub(crate) lease: Mutex<Lease>,
     urgencies: Mutex<BTreeMap<StoreId, Arc<Urgency>>>,
     /// For each follower, the lowest position that it has rejected since it last accepted an append.
-    conflicts: Arc<Mutex<BTreeMap<StoreId, Option<crate::LogId>>>>,
+    conflicts: Arc<Mutex<BTreeMap<StoreId, Conflict>>>,
 }
+
+type Conflict = (crate::Vote, Option<crate::LogId>);
 
 /// Called when data read for another replica is corrupt.
 pub type OnCorruption = Arc<dyn Fn(&rdb_storage::StorageError) + Send + Sync>;
@@ -361,7 +363,8 @@ impl Outbound {
             Ok(other) => Err(unexpected("append", &other)),
             Err(error) => Err(rpc_error(error)),
         };
-        let (conflicts, pause) = (self.conflicts.clone(), *self.settings.election.wait().end());
+        let (conflicts, vote) = (self.conflicts.clone(), request.vote);
+        let pause = (*self.settings.election.wait().end()).min(self.settings.append_timeout / 2);
         // A follower that has lost entries rejects the same append forever. Without a pause it would get no heartbeat, from
         // which it can tell.
         let pace = move |result| async move {
@@ -369,8 +372,8 @@ impl Outbound {
                 _ if lane == Lane::Control => false,
                 Ok(Err(AppendError::Conflict { .. })) => {
                     let mut conflicts = conflicts.lock();
-                    let lowest = conflicts.get(&to).copied();
-                    conflicts.insert(to, lowest.map_or(prev, |it| it.min(prev)));
+                    let lowest = conflicts.get(&to).filter(|it| it.0 == vote).map(|it| it.1);
+                    conflicts.insert(to, (vote, lowest.map_or(prev, |it| it.min(prev))));
                     lowest == Some(prev)
                 }
                 _ => {

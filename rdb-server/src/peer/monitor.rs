@@ -272,7 +272,7 @@ pub(super) async fn monitor_replica(
         if peer.inbound.has_reverted() {
             let why = format!(
                 "this data directory is an older copy: its log of region {region} lacks entries that this store has acknowledged. \
-                 Never start a store from a copy or a disk snapshot. Use its current directory, or replace it with `rdb-server --join ... --replace`"
+                 Never start a store from a copy or a disk snapshot. Keep its directories, and replace it with `rdb-server --join ... --replace`"
             );
             return cluster
                 .end_outdated(&rdb_runtime::error::Error::new(rdb_types::Reason::Refused, why));
