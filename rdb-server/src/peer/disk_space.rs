@@ -53,6 +53,7 @@ impl Peer {
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         self.wake();
+        self.eventual.await_sweep(&ops, deadline).await;
         self.pass_fences(&ops, deadline).await;
         let no_space = match self.disk_levels.local() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),

@@ -332,6 +332,24 @@ impl Eventual {
         &self.0.pushes.fences
     }
 
+    /// Lets the sweep catch up while a leader prepares a seal, which a busy writer of large collections would otherwise block.
+    pub(super) async fn await_sweep(&self, ops: &[rdb_proto::raft::WriteOp], deadline: Instant) {
+        let Some(op) =
+            ops.iter().find(|it| it.kind() == rdb_proto::raft::write_op::Kind::Collections)
+        else {
+            return;
+        };
+        let (namespace, now) = (NamespaceId(op.namespace_id), Instant::now());
+        let until = now + deadline.saturating_duration_since(now) / 2;
+        while self.steps().is_asked(namespace)
+            && self.state(namespace).unswept_rows > super::switch::DRAINED_WRITES
+            && Instant::now() < until
+        {
+            // The seal needs a moment at which every replica has swept.
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+
     /// The number of queued client operations.
     pub fn waiting(&self) -> usize {
         self.0.write_limiter.waiting()

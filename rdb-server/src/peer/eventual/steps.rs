@@ -50,13 +50,16 @@ impl Steps {
         is_running
     }
 
+    /// Whether a leader is preparing a seal.
+    pub(in crate::peer) fn is_asked(&self, namespace: NamespaceId) -> bool {
+        self.reports.lock().get(&namespace).is_some_and(|it| it.0.elapsed() < SEAL_DELAY)
+    }
+
     /// Holds a new command back while a leader prepares a seal, which would otherwise never find a gap. A leader that has had
     /// its gap is waiting for something else.
     pub(crate) async fn give_way(&self, namespace: NamespaceId) {
         let mut idle_since = Instant::now();
-        let is_asked =
-            || self.reports.lock().get(&namespace).is_some_and(|it| it.0.elapsed() < SEAL_DELAY);
-        while is_asked() && idle_since.elapsed() < 2 * SEAL_DELAY {
+        while self.is_asked(namespace) && idle_since.elapsed() < 2 * SEAL_DELAY {
             tokio::time::sleep(SEAL_DELAY / 20).await;
             if !self.keys(namespace).is_empty() {
                 idle_since = Instant::now();
