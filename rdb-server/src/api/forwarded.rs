@@ -316,22 +316,38 @@ impl ForwardedService {
             (op, seen_epoch)
         };
         let mut ops = Vec::from_iter(writes.ops.into_iter().map(with_epoch));
-        let mut quota_errors = vec![None; ops.len()];
-        let _reservation = match writes.is_within_quota || row.shard.is_some() {
-            true => None,
-            false => self.keys.reserve(row, &ops, &mut quota_errors, Policy::until(deadline)).await,
-        };
-        for (error, of_quota) in errors.iter_mut().zip(quota_errors) {
-            *error = error.take().or(of_quota);
-        }
-        let mut rejections = errors.iter();
-        ops.retain(|_| rejections.next().is_some_and(Option::is_none));
         let receipts = if writes.omits_receipts { Receipts::Omit } else { Receipts::Build };
-        let (shard, policy) = (ShardRef::of(row), Policy::until(deadline).here_only());
-        let mut written =
-            self.router.write_row(&shard, row, ops, receipts, policy).await.into_iter();
-        let results = errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next()));
-        results_of(results.collect(), |written| forward::Result {
+        let (shard, policy) = (ShardRef::of(row), Policy::until(deadline));
+        let (mut results, rechecks_until) = (Vec::new(), super::kv::halfway_to(deadline));
+        while !ops.is_empty() {
+            let mut quota_errors = vec![None; ops.len()];
+            let reservation = match writes.is_within_quota || row.shard.is_some() {
+                true => None,
+                false => self.keys.reserve(row, &ops, &mut quota_errors, policy).await,
+            };
+            let count = reservation
+                .as_ref()
+                .and_then(|it| it.recheck_from(rechecks_until))
+                .unwrap_or(ops.len());
+            let rejections = Vec::from_iter(
+                errors.drain(..count).zip(quota_errors).map(|(seen, quota)| seen.or(quota)),
+            );
+            let admitted = ops
+                .drain(..count)
+                .zip(&rejections)
+                .filter(|it| it.1.is_none())
+                .map(|it| it.0)
+                .collect();
+            let mut written = self
+                .router
+                .write_row(&shard, row, admitted, receipts, policy.here_only())
+                .await
+                .into_iter();
+            results.extend(
+                rejections.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next())),
+            );
+        }
+        results_of(results, |written| forward::Result {
             applied: Some(written.applied),
             receipt: Some(written.receipt),
             ..forward::Result::default()

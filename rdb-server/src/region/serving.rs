@@ -81,6 +81,15 @@ impl Region {
         self.peer.cell().with(|summary| summary.splits.contains_key(&child))
     }
 
+    /// Whether it has the eventual writes of the replicas that it can reach.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.peer.eventual().has_caught_up()
+    }
+
+    pub(crate) fn voters(&self) -> Vec<StoreId> {
+        self.peer.quorum().voters()
+    }
+
     pub(crate) fn leader(&self) -> Option<StoreId> {
         self.peer.quorum().leader()
     }

@@ -18,7 +18,7 @@ use rdb_request::operation::name_of;
 use rdb_runtime::tasks;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -31,8 +31,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often a waiting write checks the size.
 const WAIT_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a cache is taken to have no volatile key, or to have some.
-const VOLATILE_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two checks for a volatile key.
+const VOLATILE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// By name.
 pub(super) type Caches = ArcSwap<BTreeMap<String, Arc<Cache>>>;
@@ -43,8 +43,8 @@ pub(super) struct Cache {
     unreported: [Mutex<Vec<u64>>; STRIPES],
     has_unreported: Notify,
     has_waiters: Notify,
-    /// Whether its policy finds no key to evict.
-    is_exhausted: AtomicBool,
+    /// When a count last began that found no key for its policy to evict.
+    exhausted_at: Mutex<Option<Instant>>,
 }
 
 impl KeyService {
@@ -140,19 +140,21 @@ impl KeyService {
     async fn watch_volatile(self: &Arc<Self>, name: &str, cache: &Cache) {
         loop {
             cache.has_waiters.notified().await;
-            let has_none = self
-                .expiring_keys(name, rdb_types::ShardSet::ALL)
-                .await
-                .is_some_and(|it| it.keys == 0);
-            cache.is_exhausted.store(has_none, Relaxed);
-            sleep(VOLATILE_INTERVAL).await;
-            cache.is_exhausted.store(false, Relaxed);
+            // An earlier count may only show that there are some.
+            let (began, all) = (Instant::now(), rdb_types::ShardSet::ALL);
+            if self.expiring_keys(name, all).await.is_none_or(|it| it.keys == 0)
+                && let Some(root) = self.namespaces.tables().namespace(name)
+                && self.count_expiring(root, all).await.is_ok_and(|it| it.0.keys == 0)
+            {
+                *cache.exhausted_at.lock() = Some(began);
+            }
+            sleep(VOLATILE_INTERVAL.max(began.elapsed() * 4)).await;
         }
     }
 
     /// Waits while a cache is over its quota. Returns false if it is, and has not shrunk.
     pub(super) async fn await_eviction(&self, root: &NamespaceRow, until: Instant) -> bool {
-        let (quota, mut first) = (root.quota.unwrap_or_default(), None);
+        let (quota, mut first, started) = (root.quota.unwrap_or_default(), None, Instant::now());
         loop {
             if root.shard.is_some() {
                 self.refresh_size(root).await;
@@ -169,7 +171,7 @@ impl KeyService {
             if quota.evict() != Eviction::AllkeysLru
                 && let Some(cache) = self.caches.load().get(&root.name)
             {
-                if cache.is_exhausted.load(Relaxed) && !self.may_shrink(root) {
+                if *cache.exhausted_at.lock() >= Some(started) && !self.may_shrink(root) {
                     return false;
                 }
                 cache.has_waiters.notify_one();

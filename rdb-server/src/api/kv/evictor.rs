@@ -105,14 +105,23 @@ impl KeyService {
         let part = |row: &NamespaceRow, region: Region| {
             let (mode, epoch) = region.mode_and_epoch(NamespaceId(row.id))?;
             let is_next = || {
-                let holders = tables.holders(region.id()).into_iter();
-                let ahead =
-                    holders.filter(|it| *it < self.store_id && !self.regions.is_silent(*it));
-                stuck_for >= TAKEOVER * ahead.count() as u32
+                let mut others = tables.holders(region.id());
+                others.retain(|it| *it != self.store_id && !self.regions.is_silent(*it));
+                // One that is catching up knows neither the size nor the reads, so it goes last.
+                let is_behind = !region.has_caught_up();
+                stuck_for
+                    >= TAKEOVER
+                        * others.iter().filter(|it| is_behind || **it < self.store_id).count()
+                            as u32
             };
             let own = region.usage(NamespaceId(row.id))?.into();
             let is_mine = if mode == Mode::Strong { region.is_leader() } else { is_next() };
-            let excess = share_of_excess(own, size, limits, &mut tasks::random());
+            let excess = share_of_excess(
+                own,
+                size,
+                limits,
+                (stuck_for < TAKEOVER / 4).then(tasks::random).as_mut(),
+            );
             is_mine.then(|| Part { row: row.clone(), region, mode, epoch, excess })
         };
         let regions = |row| {

@@ -70,7 +70,7 @@ impl KeyService {
     }
 
     /// Also returns the number of shards.
-    async fn count_expiring(
+    pub(super) async fn count_expiring(
         &self,
         root: &NamespaceRow,
         shards: ShardSet,

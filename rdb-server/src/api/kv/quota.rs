@@ -92,6 +92,15 @@ pub(in crate::api) struct Reservation<'a> {
     quotas: &'a Quotas,
     namespace: u32,
     size: Size,
+    /// The first rejected write that may fit once the admitted ones before it are applied.
+    doubtful: Option<usize>,
+}
+
+impl Reservation<'_> {
+    /// The position from which the writes must be reserved again, after the earlier ones.
+    pub(in crate::api) fn recheck_from(&self, until: Instant) -> Option<usize> {
+        self.doubtful.filter(|_| Instant::now() < until)
+    }
 }
 
 impl Drop for Reservation<'_> {
@@ -141,14 +150,14 @@ impl KeyService {
         let rechecks_until = halfway_to(policy.deadline);
         while let Some(mut group) = next.take() {
             let mut errors = vec![None; group.ids().len()];
-            let mut _reservation = None;
+            let mut reservation = None;
             match &mut group {
                 Group::Writes { shard, ids, ops }
                     if row.shard.is_some() || self.router.is_local(row) =>
                 {
-                    _reservation = self.reserve(row, ops, &mut errors, policy).await;
+                    reservation = self.reserve(row, ops, &mut errors, policy).await;
                     if let Some(at) =
-                        first_doubtful(ops, &errors).filter(|_| Instant::now() < rechecks_until)
+                        reservation.as_ref().and_then(|it| it.recheck_from(rechecks_until))
                     {
                         errors.truncate(at);
                         next = Some(Group::Writes {
@@ -173,6 +182,7 @@ impl KeyService {
                 Some(error) => Some((id, Err(ApiError::new(error, false)))),
                 None => executed.next(),
             }));
+            drop(reservation);
         }
         // The caller asks again for everything from the first unread key.
         let read =
@@ -357,6 +367,7 @@ impl KeyService {
             };
             let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
             growth.extend_from_slice(&rows);
+            let mut shrinking = BTreeSet::new();
             let (admitted, finished) = {
                 let mut usages = self.quotas.0.lock();
                 let usage = usages.entry(row.id).or_default();
@@ -377,6 +388,7 @@ impl KeyService {
                         Ok(Some((true, _))) if put.is_header => *size = [0, 0],
                         Ok(Some((_, old_bytes))) => {
                             let freed = if put.appends { 0 } else { old_bytes };
+                            shrinking.extend((freed > put.value_bytes).then_some(*at));
                             *size = [0, put.value_bytes.saturating_sub(freed) as u64];
                         }
                         Ok(None) => {}
@@ -410,7 +422,13 @@ impl KeyService {
                             Some(size_exceeded(row, quota, used[limit_index], limit[limit_index]));
                     }
                     usage.admitted = plus(usage.admitted, size);
-                    return Some(Reservation { quotas: &self.quotas, namespace: row.id, size });
+                    let doubtful = first_doubtful(ops, errors, &shrinking);
+                    return Some(Reservation {
+                        quotas: &self.quotas,
+                        namespace: row.id,
+                        size,
+                        doubtful,
+                    });
                 }
             }
             tokio::time::sleep(if may_shrink { SWEEP_INTERVAL } else { RECHECK_INTERVAL }).await;
@@ -418,22 +436,33 @@ impl KeyService {
     }
 }
 
-fn halfway_to(deadline: Instant) -> Instant {
+pub(in crate::api) fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
-/// The first rejected write that may fit once the admitted ones before it are applied. Each was checked against the state before all.
-fn first_doubtful(ops: &[(WriteOp, u64)], errors: &[Option<Error>]) -> Option<usize> {
-    (0..ops.len()).find(|at| {
-        let Some(error) = errors[*at].as_ref().filter(|it| it.reason == Reason::QuotaExceeded)
-        else {
-            return false;
-        };
-        let is_of_bytes = error.metadata.values().any(|it| it == "max_bytes");
-        let mut earlier = ops[..*at].iter().zip(errors).filter(|it| it.1.is_none());
-        earlier
-            .any(|((op, _), _)| is_of_bytes || op.kind() != Kind::Put || op.key == ops[*at].0.key)
-    })
+/// Each write was checked against the state before all. That misses what an earlier one frees, and counts a repeated key again.
+fn first_doubtful(
+    ops: &[(WriteOp, u64)],
+    errors: &[Option<Error>],
+    shrinking: &BTreeSet<usize>,
+) -> Option<usize> {
+    let (mut written, mut is_inexact) = (BTreeSet::new(), false);
+    for (at, ((op, _), error)) in ops.iter().zip(errors).enumerate() {
+        match error {
+            None => {
+                is_inexact |=
+                    op.kind() != Kind::Put || shrinking.contains(&at) || !written.insert(&op.key)
+            }
+            Some(it)
+                if it.reason == Reason::QuotaExceeded
+                    && (is_inexact || written.contains(&op.key)) =>
+            {
+                return Some(at);
+            }
+            Some(_) => {}
+        }
+    }
+    None
 }
 
 /// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.

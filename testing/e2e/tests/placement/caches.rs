@@ -82,3 +82,20 @@ async fn one_replica_takes_over_the_eviction() {
     other.expect(&[("SET k v", "+OK"), ("WAIT 1 0", ":1")]).await;
     redis.until_within("DBSIZE", 2300..=2376).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_count_of_volatile_keys_rejects_no_write() {
+    let mut cluster = prepare(1, &["--resp-db", "1=pages"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    enable(&cluster, false).await;
+    let create =
+        "ns create pages --slot-shards 32 --max-keys 200 --evict volatile-lru --timeout 30s";
+    super::shard_outages::flaredb(&cluster, &Vec::from_iter(create.split(' '))).await.unwrap();
+    let mut redis = select(ports[0].addr(), "pages").await;
+    redis.expect(&[("SET persistent v", "+OK")]).await;
+    assert_eq!(redis.info("expires=").await, 0);
+    for key in 0..600 {
+        redis.expect(&[(&format!("SET {key} v EX 1000"), "+OK")]).await;
+    }
+}

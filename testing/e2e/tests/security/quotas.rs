@@ -215,23 +215,34 @@ async fn a_pipeline_reads_large_values_one_by_one_and_counts_each_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_is_admitted_like_its_commands_one_by_one() {
-    let mut cluster =
-        Cluster::prepare(1, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
-    let port = rdb_e2e::resp::add_ports(&mut cluster).remove(0);
+    use crate::placement::{outsider, settled};
+    let mut cluster = Cluster::prepare(2, &["--resp-db", "1=shop", "--resp-db", "2=cart"]);
+    let ports = rdb_e2e::resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
-    let mut redis = rdb_e2e::resp::Resp::connect(port.addr()).await;
-    for name in ["default", "cart"] {
-        cluster.client().set_quota(SetQuota { max_keys: Some(2), ..quota(name) }).await.unwrap();
-        let commands = [
-            "SET a 1", "SET a 2", "SET a 3", "SET b 1", "SET c 1", "SET c 2", "DEL b", "SET d 1",
-            "SET e 1",
-        ];
-        redis.write(format!("{}\r\n", commands.join("\r\n")).as_bytes()).await;
-        let mut kinds = String::new();
-        for _ in commands {
-            kinds += &redis.reply().await[..1];
+    let client = cluster.client();
+    client.enable_placement(Default::default()).await.unwrap();
+    for (name, mode) in [("shop", rdb_types::Mode::Strong), ("cart", rdb_types::Mode::Eventual)] {
+        client.create_namespace_with_replicas(name, Some(mode), 1).await.unwrap();
+        let forwarder = outsider(&cluster, &settled(&client, name).await) as usize - 1;
+        for store in [forwarder, 1 - forwarder] {
+            client
+                .on_endpoint(store)
+                .set_quota(SetQuota { max_keys: Some(2), ..quota(name) })
+                .await
+                .unwrap();
         }
-        assert_eq!(kinds, "++++--:+-", "{name}");
-        redis.expect(&[("SELECT 1", "+OK")]).await;
+        for port in &ports {
+            let mut redis = rdb_e2e::resp::Resp::connect(port.addr()).await;
+            let commands =
+                "SET a 1,SET a 2,SET b 1,SET a 3,SET c 1,SET c 2,DEL b,SET d 1,SET e 1,FLUSHDB";
+            redis
+                .write(format!("SELECT {name}\r\n{}\r\n", commands.replace(',', "\r\n")).as_bytes())
+                .await;
+            let mut kinds = String::new();
+            for _ in 0..11 {
+                kinds += &redis.reply().await[..1];
+            }
+            assert_eq!(kinds, "+++++--:+-+", "{name}");
+        }
     }
 }
