@@ -278,6 +278,14 @@ impl PlacementService {
                 Some(Role::Voter) | None => false,
             };
             if !(is_leaving && plan.and_then(|it| member(it, to)).is_some_and(|it| it.is_pinned)) {
+                let disk = statuses.get(&from).and_then(|it| it.as_ref().ok()?.disk);
+                if disk.is_some_and(|it| it.stalled || it.room > 1) {
+                    let text = format!(
+                        "store {from} is too full to take part in a move: free some disk space there first"
+                    );
+                    return Err(Error::new(rdb_types::Reason::Refused, text)
+                        .outcome(rdb_runtime::error::Outcome::NotApplied));
+                }
                 let set = manual_move(&tables, &observed, region, (from, to))?;
                 self.namespaces.change_placement(Change::SetVoters(set), deadline).await?;
             }

@@ -8,6 +8,7 @@ use crate::region::Regions;
 use crate::router::{Router, effect_of};
 use futures::future::join_all;
 use rdb_proto::raft::forward::{Request, inspect::Subject};
+use rdb_proto::raft::planned_replica::Role;
 use rdb_proto::raft::{Forward, NamespaceRow, peer_request};
 use rdb_raft::transport::Lane;
 use rdb_runtime::disk_health::rejection;
@@ -77,7 +78,7 @@ impl ForwardedService {
     /// Rejects a request if this store has withdrawn, and a replica with a fast disk can serve it.
     pub(super) fn check_disk(&self, row: &NamespaceRow, forward: &Forward) -> Result<(), Error> {
         let Some(disk) = self.regions.context().disk_health.withdrawn() else { return Ok(()) };
-        let holders = self.namespaces.tables().holders(self.regions.region_of(row));
+        let holders = substitutes(&self.regions, row);
         let leads = || self.regions.serving(row).is_ok_and(|it| it.is_leader());
         match &forward.request {
             _ if !holders.iter().any(|it| disk.substitutes.contains(it)) => Ok(()),
@@ -144,9 +145,20 @@ impl ForwardedService {
     }
 }
 
+/// The stores that hold the data. One to which a replica is moving gets its vote only then.
+fn substitutes(regions: &Regions, row: &NamespaceRow) -> Vec<StoreId> {
+    let mut holders = regions.tables().holders(regions.region_of(row));
+    if let Ok(region) = regions.serving(row) {
+        let (tables, voters) = (regions.tables(), region.voters());
+        holders
+            .retain(|it| voters.contains(it) || tables.role(region.id(), *it) != Some(Role::Voter));
+    }
+    holders
+}
+
 /// Fails if another replica of an eventual namespace is healthy.
 fn check_last_resort(router: &Router, regions: &Regions, row: &NamespaceRow) -> Result<(), Error> {
-    let (context, holders) = (regions.context(), regions.tables().holders(regions.region_of(row)));
+    let (context, holders) = (regions.context(), substitutes(regions, row));
     if router.is_strong(row)
         || !holders.iter().any(|it| *it != context.me && context.leadership.is_healthy(*it))
     {

@@ -178,6 +178,9 @@ fn readers_leave_a_replica_that_has_paused_its_replication() {
             )
         })
         .await;
+        assert!(
+            healthy.move_replica(region.id, 1, 4).await.unwrap_err().message.contains("too full")
+        );
         put(&healthy, "cart", "key", "new").await;
         assert_eq!(super::forwarding::values_until(&mut watched, "new").await, ["new"]);
         assert_ne!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
