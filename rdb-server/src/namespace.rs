@@ -210,20 +210,26 @@ impl Namespaces {
     }
 
     /// Reports a flush to the namespace's exports and lost shards. The flush goes ahead even if this fails, as it must without a quorum.
-    pub(crate) async fn note_flush(&self, name: &str, deadline: Instant) {
+    pub(crate) async fn note_flush(
+        &self,
+        name: &str,
+        shards: rdb_types::ShardSet,
+        deadline: Instant,
+    ) {
         const TIMEOUT: Duration = Duration::from_secs(1);
         let tables = self.tables();
-        let has_lost = tables.lost_shards(name).next().is_some()
+        let lost = tables.lost_shards(name).filter(|it| shards.contains(it.shard_number()));
+        let shard_ids = Vec::from_iter(lost.map(|it| it.id));
+        let has_lost = !shard_ids.is_empty()
             && tables.require_wire_minor(rdb_proto::WIRE_MINOR_SLOTS, "").is_ok();
-        if (has_lost || tables.unaware_of_flush(name).next().is_some())
-            && let Ok(meta) = self.meta_region()
-        {
-            let _ = meta
-                .propose(
-                    command::Kind::NoteFlush(name.to_owned()),
-                    deadline.min(Instant::now() + TIMEOUT),
-                )
-                .await;
+        let commands = [
+            tables.unaware_of_flush(name).next().map(|_| command::Kind::NoteFlush(name.to_owned())),
+            has_lost
+                .then_some(command::Kind::ForgetLoss(rdb_proto::raft::ForgetLoss { shard_ids })),
+        ];
+        let Ok(meta) = self.meta_region() else { return };
+        for command in commands.into_iter().flatten() {
+            let _ = meta.propose(command, deadline.min(Instant::now() + TIMEOUT)).await;
         }
     }
 

@@ -283,6 +283,9 @@ impl<'a> Applier<'a> {
             Some(command::Kind::ForgetArchive(forget)) => {
                 self.meta(|meta| Ok((done(), meta.forget_archive(forget))))?
             }
+            Some(command::Kind::ForgetLoss(lost)) => {
+                self.meta(|meta| Ok((done(), meta.forget_loss(&lost.shard_ids))))?
+            }
             Some(command::Kind::NoteFlush(name)) => {
                 self.meta(|meta| Ok((done(), meta.note_flush(name))))?
             }

@@ -22,7 +22,7 @@ use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
-use rdb_region::meta::auth::{AuthState, Token};
+use rdb_region::meta::auth::{AuthState, DEFAULT_USER, Token};
 use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
 use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_request::operation::{Call, Need, Operation};
@@ -291,11 +291,11 @@ fn find_token<'a>(
     };
     let token = token.map_err(Error::unauthenticated)?;
     // As in Redis, a Redis connection that has logged in with a password stays logged in.
-    let is_locked = || {
-        token.row.user.iter().any(|it| it.takes_any_password)
-            && !auth.takes_any_password(&token.row)
-    };
-    let is_lasting = user.is_some() && context.caller == Caller::Resp && !is_locked();
+    let is_unproven = secret_hash.is_none()
+        && token.row.name == DEFAULT_USER
+        && auth.row.enabled
+        && !auth.row.is_by_default_user;
+    let is_lasting = user.is_some() && context.caller == Caller::Resp && !is_unproven;
     match token.has_expired(now_ms) {
         true => Err(Error::unauthenticated(format!("token {} has expired", token.row.name))),
         false if is_lasting => Ok(token),

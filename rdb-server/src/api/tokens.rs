@@ -314,7 +314,10 @@ impl TokenService {
             let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "set passwords or ACL rules")?;
         }
-        let change = ChangeAuth { now_ms: self.router.unix_ms(), change: Some(change) };
+        // The check of the administrators must hold where the change is applied.
+        let revision = (matches!(change, Change::Revoke(_)) && tables.auth.has_users())
+            .then_some(tables.auth.row.revision);
+        let change = ChangeAuth { now_ms: self.router.unix_ms(), revision, change: Some(change) };
         // Keeps an invalid or oversized change out of the log.
         (*tables).clone().change_auth(&change)?;
         self.regions

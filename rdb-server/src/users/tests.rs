@@ -75,7 +75,13 @@ fn declare(tables: &mut MetaState, store: u32, password: &str, users: &[&str]) -
         change.rows.iter().map(|it| format!("{}{}", if it.revoked { "-" } else { "" }, it.name)),
     );
     let change = SetUsers { revision: tables.auth.row.revision, has_tls: true, ..change };
-    tables.change_auth(&ChangeAuth { now_ms: 1, change: Some(Change::SetUsers(change)) }).unwrap();
+    tables
+        .change_auth(&ChangeAuth {
+            now_ms: 1,
+            revision: None,
+            change: Some(Change::SetUsers(change)),
+        })
+        .unwrap();
     names.join(" ")
 }
 

@@ -326,6 +326,7 @@ impl Operator {
         });
         let command = Command {
             kind: Some(command::Kind::ChangeAuth(ChangeAuth {
+                revision: None,
                 now_ms: crate::clock::EPOCH_MS,
                 change,
             })),

@@ -170,7 +170,7 @@ impl Session {
         if let Some(TokenRow { name, created_at_ms, .. }) = default {
             let login = Login { name: name.clone(), created_at_ms: *created_at_ms };
             let (origin, user) = (Some(self.origin.clone()), Some(Arc::new(login)));
-            self.credentials = Credentials { origin, secret_hash: None, user };
+            self.credentials = Credentials { origin, user, ..self.credentials };
         }
         Ok(rows.len())
     }

@@ -15,6 +15,33 @@ use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::ShardSet;
 
+/// Audits a flush when it is dropped, so that one which a shutdown interrupts is recorded too.
+struct FlushAudit<'a> {
+    redis: &'a crate::Redis,
+    context: rdb_request::context::RequestContext,
+    call: Call<'a>,
+    result: Option<Result<(), Error>>,
+}
+
+impl FlushAudit<'_> {
+    fn finish(&mut self, result: Result<(), Error>) -> Outcome {
+        self.result = Some(result.clone());
+        Ok(result.map(|()| Reply::ok())?)
+    }
+}
+
+impl Drop for FlushAudit<'_> {
+    fn drop(&mut self) {
+        let interrupted =
+            || Err(Error::new(rdb_types::Reason::OutcomeUnknown, "it was interrupted"));
+        let error = self.result.take().unwrap_or_else(interrupted).err();
+        // A denial has been audited already.
+        if !error.as_ref().is_some_and(Error::is_denial) {
+            self.redis.store.record_flush(&self.context, &self.call, error.as_ref());
+        }
+    }
+}
+
 impl Session {
     pub(super) async fn run_on_all_keys(&mut self, name: &str, args: &[Bytes]) -> Outcome {
         if name != "scan" || args[1] == "0" {
@@ -42,24 +69,18 @@ impl Session {
                 let (redis, context) = (&self.shared.redis, self.context());
                 let call = Operation::Delete.on(&self.namespace).detail("FLUSHDB".to_owned());
                 let shards = self.with_former_shards(shards);
+                let mut audit = FlushAudit { redis, context: self.context(), call, result: None };
                 let flush = async {
                     let (_, deadline) =
                         redis.store.admit_retrying(&context, &self.namespace).await?;
-                    redis.access.authorize(&context, &call)?;
+                    redis.access.authorize(&context, &audit.call)?;
                     redis.store.check_unprotected(&self.namespace, deadline).await?;
                     self.keyspace(&self.namespace, shards).flush().await
                 };
-                self.audit_flush(&call, flush.await)
+                let result = flush.await;
+                audit.finish(result)
             }
         }
-    }
-
-    /// A denial has been audited already.
-    fn audit_flush(&self, call: &Call<'_>, result: Result<(), Error>) -> Outcome {
-        if !result.as_ref().is_err_and(Error::is_denial) {
-            self.shared.redis.store.record_flush(&self.context(), call, result.as_ref().err());
-        }
-        Ok(result.map(|()| Reply::ok())?)
     }
 
     fn keyspace<'a>(&'a self, namespace: &'a str, shards: ShardSet) -> Keyspace<'a> {
@@ -134,11 +155,13 @@ impl Session {
             true => databases::all(redis).await?.into_values().collect(),
             false => [self.namespace.clone()].into(),
         };
-        let mut call = Call::from(Operation::Delete).detail("FLUSHALL".to_owned());
+        let (redis, call) =
+            (redis.clone(), Call::from(Operation::Delete).detail("FLUSHALL".to_owned()));
+        let mut audit = FlushAudit { redis: &redis, context: self.context(), call, result: None };
         let flush = async {
             let existing = self.shared.redis.store.check_flush(&self.context(), namespaces).await?;
             let names = Vec::from_iter(existing.iter().map(String::as_str)).join(" ");
-            call.detail = Some(format!("FLUSHALL {names}"));
+            audit.call.detail = Some(format!("FLUSHALL {names}"));
             for namespace in existing {
                 self.written.add_all(&namespace);
                 self.keyspace(&namespace, shards).flush().await?;
@@ -146,6 +169,6 @@ impl Session {
             Ok(())
         };
         let result = flush.await;
-        self.audit_flush(&call, result)
+        audit.finish(result)
     }
 }

@@ -90,6 +90,8 @@ pub(super) struct Session {
     watched: Watched,
     /// The keys of a `WATCH` that has failed. `EXEC` aborts, as if they had changed.
     unwatched: std::collections::BTreeSet<Bytes>,
+    /// The memory of the watched keys beyond their names. `EXEC` releases it first, or it could wait for its own connection.
+    watch_charge: Option<rdb_request::client_buffers::Charge>,
     queued_bytes: usize,
     /// The number of upcoming commands that failed as a merged transaction and must run one by one.
     unmerged: usize,
@@ -170,6 +172,7 @@ impl Session {
             multi: None,
             watched: Watched::new(),
             unwatched: Default::default(),
+            watch_charge: None,
             queued_bytes: 0,
             unmerged: 0,
             merged: VecDeque::new(),
@@ -203,7 +206,6 @@ impl Session {
     pub(super) fn buffered_bytes(&self) -> usize {
         let merged: usize = self.merged.iter().flatten().map(Reply::size).sum();
         self.queued_bytes
-            + (self.watched.len() + self.unwatched.len()) * multi::WATCH_OVERHEAD_BYTES
             + merged
             + self.flights.bytes()
             + self.subscriber.as_ref().map_or(0, Subscriber::bytes)

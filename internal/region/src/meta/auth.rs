@@ -276,6 +276,12 @@ impl MetaState {
         let change =
             command.change.as_ref().ok_or_else(|| Error::invalid("change", "it is empty"))?;
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
+        if command.revision.is_some_and(|it| it != self.auth.row.revision) {
+            return Err(not_applied(Error::new(
+                Reason::NotReady,
+                "another change of the users came first; try again",
+            )));
+        }
         if let Change::SetUsers(change) = change {
             return self.set_users(change).map_err(not_applied);
         }

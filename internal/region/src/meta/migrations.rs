@@ -128,24 +128,10 @@ impl MetaState {
         })
     }
 
-    /// The shards of a namespace that a recovery has emptied.
-    pub fn lost_shards(
-        &self,
-        namespace: &str,
-    ) -> impl Iterator<Item = &rdb_proto::raft::NamespaceRow> {
-        let all = self.namespace(namespace).into_iter().flat_map(|root| self.shards_of(root));
-        all.filter(|row| super::shards::is_lost(row))
-    }
-
     pub(crate) fn note_flush(&mut self, namespace: &str) -> Rows {
         let mut rows = Rows::new();
         for old in Vec::from_iter(self.unaware_of_flush(namespace).cloned()) {
             self.put_migration(&mut rows, Migration { is_flushed: true, ..old });
-        }
-        // A restore must now load all keys or none.
-        for mut row in Vec::from_iter(self.lost_shards(namespace).cloned()) {
-            row.shard.iter_mut().for_each(|it| it.is_lost = false);
-            self.put_namespace(&mut rows, row);
         }
         rows
     }

@@ -8,6 +8,8 @@
 //! - The shards that are not pending cover all keys, and do not overlap.
 //! - A shard has at most one pending child, whose keys it still covers here.
 
+mod lost;
+
 use super::members::refused;
 use super::{MetaState, Rows, not_found};
 use bytes::Bytes;

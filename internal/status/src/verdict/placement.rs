@@ -203,7 +203,7 @@ impl Verdict {
     pub(super) fn note_lost_shards(&mut self, answer: &ClusterStatusResponse) {
         let regions = answer.stores.iter().flat_map(|it| &it.status).flat_map(|it| &it.regions);
         let restored = regions.flat_map(|it| &it.namespaces).filter(|it| it.is_restored);
-        let restored = BTreeSet::from_iter(restored.map(|it| it.namespace_id));
+        let restored = BTreeSet::from_iter(restored.map(|it| it.shard_id.max(it.namespace_id)));
         let shards = answer
             .shards
             .iter()

@@ -85,15 +85,15 @@ impl KeyService {
         }
         let is_eager = self.is_eager();
         let most_keys = if is_eager { 4 } else { self.config.load().limits.watch_history };
-        let shards = self
+        let replicas = self
             .inspect_shards(context, namespace, Subject::Count, |it| {
                 shards.contains(it.shard_number())
             })
             .await?;
-        if shards.iter().any(|(replica, _)| replica.keys > 0) {
-            self.namespaces.note_flush(namespace, deadline).await;
+        if replicas.iter().any(|(replica, _)| replica.keys > 0) {
+            self.namespaces.note_flush(namespace, shards, deadline).await;
         }
-        let large = shards
+        let large = replicas
             .into_iter()
             .filter(|(replica, row)| replica.keys > most_keys && self.router.is_strong(row));
         let caller = &caller;

@@ -314,3 +314,16 @@ async fn watched_keys_and_subscriptions_are_reserved_before_they_are_kept() {
         store.assert_growth_below(MAX_GROWTH_MIB);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_does_not_wait_for_the_memory_of_its_own_watch() {
+    let store = Store::start(&["--request-timeout", "20s"]).await;
+    let mut clients = join_all([0; 3].map(|_| Resp::connect(store.redis.addr()))).await;
+    let keys = Vec::from_iter((0..260_000).map(|it| it.to_string()));
+    let watch = Vec::from_iter(["WATCH"].into_iter().chain(keys.iter().map(String::as_str)));
+    for client in &mut clients {
+        assert_eq!(client.call(&watch).await, "+OK");
+    }
+    let steps = [("MULTI", "+OK"), ("SET k v", "+QUEUED"), ("EXEC", "[+OK]")];
+    join_all(clients.iter_mut().map(|it| it.expect(&steps))).await;
+}

@@ -210,7 +210,12 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     flaredb(&cluster, &["backup", "restore", &later, "-n", "cart", "--timeout", "30s"])
         .await
         .unwrap();
+    let notes_loss = async || {
+        flaredb(&cluster, &["status"]).await.unwrap_or_else(|it| it).contains("a recovery emptied")
+    };
+    assert!(notes_loss().await);
     let restored = flaredb(&cluster, &restore).await.unwrap();
+    assert!(!notes_loss().await);
     assert!(restored.replace(' ', "").contains(r#""records":"2""#), "{restored}");
     assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("already restored"));
     let all: Vec<_> = client.scan("cart", Default::default()).try_collect().await.unwrap();

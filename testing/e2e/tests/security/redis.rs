@@ -468,3 +468,24 @@ async fn a_flush_is_audited_with_its_result() {
     let results = secure.audit(0).into_iter().rev().take(2).map(|it| it["result"].clone());
     assert_eq!(Vec::from_iter(results), ["REFUSED"; 2]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_without_a_password_stays_refused_once_there_is_a_root_token() {
+    let mut secure = Secure::prepare(3, &[]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..3).await;
+    let mut redis = connect(&secure, ports[0].addr());
+    redis.expect(&[("ACL SETUSER default -flushall", "+OK"), ("AUTH default wrong", "+OK")]).await;
+    secure.cluster.kill(2);
+    secure.ca.require_token(&mut secure.cluster.nodes[2]);
+    secure.start(2..3).await;
+    let mut root = connect(&secure, ports[0].addr());
+    eventually(START, "the root token is applied", async || {
+        let reply = redis.run("EXISTS k").await;
+        ensure(reply.starts_with("-NOAUTH"), reply)
+    })
+    .await;
+    root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("ACL SETUSER default >strong", "+OK")])
+        .await;
+    redis.expect(&[("EXISTS k", "-NOAUTH")]).await;
+}

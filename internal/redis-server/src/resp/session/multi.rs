@@ -15,7 +15,7 @@ use rdb_types::Reason;
 /// The most bytes of queued commands and watched keys.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The approximate memory of a watched key, beyond its name.
-pub(super) const WATCH_OVERHEAD_BYTES: usize = 256;
+const WATCH_OVERHEAD_BYTES: usize = 256;
 /// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
 const MAX_DEFERRED: usize = 1024;
 /// No more of them run once their replies have this size.
@@ -101,7 +101,7 @@ impl Session {
     }
 
     pub(super) fn end_transaction(&mut self) -> (Option<Multi>, Watched) {
-        self.queued_bytes = 0;
+        (self.queued_bytes, self.watch_charge) = (0, None);
         self.unwatched.clear();
         (self.multi.take(), std::mem::take(&mut self.watched))
     }
@@ -113,6 +113,11 @@ impl Session {
             self.unwatched.insert(Bytes::new());
             return Err(error.into());
         }
+        let charge = self.watch_charge.get_or_insert_with(|| self.reservation.account.charge(0));
+        self.reservation.finish(charge);
+        charge.resize(
+            (self.watched.len() + self.unwatched.len() + keys.len()) * WATCH_OVERHEAD_BYTES,
+        );
         let marks = match self.shared.redis.store.mark(&self.context(), &self.namespace, keys).await
         {
             Ok(marks) => marks,

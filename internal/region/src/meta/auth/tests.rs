@@ -7,7 +7,7 @@ fn hash(byte: u8) -> Bytes {
 }
 
 fn apply(tables: &mut MetaState, now_ms: u64, change: Change) -> Result<(), String> {
-    let command = ChangeAuth { now_ms, change: Some(change) };
+    let command = ChangeAuth { now_ms, revision: None, change: Some(change) };
     tables.change_auth(&command).map(drop).map_err(|error| error.message)
 }
 

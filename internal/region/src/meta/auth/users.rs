@@ -76,7 +76,16 @@ impl AuthState {
     /// The row to store for a change of `default`, which may turn auth on or off.
     fn change_default(&mut self, row: &TokenRow) -> Result<TokenRow, Error> {
         let follows_user = !self.row.enabled || self.row.is_by_default_user;
-        if !follows_user && row.user.iter().any(|it| it.takes_any_password && !it.is_off) {
+        // One that it has already admits nobody, and is in a saved ACL file.
+        let had_any = self
+            .named(DEFAULT_USER)
+            .iter()
+            .flat_map(|it| &it.row.user)
+            .any(|it| it.takes_any_password);
+        if !follows_user
+            && !had_any
+            && row.user.iter().any(|it| it.takes_any_password && !it.is_off)
+        {
             let text = "auth was enabled with a root token, and cannot be turned off: the user default needs a password";
             return Err(refused(text.to_owned()));
         }

@@ -88,7 +88,7 @@ fn a_store_that_would_ignore_acl_rules_cannot_join_a_cluster_with_users() {
     let user = raft::TokenRow { name: "app".to_owned(), ..crate::meta::auth::default_user() };
     let change = raft::SetUsers { rows: vec![user], ..Default::default() };
     let change = Some(raft::change_auth::Change::SetUsers(change));
-    tables.change_auth(&raft::ChangeAuth { now_ms: 0, change }).unwrap();
+    tables.change_auth(&raft::ChangeAuth { now_ms: 0, revision: None, change }).unwrap();
     for id in [0, 3] {
         let error = apply(&mut tables, id, add(member(id, "new", "new"), 0)).unwrap_err();
         assert!(error.contains("upgrade the new store first"), "{error}");
