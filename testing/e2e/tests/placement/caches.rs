@@ -94,7 +94,11 @@ async fn an_old_count_of_volatile_keys_rejects_no_write() {
     super::shard_outages::flaredb(&cluster, &Vec::from_iter(create.split(' '))).await.unwrap();
     let mut redis = select(ports[0].addr(), "pages").await;
     redis.expect(&[("SET persistent v", "+OK")]).await;
-    assert_eq!(redis.info("expires=").await, 0);
+    eventually(SETTLE, "INFO has counted no expiry", async || {
+        let info = redis.run("INFO keyspace").await;
+        ensure(info.contains("expires=0"), info)
+    })
+    .await;
     for key in 0..600 {
         redis.expect(&[(&format!("SET {key} v EX 1000"), "+OK")]).await;
     }

@@ -431,7 +431,7 @@ async fn a_default_user_without_a_password_is_no_way_around_a_root_token() {
     let mut secure = Secure::prepare(1, &[]);
     let port = resp::add_ports(&mut secure.cluster).remove(0);
     secure.start(0..1).await;
-    connect(&secure, port.addr()).expect(&[("ACL SETUSER default -flushall", "+OK")]).await;
+    connect(&secure, port.addr()).expect(&[("ACL SETUSER default resetchannels", "+OK")]).await;
     let error =
         secure.client(0, &secure.ca.anonymous()).enable_auth(Default::default()).await.unwrap_err();
     assert!(error.message.contains("--root-token-file"), "{error}");
