@@ -166,10 +166,8 @@ fn readers_leave_a_replica_that_has_paused_its_replication() {
         let healthy = client_of(&cluster, &[*region.stores.iter().max().unwrap() as usize - 1]);
         assert_eq!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
 
-        let _filler = Filler::take(
-            &disk,
-            cluster.status(0).await.unwrap().disk.unwrap().free_bytes - (6 << 20),
-        );
+        let space = rustix::fs::statvfs(&disk).unwrap();
+        let _filler = Filler::take(&disk, space.f_bavail * space.f_frsize - (2 << 20));
         eventually(SETTLE, "the removal names the disk", async || {
             let said = flaredb(&cluster, &["member", "remove", "1", "--dry-run"]).await;
             ensure(

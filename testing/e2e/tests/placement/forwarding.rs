@@ -350,7 +350,9 @@ async fn a_restarted_store_sends_the_retry_of_an_untimed_id_to_the_same_replica(
     .await;
     let put = kv::PutRequest { request_id: "order-7".into(), ..identified("k") };
     let written = plain.put_as(put.clone()).await.unwrap();
-    cluster.restart(first).await;
+    // Without a quorum it serves the namespace, but is not ready.
+    cluster.launch(first);
+    cluster.cli_says(first, &["get", "k", "-n", "cart", "--stale"], "does not exist").await;
     cluster.kill(store);
     cluster.restart(store).await;
     let plain = Plain::on(&cluster, store).await.namespace("cart");
