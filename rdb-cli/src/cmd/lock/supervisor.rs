@@ -4,7 +4,7 @@
 //! supervisor answers with one byte, the exit code, only if the work ended by itself.
 //!
 //! After starting the command, the supervisor moves to a new session, where neither the terminal nor a signal to the
-//! holder's process group can stop it.
+//! holder's process group can stop it. Without a terminal, it gets a process group of its own before the command starts.
 
 use super::work::Work;
 use crate::{exit, signals};
@@ -227,7 +227,7 @@ async fn supervise(socket: UnixStream, grace: Duration, command: &[OsString]) ->
         }
     };
     let holder_group = work.descendants.root.map(|it| it.group);
-    // Fails only for a group leader, which this process is not.
+    // Fails only for a group leader, which this process is without a terminal.
     let _ = setsid();
     loop {
         let code = work.reap();

@@ -34,6 +34,8 @@ impl Work {
         let has_terminal = io::stdin().is_terminal() || File::open("/dev/tty").is_ok();
         if !has_terminal {
             process.process_group(0);
+            // The command may run before this process does again, and a signal to the holder's group must not end only this one.
+            let _ = rustix::process::setpgid(None, None);
         }
         #[cfg(target_os = "linux")]
         #[allow(unsafe_code, reason = "this is set between fork and exec")]
