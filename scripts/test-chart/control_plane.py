@@ -8,12 +8,11 @@ import os
 import secrets
 import ssl
 import subprocess
-import threading
 import urllib.request
 from http.client import HTTPResponse
 from pathlib import Path
 
-from support import Json, eventually, run
+from support import Json, eventually, repeat, run
 
 SERVER = "https://127.0.0.1:6443"
 CONTROLLERS = (
@@ -61,7 +60,8 @@ class ControlPlane:
         eventually("the API server is ready", lambda: self.open("GET", "/readyz").read())
         common = [f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0"]
         self.start("kube-controller-manager", *common, f"--controllers={CONTROLLERS}")
-        self.start("kube-scheduler", *common)
+        # By default, a pod that has missed the event which made it schedulable waits for five minutes.
+        self.start("kube-scheduler", *common, "--pod-max-in-unschedulable-pods-duration=1s")
 
     def start(self, program: str, *flags: str) -> None:
         with open(self.work / f"{program}.log", "w") as log:
@@ -88,21 +88,20 @@ class ControlPlane:
 
         def follow() -> None:
             # The server may end a watch at any time, with or without an error event. A new listing then catches up.
-            while True:
-                listing = self.call("GET", path)
-                listed = {it["metadata"]["name"]: it for it in listing["items"]}
-                objects.update(listed)
-                for name in objects.keys() - listed.keys():
-                    del objects[name]
-                version = listing["metadata"]["resourceVersion"]
-                with self.open("GET", f"{path}?watch=true&resourceVersion={version}") as lines:
-                    for event in map(json.loads, lines):
-                        if event["type"] == "DELETED":
-                            del objects[event["object"]["metadata"]["name"]]
-                        elif event["type"] != "ERROR":
-                            objects[event["object"]["metadata"]["name"]] = event["object"]
+            listing = self.call("GET", path)
+            listed = {it["metadata"]["name"]: it for it in listing["items"]}
+            objects.update(listed)
+            for name in objects.keys() - listed.keys():
+                del objects[name]
+            version = listing["metadata"]["resourceVersion"]
+            with self.open("GET", f"{path}?watch=true&resourceVersion={version}") as lines:
+                for event in map(json.loads, lines):
+                    if event["type"] == "DELETED":
+                        del objects[event["object"]["metadata"]["name"]]
+                    elif event["type"] != "ERROR":
+                        objects[event["object"]["metadata"]["name"]] = event["object"]
 
-        threading.Thread(target=follow, daemon=True).start()
+        repeat(follow)
         return objects
 
     def define(self, group: str, kind: str) -> None:

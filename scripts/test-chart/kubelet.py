@@ -14,7 +14,6 @@ import shlex
 import shutil
 import ssl
 import subprocess
-import threading
 import time
 import traceback
 from collections.abc import Iterator
@@ -23,7 +22,7 @@ from pathlib import Path
 from urllib.error import HTTPError
 
 from control_plane import ControlPlane
-from support import Json, run
+from support import Json, repeat, run
 
 NAMESPACE = "data"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
@@ -94,7 +93,7 @@ class Kubelet:
         self.numbers = itertools.count(2)
         self.build_image(built)
         run("ip", "-batch", "-", stdin="link add name pods up type bridge\naddress add 10.244.0.1/24 dev pods\n")
-        threading.Thread(target=self.run, daemon=True).start()
+        repeat(self.sync_all)
 
     def add_node(self, name: str, zone: str) -> None:
         labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone}
@@ -124,21 +123,19 @@ class Kubelet:
         (self.root / "etc/nsswitch.conf").write_text("hosts: files\n")
         (self.root / "etc/host.conf").write_text("multi on\n")
 
-    def run(self) -> None:
-        while True:
-            self.publish_names()
-            for claim in list(self.objects["persistentvolumeclaims"].values()):
-                self.provision(claim)
-            for pod in list(self.objects["pods"].values()):
-                try:
-                    self.sync(pod)
-                except HTTPError as error:
-                    # The pod was just deleted, or something that it needs does not exist yet.
-                    if error.code not in (404, 409, 422):
-                        traceback.print_exc()
-            up = [it for it in self.pods.values() if it.was_ready and it.process and not it.is_stopping]
-            self.fewest_up = min(self.fewest_up, len(up))
-            time.sleep(0.2)
+    def sync_all(self) -> None:
+        self.publish_names()
+        for claim in list(self.objects["persistentvolumeclaims"].values()):
+            self.provision(claim)
+        for pod in list(self.objects["pods"].values()):
+            try:
+                self.sync(pod)
+            except HTTPError as error:
+                # The pod was just deleted, or something that it needs does not exist yet.
+                if error.code not in (404, 409, 422):
+                    traceback.print_exc()
+        up = [it for it in self.pods.values() if it.was_ready and it.process and not it.is_stopping]
+        self.fewest_up = min(self.fewest_up, len(up))
 
     def publish_names(self) -> None:
         lines = []
@@ -155,9 +152,8 @@ class Kubelet:
         uid = claim["metadata"]["uid"]
         if uid in self.provisioned:
             return
-        self.provisioned.add(uid)
         path = self.work / "volumes" / uid
-        (path / "lost+found").mkdir(parents=True)
+        (path / "lost+found").mkdir(parents=True, exist_ok=True)
         spec = {
             "accessModes": claim["spec"]["accessModes"],
             "capacity": claim["spec"]["resources"]["requests"],
@@ -165,6 +161,7 @@ class Kubelet:
             "hostPath": {"path": str(path)},
         }
         self.api.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": uid}, "spec": spec})
+        self.provisioned.add(uid)
 
     def sync(self, wanted: Json) -> None:
         name, uid = wanted["metadata"]["name"], wanted["metadata"]["uid"]

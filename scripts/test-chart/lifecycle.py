@@ -178,6 +178,8 @@ class Release:
     def back_up(self) -> None:
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         self.api.call("POST", f"{CORE}/persistentvolumeclaims", {"metadata": {"name": "backups"}, "spec": claim})
+        path = f"{CORE}/persistentvolumeclaims/backups"
+        eventually("the claim is bound", lambda: self.api.call("GET", path)["status"]["phase"] == "Bound")
         template = self.api.call("GET", f"{BATCH}/cronjobs/{NAME}-backup")["spec"]["jobTemplate"]
         self.api.call("POST", f"{BATCH}/jobs", {"metadata": {"name": "backup"}, "spec": template["spec"]})
         eventually(
@@ -316,6 +318,7 @@ def main() -> None:
     for directory in [work, Path("/run")]:
         run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", directory)
     run("ip", "link", "set", "lo", "up")
+    release = None
     try:
         release = Release(built, work)
         for step in [
@@ -341,6 +344,8 @@ def main() -> None:
     except BaseException:
         for log in [*work.glob("*.log"), *sorted(work.glob("pods/*/log"), key=os.path.getmtime)[-6:]]:
             print(f"==> {log.relative_to(work)}", *log.read_text().splitlines()[-10:], sep="\n", flush=True)
+        for pod in release.api.call("GET", f"{CORE}/pods")["items"] if release else []:
+            print(f"==> pod {pod['metadata']['name']}", pod["spec"].get("nodeName"), pod["status"], flush=True)
         raise
 
 

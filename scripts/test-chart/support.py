@@ -1,7 +1,9 @@
 """Commands and polling for the tests of the Helm chart."""
 
 import subprocess
+import threading
 import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -48,3 +50,17 @@ def eventually(what: str, attempt: Callable[[], T | None]) -> T:
         if time.monotonic() > deadline:
             raise AssertionError(f"timed out waiting until {what}") from last
         time.sleep(0.25)
+
+
+def repeat(action: Callable[[], None]) -> None:
+    """Calls `action` again and again on a thread, like a controller: an error is printed, and the next call retries."""
+
+    def loop() -> None:
+        while True:
+            try:
+                action()
+            except Exception:
+                traceback.print_exc()
+            time.sleep(0.2)
+
+    threading.Thread(target=loop, daemon=True).start()
