@@ -153,7 +153,7 @@ damage: ## damage a file of a loaded store, and count how often it rebuilds itse
 	DAMAGE_CASES=$(or $(CASES),200) cargo test $(optimized) --workspace --test e2e -- --nocapture damage_to_any_file
 
 fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
-	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_
+	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run $(optimized) --workspace --tests --profile fuzz fuzz_
 
 fuzz-parsers: setup ## fuzz the Redis, Lua and CSV parsers with coverage guidance (MINUTES=10 each)
 	MINUTES=$(or $(MINUTES),10) scripts/fuzz.sh $(ARGS)
