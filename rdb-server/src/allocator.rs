@@ -34,6 +34,8 @@ const LARGE_BYTES: usize = 128 << 10;
 const RECLAIM_BYTES: usize = 8 << 20;
 /// On a small store, a thread purges when it frees a block of this size. Each idle thread would otherwise keep its last ones.
 const HUGE_BYTES: usize = 4 << 20;
+/// It also purges when it has freed this much in large blocks, beyond what it has allocated since.
+const SURPLUS_BYTES: usize = 16 << 20;
 /// A multiple of the page size of every supported system.
 const MAX_PAGE_BYTES: usize = 64 << 10;
 
@@ -53,13 +55,23 @@ unsafe extern "C" {
 /// thread that reads values of 1 MiB for others would hold 100 MiB of freed ones.
 struct Reclaiming;
 
+thread_local! {
+    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static SURPLUS: Cell<usize> = const { Cell::new(0) };
+}
+
 impl Reclaiming {
+    /// Counts a large block that is freed. Returns whether a purge is due.
+    fn has_surplus(bytes: usize) -> bool {
+        let surplus = SURPLUS.get().saturating_add(bytes);
+        SURPLUS.set(if surplus < SURPLUS_BYTES { surplus } else { 0 });
+        surplus >= SURPLUS_BYTES
+    }
+
     #[inline]
     fn count(bytes: usize) {
-        thread_local! {
-            static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
-        }
         if bytes >= LARGE_BYTES {
+            SURPLUS.set(SURPLUS.get().saturating_sub(bytes));
             ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().saturating_add(bytes));
             if ALLOCATED_BYTES.get() >= RECLAIM_BYTES {
                 ALLOCATED_BYTES.set(0);
@@ -90,7 +102,8 @@ unsafe impl GlobalAlloc for Reclaiming {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let purges = layout.size() >= HUGE_BYTES && IS_SMALL_STORE.load(Relaxed);
+        let may_purge = layout.size() >= LARGE_BYTES && IS_SMALL_STORE.load(Relaxed);
+        let purges = may_purge && layout.size() >= HUGE_BYTES;
         if purges {
             // The block may belong to the heap of an idle thread, which this one cannot purge.
             let skipped = block.align_offset(MAX_PAGE_BYTES);
@@ -100,7 +113,7 @@ unsafe impl GlobalAlloc for Reclaiming {
         }
         // SAFETY: the caller meets the same contract.
         unsafe { MiMalloc.dealloc(block, layout) };
-        if purges {
+        if purges || (may_purge && Self::has_surplus(layout.size())) {
             mi_collect(true);
         }
     }

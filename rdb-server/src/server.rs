@@ -64,6 +64,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a stopping store tries to transfer leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping store waits for the commands that it is applying in steps.
+const LARGE_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long open streams may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the regions may take to stop.
@@ -402,6 +404,7 @@ pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         core.announce_stop();
         api.probes.health().begin_shutdown();
+        core.manager().finish_large_commands(LARGE_COMMAND_TIMEOUT).await;
         // The store may have been re-elected since an earlier transfer.
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
         api.primary.await_successor().await;

@@ -309,44 +309,24 @@ impl ForwardedService {
         doubt_ms: u64,
         deadline: Instant,
     ) -> Result<forward::Results, Error> {
-        let mut errors =
+        let errors =
             Vec::from_iter(writes.ops.iter().map(|op| region.check_seen(row, op, doubt_ms).err()));
         let with_epoch = |op: rdb_proto::raft::WriteOp| {
             let seen_epoch = op.seen_epoch;
             (op, seen_epoch)
         };
-        let mut ops = Vec::from_iter(writes.ops.into_iter().map(with_epoch));
+        let ops = writes.ops.into_iter().zip(&errors).filter(|it| it.1.is_none());
+        let ops = Vec::from_iter(ops.map(|it| with_epoch(it.0)));
         let receipts = if writes.omits_receipts { Receipts::Omit } else { Receipts::Build };
         let (shard, policy) = (ShardRef::of(row), Policy::until(deadline));
-        let (mut results, rechecks_until) = (Vec::new(), super::kv::halfway_to(deadline));
-        while !ops.is_empty() {
-            let mut quota_errors = vec![None; ops.len()];
-            let reservation = match writes.is_within_quota || row.shard.is_some() {
-                true => None,
-                false => self.keys.reserve(row, &ops, &mut quota_errors, policy).await,
-            };
-            let count = reservation
-                .as_ref()
-                .and_then(|it| it.recheck_from(rechecks_until))
-                .unwrap_or(ops.len());
-            let rejections = Vec::from_iter(
-                errors.drain(..count).zip(quota_errors).map(|(seen, quota)| seen.or(quota)),
-            );
-            let admitted = ops
-                .drain(..count)
-                .zip(&rejections)
-                .filter(|it| it.1.is_none())
-                .map(|it| it.0)
-                .collect();
-            let mut written = self
-                .router
-                .write_row(&shard, row, admitted, receipts, policy.here_only())
-                .await
-                .into_iter();
-            results.extend(
-                rejections.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next())),
-            );
-        }
+        let write = |ops| self.router.write_row(&shard, row, ops, receipts, policy.here_only());
+        let written = match writes.is_within_quota || row.shard.is_some() {
+            true => write(ops).await,
+            false => self.keys.write_within_size(row, ops, policy, write).await,
+        };
+        let mut written = written.into_iter();
+        let results =
+            errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next())).collect();
         results_of(results, |written| forward::Result {
             applied: Some(written.applied),
             receipt: Some(written.receipt),

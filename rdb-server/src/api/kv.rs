@@ -28,7 +28,7 @@ pub(super) use collections::export_page;
 pub(super) use combining::Combiner;
 pub(crate) use folders::FolderRequest;
 pub(super) use quota::Quotas;
-pub(super) use quota::halfway_to;
+
 pub(crate) use snapshot::Snapshot;
 
 use super::access::Access;

@@ -389,14 +389,17 @@ impl Eventual {
         reports.staleness(namespace, &others, Instant::now())
     }
 
-    /// Like [`Self::last_staleness`], for the writes of those of `stores` that have reported.
-    pub(crate) fn lag_behind(&self, namespace: NamespaceId, stores: &[u32]) -> Duration {
-        let mut others = self.0.other_replicas();
-        others.retain(|store| stores.contains(&store.get().into()));
+    /// Like [`Self::last_staleness`], for the writes of `stores` only. A learner may still be joining, so it counts only once
+    /// it has reported.
+    pub(crate) fn lag_behind(&self, namespace: NamespaceId, stores: &[u32]) -> Option<Duration> {
+        let (mut others, voters) = (self.0.other_replicas(), self.0.core.quorum.voters());
         let (reports, now) = (self.0.reports.lock(), Instant::now());
-        let lags =
-            others.into_iter().filter_map(|it| reports.staleness(namespace, &[it].into(), now));
-        lags.max().unwrap_or_default()
+        let has_reported =
+            |store: StoreId| reports.staleness(namespace, &[store].into(), now).is_some();
+        others.retain(|it| {
+            stores.contains(&it.get().into()) && (voters.contains(it) || has_reported(*it))
+        });
+        reports.staleness(namespace, &others, now)
     }
 
     /// Whether, in every namespace, this replica has caught up with the replicas that it can reach.

@@ -116,7 +116,10 @@ impl Region {
     ) -> Result<([Claim; 2], VersionVector), Error> {
         self.peer.eventual().steps().give_way(namespace).await;
         // It counts as running while it waits, so that no later report can start a seal.
-        let claims = self.peer.eventual().steps().begin(namespace, target, source);
+        let Some(claims) = self.peer.eventual().steps().begin(namespace, target, source) else {
+            let error = Error::new(rdb_types::Reason::NotReady, "this store is shutting down");
+            return Err(error.outcome(Outcome::NotApplied).of_this_store());
+        };
         if let Some(due) = self.peer.eventual().steps().seal_due_by(namespace) {
             tokio::time::sleep_until(due).await;
         }

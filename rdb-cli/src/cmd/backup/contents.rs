@@ -17,6 +17,7 @@ use rdb_types::element::user_key;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A summary of a backup.
 #[derive(Debug, Default)]
@@ -44,6 +45,25 @@ pub(super) struct Summary {
     bytes: u64,
     pub(super) max_key_bytes: u64,
     pub(super) max_value_bytes: u64,
+    pub(super) digest: Digest,
+}
+
+/// A hash of unexpired keys and their contents, which does not depend on their order, versions or deadlines.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Digest(u64);
+
+impl Digest {
+    pub(super) fn add(&mut self, record: &Record) {
+        // A collection's header holds timestamps.
+        let is_header =
+            RecordKind::from_number(record.stored_kind()).is_some_and(|it| it.is_collection());
+        let value = if is_header { &[] } else { &record.value[..] };
+        if record.expires_at_ms == 0 || !is_due(record.expires_at_ms, now_ms()) {
+            let parts = [&record.key[..], &record.subkey[..], value].into_iter();
+            let hash = parts.fold(record.kind.into(), |seed, part| xxh3_64_with_seed(part, seed));
+            self.0 = self.0.wrapping_add(hash);
+        }
+    }
 }
 
 /// Builds [`Contents`] block by block. Errors are messages for the user.
@@ -121,6 +141,7 @@ impl Summary {
         let Some(kind) = kind.filter(|kind| has_kinds || *kind == RecordKind::String) else {
             return invalid("a record of an unknown kind");
         };
+        self.digest.add(record);
         let identity = || Some((record.key.clone(), record.expires_at_ms));
         if kind == RecordKind::Row {
             if self.owner != identity() {

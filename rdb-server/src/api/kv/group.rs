@@ -223,14 +223,8 @@ impl Group {
                 ids.into_iter().zip(results).collect()
             }
             Group::Writes { shard, ids, ops } => {
-                let kinds: Vec<_> =
-                    ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())).collect();
-                let written = router.write_with(&shard, ops, receipts, policy).await.into_iter();
-                let results = written.zip(kinds).map(|(written, (kind, has_id))| match written {
-                    Ok(written) => Ok(OpOutput::Written(kind, written)),
-                    Err(error) => Err(ApiError::new(error, has_id)),
-                });
-                ids.into_iter().zip(results).collect()
+                let results = write_results(ids, &ops);
+                results(router.write_with(&shard, ops, receipts, policy).await)
             }
         }
     }
@@ -249,6 +243,22 @@ impl Group {
                 })
                 .collect(),
         }
+    }
+}
+
+/// Returns a function that pairs the results of these writes with their ids.
+pub(super) fn write_results(
+    ids: Vec<u64>,
+    ops: &[(WriteOp, u64)],
+) -> impl FnOnce(Vec<Result<Written, Error>>) -> Vec<OpResult> + use<> {
+    let kinds = Vec::from_iter(ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())));
+    move |written| {
+        let results =
+            written.into_iter().zip(kinds).map(|(written, (kind, has_id))| match written {
+                Ok(written) => Ok(OpOutput::Written(kind, written)),
+                Err(error) => Err(ApiError::new(error, has_id)),
+            });
+        ids.into_iter().zip(results).collect()
     }
 }
 

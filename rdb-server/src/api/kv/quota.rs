@@ -14,27 +14,27 @@
 //! Invariant: a size quota rejects only a put that would make the namespace larger. The exception is a write of
 //! collections through a store without a replica of its shard, which is not offset.
 
+mod growth;
+
 use super::KeyService;
-use super::group::{Group, OpResult};
+use super::group::{Group, OpResult, write_results};
 use crate::api::ApiError;
 use crate::api::rate::Bucket;
-use crate::region::{Read, Receipts, Snapshot};
+use crate::region::{Read, Receipts, Results, Written};
 use crate::router::is_unread;
 use bytes::Bytes;
+use growth::{
+    PlannedPut, admit_in_order, first_doubtful, freed_by, minus, planned_puts, plus, row_bytes,
+};
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::kv::txn_op::Op;
-use rdb_proto::raft::{NamespaceRow, WriteOp, collection_write::Row, write_op::Kind};
-use rdb_region::deferred::put_bytes;
+use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind};
 use rdb_region::eviction::{self, Size};
-use rdb_region::txn::{Entries, Records};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_storage::KeyRange;
-use rdb_types::collection::{SORTED_MEMBER, row_key};
 use rdb_types::{NamespaceId, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,28 +79,13 @@ struct Usage {
     may_shrink: bool,
 }
 
-fn plus(one: Size, other: Size) -> Size {
-    [0, 1].map(|at| one[at] + other[at])
-}
-
-fn minus(one: Size, other: Size) -> Size {
-    [0, 1].map(|at| one[at] - other[at])
-}
-
 /// Counts admitted puts as in flight until it is dropped.
-pub(in crate::api) struct Reservation<'a> {
+pub(super) struct Reservation<'a> {
     quotas: &'a Quotas,
     namespace: u32,
     size: Size,
     /// The first rejected write that may fit once the admitted ones before it are applied.
     doubtful: Option<usize>,
-}
-
-impl Reservation<'_> {
-    /// The position from which the writes must be reserved again, after the earlier ones.
-    pub(in crate::api) fn recheck_from(&self, until: Instant) -> Option<usize> {
-        self.doubtful.filter(|_| Instant::now() < until)
-    }
 }
 
 impl Drop for Reservation<'_> {
@@ -146,44 +131,20 @@ impl KeyService {
             Rate::Check => self.take_rate(row, ids.len()),
         };
         group.retain(|at| at < admitted);
-        let (mut results, mut next) = (Vec::with_capacity(ids.len()), Some(group));
-        let rechecks_until = halfway_to(policy.deadline);
-        while let Some(mut group) = next.take() {
-            let mut errors = vec![None; group.ids().len()];
-            let mut reservation = None;
-            match &mut group {
-                Group::Writes { shard, ids, ops }
-                    if row.shard.is_some() || self.router.is_local(row) =>
-                {
-                    reservation = self.reserve(row, ops, &mut errors, policy).await;
-                    if let Some(at) =
-                        reservation.as_ref().and_then(|it| it.recheck_from(rechecks_until))
-                    {
-                        errors.truncate(at);
-                        next = Some(Group::Writes {
-                            shard: shard.clone(),
-                            ids: ids.split_off(at),
-                            ops: ops.split_off(at),
-                        });
-                    }
-                }
-                Group::Reads { reads, .. } => {
-                    self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]))
-                }
-                Group::Writes { .. } => {}
-            }
-            let ids = group.ids().to_vec();
-            group.retain(|at| errors[at].is_none());
-            let mut executed = match group.ids() {
-                [] => Vec::new().into_iter(),
-                _ => group.execute(&self.router, receipts, policy).await.into_iter(),
-            };
-            results.extend(ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
-                Some(error) => Some((id, Err(ApiError::new(error, false)))),
-                None => executed.next(),
-            }));
-            drop(reservation);
+        if let Group::Reads { reads, .. } = &group {
+            self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]));
         }
+        let mut results = match group {
+            _ if admitted == 0 => Vec::new(),
+            Group::Writes { shard, ids, ops }
+                if row.shard.is_some() || self.router.is_local(row) =>
+            {
+                let results = write_results(ids, &ops);
+                let write = |ops| self.router.write_with(&shard, ops, receipts, policy);
+                results(self.write_within_size(row, ops, policy, write).await)
+            }
+            group => group.execute(&self.router, receipts, policy).await,
+        };
         // The caller asks again for everything from the first unread key.
         let read =
             results.iter().position(|(_, it)| it.as_ref().is_err_and(|it| is_unread(&it.error)));
@@ -193,6 +154,33 @@ impl KeyService {
         results.extend(
             ids[admitted..].iter().map(|id| (*id, Err(ApiError::new(rate_exceeded(row), false)))),
         );
+        results
+    }
+
+    /// Passes the writes that fit to `write`, in one or more parts. Returns the results of all in order.
+    pub(in crate::api) async fn write_within_size<F: Future<Output = Results<Written>>>(
+        &self,
+        row: &NamespaceRow,
+        mut ops: Vec<(WriteOp, u64)>,
+        policy: Policy,
+        write: impl Fn(Vec<(WriteOp, u64)>) -> F,
+    ) -> Results<Written> {
+        let (mut results, rechecks_until) =
+            (Vec::with_capacity(ops.len()), halfway_to(policy.deadline));
+        while !ops.is_empty() {
+            let mut errors = vec![None; ops.len()];
+            let reservation = self.reserve(row, &ops, &mut errors, policy).await;
+            let doubtful = reservation.as_ref().and_then(|it| it.doubtful);
+            errors.truncate(
+                doubtful.filter(|_| Instant::now() < rechecks_until).unwrap_or(ops.len()),
+            );
+            let admitted = ops.drain(..errors.len()).zip(&errors).filter(|it| it.1.is_none());
+            let admitted = Vec::from_iter(admitted.map(|it| it.0));
+            let written = if admitted.is_empty() { Vec::new() } else { write(admitted).await };
+            let mut written = written.into_iter();
+            results
+                .extend(errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next())));
+        }
         results
     }
 
@@ -324,7 +312,7 @@ impl KeyService {
     }
 
     /// Sets an error for each put that does not fit.
-    pub(in crate::api) async fn reserve(
+    pub(super) async fn reserve(
         &self,
         row: &NamespaceRow,
         ops: &[(WriteOp, u64)],
@@ -436,134 +424,8 @@ impl KeyService {
     }
 }
 
-pub(in crate::api) fn halfway_to(deadline: Instant) -> Instant {
+fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
-}
-
-/// Each write was checked against the state before all. That misses what an earlier one frees, and counts a repeated key again.
-fn first_doubtful(
-    ops: &[(WriteOp, u64)],
-    errors: &[Option<Error>],
-    shrinking: &BTreeSet<usize>,
-) -> Option<usize> {
-    let (mut written, mut is_inexact) = (BTreeSet::new(), false);
-    for (at, ((op, _), error)) in ops.iter().zip(errors).enumerate() {
-        match error {
-            None => {
-                is_inexact |=
-                    op.kind() != Kind::Put || shrinking.contains(&at) || !written.insert(&op.key)
-            }
-            Some(it)
-                if it.reason == Reason::QuotaExceeded
-                    && (is_inexact || written.contains(&op.key)) =>
-            {
-                return Some(at);
-            }
-            Some(_) => {}
-        }
-    }
-    None
-}
-
-/// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.
-fn admit_in_order(
-    growth: &[(usize, Size)],
-    used: Size,
-    limit: Size,
-) -> (Size, BTreeMap<usize, usize>) {
-    let (mut total, mut rejected) = ([0; 2], BTreeMap::new());
-    for (op, size) in growth {
-        match (0..2).find(|at| size[*at] > 0 && used[*at] + total[*at] + size[*at] > limit[*at]) {
-            _ if rejected.contains_key(op) => {}
-            Some(limit_index) => drop(rejected.insert(*op, limit_index)),
-            None => total = plus(total, *size),
-        }
-    }
-    (total, rejected)
-}
-
-/// A value that a write may store.
-struct PlannedPut {
-    key: Bytes,
-    value_bytes: usize,
-    appends: bool,
-    is_header: bool,
-}
-
-/// The number of stored rows for each of these. An eventual namespace adds the index of a sorted set itself.
-fn copies_of(rows: &[Row]) -> u64 {
-    1 + u64::from(rows.iter().all(|row| row.subkey.first() == Some(&SORTED_MEMBER)))
-}
-
-/// The size of the rows that a write stores.
-fn row_bytes(write: &WriteOp) -> u64 {
-    let collections = write.collections().unwrap_or_default().into_iter();
-    collections.map(|it| copies_of(&it.rows) * put_bytes(&it.key, &it.rows)).sum()
-}
-
-/// A lower bound on the keys that a write of collections deletes, and on the bytes of those keys and of the rows that it
-/// replaces or removes. It stops reading rows once it has found `enough_bytes`.
-fn freed_by(write: &WriteOp, stored: &Snapshot, enough_bytes: u64) -> Result<Size, Error> {
-    let collections = write.collections().unwrap_or_default().into_iter();
-    let edits = collections.filter(|it| it.is_emptied || (it.is_header() && !it.is_new));
-    let edits: BTreeMap<_, _> = edits.map(|it| (it.key, it.rows)).collect();
-    let (txn, mut freed) = (write.txn().unwrap_or_default(), [0; 2]);
-    for op in txn.ops() {
-        let key = match op {
-            Op::Put(put) => &put.key,
-            Op::Delete(delete) => &delete.key,
-            _ => continue,
-        };
-        let Some(old) = stored.get(key)? else { continue };
-        if matches!(op, Op::Delete(_)) {
-            freed = plus(freed, [1, old.size_bytes(key)]);
-        }
-        let Some(header) = old.header() else { continue };
-        let copies = edits.get(key).map_or(1, |rows| copies_of(rows));
-        let mut rows: Entries<'_, Error> = match edits.get(key) {
-            None => stored.rows(key, &KeyRange::all(), false),
-            Some(rows) => Box::new(rows.iter().filter_map(|row| {
-                let found = stored.row(key, &row.subkey).transpose()?;
-                Some(found.map(|found| (row.subkey.clone(), found)))
-            })),
-        };
-        while freed[1] < enough_bytes
-            && let Some((subkey, row)) = rows.next().transpose()?
-        {
-            // An older row belongs to a value that is already removed, and may have offset that write.
-            if row.timestamp > header.cleared_at {
-                freed[1] += copies * row.size_bytes(&row_key(key, &subkey));
-            }
-        }
-    }
-    Ok(freed)
-}
-
-/// For a transaction, counts both lists and ignores its deletes.
-fn planned_puts(write: &WriteOp) -> Vec<PlannedPut> {
-    let headers = write.collections().unwrap_or_default().into_iter().map(|it| it.key);
-    let headers: BTreeSet<Bytes> = headers.collect();
-    let stored = |key: &Bytes, value_bytes, appends| PlannedPut {
-        key: key.clone(),
-        value_bytes,
-        appends,
-        is_header: headers.contains(key),
-    };
-    let put_of_op = |op: &Op| match op {
-        Op::Put(put) => Some(stored(&put.key, put.value.len(), false)),
-        Op::Append(append) => Some(stored(&append.key, append.value.len(), true)),
-        Op::Increment(increment) => {
-            Some(stored(&increment.key, increment.by.to_string().len(), false))
-        }
-        _ => None,
-    };
-    match write.kind() {
-        Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
-        Kind::Delete | Kind::CasDelete | Kind::Upload | Kind::Clear => Vec::new(),
-        Kind::Txn | Kind::Collections => {
-            write.txn().unwrap_or_default().ops().filter_map(put_of_op).collect()
-        }
-    }
 }
 
 fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error {

@@ -1,7 +1,7 @@
 //! The large commands that this replica is applying in steps.
 //!
 //! While one runs, Redis commands wait for its keys, other writes wait for its source, and its namespace collects no garbage.
-//! A switch waits for it too, because a seal would leave it applied in part.
+//! A switch and a shutdown wait for it too, because they would leave it applied in part.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,6 +9,7 @@ use rdb_request::claims::{Claim, Claims, Scope};
 use rdb_request::context::MAX_TIMEOUT;
 use rdb_types::NamespaceId;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,23 +22,32 @@ pub(crate) struct Steps {
     /// The keys that the last steps will delete.
     pub(in crate::peer) sources: Claims,
     reports: Mutex<BTreeMap<NamespaceId, Reports>>,
+    is_closed: AtomicBool,
 }
 
 /// When a leader last asked about a namespace, and when it last heard that no command was running.
 type Reports = (Instant, Option<Instant>);
 
 impl Steps {
-    /// Records a command until the result is dropped.
+    /// Records a command until the result is dropped. Returns `None` after [`Steps::close`].
     pub(crate) fn begin(
         &self,
         namespace: NamespaceId,
         target: Bytes,
         source: Option<Bytes>,
-    ) -> [Claim; 2] {
-        [(&self.targets, Some(target)), (&self.sources, source)].map(|(claims, key)| {
-            let keys = Scope { max_delay: MAX_TIMEOUT, ..Scope::of(key.into_iter().collect()) };
-            claims.add(namespace.0, keys, true)
-        })
+    ) -> Option<[Claim; 2]> {
+        let claims =
+            [(&self.targets, Some(target)), (&self.sources, source)].map(|(claims, key)| {
+                let keys = Scope { max_delay: MAX_TIMEOUT, ..Scope::of(key.into_iter().collect()) };
+                claims.add(namespace.0, keys, true)
+            });
+        (!self.is_closed.load(SeqCst)).then_some(claims)
+    }
+
+    /// Rejects new commands. The future waits for the running ones.
+    pub(crate) fn close(&self) -> impl Future<Output = ()> {
+        self.is_closed.store(true, SeqCst);
+        self.targets.pass(|_, _| true)
     }
 
     /// Tells a leader that prepares a seal whether a command is running.

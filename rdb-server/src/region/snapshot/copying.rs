@@ -87,12 +87,17 @@ impl Snapshot {
         self.parts.iter().map(|part| part.receipt.staleness_bound_ms).max().unwrap_or(0)
     }
 
-    /// Like [`Snapshot::staleness_ms`], but without the eventual writes of stores other than these.
+    /// Like [`Snapshot::staleness_ms`], but without the eventual writes of stores other than these. It is
+    /// `u64::MAX` until this replica has caught up with each voter among them once.
     pub(crate) fn lag_ms(&self, stores: &[u32]) -> u64 {
         let lag_ms = |part: &Part| match part.receipt.mode() {
             rdb_proto::kv::Mode::Strong => part.receipt.staleness_bound_ms,
             _ if part.peer.is_asleep() => 0,
-            _ => part.peer.eventual().lag_behind(self.namespace, stores).as_millis() as u64,
+            _ => part
+                .peer
+                .eventual()
+                .lag_behind(self.namespace, stores)
+                .map_or(u64::MAX, |it| it.as_millis() as u64),
         };
         self.parts.iter().map(lag_ms).max().unwrap_or(0)
     }

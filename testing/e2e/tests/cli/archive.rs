@@ -424,17 +424,7 @@ async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica(
     }
     let shell = Shell::of(&cluster);
     let follower = shell.follow("-n cart");
-    let lag_is = async |range: std::ops::Range<u64>| {
-        let is_within = async || {
-            let at = Shell { endpoints: cluster.addr(1).to_string(), ..Shell::of(&cluster) };
-            at.run("put k v -n cart").await;
-            let status: Value =
-                serde_json::from_slice(&at.run("status -o json").await.out).unwrap();
-            let lag = status["archives"][0]["lag_ms"].as_str().and_then(|it| it.parse().ok());
-            ensure(lag.is_some_and(|it| range.contains(&it)), format!("{lag:?}"))
-        };
-        eventually(TIMEOUT, "the lag is in the range", is_within).await.unwrap();
-    };
+    let lag_is = |range| await_lag(&cluster, range);
     lag_is(0..3000).await;
     // Store 1 stays the source, and store 3 coordinates.
     drop(follower);
@@ -445,6 +435,34 @@ async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica(
     lag_is(5000..u64::MAX).await;
     mesh.heal();
     lag_is(0..3000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lag_grows_while_the_source_has_never_heard_from_a_reachable_replica() {
+    let mut cluster = prepare(3, &[]);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
+    cluster.start_all().await.unwrap();
+    cluster.move_leader(DATA, 0).await.unwrap();
+    cluster.move_leader(META, 2).await.unwrap();
+    mesh.partition(0, 1);
+    let shell = Shell { endpoints: cluster.addr(2).to_string(), ..Shell::of(&cluster) };
+    shell.run("ns create cart --mode eventual").await;
+    let _follower = shell.follow("-n cart");
+    await_lag(&cluster, 5000..u64::MAX).await;
+    mesh.heal();
+    await_lag(&cluster, 0..3000).await;
+}
+
+/// Writes to `cart` on the second store until the lag of the only archive is in the range.
+async fn await_lag(cluster: &Cluster, range: std::ops::Range<u64>) {
+    let is_within = async || {
+        let at = Shell { endpoints: cluster.addr(1).to_string(), ..Shell::of(cluster) };
+        at.run("put k v -n cart").await;
+        let status: Value = serde_json::from_slice(&at.run("status -o json").await.out).unwrap();
+        let lag = status["archives"][0]["lag_ms"].as_str().and_then(|it| it.parse().ok());
+        ensure(lag.is_some_and(|it| range.contains(&it)), format!("{lag:?}"))
+    };
+    eventually(TIMEOUT, "the lag is in the range", is_within).await.unwrap();
 }
 
 pub(super) fn random_mebibytes(prefix: u8, count: u8) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {

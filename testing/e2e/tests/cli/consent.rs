@@ -101,7 +101,17 @@ async fn a_flushed_namespace_does_not_count_as_restored() {
     let (cluster, _ports, mut store) = start(&[]).await;
     let (at, file) = (endpoints(&cluster), cluster.dir().join("backup").display().to_string());
     let restore = ["backup", "restore", &file, "--tokens"];
-    store.expect(&[("SET k v", "+OK"), ("SELECT 1", "+OK"), ("MSET a 1 b 2 c 3", "+OK")]).await;
+    store
+        .expect(&[
+            ("SET k v", "+OK"),
+            ("HSET h f 1 g 2", ":2"),
+            ("HEXPIRE h 9000 FIELDS 1 f", "[:1]"),
+        ])
+        .await;
+    store
+        .expect(&[("ZADD z 1 m", ":1"), ("RPUSH l x", ":1"), ("XADD s 1-1 f v", r#""1-1""#)])
+        .await;
+    store.expect(&[("SELECT 1", "+OK"), ("MSET a 1 b 2 c 3", "+OK")]).await;
     expect(&at, &["backup", "create", &file], 0, "");
     for flush in ["FLUSHALL", "FLUSHDB"] {
         store.expect(&[(flush, "+OK")]).await;
@@ -110,7 +120,8 @@ async fn a_flushed_namespace_does_not_count_as_restored() {
     }
     store.expect(&[("FLUSHDB", "+OK"), ("SET heartbeat 1", "+OK")]).await;
     expect(&at, &restore, 1, "hold data: db1.");
-    // The first namespace has more keys than in the backup, but other ones.
-    store.expect(&[("FLUSHALL", "+OK"), ("SELECT 0", "+OK"), ("MSET x 1 y 1", "+OK")]).await;
+    store.expect(&[("FLUSHALL", "+OK"), ("SELECT 0", "+OK")]).await;
+    // The first namespace has as many keys as in the backup, but other ones.
+    store.expect(&[("MSET 1 x 2 x 3 x 4 x 5 x", "+OK")]).await;
     expect(&at, &restore, 1, "hold data: default.");
 }

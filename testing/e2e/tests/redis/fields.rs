@@ -2,7 +2,10 @@
 
 use super::Redis;
 use super::modes::tick;
-use rdb_e2e::cluster::DATA;
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::wait::eventually;
+use rdb_testkit::wait::ensure;
+
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
 
@@ -144,15 +147,14 @@ async fn a_field_that_expires_changes_a_watched_hash() {
     let mut redis = stores.select(0, "1").await;
     // The field is not removed while a replica is away.
     stores.cluster.mesh().isolate(2);
-    redis
-        .expect(&[
-            ("HSET k a 1 b 1", ":2"),
-            ("HPEXPIRE k 1000 FIELDS 1 a", "[:1]"),
-            ("WATCH k", "+OK"),
-        ])
-        .await;
-    let was_visible = redis.run("HEXISTS k a").await == ":1";
+    eventually(START, "the field is watched before it expires", async || {
+        for command in ["UNWATCH", "HSET k a 1 b 1", "HPEXPIRE k 1000 FIELDS 1 a", "WATCH k"] {
+            redis.run(command).await;
+        }
+        ensure(redis.run("HEXISTS k a").await == ":1", "it has expired")
+    })
+    .await;
     redis.until_within("HEXISTS k a", 0..=0).await;
     redis.expect(&[("MULTI", "+OK"), ("HSET k c 1", "+QUEUED")]).await;
-    assert!(redis.run("EXEC").await == "*-1" || !was_visible);
+    assert_eq!(redis.run("EXEC").await, "*-1");
 }

@@ -22,11 +22,15 @@ impl Redis {
 
 /// Waits until a write on any store is newer than all writes so far.
 pub(super) async fn tick(connection: &mut Resp) {
-    let before = connection.run("TIME").await;
-    eventually(START, "the clock moves on", async || {
-        ensure(connection.run("TIME").await != before, &before)
-    })
-    .await;
+    // The clocks of two stores can differ by a millisecond, and their timestamps are rounded to one.
+    const MARGIN_US: u64 = 3000;
+    let mut now_us = async || {
+        let time = connection.run("TIME").await;
+        let parts = time.split('"').filter_map(|it| it.parse::<u64>().ok());
+        parts.fold(0, |seconds, part| seconds * 1_000_000 + part)
+    };
+    let until = now_us().await + MARGIN_US;
+    eventually(START, "the clock moves on", async || ensure(now_us().await >= until, until)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
