@@ -64,8 +64,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a stopping store tries to transfer leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping store waits for the commands that it is applying in steps.
-const LARGE_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long open streams may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the regions may take to stop.
@@ -404,7 +402,9 @@ pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         core.announce_stop();
         api.probes.health().begin_shutdown();
-        core.manager().finish_large_commands(LARGE_COMMAND_TIMEOUT).await;
+        // With the default timeout, the whole shutdown fits into the 30 s that Kubernetes allows.
+        let limit = 2 * core.config().load().consistency.request_timeout;
+        core.manager().finish_large_commands(limit).await;
         // The store may have been re-elected since an earlier transfer.
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
         api.primary.await_successor().await;

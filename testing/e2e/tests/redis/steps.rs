@@ -103,7 +103,7 @@ async fn a_removal_of_the_store_waits_for_a_rename() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shutdown_waits_for_a_rename() {
     let (mut redis, [mut large, _, mut there]) =
-        start("HSET a", |at| format!("{at} {at:07000}")).await;
+        start("HSET a", |at| format!("{at} {at:04000}")).await;
     large.send("RENAME a b").await;
     there.until_within("EXISTS b", 1..=1).await;
     assert!(redis.cluster.stop(0).await.success());
