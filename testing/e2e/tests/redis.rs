@@ -18,7 +18,7 @@ mod leases;
 mod listings;
 mod memory;
 mod merging;
-mod modes;
+pub(crate) mod modes;
 mod monitoring;
 mod notifications;
 mod one_server;

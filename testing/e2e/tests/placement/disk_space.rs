@@ -8,6 +8,7 @@ use rdb_e2e::small_disk::{Filler, on_a_small_disk};
 use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
+use std::path::Path;
 
 /// The values compress, so they count for more than they take.
 async fn load(client: &Client, name: &str, mib: usize) {
@@ -117,31 +118,45 @@ async fn a_blocked_split_and_a_blocked_removal_can_be_cancelled() {
     assert!(flaredb(&cluster, &["get", "-n", "placed", "key"]).await.unwrap().contains("kept"));
 }
 
+/// Starts stores of which the first has the small disk, and the only replica of the eventual namespace `cart`. Moves are slow.
+async fn start_with_cart_on(disk: &Path, count: usize) -> (Cluster, Client) {
+    let mut cluster =
+        prepare(count, &["--memory", "32MiB", "--reserve", "16MiB", "--move-rate", "1MiB"]);
+    cluster.node_mut(0).set_data_dir(disk.join("store"));
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    create_on(&client, "cart", Mode::Eventual, 1).await;
+    (cluster, client)
+}
+
+async fn add_replica(client: &Client) -> RegionInfo {
+    client.set_placement_paused(false).await.unwrap();
+    client.set_replicas("cart", 2, false).await.unwrap();
+    let region = region_where(client, "cart", |it| it.voters.len() == 2).await;
+    client.set_placement_paused(true).await.unwrap();
+    region
+}
+
+fn fill_until(disk: &Path, free_mib: u64) -> Filler {
+    let space = rustix::fs::statvfs(disk).unwrap();
+    Filler::take(disk, space.f_bavail * space.f_frsize - (free_mib << 20))
+}
+
 #[test]
 fn stores_turn_away_from_a_replica_whose_disk_is_full() {
     on_a_small_disk(256, async |disk| {
-        let mut cluster = prepare(4, &["--memory", "32MiB", "--reserve", "16MiB"]);
-        cluster.node_mut(0).set_data_dir(disk.join("store"));
-        cluster.start_all().await.unwrap();
-        let client = enable(&cluster, true).await;
-        create_on(&client, "cart", Mode::Eventual, 1).await;
+        let (cluster, client) = start_with_cart_on(&disk, 4).await;
         let outsider = client_of(&cluster, &[3]);
         let write = async || {
             let written = outsider.put("cart", "key", "v", Default::default()).await;
             written.map(|it| it.receipt.unwrap().store_id).map_err(|it| it.to_string())
         };
         assert_eq!(write().await, Ok(1));
-        client.set_placement_paused(false).await.unwrap();
-        client.set_replicas("cart", 2, false).await.unwrap();
-        let region = region_where(&client, "cart", |it| it.voters.len() == 2).await;
-        client.set_placement_paused(true).await.unwrap();
+        let region = add_replica(&client).await;
         assert!(region.stores.contains(&1) && !region.stores.contains(&4), "{region:?}");
         assert_eq!(write().await, Ok(1));
 
-        let _filler = Filler::take(
-            &disk,
-            cluster.status(0).await.unwrap().disk.unwrap().free_bytes - (12 << 20),
-        );
+        let _filler = fill_until(&disk, 8);
         eventually(SETTLE, "the other replica takes the writes", async || {
             ensure(write().await? != 1, "it is not full yet")
         })
@@ -152,22 +167,14 @@ fn stores_turn_away_from_a_replica_whose_disk_is_full() {
 #[test]
 fn readers_leave_a_replica_that_has_paused_its_replication() {
     on_a_small_disk(256, async |disk| {
-        let mut cluster = prepare(4, &["--memory", "32MiB", "--reserve", "16MiB"]);
-        cluster.node_mut(0).set_data_dir(disk.join("store"));
-        cluster.start_all().await.unwrap();
-        let client = enable(&cluster, true).await;
-        create_on(&client, "cart", Mode::Eventual, 1).await;
+        let (cluster, client) = start_with_cart_on(&disk, 4).await;
         let outsider = rdb_e2e::calls::Plain::on(&cluster, 3).await.namespace("cart");
         let mut watched = super::forwarding::watch(&outsider, "key").await;
-        client.set_placement_paused(false).await.unwrap();
-        client.set_replicas("cart", 2, false).await.unwrap();
-        let region = region_where(&client, "cart", |it| it.voters.len() == 2).await;
-        client.set_placement_paused(true).await.unwrap();
+        let region = add_replica(&client).await;
         let healthy = client_of(&cluster, &[*region.stores.iter().max().unwrap() as usize - 1]);
         assert_eq!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
 
-        let space = rustix::fs::statvfs(&disk).unwrap();
-        let _filler = Filler::take(&disk, space.f_bavail * space.f_frsize - (2 << 20));
+        let _filler = fill_until(&disk, 2);
         eventually(SETTLE, "the removal names the disk", async || {
             let said = flaredb(&cluster, &["member", "remove", "1", "--dry-run"]).await;
             ensure(
@@ -182,5 +189,36 @@ fn readers_leave_a_replica_that_has_paused_its_replication() {
         put(&healthy, "cart", "key", "new").await;
         assert_eq!(super::forwarding::values_until(&mut watched, "new").await, ["new"]);
         assert_ne!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
+    });
+}
+
+#[test]
+fn a_replica_whose_disk_is_full_serves_until_its_successor_has_the_data() {
+    on_a_small_disk(256, async |disk| {
+        let (cluster, client) = start_with_cart_on(&disk, 3).await;
+        // The copy takes a minute.
+        load(&client, "cart", 60).await;
+        eventually(SETTLE, "the log is truncated", async || {
+            ensure(cluster.node(0).journal_segments().len() == 1, "not yet")
+        })
+        .await;
+        client.move_replica(settled(&client, "cart").await.id, 1, 2).await.unwrap();
+        region_where(&client, "cart", |it| it.is_copying).await;
+        let outsider = client_of(&cluster, &[2]);
+        let _filler = fill_until(&disk, 8);
+        eventually(SETTLE, "the replica rejects new data", async || {
+            match outsider.put("cart", "new", "v", Default::default()).await {
+                Ok(_) => Err("it is not full yet".to_owned()),
+                Err(error) => {
+                    ensure(error.message.contains("free space is below the reserve"), error)
+                }
+            }
+        })
+        .await;
+
+        let deleted = outsider.delete("cart", "k00", Default::default()).await.unwrap();
+        assert!(deleted.existed);
+        assert_eq!(deleted.receipt.unwrap().store_id, 1);
+        assert_eq!(region_where(&client, "cart", |_| true).await.voters, [1]);
     });
 }

@@ -1,5 +1,6 @@
 //! Tests moves, splits and repair.
 
+use super::forwarding::select;
 use super::*;
 use rdb_client::{PutOptions, ReadOptions};
 use rdb_e2e::cluster::{DATA, META};
@@ -7,7 +8,8 @@ use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
 use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
-use rdb_types::Mode;
+use rdb_types::{Atomics, Mode};
+use std::cell::Cell;
 
 async fn put(client: &Client, namespace: &str, key: &str) {
     client.put(namespace, key.to_owned(), "v", PutOptions::default()).await.unwrap();
@@ -139,4 +141,35 @@ async fn a_lost_store_is_removed_once_the_namespaces_that_need_it_are_deleted() 
     client.create_namespace_with_replicas("pair", Some(Mode::Strong), 3).await.unwrap();
     put(&client, "pair", "new").await;
     has_keys(&cluster, others[0] as u32 + 1, "pair", &["new".to_owned()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_of_the_replica_waits_for_a_rename() {
+    // A little over the size of one commit.
+    const FIELDS: usize = 9000;
+    let mut cluster = prepare(2, &["--request-timeout", "1m", "--script-timeout", "1m"]);
+    let ports = rdb_e2e::resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    super::backups::create_on(&client, "cart", Mode::Eventual, 1).await;
+    client.set_atomics("cart", Atomics::Local).await.unwrap();
+    let mut redis = select(ports[0].addr(), "cart").await;
+    for first in (0..FIELDS).step_by(1000) {
+        let added = redis.run_with("HSET a", first..first + 1000, |at| format!("{at} {at:02000}"));
+        assert_eq!(added.await, ":1000");
+    }
+
+    let has_moved = Cell::new(false);
+    let moving = async {
+        move_replica(&client, "cart", 1, 2).await;
+        has_moved.set(true);
+    };
+    let renames = async {
+        while !has_moved.get() {
+            redis.pipeline(&[("RENAME a b", "+OK"), ("RENAME b a", "+OK")]).await;
+        }
+    };
+    tokio::join!(moving, renames);
+    let mut successor = select(ports[1].addr(), "cart").await;
+    successor.expect(&[("HLEN a", &format!(":{FIELDS}")), ("EXISTS b", ":0")]).await;
 }

@@ -26,6 +26,17 @@ async fn holds(client: &Client, namespace: &str, key: &'static str, is_present: 
     .await;
 }
 
+/// Loses all other stores, and waits until the emptied shard of the `lost` key serves. Returns a client of the new cluster.
+async fn recover_first_store(cluster: &mut Cluster, namespace: &str, lost: &'static str) -> Client {
+    let all = Vec::from_iter(0..cluster.len());
+    cluster.kill_all(&all);
+    assert!(recover(cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
+    cluster.restart(0).await;
+    let client = through(cluster, 1);
+    holds(&client, namespace, lost, false).await;
+    client
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_survivors_keep_all_that_either_holds() {
     let (mut cluster, client) = start(3, &["--namespace-mode", "cart=eventual"], true).await;
@@ -189,10 +200,7 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     put(&client, "cart", "a", "newer").await;
     // Its shard is empty now, but not lost.
     client.delete("cart", "e", Default::default()).await.unwrap();
-    cluster.kill_all(&[0, 1, 2]);
-    assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
-    cluster.restart(0).await;
-    holds(&through(&cluster, 1), "cart", "n", false).await;
+    recover_first_store(&mut cluster, "cart", "n").await;
     // A second recovery finds the emptied shard, which is still lost.
     cluster.stop(0).await;
     assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
@@ -245,12 +253,81 @@ async fn a_flush_ends_the_restore_of_only_the_lost_ranges() {
     }
     let file = cluster.dir().join("backup").display().to_string();
     flaredb(&cluster, &["backup", "create", &file]).await.unwrap();
-    cluster.kill_all(&[0, 1, 2]);
-    assert!(recover(&cluster, 0, &["--yes", "--accept-lost"]).await.status.success());
-    cluster.restart(0).await;
-    holds(&through(&cluster, 1), "cart", "z", false).await;
+    recover_first_store(&mut cluster, "cart", "z").await;
     let mut redis = super::forwarding::select(ports[0].addr(), "cart").await;
     redis.expect(&[("FLUSHDB", "+OK"), ("SET a new", "+OK")]).await;
     let restore = ["backup", "restore", &file, "-n", "cart", "--timeout", "30s"];
     assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("hold data"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_of_one_cluster_node_leaves_the_lost_shards_of_another_to_be_restored() {
+    use super::shard_outages::flaredb;
+    let mut cluster = prepare(2, &["--resp-db", "0=app"]);
+    let _ports = rdb_e2e::resp::add_ports_as(&mut cluster, "--resp-cluster-addr");
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    let create =
+        ["ns", "create", "app", "--slot-shards", "2", "--replicas", "1", "--timeout", "30s"];
+    flaredb(&cluster, &create).await.unwrap();
+    let shards = regions(&client, "app", 2).await;
+    let surviving = shards.iter().find(|it| it.stores == [1]).unwrap();
+    let [kept, lost] = match surviving.shard.as_ref().unwrap().number {
+        0 => ["b", "a"],
+        _ => ["a", "b"],
+    };
+    for key in [kept, lost] {
+        put(&client, "app", key, "saved").await;
+    }
+    let file = cluster.dir().join("backup").display().to_string();
+    flaredb(&cluster, &["backup", "create", &file]).await.unwrap();
+    let client = recover_first_store(&mut cluster, "app", lost).await;
+
+    let port = rdb_testkit::ports::Port::take().unwrap();
+    let args =
+        ["--zone", "b", "--resp-db", "0=app", "--resp-cluster-addr", &port.addr().to_string()];
+    let new = cluster.join(0, &args).unwrap();
+    cluster.wait_ready(new).await;
+    eventually(SETTLE, "the surviving shard is only on the new store", async || {
+        client.move_replica(surviving.id, 1, 3).await.ok();
+        let shards = regions(&client, "app", 2).await;
+        ensure(shards.iter().any(|it| it.stores == [3]), format!("{shards:?}"))
+    })
+    .await;
+    let mut node = rdb_e2e::resp::Resp::connect(port.addr()).await;
+    node.until_within(&format!("EXISTS {kept}"), 1..=1).await;
+    node.expect(&[("FLUSHDB", "+OK"), ("DBSIZE", ":0"), (&format!("SET {kept} new"), "+OK")]).await;
+
+    flaredb(&cluster, &["backup", "restore", &file, "-n", "app", "--timeout", "30s"])
+        .await
+        .unwrap();
+    for (key, value) in [(kept, "new"), (lost, "saved")] {
+        assert_eq!(client.get("app", key, ReadOptions::default()).await.unwrap().value, value);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_backup_from_before_a_recovery_is_kept() {
+    use super::shard_outages::{create_on_two_stores, flaredb};
+    const RECIPIENT: &str = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
+    let (mut cluster, client) = start(3, &[], true).await;
+    create_on_two_stores(&client, "cart").await;
+    for key in ["a", "z"] {
+        put(&client, "cart", key, "saved").await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup.age").display().to_string();
+    let create = ["backup", "create", &file, "--encrypt-to", RECIPIENT, "--timeout", "30s"];
+    let files = || {
+        let entries = std::fs::read_dir(&dir).unwrap();
+        Vec::from_iter(entries.map(|it| std::fs::read(it.unwrap().path()).unwrap()))
+    };
+    for _ in 0..2 {
+        flaredb(&cluster, &create).await.unwrap();
+    }
+    let [before] = &files()[..] else { panic!("an ordinary backup replaces the file") };
+
+    recover_first_store(&mut cluster, "cart", "z").await;
+    let said = flaredb(&cluster, &create).await.unwrap();
+    assert!(files().len() == 2 && files().contains(before), "{said}");
 }

@@ -107,3 +107,16 @@ impl Stores {
         owners
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_reads_across_shards_find_no_expired_key() {
+    let stores = Stores::start(1, &[], "--slot-shards 4").await;
+    let mut redis = stores.connect(0).await;
+    redis.expect(&[("SET c kept", "+OK")]).await;
+    // An expired key is stored only until its shard's next expiry pass.
+    for _ in 0..20 {
+        redis.pipeline(&[("SET a v PX 1", "+OK"), ("SET b v PX 1", "+OK")]).await;
+        crate::redis::modes::tick(&mut redis).await;
+        redis.pipeline(&[("GET a", "$-1"), ("GET c", r#""kept""#), ("GET b", "$-1")]).await;
+    }
+}

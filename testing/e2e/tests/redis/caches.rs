@@ -157,3 +157,24 @@ async fn a_small_excess_evicts_few_collections_whose_first_rows_are_small() {
         resp.until_within("DBSIZE", 70..=95).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_returns_evicts_nothing_while_it_catches_up() {
+    let mut redis = Redis::start(3, &[]).await;
+    let mut writer = redis.select(2, "1").await;
+    writer
+        .expect(&[(&format!("{SIZE} allkeys-lru"), "+OK"), ("SET k v", "+OK"), ("WAIT 2 0", ":2")])
+        .await;
+    // The first store has the first turn to evict. Meanwhile, the second evicts what the third writes.
+    redis.cluster.kill(0);
+    for first in (0..6000).step_by(100) {
+        fill(&mut writer, 'c', first..first + 100, "").await;
+    }
+    writer.until_within("DBSIZE", 0..=190).await;
+    let before = count(&mut writer, 'c').await;
+
+    redis.cluster.restart(0).await;
+    let id = redis.cluster.client().describe_namespace("cart").await.unwrap().id;
+    rdb_e2e::eventual::agree(&redis.cluster, id).await;
+    assert_eq!(count(&mut writer, 'c').await, before);
+}

@@ -21,7 +21,7 @@ impl Redis {
 }
 
 /// Waits until a write on any store is newer than all writes so far.
-pub(super) async fn tick(connection: &mut Resp) {
+pub(crate) async fn tick(connection: &mut Resp) {
     // The clocks of two stores can differ by a millisecond, and their timestamps are rounded to one.
     const MARGIN_US: u64 = 3000;
     let mut now_us = async || {
@@ -155,4 +155,30 @@ async fn switches_and_leader_kills_show_only_as_pauses() {
         is_done.store(true, Ordering::Relaxed);
     };
     tokio::join!(count, write, faults);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switch_finishes_while_a_client_keeps_deleting_large_sets() {
+    let redis = Redis::start(3, &["--switch-timeout", "30s", "--request-timeout", "30s"]).await;
+    let (client, mut cart) = (redis.cluster.client(), redis.select(0, "cart").await);
+    // Each round leaves more members to sweep than a seal allows.
+    let mut rewrite = async || {
+        assert_eq!(cart.run_with("SADD s", 0..5000, |at| at.to_string()).await, ":5000");
+        cart.expect(&[("DEL s", ":1")]).await;
+    };
+    for _ in 0..5 {
+        rewrite().await;
+    }
+    let switched = AtomicBool::new(false);
+    let switch = async {
+        crate::placement::shards::switch(&client, "cart", rdb_types::Mode::Strong).await;
+        switched.store(true, Ordering::Relaxed);
+    };
+    let rewrites = async {
+        while !switched.load(Ordering::Relaxed) {
+            rewrite().await;
+        }
+    };
+    tokio::join!(switch, rewrites);
+    cart.expect(&[("INCR s", ":1")]).await;
 }

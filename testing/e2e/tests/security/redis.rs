@@ -1,6 +1,7 @@
 //! Tests that the Redis port has the TLS, grants and quotas of the others.
 
 use super::{Client, ClientError, START, Secure, ensure, eventually};
+use rdb_e2e::faulty_disk::{Disks, Io};
 use rdb_e2e::resp::{self, Resp};
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::security::ROOT_TOKEN;
@@ -488,4 +489,60 @@ async fn a_login_without_a_password_stays_refused_once_there_is_a_root_token() {
     root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("ACL SETUSER default >strong", "+OK")])
         .await;
     redis.expect(&[("EXISTS k", "-NOAUTH")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_concurrent_revocations_leave_an_administrator() {
+    let mut secure = Secure::prepare(1, &["--request-timeout", "30s"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let (port, disks) =
+        (resp::add_ports(&mut secure.cluster).remove(0), Disks::of(&mut secure.cluster));
+    secure.start(0..1).await;
+    // The last administrator is protected only once there are users.
+    connect(&secure, port.addr())
+        .expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("ACL SETUSER app on", "+OK")])
+        .await;
+    let (root, other) = (secure.root(), secure.with_token(0, &secure.token("other", "root").await));
+    for client in [&root, &other] {
+        client.list_tokens().await.unwrap();
+    }
+
+    // Both are checked before either is applied.
+    disks.delay(0, Io::Sync, 500);
+    let (survivor, error) =
+        match tokio::join!(root.revoke_token("root"), other.revoke_token("other")) {
+            (Err(error), Ok(_)) => (root, error),
+            (Ok(_), Err(error)) => (other, error),
+            results => panic!("{results:?}"),
+        };
+    assert!(error.message.contains("can log in"), "{error}");
+    survivor.list_tokens().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_that_a_shutdown_interrupts_is_audited() {
+    // The most that a flush deletes in batches.
+    const KEYS: usize = 10_000;
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop", "--request-timeout", "1m"]);
+    let (port, disks) =
+        (resp::add_ports(&mut secure.cluster).remove(0), Disks::of(&mut secure.cluster));
+    secure.start(0..1).await;
+    let [mut flusher, mut redis] = [(); 2].map(|()| connect(&secure, port.addr()));
+    for first in (0..KEYS).step_by(500) {
+        assert_eq!(
+            flusher.run_with("MSET", first..first + 500, |at| format!("{at} v")).await,
+            "+OK"
+        );
+    }
+
+    // The batches take far longer than a shutdown waits.
+    disks.delay(0, Io::Sync, 750);
+    flusher.send("FLUSHDB").await;
+    redis.until_within("DBSIZE", 0..=KEYS as u64 - 1).await;
+    secure.cluster.node(0).signal("TERM").unwrap();
+    assert_eq!(flusher.reply().await, "closed");
+    disks.heal(0);
+    assert!(secure.cluster.node_mut(0).wait_exit(START).await.unwrap().success());
+    let flushes = secure.audit(0).into_iter().filter(|it| it["detail"] == "FLUSHDB");
+    assert_eq!(Vec::from_iter(flushes.map(|it| it["result"].clone())), ["OUTCOME_UNKNOWN"]);
 }

@@ -5,8 +5,10 @@ use super::{Valkey, start, until};
 use crate::cli::collections::run_all;
 use crate::cli::consent::{expect, repeat};
 use crate::cli::real_stores::{endpoints, json};
-use crate::cli::run;
+use crate::cli::{flaredb, run};
 use rustix::process::Signal;
+use std::process::Stdio;
+use tokio::io::AsyncReadExt;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_lags_is_waited_for() {
@@ -234,4 +236,27 @@ async fn a_busy_eventual_hash_is_exported_to_a_file() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     let count = |part: &str| ran.out().matches(part).count();
     assert_eq!((count(r#""v""#), count(r#""hat""#)), (5000, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_collection_that_becomes_a_string_during_an_export_is_exported() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    json(&at, &["ns", "create", "db1", "--mode", "eventual"]);
+    run_all(&mut store, &["SELECT 1", "HSET z field old"]).await;
+    // The output of these blocks the export after it has listed all keys, and before it reads the last.
+    for key in 0..40 {
+        run_all(&mut store, &[&format!("HSET {key} field {}", "x".repeat(200_000))]).await;
+    }
+    let mut command = tokio::process::Command::from(flaredb(&at));
+    command.args(["export", "-n", "db1"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut export = command.kill_on_drop(true).spawn().unwrap();
+    export.stdout.as_mut().unwrap().read_u8().await.unwrap();
+    run_all(&mut store, &["SET z new"]).await;
+
+    let output = export.wait_with_output().await.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let records = String::from_utf8(output.stdout).unwrap();
+    let last: serde_json::Value = serde_json::from_str(records.lines().last().unwrap()).unwrap();
+    assert_eq!([&last["key"], &last["value"]], ["z", "new"]);
 }
