@@ -11,7 +11,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down cluster demo try quick test test-forwarding verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-bugs sim-coverage sim-search chaos chaos-build chaos-short damage fuzz fuzz-parsers deb deb-test clean clean-cache
-.PHONY: tuned dist image image-test chart-test scale-test bench-failover bench-sites
+.PHONY: tuned dist image image-test chart-test scale-test bench-failover bench-sites bench-published
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -105,6 +105,11 @@ bench-sites: release ## measure a Redis client in three zones that are 40 ms apa
 	$(call build,$(release_flags) --bin rdb-bench)
 	@scripts/test-setup.sh --failover
 	"$(release_bin)/rdb-bench" sites $(ARGS)
+
+bench-published: release ## measure every figure of docs/reference/performance.md
+	$(call build,$(release_flags) --bin rdb-bench)
+	@scripts/test-setup.sh && scripts/test-setup.sh --failover
+	scripts/bench.sh scripts/bench-published.sh "$(release_bin)/rdb-bench"
 
 bench-heal: release chaos-build ## time the healing of a partition with 1M divergent keys a side
 	"$(bin)/rdb-chaos" heal $(if $(findstring --rdb-server,$(ARGS)),,--rdb-server "$(release_bin)/rdb-server") $(ARGS)
