@@ -164,13 +164,16 @@ impl Session {
     /// Returns the number of users that it names. A caller that gives `default` a password stays logged in.
     pub(super) async fn change_users(&mut self, change: UserChange) -> Outcome<usize> {
         let (redis, context) = (&self.shared.redis, self.context());
-        let is_default = redis.access.token_name(&context).is_none_or(|it| it == DEFAULT_USER);
+        let caller = redis.access.token_name(&context);
+        let is_default = caller.as_ref().is_none_or(|it| it == DEFAULT_USER);
+        // A password that nothing has checked must not pass for a login.
+        let secret_hash = caller.and(self.credentials.secret_hash);
         let rows = redis.store.change_users(&context, change).await?;
         let default = rows.iter().find(|it| is_default && it.name == DEFAULT_USER && !it.revoked);
         if let Some(TokenRow { name, created_at_ms, .. }) = default {
             let login = Login { name: name.clone(), created_at_ms: *created_at_ms };
             let (origin, user) = (Some(self.origin.clone()), Some(Arc::new(login)));
-            self.credentials = Credentials { origin, user, ..self.credentials };
+            self.credentials = Credentials { origin, secret_hash, user };
         }
         Ok(rows.len())
     }

@@ -475,7 +475,8 @@ async fn a_login_without_a_password_stays_refused_once_there_is_a_root_token() {
     let mut secure = Secure::prepare(3, &[]);
     let ports = resp::add_ports(&mut secure.cluster);
     secure.start(0..3).await;
-    let mut redis = connect(&secure, ports[0].addr());
+    let [mut redis, mut unchecked] = [(); 2].map(|()| connect(&secure, ports[0].addr()));
+    unchecked.expect(&[("AUTH wrong", "+OK"), ("ACL SETUSER default -debug", "+OK")]).await;
     redis.expect(&[("ACL SETUSER default -flushall", "+OK"), ("AUTH default wrong", "+OK")]).await;
     secure.cluster.kill(2);
     secure.ca.require_token(&mut secure.cluster.nodes[2]);
@@ -488,7 +489,9 @@ async fn a_login_without_a_password_stays_refused_once_there_is_a_root_token() {
     .await;
     root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("ACL SETUSER default >strong", "+OK")])
         .await;
-    redis.expect(&[("EXISTS k", "-NOAUTH")]).await;
+    for mut connection in [redis, unchecked] {
+        connection.expect(&[("EXISTS k", "-NOAUTH")]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
