@@ -133,7 +133,7 @@ archive:
   # Set one of these: s3://BUCKET/PREFIX, or the name of a PersistentVolumeClaim, which gets the directory `archive`.
   s3: ""
   existingClaim: ""
-  # The interval between points, and how long they are kept. Lowering that needs ARCHIVE_YES in `env`.
+  # The interval between points, and how long they are kept. Lowering that needs ARCHIVE_YES=1 in `env`.
   every: 1s
   keep: 7d
   # As in `backup`.

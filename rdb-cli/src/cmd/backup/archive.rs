@@ -68,13 +68,17 @@ impl Archive {
 
     /// Reads only the description of a point, which needs no secret key. Errors are messages for the user.
     async fn head(&self, entry: &Entry) -> Result<Point, String> {
+        self.fetch_head(entry).await.map_err(|error| error.to_string())?
+    }
+
+    /// The inner error means that the file is corrupt.
+    async fn fetch_head(&self, entry: &Entry) -> std::io::Result<Result<Point, String>> {
         let (name, mut bytes) = (entry.to_string(), HEAD_BYTES);
         loop {
-            let start = self.folder.start_of(&name, bytes.min(entry.bytes)).await;
-            let start = start.map_err(|error| error.to_string())?;
+            let start = self.folder.start_of(&name, bytes.min(entry.bytes)).await?;
             match file::head_bytes(&start).filter(|it| *it > bytes && bytes < entry.bytes) {
                 Some(needed) => bytes = needed,
-                None => return file::read_head(&start[..], entry).map(|(point, _)| point),
+                None => return Ok(file::read_head(&start[..], entry).map(|(point, _)| point)),
             }
         }
     }

@@ -326,6 +326,25 @@ async fn an_encrypted_archive_is_continued_and_listed_without_its_secret_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_file_of_another_follower_does_not_stop_the_pruning() {
+    let cluster = start(1, &[]).await;
+    let (shell, other) = (Shell::of(&cluster), Shell { archive: "other", ..Shell::of(&cluster) });
+    let _followers = [shell.follow("--keep 1s"), other.follow("")];
+    shell.settle().await;
+    other.settle().await;
+    let foreign = other.files().pop().unwrap();
+    let name = foreign.strip_prefix(cluster.dir().join("other")).unwrap();
+    let corrupt = cluster.dir().join("archive").join(name);
+    std::fs::create_dir_all(corrupt.parent().unwrap()).unwrap();
+    std::fs::write(corrupt, "x").unwrap();
+    shell.settle().await;
+    let newest = shell.files().pop().unwrap();
+    eventually(TIMEOUT, "the archive is pruned", async || ensure(!newest.exists(), "not yet"))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shorter_keep_needs_consent() {
     let cluster = start(1, &[]).await;
     let shell = Shell::of(&cluster);
@@ -352,9 +371,15 @@ async fn a_shorter_keep_needs_consent() {
     for _ in 0..5 {
         shell.settle().await;
     }
+    longer.kill().await.unwrap();
+    shell.settle().await;
+    shorter.kill().await.unwrap();
+    shorter = shell.follow("--keep 200ms");
+    for _ in 0..5 {
+        shell.settle().await;
+    }
     assert!(kept.iter().all(|it| it.exists()));
     shorter.kill().await.unwrap();
-    longer.kill().await.unwrap();
     shell.files().iter().for_each(|it| std::fs::write(it, "x").unwrap());
     shell.expect("backup follow ARCHIVE", 1, "cannot read the retention").await;
 }

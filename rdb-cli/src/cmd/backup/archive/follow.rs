@@ -384,6 +384,31 @@ impl Follower<'_> {
         }
     }
 
+    /// The retention in force. Points record it, so that a restart finds it.
+    fn keep_ms(&self) -> u64 {
+        self.schedule.keep_ms.max(self.others_keep_ms.get())
+    }
+
+    /// Reads the newest intact file that another follower has written since the last listing.
+    async fn adopt_others_retention(&self, entries: &[Entry]) -> Result<(), Error> {
+        for entry in entries.iter().rev().filter(|it| !self.known.borrow().contains(&it.id)) {
+            let path = self.archive.path_of(entry);
+            let head = self.archive.fetch_head(entry).await;
+            let head = head.map_err(|error| Error::Io(format!("cannot read {path}: {error}")))?;
+            let Ok(Point { keep_ms, .. }) = head else { continue };
+            if keep_ms > self.keep_ms() {
+                let keep = age(keep_ms);
+                exit::note(&format!(
+                    "flaredb: warning: another follower has a --keep of {keep}, which now applies. To shorten it, stop both and start with --yes"
+                ));
+                self.others_keep_ms.set(keep_ms);
+            }
+            break;
+        }
+        self.known.replace(entries.iter().map(|it| it.id).collect());
+        Ok(())
+    }
+
     async fn prune(&self) -> Result<(), Error> {
         let stored = self.stored.borrow().as_ref().map(|tip| (tip.file, tip.bytes()));
         let Some((last, bytes)) = stored else { return Ok(()) };
@@ -396,15 +421,9 @@ impl Follower<'_> {
             self.stored.borrow_mut().iter_mut().for_each(|tip| tip.break_chain(&last));
             return Ok(());
         }
-        let foreign = index.entries().iter().rfind(|it| !self.known.borrow().contains(&it.id));
-        if let Some(foreign) = foreign {
-            let keep_ms = self.archive.head(foreign).await.map_err(Error::Io)?.keep_ms;
-            self.others_keep_ms.set(keep_ms.max(self.others_keep_ms.get()));
-        }
-        self.known.replace(index.entries().iter().map(|it| it.id).collect());
+        self.adopt_others_retention(index.entries()).await?;
         // One wrong clock must not empty the archive.
-        let keep_ms = self.schedule.keep_ms.max(self.others_keep_ms.get());
-        let cutoff_ms = last.time_ms.min(now_ms()).saturating_sub(keep_ms);
+        let cutoff_ms = last.time_ms.min(now_ms()).saturating_sub(self.keep_ms());
         let mut expired = index.expired(cutoff_ms);
         expired.retain(|entry| entry.source == last.source);
         let folder = &self.archive.folder;

@@ -203,7 +203,7 @@ impl<'f> Taker<'f> {
             return Err(invalid("it does not continue the last one"));
         }
         point.parent_file = parent.map(|it| it.file.to_string()).unwrap_or_default();
-        (point.recipients, point.keep_ms) = (recipients, schedule.keep_ms);
+        (point.recipients, point.keep_ms) = (recipients, self.follower.keep_ms());
         tip.iter().for_each(|it| drops::track(&it.point, it.file.time_ms, &mut point));
         let source = source_of(&point.cluster_id, shared.given_namespace());
         let entry = schedule.file_of(&point, tip, source);
