@@ -53,15 +53,20 @@ pub fn target(limit: u64) -> u64 {
 
 /// What a part of a cache must evict, for the whole to reach its [`target`].
 ///
-/// A share of less than one key becomes a chance. A small part would otherwise lose a key in every round. Without an RNG
-/// it is rounded up, for a cache whose other parts have nothing to evict.
-pub fn share_of_excess(part: Size, whole: Size, limits: Size, rng: Option<&mut impl Rng>) -> Size {
+/// A share of less than one key becomes a chance. A small part would otherwise lose a key in every round. The chance doubles
+/// with each of the `vain_rounds` that left the size unchanged, because the other parts may have nothing to evict.
+pub fn share_of_excess(
+    part: Size,
+    whole: Size,
+    limits: Size,
+    vain_rounds: u8,
+    rng: &mut impl Rng,
+) -> Size {
     let excess = [0, 1].map(|at| whole[at].saturating_sub(target(limits[at])));
     let fraction = |at: usize, of: u64| of as f64 / whole[at].max(1) as f64;
     let of_keys = fraction(0, excess[0].max(1)).max(fraction(1, excess[1]));
-    if part[0] < whole[0]
-        && rng.is_some_and(|it| !it.random_bool((of_keys * part[0] as f64).min(1.0)))
-    {
+    let chance = of_keys * part[0] as f64 * 2f64.powi(vain_rounds.into());
+    if part[0] < whole[0] && !rng.random_bool(chance.min(1.0)) {
         return [0; 2];
     }
     [0, 1].map(|at| {

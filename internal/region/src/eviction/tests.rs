@@ -104,9 +104,9 @@ fn counts_halve_in_each_period() {
 #[test]
 fn shards_share_the_excess_by_their_sizes() {
     let rng = &mut rand::rngs::SmallRng::seed_from_u64(1);
-    assert_eq!(share_of_excess([95, 7], [95, 7], [100, u64::MAX], Some(&mut *rng)), [0, 0]);
-    assert_eq!(share_of_excess([50, 1500], [200, 2000], [100, 1000], Some(&mut *rng)), [27, 788]);
-    assert_eq!(share_of_excess([0, 0], [0, 0], [1, 1], Some(&mut *rng)), [0, 0]);
+    assert_eq!(share_of_excess([95, 7], [95, 7], [100, u64::MAX], 0, rng), [0, 0]);
+    assert_eq!(share_of_excess([50, 1500], [200, 2000], [100, 1000], 0, rng), [27, 788]);
+    assert_eq!(share_of_excess([0, 0], [0, 0], [1, 1], 0, rng), [0, 0]);
 }
 
 #[test]
@@ -142,8 +142,10 @@ fn an_expired_collection_goes_first_wherever_it_is_in_the_index() {
 #[test]
 fn a_small_part_loses_keys_in_proportion() {
     let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
-    let mut share =
-        || share_of_excess([50, 500], [2000, 951_000], [u64::MAX, 1_000_000], Some(&mut rng));
-    let rounds = (0..1000).filter(|_| share() != [0; 2]).count();
-    assert!((30..80).contains(&rounds), "{rounds} rounds, for a share of 0.05 keys");
+    for (vain_rounds, expected) in [(0, 30..80), (1, 70..140), (u8::MAX, 1000..1001)] {
+        let (whole, limits) = ([2000, 951_000], [u64::MAX, 1_000_000]);
+        let mut share = || share_of_excess([50, 500], whole, limits, vain_rounds, &mut rng);
+        let rounds = (0..1000).filter(|_| share() != [0; 2]).count();
+        assert!(expected.contains(&rounds), "{rounds} rounds, for a share of 0.05 keys");
+    }
 }

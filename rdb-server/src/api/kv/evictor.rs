@@ -51,7 +51,7 @@ impl KeyService {
     pub(super) async fn run_evictor(&self, name: &str, cache: &Cache) {
         let budget = host::memory_limit_bytes().map_or(0, |it| it / 32).clamp(16 << 20, 1 << 30);
         let (mut selectors, mut size, mut pause) = (Selectors::new(), [0; 2], Duration::ZERO);
-        let (mut changed_at, mut stuck_since) = (Instant::now(), None);
+        let (mut changed_at, mut stuck_since, mut vain_rounds) = (Instant::now(), None, 0_u8);
         loop {
             sleep(pause).await;
             pause = 10 * INTERVAL;
@@ -79,6 +79,8 @@ impl KeyService {
             if size != before {
                 changed_at = Instant::now();
             }
+            let was_vain = size == before && stuck_since.is_some();
+            vain_rounds = if was_vain { vain_rounds.saturating_add(1) } else { 0 };
             if (0..2).all(|at| size[at] <= limits[at] || size[at] < before[at]) {
                 stuck_since = None;
             } else {
@@ -90,8 +92,8 @@ impl KeyService {
             }
             // The elements of an evicted collection count until they are swept, and would otherwise empty the cache.
             let counted = [size[0], if is_sweeping { 0 } else { size[1] }];
-            let parts =
-                self.parts_of(root, counted, stuck_since.map_or(Duration::ZERO, |it| it.elapsed()));
+            let stuck_for = stuck_since.map_or(Duration::ZERO, |it| it.elapsed());
+            let parts = self.parts_of(root, counted, stuck_for, vain_rounds);
             selectors = self.shrink_all(root, parts, selectors, cache).await;
             pause = if root.shard.is_some() { self.size_interval(root) } else { INTERVAL };
             pause *= if changed_at.elapsed() < IDLE_AFTER { 1 } else { 10 };
@@ -99,7 +101,13 @@ impl KeyService {
         }
     }
 
-    fn parts_of(&self, root: &NamespaceRow, size: Size, stuck_for: Duration) -> Vec<Part> {
+    fn parts_of(
+        &self,
+        root: &NamespaceRow,
+        size: Size,
+        stuck_for: Duration,
+        vain_rounds: u8,
+    ) -> Vec<Part> {
         let (tables, limits) =
             (self.namespaces.tables(), root.quota.unwrap_or_default().size_limits());
         let part = |row: &NamespaceRow, region: Region| {
@@ -116,12 +124,7 @@ impl KeyService {
             };
             let own = region.usage(NamespaceId(row.id))?.into();
             let is_mine = if mode == Mode::Strong { region.is_leader() } else { is_next() };
-            let excess = share_of_excess(
-                own,
-                size,
-                limits,
-                (stuck_for < TAKEOVER / 4).then(tasks::random).as_mut(),
-            );
+            let excess = share_of_excess(own, size, limits, vain_rounds, &mut tasks::random());
             is_mine.then(|| Part { row: row.clone(), region, mode, epoch, excess })
         };
         let regions = |row| {
