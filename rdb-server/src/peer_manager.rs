@@ -359,7 +359,7 @@ impl PeerManager {
         let peers = self.peers();
         let running = Vec::from_iter(peers.iter().map(|peer| peer.eventual().steps().close()));
         if tokio::time::timeout(limit, futures::future::join_all(running)).await.is_err() {
-            tracing::warn!("a large command has not finished, and stays applied in part");
+            tracing::warn!("a large command has not finished, and may stay applied in part");
         }
     }
 

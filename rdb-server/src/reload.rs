@@ -140,9 +140,9 @@ impl Reloader {
         }
         let old = self.config.load_full();
         let next = old.reloaded(&new.config);
-        if next.auth != old.auth
-            && let Err(error) = crate::security::check_users(&next)
-        {
+        let invalid_users = crate::security::check_users(&next).err();
+        // An edit of only the ACL file must not hold back new certificates.
+        if let Some(error) = invalid_users.as_ref().filter(|_| next.auth != old.auth) {
             tracing::error!(%error, "the new configuration was rejected");
             return Err(Error::invalid(
                 "config",
@@ -151,6 +151,8 @@ impl Reloader {
         }
         let (mut changed, mut waiting) = self.apply_reloadable(&new.config);
         let mut warnings = new.warnings;
+        warnings
+            .extend(invalid_users.map(|error| format!("the previous users stay in use: {error}")));
         let error = self.security.get().and_then(|security| security.reload());
         warnings
             .extend(error.map(|error| format!("the previous certificates stay in use: {error}")));

@@ -48,7 +48,7 @@ pub(super) struct Summary {
     pub(super) digest: Digest,
 }
 
-/// A hash of unexpired keys and their contents, which does not depend on their order, versions or deadlines.
+/// A hash of unexpired keys, their contents and their deadlines, which does not depend on their order or versions.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
@@ -59,7 +59,8 @@ impl Digest {
             RecordKind::from_number(record.stored_kind()).is_some_and(|it| it.is_collection());
         let value = if is_header { &[] } else { &record.value[..] };
         if record.expires_at_ms == 0 || !is_due(record.expires_at_ms, now_ms()) {
-            let parts = [&record.key[..], &record.subkey[..], value].into_iter();
+            let deadline = record.expires_at_ms.to_le_bytes();
+            let parts = [&record.key[..], &record.subkey[..], value, &deadline].into_iter();
             let hash = parts.fold(record.kind.into(), |seed, part| xxh3_64_with_seed(part, seed));
             self.0 = self.0.wrapping_add(hash);
         }

@@ -326,7 +326,7 @@ async fn check(client: &Client, jobs: &[Job<'_>], cluster: &InspectResponse) -> 
     let names = names.join(", ");
     if !names.is_empty() {
         return Err(Error::Io(format!(
-            "nothing was restored, because these namespaces hold data: {names}. Delete them, restore one under another name with -n NAME --as NEW, or use --tokens-only"
+            "nothing was restored, because these namespaces hold data: {names}. Delete them, restore another with -n NAME, restore one under another name with -n NAME --as NEW, or use --tokens-only"
         )));
     }
     for job in jobs {

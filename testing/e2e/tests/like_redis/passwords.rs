@@ -175,6 +175,15 @@ async fn a_cluster_without_tls_gets_no_password() {
     std::fs::write(&file, "[auth]\nrequirepass = \"one\"\n").unwrap();
     let error = cluster.client().on_endpoint(1).reload().await.unwrap_err();
     assert!(error.message.contains("passwords need TLS"), "{error}");
+    std::fs::write(&file, "").unwrap();
+    let users = cluster.dir().join("users.acl");
+    std::fs::write(&users, "").unwrap();
+    cluster.kill(1);
+    cluster.node_mut(1).set_flag("--aclfile", users.to_str().unwrap());
+    cluster.restart(1).await;
+    std::fs::write(&users, "user app on +nosuch\n").unwrap();
+    let warnings = cluster.client().on_endpoint(1).reload().await.unwrap().warnings;
+    assert!(warnings.iter().any(|it| it.contains("the previous users stay")), "{warnings:?}");
     cluster.kill(0);
     cluster.node_mut(0).remove_flag("--peer");
     cluster.node_mut(0).set_flag("--requirepass", "one");
