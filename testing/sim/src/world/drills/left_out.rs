@@ -44,16 +44,18 @@ impl World {
         )?;
         let process = operator.process(victim)?;
         let write = async move {
-            let mut connection =
-                Connection::open(&process.api, &format!("AUTH {ROOT_SECRET}; SELECT {NAME}"))
-                    .await?;
-            let replies =
-                connection.exchange(&Vec::from_iter(QUARANTINED.split(';').map(words))).await?;
-            replies.iter().find_map(rejection).map_or(Ok(connection), Err)
+            // A store's first login waits some seconds for the current users.
+            let greeting = format!("AUTH {ROOT_SECRET}; SELECT {NAME}");
+            let open =
+                async || Connection::open(&process.api, &greeting).await.map_err(|it| it.message);
+            let mut connection = eventually(liveness::WITHIN, open).await?;
+            let commands = Vec::from_iter(QUARANTINED.split(';').map(words));
+            let replies = connection.exchange(&commands).await.map_err(|it| it.message)?;
+            replies.iter().find_map(rejection).map_or(Ok(connection), |it| Err(it.message))
         };
         let written = self.during(process.tasks.spawn(write)).await?.ok()?;
         let mut connection =
-            written.map_err(|it| self.findings.report(liveness::NAME, it.message)).ok()?;
+            written.map_err(|why| self.findings.report(liveness::NAME, why)).ok()?;
 
         let is_strong = |it: &World| {
             let tables = it
