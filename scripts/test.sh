@@ -37,6 +37,15 @@ if $quick; then
 fi
 if $only_build; then exec cargo test --timings --no-run "${targets[@]}"; fi
 
+# Too many tests need these to skip them. Without this check, they would fail long after the start.
+if ! $quick && ((${#arguments[@]} == 0)); then
+  for program in curl jq openssl kill; do
+    type -P "$program" >/dev/null && continue
+    echo "$me: error: the tests need $program (Debian, Ubuntu: sudo apt-get install curl jq openssl procps)" >&2
+    exit 1
+  done
+fi
+
 # Tests append to the list of skips (testing/skip). A caller that has its own list prints it.
 own_list='' own_cluster_dir=''
 [[ -n ${FLAREDB_SKIPPED:-} ]] || own_list=$(mktemp)
@@ -53,7 +62,7 @@ trap finish EXIT
 if ! cargo nextest --version >/dev/null 2>&1; then
   # Plain cargo cannot apply the quick profile's filter.
   if $quick; then targets=(--workspace --lib); else targets=("${optimized[@]}"); fi
-  cargo test "${targets[@]}" -- "${arguments[@]}"
+  cargo test --no-fail-fast "${targets[@]}" -- "${arguments[@]}"
   exit
 fi
 
