@@ -82,7 +82,7 @@ async fn a_migration_that_was_killed_after_any_step_finishes_and_loses_nothing()
                 ensure(bytes.any(|byte| byte != 0), format!("store {id} has none"))
             })
             .await;
-            assert!(has_format(&path, 5));
+            eventually(TIMEOUT, "format 5", async || ensure(has_format(&path, 5), "not yet")).await;
         }
         join_all(stores.into_iter().map(Store::shutdown)).await;
     }
