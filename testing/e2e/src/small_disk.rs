@@ -63,11 +63,11 @@ pub fn on_a_small_disk<F: Future<Output = ()>>(size_mib: u32, test: impl FnOnce(
 pub struct Filler(PathBuf);
 
 impl Filler {
-    /// Allocates `bytes`.
+    /// Allocates `bytes`. A second call extends the same file.
     pub fn take(disk: &Path, bytes: u64) -> Filler {
         let path = disk.join("filler");
-        let file = File::create(&path).unwrap();
-        fallocate(&file, FallocateFlags::empty(), 0, bytes).unwrap();
+        let file = File::options().create(true).append(true).open(&path).unwrap();
+        fallocate(&file, FallocateFlags::empty(), file.metadata().unwrap().len(), bytes).unwrap();
         Filler(path)
     }
 

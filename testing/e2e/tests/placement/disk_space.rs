@@ -137,9 +137,10 @@ async fn add_replica(client: &Client) -> RegionInfo {
     region
 }
 
-fn fill_until(disk: &Path, free_mib: u64) -> Filler {
+fn fill_until(disk: &Path, free_mib: u64) -> Option<Filler> {
     let space = rustix::fs::statvfs(disk).unwrap();
-    Filler::take(disk, space.f_bavail * space.f_frsize - (free_mib << 20))
+    let excess = (space.f_bavail * space.f_frsize).saturating_sub(free_mib << 20);
+    (excess > 0).then(|| Filler::take(disk, excess))
 }
 
 #[test]
@@ -174,8 +175,9 @@ fn readers_leave_a_replica_that_has_paused_its_replication() {
         let healthy = client_of(&cluster, &[*region.stores.iter().max().unwrap() as usize - 1]);
         assert_eq!(outsider.get("key").await.unwrap().receipt.unwrap().store_id, 1);
 
-        let _filler = fill_until(&disk, 2);
         eventually(SETTLE, "the removal names the disk", async || {
+            // The store can free space at any time, for example by deleting a replica that has moved.
+            let _filler = fill_until(&disk, 2);
             let said = flaredb(&cluster, &["member", "remove", "1", "--dry-run"]).await;
             ensure(
                 said.as_ref().is_err_and(|it| it.contains("its disk is full")),
