@@ -29,17 +29,8 @@ fn check(seed: u64, stores: u64, features: &[Feature]) -> Report {
         "{command}: {:?}",
         report.exercised
     );
-    let replay = || {
-        let (is_ok, text) = simulator(command.strip_prefix("rdb-sim ").unwrap());
-        assert!(is_ok, "{text}");
-        text.split_once("trace: ").unwrap().1[..16].to_owned()
-    };
-    let traces = [format!("{:016x}", report.trace.0), replay()];
-    // The gRPC libraries read the real clock and an unseeded RNG. There, two of three runs must be equal.
-    assert!(
-        traces[0] == traces[1] || features.contains(&Grpc) && traces.contains(&replay()),
-        "{command}: {traces:?}"
-    );
+    let (is_ok, text) = simulator(command.strip_prefix("rdb-sim ").unwrap());
+    assert!(is_ok && text.contains(&format!("trace: {:016x}", report.trace.0)), "{text}");
     report
 }
 
