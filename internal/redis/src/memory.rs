@@ -22,6 +22,8 @@ pub struct Memory {
     pub now_ms: i64,
     /// The time to live of a key that is written without one.
     pub default_ttl_ms: Option<i64>,
+    /// The number of recent reads that every key reports, under an LFU policy.
+    pub read_count: Option<u32>,
     is_eventual: bool,
     records: BTreeMap<Bytes, Record>,
     rows: BTreeMap<Bytes, Record>,
@@ -111,6 +113,10 @@ impl Storage for Memory {
 
     fn default_ttl_ms(&self) -> Option<i64> {
         self.default_ttl_ms
+    }
+
+    fn read_count(&self, _: &[u8]) -> Option<u32> {
+        self.read_count
     }
 
     fn check_read(&self, _: &[u8]) -> Result<(), Abort> {

@@ -11,7 +11,9 @@ use arc_swap::ArcSwap;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::{CacheReads, CacheReadsReply, Eviction, NamespaceRow, peer_request};
+use rdb_proto::raft::{
+    CacheReads, CacheReadsReply, Eviction, EvictionOrder, NamespaceRow, peer_request,
+};
 use rdb_raft::transport::Lane;
 use rdb_region::eviction::{ReadTimes, hash_of};
 use rdb_request::operation::name_of;
@@ -47,6 +49,11 @@ pub(super) struct Cache {
     exhausted_at: Mutex<Option<Instant>>,
 }
 
+/// Whether a namespace has an LFU policy. Its reads are counted even without a size to keep, for `OBJECT FREQ`.
+pub(super) fn counts_reads(row: &NamespaceRow) -> bool {
+    !row.deleted && row.quota.is_some_and(|it| it.evict_order() == EvictionOrder::Frequency)
+}
+
 impl KeyService {
     /// Runs the tasks of each cache. Never returns.
     pub(in crate::api) async fn run_caches(self: Arc<Self>) {
@@ -60,7 +67,7 @@ impl KeyService {
                     tasks::spawn_vital(self.clone().run_cache(row.name.clone(), cache.clone()));
                 (row.name.clone(), cache, AbortOnDropHandle::new(task))
             };
-            let rows = tables.namespaces.values().filter(|row| row.evicts());
+            let rows = tables.namespaces.values().filter(|row| row.evicts() || counts_reads(row));
             running = rows
                 .map(|row| (row.id, running.remove(&row.id).unwrap_or_else(|| start(row))))
                 .collect();
@@ -98,11 +105,14 @@ impl KeyService {
         }
     }
 
-    /// The number of recent reads of a key, if its namespace is a cache with an LFU policy.
+    /// The number of recent reads of a key, if its namespace has an LFU policy.
     pub(super) fn read_count(&self, namespace: &str, key: &[u8]) -> Option<u32> {
         let count =
             |cache: &Arc<Cache>| cache.reads.load().count(hash_of(key), self.router.unix_ms());
-        self.caches.load().get(name_of(namespace)).and_then(count)
+        let name = name_of(namespace);
+        // Counting begins a moment after the policy is set or the store has started.
+        counts_reads(self.namespaces.tables().namespace(name)?)
+            .then(|| self.caches.load().get(name).and_then(count).unwrap_or(0))
     }
 
     async fn report_reads(&self, name: &str, cache: &Cache) {

@@ -9,10 +9,10 @@
 //! - The policy is confirmed after the victims are chosen. Only an eventual replica without a quorum goes by what it last knew.
 
 use super::KeyService;
-use super::caches::Cache;
+use super::caches::{Cache, counts_reads};
 use crate::region::{Receipts, Region};
 use futures::{StreamExt, stream};
-use rdb_proto::raft::{EvictionOrder, NamespaceRow, WriteOp, write_op::Kind};
+use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind};
 use rdb_region::eviction::{ReadTimes, Replica, Selector, Size, Victim, share_of_excess};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
@@ -56,8 +56,7 @@ impl KeyService {
             sleep(pause).await;
             pause = 10 * INTERVAL;
             let tables = self.namespaces.tables();
-            let order = tables.namespace(name).and_then(|it| it.quota).map(|it| it.evict_order());
-            let counts = order == Some(EvictionOrder::Frequency);
+            let counts = tables.namespace(name).is_some_and(counts_reads);
             if cache.reads.load().counts() != counts {
                 cache.reads.store(Arc::new(ReadTimes::new(counts)));
             }

@@ -13,7 +13,7 @@ pub(super) const CASES: Cases = Cases {
         (unordered_page, &["SCAN 0 COUNT 1000 [MATCH $glob] [TYPE $type]"]),
         (shape, &["RANDOMKEY"]),
         (any_number, &["OBJECT {IDLETIME|REFCOUNT} $key", "MEMORY USAGE $key [SAMPLES $count]"]),
-        (error_code, &["OBJECT {FREQ $key|ENCODING|x $key}"]),
+        (|reply| any_number(error_code(reply)), &["OBJECT {FREQ $key|ENCODING|x $key}"]),
         (|reply| rounded(reply, 10_000), &["TTL {$key|$key|$empty}"]),
         (|reply| rounded(reply, 10_000_000), &["PTTL $key"]),
         (deadline, &["PEXPIRETIME $key"]),

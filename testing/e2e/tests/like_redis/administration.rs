@@ -101,6 +101,32 @@ async fn a_pause_holds_back_the_writes_of_every_store_until_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_lfu_policy_without_a_limit_counts_reads_from_the_moment_it_is_set() {
+    let mut store = Server::flaredb();
+    let mut client = store.start("--maxmemory-policy noeviction").await;
+    client
+        .expect(&[
+            ("SET hot 1", "+OK"),
+            ("OBJECT FREQ hot", "-ERR An LFU maxmemory policy is not selected"),
+            ("CONFIG SET maxmemory-policy allkeys-lfu", "+OK"),
+            ("OBJECT FREQ hot", ":5"),
+        ])
+        .await;
+    eventually(START, "the reads are counted", async || {
+        client.pipeline(&[("GET hot", "\"1"); 100]).await;
+        let frequency = client.run("OBJECT FREQ hot").await;
+        ensure(frequency[1..].parse::<u8>().is_ok_and(|it| it > 12), frequency)
+    })
+    .await;
+    client
+        .expect(&[
+            ("CONFIG SET maxmemory-policy allkeys-lru", "+OK"),
+            ("OBJECT FREQ hot", "-ERR An LFU maxmemory policy is not selected"),
+        ])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_lfu_cache_keeps_its_hot_key_and_the_cli_finds_it() {
     let Some(tool) = Tool::find("redis-cli") else { return };
     let mut store = Server::flaredb();

@@ -19,7 +19,7 @@ pub(crate) static COMMANDS: &[Command] = &[
 const HELP: [&str; 6] = [
     "OBJECT <subcommand> [<key>]. Subcommands are:",
     "ENCODING <key>: the encoding that Valkey would use for the value.",
-    "FREQ <key>: the logarithmic counter of its reads, in a cache with an LFU policy.",
+    "FREQ <key>: the logarithmic counter of its reads, under an LFU policy.",
     "IDLETIME <key>: always 0.",
     "REFCOUNT <key>: always 1.",
     "HELP: this text.",

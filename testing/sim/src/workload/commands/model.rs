@@ -9,7 +9,7 @@ use crate::clock::EPOCH_MS;
 use bytes::{Buf, Bytes};
 use rdb_cases::frame::error_code;
 use rdb_cases::{Command, Frame};
-use rdb_proto::raft::Eviction;
+use rdb_proto::raft::{Eviction, EvictionOrder};
 use rdb_redis::memory::Memory;
 use rdb_redis::output::Output;
 use rdb_redis::storage::Storage;
@@ -47,6 +47,7 @@ impl Model {
         let mut memory = Memory::default();
         (memory.now_ms, memory.default_ttl_ms) =
             (EPOCH_MS as i64, policies.ttl.map(|it| it.as_millis() as i64));
+        memory.read_count = (policies.evict_order == EvictionOrder::Frequency as i32).then_some(0);
         Model { memory, evict: policies.evict, is_resp3 }
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct Policies {
     pub(crate) ttl: Option<Duration>,
     pub(super) evict: Eviction,
     /// An `EvictionOrder`.
-    evict_order: i32,
+    pub(super) evict_order: i32,
     max_keys: u64,
     max_bytes: u64,
     max_rate: u64,
