@@ -33,6 +33,8 @@ mod outages;
 pub mod plan;
 pub mod process;
 mod read_errors;
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+mod real_clock;
 mod record_cache;
 mod replica_observer;
 pub mod resp;

@@ -78,6 +78,8 @@ const FIRST_FAULT_MS: u64 = 2_000;
 /// # Errors
 /// The async runtime cannot be created.
 pub fn run(options: &RunOptions) -> std::io::Result<Report> {
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+    let _stopped = crate::real_clock::Stopped::new();
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     no_panic::listen();
