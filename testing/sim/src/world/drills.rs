@@ -98,6 +98,7 @@ impl World {
         if is_timely && self.has(Commands) {
             self.write_between_steps().await?;
             self.switch_among_renames().await?;
+            self.rename_twice().await?;
         }
         if is_timely && self.has(Fields) && self.has(Weather) {
             self.write_among_expiring_fields().await?;

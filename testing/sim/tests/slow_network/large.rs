@@ -64,6 +64,30 @@ async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_ag
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rename_of_a_half_written_target_lists_the_other_half_as_conflicts() {
+    for last in ["next", "from"] {
+        let cluster = Cluster::with_large_hash().await;
+        cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
+        let again = async {
+            while !matches!(cluster.redis(1, "HLEN to").await, Ok(Reply::Integer(3..))) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            cluster.redis(1, &format!("RENAME to {last}")).await
+        };
+        let replies = tokio::join!(biased; cluster.redis(0, "RENAME from to"), again);
+        assert_eq!(replies, (Ok(Reply::ok()), Ok(Reply::ok())));
+        let Ok(Reply::Integer(moved)) = cluster.redis(1, &format!("HLEN {last}")).await else {
+            panic!("{last} has no length")
+        };
+        assert!((3..FIELDS as i64 / 2).contains(&moved), "{moved}");
+        cluster.until_lengths(last, moved as usize).await;
+        cluster.until_lengths("to", 0).await;
+        let left = FIELDS as u64 - moved as u64;
+        until("the rest is listed", || (0..2).all(|it| cluster.state(it).conflicts == left)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
     let cluster = Cluster::with_large_hash().await;
     cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 110_000));

@@ -48,7 +48,7 @@ impl Cluster {
         cluster
     }
 
-    fn state(&self, store: usize) -> EventualState {
+    pub(super) fn state(&self, store: usize) -> EventualState {
         EventualState::load(DATA, CART.1, &*self.stores[store].disk.engine).unwrap()
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const KEEPS: &str = "a large command keeps a later write";
+const MOVES: &str = "concurrent renames keep each element, or list it as a conflict";
 const WHOLE: &str = "a switch finds a gap between large commands";
 /// A large command, the write, and a read that must give 7.
 const RACES: [[&str; 3]; 2] = [
@@ -44,6 +45,44 @@ impl World {
             self.counts.add("writes during large commands");
         }
         Some(())
+    }
+
+    /// Another store renames the target of a `RENAME` as soon as it has a part of it.
+    pub(super) async fn rename_twice(&mut self) -> Option<()> {
+        let (name, net) = ("contested", self.client_net.clone());
+        self.create_unsharded(name, Mode::Eventual).await?;
+        self.settle_map().await?;
+        let [first, second, ..] = self.holders(name)?.0[..] else { return Some(()) };
+        let members = String::from_iter((10..30).map(|it| format!(" {it}")));
+        self.run_job(name, first, &format!("SADD {{k}}a{members}")).await?;
+        let call = |store, job| net.call(store, CALL_TIMEOUT * 2, run(name, job));
+        let again = async {
+            let give_up = Instant::now() + CALL_TIMEOUT;
+            let mut replies = Vec::new();
+            while replies != [Reply::ok()] && Instant::now() < give_up {
+                replies = call(second, "RENAME {k}b {k}c").await.ok()?;
+            }
+            Some(())
+        };
+        let (Ok(_), Some(())) = self.during(join(call(first, "RENAME {k}a {k}b"), again)).await?
+        else {
+            return Some(());
+        };
+        let give_up = Instant::now() + liveness::WITHIN;
+        loop {
+            let found = self.run_job(name, second, "SUNION {k}a {k}b {k}c").await?;
+            let (kept, listed) =
+                (numbers_of(&found).unwrap_or_default().concat(), self.conflicts_of(name));
+            let is_listed = |it: &u64| listed.iter().any(|(_, member)| *member == it.to_string());
+            let lost = Vec::from_iter((10..30).filter(|it| !kept.contains(it) && !is_listed(it)));
+            if lost.is_empty() || Instant::now() > give_up {
+                if !listed.is_empty() {
+                    self.counts.add("renames of half-written keys");
+                }
+                return self.expect(MOVES, lost.is_empty(), format!("{lost:?} are gone"));
+            }
+            self.during(sleep(Duration::from_millis(200))).await?;
+        }
     }
 
     pub(super) async fn switch_among_renames(&mut self) -> Option<()> {
