@@ -344,6 +344,23 @@ async fn a_corrupt_file_of_another_follower_does_not_stop_the_pruning() {
         .unwrap();
 }
 
+#[test]
+fn the_deployed_followers_shorten_the_keep_only_for_a_true_setting() {
+    let unit = include_str!("../../../../deploy/systemd/flaredb-archive.service");
+    let unit = unit.lines().find_map(|it| it.strip_prefix("ExecStart=/bin/sh -c '")).unwrap();
+    let unit = unit.trim_end_matches('\'').replace("/usr/bin/", "").replace("$$", "$");
+    for script in [&unit, include_str!("../../../../deploy/helm/flaredb/files/archive.sh")] {
+        let has_yes = |value| {
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", &script.replace("exec flaredb", "echo")]).env("ARCHIVE_YES", value);
+            shell.envs(["ARCHIVE_TO", "ARCHIVE_EVERY", "ARCHIVE_KEEP"].map(|it| (it, "x")));
+            String::from_utf8(shell.output().unwrap().stdout).unwrap().contains("--yes")
+        };
+        let values = ["1", "true", "", "0", "false", "no"];
+        assert_eq!(values.map(has_yes), [true, true, false, false, false, false]);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shorter_keep_needs_consent() {
     let cluster = start(1, &[]).await;
@@ -372,7 +389,18 @@ async fn a_shorter_keep_needs_consent() {
         shell.settle().await;
     }
     longer.kill().await.unwrap();
-    shell.settle().await;
+    // The other follower now writes its full points by the longer retention too.
+    let full_points =
+        || shell.files().iter().filter(|it| it.to_string_lossy().contains("_full_")).count();
+    eventually(TIMEOUT, "points are no longer full", async || {
+        let before = full_points();
+        for _ in 0..5 {
+            shell.settle().await;
+        }
+        ensure(full_points() == before, "another full point")
+    })
+    .await
+    .unwrap();
     shorter.kill().await.unwrap();
     shorter = shell.follow("--keep 200ms");
     for _ in 0..5 {

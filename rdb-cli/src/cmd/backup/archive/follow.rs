@@ -79,8 +79,6 @@ struct Follower<'a> {
     source: Cell<Option<u32>>,
     /// The files that this process has written or listed.
     known: RefCell<HashSet<u64>>,
-    /// The longest retention of another follower that has written meanwhile.
-    others_keep_ms: Cell<u64>,
     /// Whether this process has stored a point.
     has_begun: Cell<bool>,
     /// When a full point last failed. The changes may still fit, and pruning then makes space.
@@ -105,7 +103,7 @@ impl Follow {
             return Err(Error::Usage("--keep must be at least as long as --every".to_owned()));
         }
         self.recipients.cipher(&self.archive)?;
-        let mut follower = Follower {
+        let follower = Follower {
             options: &self,
             shared,
             archive: Archive::open(&self.archive)?,
@@ -113,7 +111,6 @@ impl Follow {
             stored: RefCell::default(),
             source: Cell::default(),
             known: RefCell::default(),
-            others_keep_ms: Cell::default(),
             has_begun: Cell::default(),
             full_failed_at: Cell::default(),
             wants_pruning: Notify::new(),
@@ -140,7 +137,7 @@ fn note_unusable(file: &str, why: &str) {
 
 impl Follower<'_> {
     /// Continues from the latest point whose chain is complete.
-    async fn resume(&mut self) -> Result<(), Error> {
+    async fn resume(&self) -> Result<(), Error> {
         let index = self.archive.index().await?;
         if let Some(first) = index.entries().first() {
             self.source.set(Some(first.source));
@@ -190,7 +187,7 @@ impl Follower<'_> {
     }
 
     /// Keeps a forgotten or mistyped flag from ending the encryption, or from pruning the history.
-    fn adopt_settings(&mut self, last: &Point) -> Result<(), Error> {
+    fn adopt_settings(&self, last: &Point) -> Result<(), Error> {
         self.check_source(source_of(&last.cluster_id, self.shared.given_namespace()))?;
         let location = &self.archive.location;
         if last.recipients != 0 && self.options.recipients.is_empty() {
@@ -198,12 +195,12 @@ impl Follower<'_> {
                 "{location} is encrypted: give --encrypt-to, or choose a new place for an archive that is not"
             )));
         }
-        if last.keep_ms > self.schedule.keep_ms && !self.options.yes {
+        if last.keep_ms > self.keep_ms() && !self.options.yes {
             let keep = age(last.keep_ms);
             exit::note(&format!(
                 "flaredb: warning: {location} continues with its --keep of {keep}. To shorten that, add --yes"
             ));
-            self.schedule.keep_ms = last.keep_ms;
+            self.schedule.keep_ms.set(last.keep_ms);
         }
         Ok(())
     }
@@ -384,9 +381,8 @@ impl Follower<'_> {
         }
     }
 
-    /// The retention in force. Points record it, so that a restart finds it.
     fn keep_ms(&self) -> u64 {
-        self.schedule.keep_ms.max(self.others_keep_ms.get())
+        self.schedule.keep_ms.get()
     }
 
     /// Reads the newest intact file that another follower has written since the last listing.
@@ -401,7 +397,7 @@ impl Follower<'_> {
                 exit::note(&format!(
                     "flaredb: warning: another follower has a --keep of {keep}, which now applies. To shorten it, stop both and start with --yes"
                 ));
-                self.others_keep_ms.set(keep_ms);
+                self.schedule.keep_ms.set(keep_ms);
             }
             break;
         }

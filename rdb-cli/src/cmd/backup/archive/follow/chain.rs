@@ -3,6 +3,7 @@
 use crate::cmd::backup::archive::drops;
 use crate::cmd::backup::archive::name::{Entry, Flags};
 use rdb_proto::archive::Point;
+use std::cell::Cell;
 use std::time::Duration;
 
 const MINUTE_MS: u64 = 60_000;
@@ -70,17 +71,18 @@ pub(super) enum Wanted {
 
 pub(super) struct Schedule {
     every_ms: u64,
-    pub(super) keep_ms: u64,
+    /// The retention in force, which may be that of the archive or of another follower. Points record it.
+    pub(super) keep_ms: Cell<u64>,
 }
 
 impl Schedule {
     pub(super) fn new(every: Duration, keep: Duration) -> Schedule {
         let ms = |it: Duration| it.as_millis().try_into().unwrap_or(u64::MAX);
-        Schedule { every_ms: ms(every), keep_ms: ms(keep) }
+        Schedule { every_ms: ms(every), keep_ms: ms(keep).into() }
     }
 
     pub(super) fn pruning_interval(&self) -> Duration {
-        Duration::from_millis((self.keep_ms / 4).clamp(500, 10 * MINUTE_MS))
+        Duration::from_millis((self.keep_ms.get() / 4).clamp(500, 10 * MINUTE_MS))
     }
 
     /// `taken` is the latest point, and `stored` the latest that has left the queue. The times are the cluster's.
@@ -92,8 +94,8 @@ impl Schedule {
         if stored.is_broken || taken.point.recipients != recipients {
             return Wanted::NewChain;
         }
-        let is_old =
-            taken.point.time_ms.abs_diff(stored.full.time_ms) >= self.keep_ms.min(24 * HOUR_MS);
+        let is_old = taken.point.time_ms.abs_diff(stored.full.time_ms)
+            >= self.keep_ms.get().min(24 * HOUR_MS);
         let is_long = stored.changed_bytes > 2 * stored.full.bytes.max(MIN_FULL_BYTES);
         let is_readable = taken.point.namespaces.iter().all(|it| it.unread.is_empty());
         if (is_old || is_long || stored.is_unchecked) && is_readable {
@@ -113,7 +115,7 @@ impl Schedule {
             has_unread: point.namespaces.iter().any(|it| !it.unread.is_empty()),
         };
         let is_covered = taken.is_some_and(|it| {
-            point.time_ms.abs_diff(it.file.time_ms) < MINUTE_MS.min(self.keep_ms / 4)
+            point.time_ms.abs_diff(it.file.time_ms) < MINUTE_MS.min(self.keep_ms.get() / 4)
                 && it.file.flags.is_aligned >= flags.is_aligned
         });
         let (time_ms, id, parent) = (point.time_ms, point.id, point.parent);
