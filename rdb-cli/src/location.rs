@@ -47,6 +47,11 @@ impl Existing {
         2 * bytes + Existing::OVERHEAD_BYTES < self.bytes
     }
 
+    /// Whether it is over a tenth larger than a new file, before that is encrypted.
+    pub(crate) fn is_larger(&self, bytes: u64) -> bool {
+        bytes + bytes / 10 + Existing::OVERHEAD_BYTES < self.bytes
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         encryption::is_encrypted(&self.head)
     }

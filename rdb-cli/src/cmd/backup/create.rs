@@ -50,7 +50,10 @@ impl Create {
                 && let Some(old) = self.file.existing().await?
             {
                 self.check_replacing(&old, &contents, bytes).map_err(|why| self.file.kept(why))?;
+                // Only its size can show that an encrypted file has other namespaces.
+                let may_have_others = old.is_encrypted() && shared.given_namespace().is_some();
                 if old.is_far_larger(bytes)
+                    || (may_have_others && old.is_larger(bytes))
                     || may_have_holes(&old, &contents)
                     || (old.is_encrypted() && has_lost_shards(&client, &contents).await)
                     || self.loses_records(&old, &contents, shared).await

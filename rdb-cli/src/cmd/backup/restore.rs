@@ -138,12 +138,20 @@ impl Restore {
         let mut blocks = blocks.peekable();
         let batch_bytes = MAX_BATCH_BYTES.min(cluster.max_request_bytes / 2) as usize;
         let mut out = Output::list(shared.output, RESTORED);
+        let are_compared = jobs.iter().all(Job::has_source);
         for job in &jobs {
             if job.is_done() {
-                exit::note(&format!(
-                    "flaredb: {} was already restored from this backup",
-                    job.run.name
-                ));
+                // That is no error: an application may use the namespaces that are back while the others are not.
+                let name = &job.run.name;
+                exit::note(&match are_compared
+                    || job.run.only_lost
+                    || job.is_unchanged(&client).await?
+                {
+                    true => format!("flaredb: {name} was already restored from this backup"),
+                    false => format!(
+                        "flaredb: warning: {name} was restored from this backup earlier, differs from it by now, and is left as it is. To discard its changes, delete it and run the command again"
+                    ),
+                });
                 continue;
             }
             if job.run.target.finishing && job.run.target.source == job.source {
@@ -291,6 +299,17 @@ async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), 
             }
             Err(error) => return Err(error.into()),
         }
+    }
+    let has_password = |it: &rdb_proto::raft::TokenRow| {
+        it.name == "default" && it.user.as_ref().is_some_and(|it| !it.takes_any_password)
+    };
+    if header.tokens.iter().any(has_password)
+        && client.auth_status().await.is_ok_and(|it| !it.enabled)
+    {
+        exit::note(
+            "flaredb: warning: the password of the user default is not restored, so anyone who can connect can read and write the data. Start the store with --requirepass, or use TLS and `flaredb auth enable`",
+        );
+        return Ok(());
     }
     crate::cmd::token::warn_if_disabled(client).await;
     Ok(())

@@ -4,6 +4,7 @@ use super::import_redis::start;
 use super::real_stores::endpoints;
 use super::{nowhere, run};
 use rdb_e2e::resp::Resp;
+use rdb_e2e::tool::Tool;
 use std::fs;
 
 /// Runs a Lua statement for each `i` from 1 to `count`.
@@ -124,4 +125,64 @@ async fn a_flushed_namespace_does_not_count_as_restored() {
     // The first namespace has as many keys as in the backup, but other ones.
     store.expect(&[("MSET 1 x 2 x 3 x 4 x 5 x", "+OK")]).await;
     expect(&at, &restore, 1, "hold data: default.");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_restore_names_what_has_changed_although_another_namespace_was_deleted() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, file) = (endpoints(&cluster), cluster.dir().join("backup").display().to_string());
+    let restore = ["backup", "restore", &file];
+    store.load_library().await;
+    store.expect(&[("SELECT 1", "+OK"), ("SET other 1", "+OK"), ("SELECT 0", "+OK")]).await;
+    store.expect(&[("SET k good PXAT 4000000000000", "+OK")]).await;
+    expect(&at, &["backup", "create", &file], 0, "");
+    for change in ["PING", "SET k bad KEEPTTL", "PEXPIREAT k 4000000000001", "FUNCTION FLUSH"] {
+        store.expect(&[("FLUSHALL", "+OK")]).await;
+        expect(&at, &restore, 0, "");
+        assert!(!store.run(change).await.starts_with('-'));
+        expect(&at, &["ns", "delete", "db1", "--yes"], 0, "");
+        let said = match change {
+            "PING" => "default was already restored",
+            _ => "warning: default was restored from this backup earlier, differs",
+        };
+        expect(&at, &restore, 0, said);
+        expect(&at, &["-n", "db1", "get", "other"], 0, "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_backup_of_one_namespace_keeps_a_larger_one() {
+    let Some(keygen) = Tool::find("age-keygen") else { return };
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let (at, dir) = (endpoints(&cluster), tempfile::tempdir().unwrap());
+    let key = cluster.dir().join("key").display().to_string();
+    keygen.run(&["-o", &key], b"").await;
+    let recipient = keygen.run(&["-y", &key], b"").await;
+    for (db, keys) in [("SELECT 0", 3000), ("SELECT 1", 1000)] {
+        store.expect(&[(db, "+OK")]).await;
+        repeat(&mut store, keys, "redis.call('SET', i, redis.sha1hex(i .. redis.call('TIME')[2]))")
+            .await;
+    }
+    let file = dir.path().join("backup").display().to_string();
+    let all = ["backup", "create", &file, "--encrypt-to", recipient.trim()];
+    let one = [&all[..], &["-n", "default"]].concat();
+    for (args, files) in [(&all[..], 1), (&all, 1), (&one, 2), (&one, 2)] {
+        expect(&at, args, 0, "");
+        assert_eq!(dir.path().read_dir().unwrap().count(), files, "{args:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_says_that_it_leaves_a_store_without_its_password() {
+    let ((old, _old_ports, mut store), (new, _new_ports, _)) = (start(&[]).await, start(&[]).await);
+    let [open, closed, password] =
+        ["open", "closed", "password"].map(|it| old.dir().join(it).display().to_string());
+    let warning = "password of the user default is not restored";
+    expect(&endpoints(&old), &["backup", "create", &open], 0, "");
+    store.expect(&[("CONFIG SET requirepass a-long-password", "+OK")]).await;
+    fs::write(&password, "a-long-password").unwrap();
+    expect(&endpoints(&old), &["--password-file", &password, "backup", "create", &closed], 0, "");
+    let ran = run(&endpoints(&new), &["backup", "restore", &open, "--tokens"]);
+    assert!(ran.code == 0 && !ran.err.contains(warning), "{}", ran.err);
+    expect(&endpoints(&new), &["backup", "restore", &closed, "--tokens"], 0, warning);
 }

@@ -43,7 +43,7 @@ impl Job<'_> {
         self.holds_data() && self.was_restored()
     }
 
-    /// Whether the namespace holds exactly what the backup does. Reads all of it, unless the numbers of keys differ.
+    /// Whether the namespace holds exactly the keys of the backup, and its functions. Reads all of it, unless the numbers of keys differ.
     pub(super) async fn is_unchanged(&self, client: &Client) -> Result<bool, Error> {
         if self.run.target.keys != self.summary.unexpired {
             return Ok(false);
@@ -53,8 +53,17 @@ impl Job<'_> {
             backup::CreateRequest { namespaces, max_format: format::VERSION, ..Default::default() };
         let (mut blocks, mut digest) = (client.start_backup(request).await?, Digest::default());
         while let Some(block) = blocks.next().await? {
-            if let Some(Kind::Records(batch)) = block.kind {
-                batch.records.iter().for_each(|record| digest.add(record));
+            match block.kind {
+                Some(Kind::Records(batch)) => batch.records.iter().for_each(|it| digest.add(it)),
+                Some(Kind::Namespace(now)) => {
+                    let is_kept = |saved: &raft::Library| {
+                        now.libraries.iter().any(|it| it.source == saved.source)
+                    };
+                    if !self.summary.namespace.libraries.iter().all(is_kept) {
+                        return Ok(false);
+                    }
+                }
+                _ => {}
             }
         }
         Ok(digest == self.summary.digest)
