@@ -41,7 +41,7 @@ const MANY_KEYS: usize = 1024;
 
 /// The commands that an eventual namespace may apply in steps. They write one collection, and lose nothing if they stop halfway.
 pub(super) const DIVISIBLE: &[&str] =
-    &["copy", "rename", "zremrangebylex", "zremrangebyrank", "zremrangebyscore"];
+    &["copy", "rename", "renamenx", "zremrangebylex", "zremrangebyrank", "zremrangebyscore"];
 /// Merging one removed row takes about 2 kB of memory.
 const MAX_REMOVED_ROWS: usize = 1 << 16;
 

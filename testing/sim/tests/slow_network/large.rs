@@ -88,6 +88,36 @@ async fn a_rename_of_a_half_written_target_lists_the_other_half_as_conflicts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_field_that_another_store_writes_before_its_step_makes_a_conflict() {
+    let cluster = Cluster::with_large_hash().await;
+    cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
+    let write = async {
+        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        cluster.redis(1, "HSET to 9 other").await
+    };
+    let replies = tokio::join!(biased; cluster.redis(0, "RENAME from to"), write);
+    assert_eq!(replies, (Ok(Reply::ok()), Ok(Reply::Integer(1))));
+    cluster.until_lengths("to", FIELDS).await;
+    until("the loser is listed", || (0..2).all(|it| cluster.state(it).conflicts == 1)).await;
+    assert_eq!(cluster.redis(0, "HSTRLEN to 9").await, Ok(Reply::Integer(5)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_lists_each_of_many_elements_that_it_has_not_seen() {
+    let cluster = Cluster::start(1, 3, 2).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.disconnect(&[(0, 1), (0, 2), (1, 2)]).await;
+    let members = String::from_iter((0..12_000).map(|it| format!(" {it}")));
+    assert_eq!(cluster.redis(0, &format!("SADD set{members}")).await, Ok(Reply::Integer(12_000)));
+    sleep(Duration::from_millis(10)).await;
+    cluster.put(1, CART.0, "set").await.unwrap();
+    cluster.disconnect(&[]).await;
+    until("all are listed", || cluster.state(0).conflicts == 12_000).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
     let cluster = Cluster::with_large_hash().await;
     cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 110_000));

@@ -19,8 +19,10 @@ use rdb_types::deadlines::Deadlines;
 use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
 
-/// The most conflicts that one delete lists for the elements that it hides. The others count as dropped.
-const MAX_HIDDEN_CONFLICTS: usize = 10_000;
+/// The memory for the conflicts that one delete lists for the elements that it hides. The others count as dropped.
+const MAX_HIDDEN_BYTES: usize = 64 << 20;
+/// What each of them takes beyond its key and value.
+const HIDDEN_OVERHEAD_BYTES: usize = 256;
 
 /// The states that a write or a sync brings for one key.
 pub(super) struct Incoming {
@@ -309,6 +311,7 @@ impl EventualApplier<'_> {
         let prefix = row_key(&owner.user_key(), &[tag]);
         let range = layout::global_range(namespace, &KeyRange::prefix(&prefix));
         let (mut count, mut lost, mut unlisted, mut changed) = (0, Vec::new(), 0, Vec::new());
+        let mut lost_bytes = 0;
         for found in self.scan(&range) {
             let (key, mut row) = found?;
             let mut state = self.merge_state_of(namespace, Some(&row))?;
@@ -316,7 +319,8 @@ impl EventualApplier<'_> {
             let hider = Hider { element: Some((kind, &state)), ..hider };
             for (loser, winner) in self.unseen_losers(&state, hider, source) {
                 let reason = reason_for(source.reason(), is_increment(&state, &loser));
-                match lost.len() < MAX_HIDDEN_CONFLICTS {
+                lost_bytes += key.len() + loser.value.len() + HIDDEN_OVERHEAD_BYTES;
+                match lost_bytes <= MAX_HIDDEN_BYTES {
                     true => lost.push((key.clone(), loser, winner, reason)),
                     false => unlisted += 1,
                 }

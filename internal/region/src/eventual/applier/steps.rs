@@ -5,8 +5,8 @@
 //! - A put of an element, and the delete of a source, have the first step's timestamp. Every write since then wins.
 //! - A removal is dated just after the version that the command saw, and leaves any other version alone.
 //! - An entry claims to have seen only what the first step had, so whatever else it hides is listed as a conflict.
-//! - An element of a `RENAME` that loses to another store's write of the key is written anyway, and so listed as a conflict.
-//!   That store may have moved the part that it had, and the last step deletes the only other copy.
+//! - An element of a `RENAME` that loses to another store's write is written anyway, and so listed as a conflict.
+//!   The last step deletes its only other copy.
 
 use super::EventualApplier;
 use super::accepting::Moment;
@@ -57,7 +57,6 @@ impl EventualApplier<'_> {
                 .writes
                 .iter()
                 .any(|(origin, last)| origin != self.me && last > seen.get(origin));
-        let key_hides_through = if is_contested { Timestamp(0) } else { state.hidden_through() };
         for row in written.into_iter().flat_map(|it| it.rows) {
             let Some(kind) = Kind::of_member(&row.subkey) else { continue };
             let stored = self.record(&row_of(global, &row.subkey))?;
@@ -71,7 +70,7 @@ impl EventualApplier<'_> {
                 }
                 (None, _) => continue,
             };
-            if timestamp <= key_hides_through.max(held.hidden_through()) {
+            if !is_contested && timestamp <= state.hidden_through().max(held.hidden_through()) {
                 continue;
             }
             if row.value.is_some() {
