@@ -62,7 +62,8 @@ impl KeyService {
             }
             let holds_part =
                 |root: &&NamespaceRow| tables.shards_of(root).any(|it| self.router.is_local(it));
-            let Some(root) = tables.namespace(name).filter(|it| it.evicts()).filter(holds_part)
+            let Some(root) =
+                tables.namespace(name).filter(|it| it.evicts() || counts).filter(holds_part)
             else {
                 continue;
             };
@@ -88,6 +89,10 @@ impl KeyService {
             let max_bytes = budget / self.caches.load().len().max(1) as u64;
             if let Some(larger) = cache.reads.load().grown_for(size[0], max_bytes) {
                 cache.reads.store(Arc::new(larger));
+            }
+            if !root.evicts() {
+                pause = if root.shard.is_some() { IDLE_AFTER } else { pause };
+                continue;
             }
             // The elements of an evicted collection count until they are swept, and would otherwise empty the cache.
             let counted = [size[0], if is_sweeping { 0 } else { size[1] }];

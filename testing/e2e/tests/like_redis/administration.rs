@@ -118,6 +118,21 @@ async fn an_lfu_policy_without_a_limit_counts_reads_from_the_moment_it_is_set() 
         ensure(frequency[1..].parse::<u8>().is_ok_and(|it| it > 12), frequency)
     })
     .await;
+    // Reads of many keys leave most of the others at their initial count.
+    for first in (0..50_000).step_by(2500) {
+        assert_eq!(
+            client.run_with("MSET", first..first + 2500, |at| format!("{at} 1")).await,
+            "+OK"
+        );
+    }
+    for first in (40..50_000).step_by(2498) {
+        client.run_with("MGET", first..first + 2498, |at| at.to_string()).await;
+    }
+    let mut unread = 0;
+    for key in 0..40 {
+        unread += u32::from(client.run(&format!("OBJECT FREQ {key}")).await == ":5");
+    }
+    assert!(unread >= 20, "{unread}");
     client
         .expect(&[
             ("CONFIG SET maxmemory-policy allkeys-lru", "+OK"),
