@@ -39,17 +39,22 @@ pub(crate) struct Existing {
 
 impl Existing {
     const HEAD_BYTES: u64 = 64 << 10;
-    /// About what the header of an encrypted file takes.
-    const OVERHEAD_BYTES: u64 = 1 << 10;
+    /// A difference in size that says nothing.
+    const SLACK_BYTES: u64 = 1 << 10;
+
+    /// Its size without the header of an encryption, and without the slack.
+    fn least_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(encryption::header_bytes(&self.head) + Existing::SLACK_BYTES)
+    }
 
     /// Whether it has over twice the size of a new file, before that is encrypted.
     pub(crate) fn is_far_larger(&self, bytes: u64) -> bool {
-        2 * bytes + Existing::OVERHEAD_BYTES < self.bytes
+        2 * bytes < self.least_bytes()
     }
 
     /// Whether it is over a tenth larger than a new file, before that is encrypted.
     pub(crate) fn is_larger(&self, bytes: u64) -> bool {
-        bytes + bytes / 10 + Existing::OVERHEAD_BYTES < self.bytes
+        bytes + bytes / 10 < self.least_bytes()
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {

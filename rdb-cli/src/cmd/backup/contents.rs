@@ -12,7 +12,7 @@ use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
-use rdb_types::deadlines::is_due;
+use rdb_types::deadlines::{self, Deadlines, is_due};
 use rdb_types::element::user_key;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -52,13 +52,28 @@ pub(super) struct Summary {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
+/// Whether a key or a field is due, or a hash has only fields that are.
+fn has_expired(record: &Record, now_ms: u64) -> bool {
+    is_due(record.expires_at_ms, now_ms)
+        || match record.kind {
+            deadlines::BACKUP_KIND => {
+                deadlines::parse_subkey(&record.subkey).is_some_and(|it| is_due(it.0, now_ms))
+            }
+            kind if kind == RecordKind::Hash as u32 => {
+                collection::Header::decode(record.value.clone())
+                    .is_some_and(|it| Deadlines::decode(&it.fields).cover(it.count, now_ms))
+            }
+            _ => false,
+        }
+}
+
 impl Digest {
     pub(super) fn add(&mut self, record: &Record) {
         // A collection's header holds timestamps.
         let is_header =
             RecordKind::from_number(record.stored_kind()).is_some_and(|it| it.is_collection());
         let value = if is_header { &[] } else { &record.value[..] };
-        if record.expires_at_ms == 0 || !is_due(record.expires_at_ms, now_ms()) {
+        if !has_expired(record, now_ms()) {
             let deadline = record.expires_at_ms.to_le_bytes();
             let parts = [&record.key[..], &record.subkey[..], value, &deadline].into_iter();
             let hash = parts.fold(record.kind.into(), |seed, part| xxh3_64_with_seed(part, seed));
@@ -158,7 +173,7 @@ impl Summary {
         }
         self.owner = kind.is_collection().then(identity).flatten();
         self.records += 1;
-        self.unexpired += u64::from(!is_due(record.expires_at_ms, now_ms()));
+        self.unexpired += u64::from(!has_expired(record, now_ms()));
         self.collections += u64::from(kind.is_collection());
         self.bytes += (record.key.len() + record.value.len()) as u64;
         self.measure(&record.key, if kind.is_collection() { &[] } else { &record.value[..] })

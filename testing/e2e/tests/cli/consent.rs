@@ -5,7 +5,9 @@ use super::real_stores::endpoints;
 use super::{nowhere, run};
 use rdb_e2e::resp::Resp;
 use rdb_e2e::tool::Tool;
+use rdb_testkit::wait::{ensure, eventually};
 use std::fs;
+use std::time::Duration;
 
 /// Runs a Lua statement for each `i` from 1 to `count`.
 pub(super) async fn repeat(redis: &mut Resp, count: u32, statement: &str) {
@@ -135,7 +137,20 @@ async fn a_repeated_restore_names_what_has_changed_although_another_namespace_wa
     store.load_library().await;
     store.expect(&[("SELECT 1", "+OK"), ("SET other 1", "+OK"), ("SELECT 0", "+OK")]).await;
     store.expect(&[("SET k good PXAT 4000000000000", "+OK")]).await;
+    // Expiry is no change.
+    store.expect(&[("HSET part stays 1 goes 2", ":2"), ("HSET whole goes 1", ":1")]).await;
+    store
+        .expect(&[
+            ("HEXPIRE part 2 FIELDS 1 goes", "[:1]"),
+            ("HEXPIRE whole 2 FIELDS 1 goes", "[:1]"),
+        ])
+        .await;
     expect(&at, &["backup", "create", &file], 0, "");
+    eventually(Duration::from_secs(30), "the fields expire", async || {
+        ensure(store.run("EXISTS whole").await == ":0", "not yet")
+    })
+    .await
+    .unwrap();
     for change in ["PING", "SET k bad KEEPTTL", "PEXPIREAT k 4000000000001", "FUNCTION FLUSH"] {
         store.expect(&[("FLUSHALL", "+OK")]).await;
         expect(&at, &restore, 0, "");
@@ -166,7 +181,9 @@ async fn an_encrypted_backup_of_one_namespace_keeps_a_larger_one() {
     let file = dir.path().join("backup").display().to_string();
     let all = ["backup", "create", &file, "--encrypt-to", recipient.trim()];
     let one = [&all[..], &["-n", "default"]].concat();
-    for (args, files) in [(&all[..], 1), (&all, 1), (&one, 2), (&one, 2)] {
+    // A long header is no data.
+    let shared = [one.clone(), ["--encrypt-to", recipient.trim()].repeat(200)].concat();
+    for (args, files) in [(&all[..], 1), (&all, 1), (&one, 2), (&shared, 2), (&shared, 2)] {
         expect(&at, args, 0, "");
         assert_eq!(dir.path().read_dir().unwrap().count(), files, "{args:?}");
     }

@@ -105,7 +105,7 @@ impl Schedule {
         }
     }
 
-    /// The file for a point. An unchanged one gets none, unless it shows that the follower ran.
+    /// The file for a point. An unchanged one gets none, unless it shows that the follower ran, or has another retention.
     pub(super) fn file_of(&self, point: &Point, taken: Option<&Tip>, source: u32) -> Option<Entry> {
         let is_late = |it: &Tip| point.time_ms > it.point.time_ms + 2 * self.every_ms + GAP_MS;
         let flags = Flags {
@@ -117,6 +117,7 @@ impl Schedule {
         let is_covered = taken.is_some_and(|it| {
             point.time_ms.abs_diff(it.file.time_ms) < MINUTE_MS.min(self.keep_ms.get() / 4)
                 && it.file.flags.is_aligned >= flags.is_aligned
+                && it.point.keep_ms == point.keep_ms
         });
         let (time_ms, id, parent) = (point.time_ms, point.id, point.parent);
         (!point.is_unchanged || flags.follows_gap || !is_covered).then_some(Entry {
@@ -157,6 +158,15 @@ mod tests {
         }
         files.dedup();
         assert_eq!(files, [(1, false), (61, false), (121, false), (140, true)]);
+    }
+
+    #[test]
+    fn another_retention_is_stored_at_once() {
+        let tip = next(None, 1000, 10);
+        let point =
+            |keep_ms| Point { time_ms: 2000, is_unchanged: true, keep_ms, ..Point::default() };
+        let is_stored = |keep_ms| schedule().file_of(&point(keep_ms), Some(&tip), 1).is_some();
+        assert_eq!([is_stored(0), is_stored(HOUR_MS)], [false, true]);
     }
 
     #[test]
