@@ -33,6 +33,8 @@ pub(crate) fn rejection(reply: &Frame) -> Option<Error> {
         "NOREPLICAS" => Reason::NotReady,
         "NOAUTH" | "NOPERM" | "NOSCRIPT" | "EXECABORT" => Reason::Refused,
         _ if text == "ERR Function not found" => Reason::Refused,
+        // A store can pass this on from another, in the moment before it exits.
+        _ if text.contains("was removed from the cluster") => Reason::Refused,
         code => *Reason::ALL.iter().find(|it| it.as_str().replace('_', "") == code)?,
     };
     let outcome =
