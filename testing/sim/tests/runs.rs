@@ -93,11 +93,12 @@ fn every_command_is_checked_with_tokens_in_both_modes() {
 }
 
 #[test]
-fn expiry_withstands_an_outage_slow_links_and_a_wrong_clock() {
-    let drills: [(&[Feature], _); 3] = [
+fn the_drills_of_expiry_and_of_renames_reach_their_cases() {
+    let drills: [(&[Feature], _); 4] = [
         (&[Caches, Crashes], "caches in outages"),
         (&[Fields, Weather], "writes among expiring fields"),
         (&[Clocks], "starts with a wrong clock"),
+        (&[Commands, Thresholds], "renames of half-written keys"),
     ];
     for (features, event) in drills {
         let reports = (1..=20).map(|seed| {
