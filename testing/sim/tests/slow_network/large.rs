@@ -105,6 +105,23 @@ async fn a_field_that_another_store_writes_before_its_step_makes_a_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_field_that_another_store_removes_before_its_step_stays_removed_after_garbage_collection()
+{
+    let cluster = Cluster::with_large_hash().await;
+    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
+    let remove = async {
+        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        cluster.redis(1, "HDEL to 9").await.unwrap();
+    };
+    let (reply, ()) = tokio::join!(biased; cluster.redis(0, "RENAME from to"), remove);
+    assert_eq!(reply, Ok(Reply::ok()));
+    cluster.until_lengths("from", 0).await;
+    cluster.until_lengths("to", FIELDS - 1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_put_lists_each_of_many_elements_that_it_has_not_seen() {
     let cluster = Cluster::start(1, 3, 2).await;
     sleep(Duration::from_secs(2)).await;

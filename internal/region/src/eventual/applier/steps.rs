@@ -6,7 +6,7 @@
 //! - A removal is dated just after the version that the command saw, and leaves any other version alone.
 //! - An entry claims to have seen only what the first step had, so whatever else it hides is listed as a conflict.
 //! - An element of a `RENAME` that loses to another store's write is written anyway, and so listed as a conflict.
-//!   The last step deletes its only other copy.
+//!   The last step deletes its only other copy. One that loses to its own removal, or to a value with a deadline, is not.
 
 use super::EventualApplier;
 use super::accepting::Moment;
@@ -61,6 +61,8 @@ impl EventualApplier<'_> {
             let Some(kind) = Kind::of_member(&row.subkey) else { continue };
             let stored = self.record(&row_of(global, &row.subkey))?;
             let held = self.merge_state_of(namespace, stored.as_ref())?;
+            let is_lasting =
+                stored.as_ref().is_some_and(|it| !it.tombstone && it.expires_at_ms == 0);
             let timestamp = match (&row.value, stored) {
                 (Some(_), _) => began,
                 (None, Some(stored))
@@ -70,7 +72,10 @@ impl EventualApplier<'_> {
                 }
                 (None, _) => continue,
             };
-            if !is_contested && timestamp <= state.hidden_through().max(held.hidden_through()) {
+            // The entry carries the key's state but not the element's, whose tombstone another replica may have collected.
+            let loses_to_element = timestamp <= held.hidden_through();
+            let loses = loses_to_element || timestamp <= state.hidden_through();
+            if (loses && !is_contested) || (loses_to_element && !is_lasting) {
                 continue;
             }
             if row.value.is_some() {
