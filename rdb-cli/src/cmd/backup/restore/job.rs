@@ -45,7 +45,8 @@ impl Job<'_> {
 
     /// Whether the namespace holds exactly the keys of the backup, and its functions. Reads all of it, unless the numbers of keys differ.
     pub(super) async fn is_unchanged(&self, client: &Client) -> Result<bool, Error> {
-        if self.run.target.keys != self.summary.unexpired {
+        // An expired key is counted until it is removed.
+        if !(self.summary.unexpired..=self.summary.records).contains(&self.run.target.keys) {
             return Ok(false);
         }
         let namespaces = vec![self.run.name.clone()];
