@@ -122,6 +122,43 @@ async fn a_field_that_another_store_removes_before_its_step_stays_removed_after_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_field_that_is_removed_and_then_incremented_before_its_step_has_only_the_increment() {
+    let cluster = Cluster::with_large_hash().await;
+    // Rows are written in the order of their hashes, so some of these are in the last step.
+    let counters = Vec::from_iter((0..100).map(|it| format!("n{it}")));
+    cluster.redis(0, &format!("HSET from {} 1000", counters.join(" 1000 "))).await.unwrap();
+    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
+    let increment = async {
+        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        cluster.redis(1, &format!("HDEL to {}", counters.join(" "))).await.unwrap();
+        for counter in &counters {
+            // Some follow the garbage collection of the removal, and precede their step.
+            sleep(Duration::from_millis(40)).await;
+            let sum = cluster.redis(1, &format!("HINCRBY to {counter} 1")).await;
+            assert_eq!(sum, Ok(Reply::Integer(1)));
+        }
+    };
+    let read = format!("HMGET to {}", counters.join(" "));
+    let watch = async {
+        while cluster.redis(1, "EXISTS from").await != Ok(Reply::Integer(0)) {
+            let values = cluster.redis(1, &read).await;
+            assert!(!format!("{values:?}").contains("1001"), "{values:?}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let (reply, (), ()) =
+        tokio::join!(biased; cluster.redis(0, "RENAME from to"), increment, watch);
+    assert_eq!(reply, Ok(Reply::ok()));
+    cluster.until_lengths("to", FIELDS + counters.len()).await;
+    for store in 0..3 {
+        let ones = Reply::Array(vec![Reply::text("1"); counters.len()]);
+        assert_eq!(cluster.redis(store, &read).await, Ok(ones));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_put_lists_each_of_many_elements_that_it_has_not_seen() {
     let cluster = Cluster::start(1, 3, 2).await;
     sleep(Duration::from_secs(2)).await;

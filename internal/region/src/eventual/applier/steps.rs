@@ -61,8 +61,10 @@ impl EventualApplier<'_> {
             let Some(kind) = Kind::of_member(&row.subkey) else { continue };
             let stored = self.record(&row_of(global, &row.subkey))?;
             let held = self.merge_state_of(namespace, stored.as_ref())?;
-            let is_lasting =
-                stored.as_ref().is_some_and(|it| !it.tombstone && it.expires_at_ms == 0);
+            // An increment makes the row live again, but the put still loses to the removal or the expiry below it.
+            let is_lasting = held.assigned.value.is_some()
+                && held.assigned.expires_at_ms == 0
+                && held.deadline_ms() == 0;
             let timestamp = match (&row.value, stored) {
                 (Some(_), _) => began,
                 (None, Some(stored))
