@@ -30,6 +30,13 @@ pub struct QueueBudget {
     bytes: Arc<AtomicUsize>,
 }
 
+impl QueueBudget {
+    /// The size of the budget.
+    pub fn max_bytes(&self) -> usize {
+        self.max_bytes
+    }
+}
+
 /// A store's queue budgets. They are separate so that clients cannot stop replication.
 #[derive(Clone, Debug)]
 pub struct QueueBudgets {

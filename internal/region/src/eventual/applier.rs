@@ -138,6 +138,8 @@ pub struct EventualApplier<'a> {
     seen_vectors: parking_lot::Mutex<HashMap<(NamespaceId, Dot), VersionVector>>,
     own_entries: Vec<OwnEntry>,
     conflicts: ConflictChanges,
+    /// See [`EventualApplier::list_hidden_within`].
+    max_hidden_bytes: usize,
     checkpoints: Checkpoints,
     touched: BTreeSet<NamespaceId>,
     ids_changed: bool,
@@ -198,6 +200,7 @@ impl<'a> EventualApplier<'a> {
             seen_vectors: Default::default(),
             own_entries: Vec::new(),
             conflicts: ConflictChanges::default(),
+            max_hidden_bytes: usize::MAX,
             checkpoints: Checkpoints::default(),
             touched: BTreeSet::new(),
             ids_changed: false,
@@ -210,6 +213,11 @@ impl<'a> EventualApplier<'a> {
     /// Names the replica, which may share its home with others.
     pub fn within(&mut self, cell: &'a SummaryCell) {
         self.cell = Some(cell);
+    }
+
+    /// Bounds the memory for the conflicts of the elements that one write hides. The others count as dropped.
+    pub fn list_hidden_within(&mut self, max_bytes: usize) {
+        self.max_hidden_bytes = max_bytes;
     }
 
     /// The key to record with a request id. It is empty unless the namespace is a shard.

@@ -217,6 +217,7 @@ async fn do_batch(
     let mut applier =
         EventualApplier::new(shared.core.me, shared.home, engine.as_ref(), writer_state.ids);
     applier.within(&shared.core.cell);
+    applier.list_hidden_within(shared.core.queue_budgets.pushes.max_bytes());
     applier.resume(std::mem::take(&mut writer_state.checkpoints));
     applier.use_log_ids(shared.core.cell.with(|summary| summary.ids));
     applier.expect(records, bytes);

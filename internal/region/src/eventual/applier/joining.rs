@@ -19,10 +19,8 @@ use rdb_types::deadlines::Deadlines;
 use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
 
-/// The memory for the conflicts that one delete lists for the elements that it hides. The others count as dropped.
-const MAX_HIDDEN_BYTES: usize = 64 << 20;
-/// What each of them takes beyond its key and value.
-const HIDDEN_OVERHEAD_BYTES: usize = 256;
+/// The memory that a conflict takes until its batch is written, beyond its key and value.
+const HIDDEN_OVERHEAD_BYTES: usize = 1400;
 
 /// The states that a write or a sync brings for one key.
 pub(super) struct Incoming {
@@ -320,7 +318,7 @@ impl EventualApplier<'_> {
             for (loser, winner) in self.unseen_losers(&state, hider, source) {
                 let reason = reason_for(source.reason(), is_increment(&state, &loser));
                 lost_bytes += key.len() + loser.value.len() + HIDDEN_OVERHEAD_BYTES;
-                match lost_bytes <= MAX_HIDDEN_BYTES {
+                match lost_bytes <= self.max_hidden_bytes {
                     true => lost.push((key.clone(), loser, winner, reason)),
                     false => unlisted += 1,
                 }

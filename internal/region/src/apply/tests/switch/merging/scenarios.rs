@@ -291,6 +291,17 @@ fn a_delete_that_a_third_store_repeats_does_not_conflict_with_what_it_saw() {
 }
 
 #[test]
+fn the_store_of_a_delete_lists_the_elements_that_another_has_no_memory_for() {
+    let mut cluster = Cluster::with(&[(Hset(0), 1)]);
+    cluster.stores[A].max_hidden_bytes = 2000;
+    cluster.run(&[(A, Hset(1), 2), (A, Hset(2), 3), (B, Del, 0)]);
+    cluster.deliver(B, A);
+    cluster.deliver(A, B);
+    let listed = [A, B].map(|it| &cluster.stores[it].local);
+    assert_eq!(listed.map(|it| (it.conflicts, it.conflicts_dropped)), [(1, 1), (2, 0)]);
+}
+
+#[test]
 fn a_retried_transaction_applies_once_on_its_origin_and_on_another_replica() {
     let mut cluster = Cluster::with(&[]);
     let increments = [TxnOp::increment(KEYS[0], 5), TxnOp::increment(KEYS[1], 7)];

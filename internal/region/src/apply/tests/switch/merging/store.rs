@@ -15,6 +15,7 @@ pub(super) struct Store {
     pub(super) local: EventualState,
     pub(super) checkpoints: Checkpoints,
     pub(super) reports: Reports,
+    pub(super) max_hidden_bytes: usize,
 }
 
 impl Store {
@@ -26,6 +27,7 @@ impl Store {
             local: EventualState::default(),
             checkpoints: Checkpoints::default(),
             reports: Reports::default(),
+            max_hidden_bytes: usize::MAX,
         }
     }
 
@@ -42,6 +44,7 @@ impl Store {
         let ids = load_ids(REGION, engine).unwrap();
         let mut applier = EventualApplier::new(self.me, REGION, engine, ids);
         applier.resume(std::mem::take(&mut self.checkpoints));
+        applier.list_hidden_within(self.max_hidden_bytes);
         applier.with(ONE, || self.local.clone());
         let result = work(&mut applier);
         let mut applied = applier.finish();
