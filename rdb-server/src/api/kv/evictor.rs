@@ -55,7 +55,7 @@ impl KeyService {
         loop {
             sleep(pause).await;
             pause = 10 * INTERVAL;
-            let tables = self.namespaces.tables();
+            let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
             let counts = tables.namespace(name).is_some_and(counts_reads);
             if cache.reads.load().counts() != counts {
                 cache.reads.store(Arc::new(ReadTimes::new(counts)));
@@ -91,7 +91,9 @@ impl KeyService {
                 cache.reads.store(Arc::new(larger));
             }
             if !root.evicts() {
-                pause = if root.shard.is_some() { IDLE_AFTER } else { pause };
+                if root.shard.is_some() {
+                    self.namespaces.changed(index, IDLE_AFTER).await;
+                }
                 continue;
             }
             // The elements of an evicted collection count until they are swept, and would otherwise empty the cache.
