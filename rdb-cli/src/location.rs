@@ -41,10 +41,15 @@ impl Existing {
     const HEAD_BYTES: u64 = 64 << 10;
     /// A difference in size that says nothing.
     const SLACK_BYTES: u64 = 1 << 10;
+    /// The same for an encrypted file, of which the size is all that is known. It covers the MAC, the nonce and a tag.
+    const ENCRYPTED_SLACK_BYTES: u64 = 160;
 
     /// Its size without the header of an encryption, and without the slack.
     fn least_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(encryption::header_bytes(&self.head) + Existing::SLACK_BYTES)
+        self.bytes.saturating_sub(match encryption::header_bytes(&self.head) {
+            0 => Existing::SLACK_BYTES,
+            header_bytes => header_bytes + Existing::ENCRYPTED_SLACK_BYTES,
+        })
     }
 
     /// Whether it has over twice the size of a new file, before that is encrypted.

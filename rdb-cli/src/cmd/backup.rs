@@ -3,6 +3,7 @@
 mod archive;
 mod contents;
 mod create;
+mod digest;
 mod format;
 mod restore;
 

@@ -1,5 +1,6 @@
 //! Checks the order and the totals of a backup's blocks, and summarizes them.
 
+use super::digest::Digest;
 use super::format::Decoder;
 use crate::cmd::import::write::now_ms;
 use crate::{output, text};
@@ -12,12 +13,11 @@ use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
-use rdb_types::deadlines::{self, Deadlines, is_due};
+use rdb_types::deadlines::{Deadlines, is_due};
 use rdb_types::element::user_key;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A summary of a backup.
 #[derive(Debug, Default)]
@@ -48,38 +48,12 @@ pub(super) struct Summary {
     pub(super) digest: Digest,
 }
 
-/// A hash of unexpired keys, their contents and their deadlines, which does not depend on their order or versions.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Digest(u64);
-
-/// Whether a key or a field is due, or a hash has only fields that are.
+/// Whether a key is due, or a hash has only fields that are.
 fn has_expired(record: &Record, now_ms: u64) -> bool {
     is_due(record.expires_at_ms, now_ms)
-        || match record.kind {
-            deadlines::BACKUP_KIND => {
-                deadlines::parse_subkey(&record.subkey).is_some_and(|it| is_due(it.0, now_ms))
-            }
-            kind if kind == RecordKind::Hash as u32 => {
-                collection::Header::decode(record.value.clone())
-                    .is_some_and(|it| Deadlines::decode(&it.fields).cover(it.count, now_ms))
-            }
-            _ => false,
-        }
-}
-
-impl Digest {
-    pub(super) fn add(&mut self, record: &Record) {
-        // A collection's header holds timestamps.
-        let is_header =
-            RecordKind::from_number(record.stored_kind()).is_some_and(|it| it.is_collection());
-        let value = if is_header { &[] } else { &record.value[..] };
-        if !has_expired(record, now_ms()) {
-            let deadline = record.expires_at_ms.to_le_bytes();
-            let parts = [&record.key[..], &record.subkey[..], value, &deadline].into_iter();
-            let hash = parts.fold(record.kind.into(), |seed, part| xxh3_64_with_seed(part, seed));
-            self.0 = self.0.wrapping_add(hash);
-        }
-    }
+        || record.kind == RecordKind::Hash as u32
+            && collection::Header::decode(record.value.clone())
+                .is_some_and(|it| Deadlines::decode(&it.fields).cover(it.count, now_ms))
 }
 
 /// Builds [`Contents`] block by block. Errors are messages for the user.

@@ -100,7 +100,7 @@ impl Create {
         if old.is_encrypted() {
             return if self.recipients.is_empty() {
                 Err("is encrypted, and this backup is not")
-            } else if is_empty && is_far_smaller {
+            } else if is_empty && old.is_larger(bytes) {
                 Err("holds data, and this backup has none")
             } else {
                 Ok(())

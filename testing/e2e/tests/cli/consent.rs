@@ -137,6 +137,7 @@ async fn a_repeated_restore_names_what_has_changed_although_another_namespace_wa
     store.load_library().await;
     store.expect(&[("SELECT 1", "+OK"), ("SET other 1", "+OK"), ("SELECT 0", "+OK")]).await;
     store.expect(&[("SET k good PXAT 4000000000000", "+OK")]).await;
+    store.expect(&[("XADD stream 1-1 a b", "\"1-1")]).await;
     // Expiry is no change.
     store.expect(&[("HSET part stays 1 goes 2", ":2"), ("HSET whole goes 1", ":1")]).await;
     store
@@ -151,8 +152,20 @@ async fn a_repeated_restore_names_what_has_changed_although_another_namespace_wa
     })
     .await
     .unwrap();
-    for change in ["PING", "SET k bad KEEPTTL", "PEXPIREAT k 4000000000001", "FUNCTION FLUSH"] {
+    for change in [
+        "PING",
+        "SET k bad KEEPTTL",
+        "PEXPIREAT k 4000000000001",
+        "XSETID stream 9-9",
+        "DEL part",
+        "FUNCTION FLUSH",
+    ] {
         store.expect(&[("FLUSHALL", "+OK")]).await;
+        eventually(Duration::from_secs(30), "the expired hash is removed", async || {
+            ensure(store.run("DBSIZE").await == ":0", "not yet")
+        })
+        .await
+        .unwrap();
         expect(&at, &restore, 0, "");
         assert!(!store.run(change).await.starts_with('-'));
         expect(&at, &["ns", "delete", "db1", "--yes"], 0, "");
@@ -187,6 +200,12 @@ async fn an_encrypted_backup_of_one_namespace_keeps_a_larger_one() {
         expect(&at, args, 0, "");
         assert_eq!(dir.path().read_dir().unwrap().count(), files, "{args:?}");
     }
+    // A few keys are data too.
+    store.expect(&[("FLUSHALL", "+OK")]).await;
+    repeat(&mut store, 16, "redis.call('SET', i, redis.sha1hex(i))").await;
+    expect(&at, &[&all[..], &["--yes"]].concat(), 0, "");
+    store.expect(&[("FLUSHALL", "+OK")]).await;
+    expect(&at, &all, 1, "holds data, and this backup has none");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

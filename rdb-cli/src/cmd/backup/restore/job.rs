@@ -1,8 +1,9 @@
 //! Loads one namespace of a backup, and gives it the backup's settings.
 
 use super::run::Run;
-use crate::cmd::backup::contents::{Digest, Summary};
+use crate::cmd::backup::contents::Summary;
 use crate::cmd::backup::format;
+use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
 use crate::output::Item;
 use rdb_client::Client;
@@ -43,16 +44,16 @@ impl Job<'_> {
         self.holds_data() && self.was_restored()
     }
 
-    /// Whether the namespace holds exactly the keys of the backup, and its functions. Reads all of it, unless the numbers of keys differ.
+    /// Whether the namespace holds exactly the keys of the backup, and its functions. Reads all of it, unless it has more keys.
     pub(super) async fn is_unchanged(&self, client: &Client) -> Result<bool, Error> {
-        // An expired key is counted until it is removed.
-        if !(self.summary.unexpired..=self.summary.records).contains(&self.run.target.keys) {
+        if self.run.target.keys > self.summary.records {
             return Ok(false);
         }
         let namespaces = vec![self.run.name.clone()];
         let request =
             backup::CreateRequest { namespaces, max_format: format::VERSION, ..Default::default() };
-        let (mut blocks, mut digest) = (client.start_backup(request).await?, Digest::default());
+        let mut blocks = client.start_backup(request).await?;
+        let mut digest = self.summary.digest.counterpart();
         while let Some(block) = blocks.next().await? {
             match block.kind {
                 Some(Kind::Records(batch)) => batch.records.iter().for_each(|it| digest.add(it)),
@@ -67,7 +68,7 @@ impl Job<'_> {
                 _ => {}
             }
         }
-        Ok(digest == self.summary.digest)
+        Ok(digest.matches(&self.summary.digest, now_ms()))
     }
 
     /// The backup decides, unless the user does, or the namespace exists: neither kind of sharding converts to the other.
