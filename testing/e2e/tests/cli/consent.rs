@@ -205,7 +205,7 @@ async fn an_encrypted_backup_of_one_namespace_keeps_a_larger_one() {
     repeat(&mut store, 16, "redis.call('SET', i, redis.sha1hex(i))").await;
     expect(&at, &[&all[..], &["--yes"]].concat(), 0, "");
     store.expect(&[("FLUSHALL", "+OK")]).await;
-    expect(&at, &all, 1, "holds data, and this backup has none");
+    expect(&at, &all, 2, "holds data, and this backup has none");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
