@@ -145,16 +145,25 @@ pub(crate) fn report(error: &Error) -> ExitCode {
     ExitCode::from(code(error))
 }
 
-/// Asks for confirmation. Returns `true` without asking if stdin is not a terminal.
-pub(crate) fn confirmed(question: &str) -> bool {
-    if !io::stdin().is_terminal() {
-        return true;
+/// Succeeds if the user agrees to `action`, a verb phrase: with `--yes`, or by answering on a terminal. Input that is
+/// not a terminal is never an answer.
+pub(crate) fn confirm(action: &str, yes: bool) -> Result<(), Error> {
+    if yes {
+        return Ok(());
     }
-    let _ = write!(io::stderr().lock(), "{question} [y/N] ");
+    if !io::stdin().is_terminal() {
+        return Err(Error::Usage(format!(
+            "this would {action}, and there is no terminal to ask on. If you intend that, add --yes. Nothing was changed"
+        )));
+    }
+    let _ = write!(io::stderr().lock(), "This will {action}. Continue? [y/N] ");
     let mut answer = String::new();
     // A read error or the end of the input counts as no.
     let _ = io::stdin().read_line(&mut answer);
-    matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Error::Stopped("nothing was changed".to_owned())),
+    }
 }
 
 /// Prints a line to stderr, ignoring write errors.

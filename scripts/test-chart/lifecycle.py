@@ -110,7 +110,7 @@ class Release:
         lost = self.lose_volume(1)
         eventually("the new store is up", lambda: self.members().get(4) == 1)
         assert lost in self.members()
-        self.flaredb(0, "member", "remove", str(lost), "--accept-missing")
+        self.flaredb(0, "member", "remove", str(lost), "--accept-missing", "--yes")
         self.check(sorted({1, 2, 3, 4} - {lost}))
 
     def upgrade_one_store_at_a_time(self) -> None:

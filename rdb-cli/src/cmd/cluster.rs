@@ -48,7 +48,7 @@ pub(crate) struct Enable {
     /// Replicas of new strong namespaces [default: 3, or all with fewer than three voting stores]
     #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
     default_replicas: Option<u32>,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
     /// Check the request and describe it, without changing anything
@@ -101,16 +101,13 @@ impl Enable {
         }
         if self.dry_run {
             exit::note("flaredb: dry run: the request is possible, and nothing was changed");
-        } else if was_enabled
-            || self.yes
-            || exit::confirmed("Enable placement? It cannot be undone.")
-        {
+        } else {
+            if !was_enabled {
+                exit::confirm("enable placement permanently", self.yes)?;
+            }
             plan = client
                 .enable_placement(EnablePlacementRequest { dry_run: false, ..request })
                 .await?;
-        } else {
-            exit::note("flaredb: nothing was changed");
-            return Ok(ExitCode::from(exit::ERROR));
         }
         let is_enabled = was_enabled || !self.dry_run;
         let state = if is_enabled { "enabled" } else { "not enabled" };

@@ -66,7 +66,7 @@ pub(crate) struct Store {
 pub(crate) struct Remove {
     #[command(flatten)]
     store: Store,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
     /// Check the removal and describe it, without changing anything
@@ -137,10 +137,7 @@ impl Remove {
             item.json["warnings"] = json!(plan.warnings);
             return show(shared, item);
         }
-        if !self.yes && !exit::confirmed(&format!("Remove store {id}? It can never rejoin.")) {
-            exit::note("flaredb: nothing was changed");
-            return Ok(ExitCode::from(exit::ERROR));
-        }
+        exit::confirm(&format!("remove store {id} permanently"), self.yes)?;
         client.remove_member(RemoveMemberRequest { dry_run: false, ..request }).await?;
         let was_leaving = std::cell::Cell::new(false);
         let has_ended = |member: &MemberInfo| {

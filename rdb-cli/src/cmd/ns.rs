@@ -139,7 +139,7 @@ pub(crate) enum Ns {
         /// Let it split by key range, which cannot be undone; a transaction must then stay in one key group
         #[arg(long)]
         sharded: bool,
-        /// Skip the confirmation of --sharded, which only a terminal gets, and let a new cache evict most of its keys
+        /// Confirm --sharded, which is required without a terminal, and let a new cache evict most of its keys
         #[arg(long)]
         yes: bool,
         /// Only show the bytes that --replicas moves, or the recent operations that would fail with --sharded (exit
@@ -151,12 +151,12 @@ pub(crate) enum Ns {
     },
     /// Delete a namespace and all of its data
     ///
-    /// This cannot be undone. On a terminal, asks for confirmation. A protected namespace first
+    /// This cannot be undone. Asks for confirmation, and needs --yes without a terminal. A protected namespace first
     /// needs `ns update --no-protect`.
     Delete {
         /// The namespace
         name: String,
-        /// Skip the confirmation
+        /// Do not ask for confirmation; required without a terminal
         #[arg(long)]
         yes: bool,
     },
@@ -417,9 +417,7 @@ impl Ns {
                 show_namespace(shared, &updated)?;
             }
             Ns::Delete { name, yes } => {
-                if !yes && !exit::confirmed(&format!("Delete {name} and all of its data?")) {
-                    return Err(Error::Io(format!("namespace {name} was not deleted")));
-                }
+                exit::confirm(&format!("delete namespace {name} and all of its data"), yes)?;
                 client.delete_namespace(&name).await?;
                 exit::note(&format!("flaredb: namespace {name} is deleted"));
             }

@@ -6,6 +6,7 @@ mod backup;
 mod bench;
 mod caches;
 mod collections;
+mod confirmation;
 mod consent;
 mod credentials;
 mod debug;
@@ -370,8 +371,7 @@ fn the_status_begins_with_a_verdict() {
 #[test]
 fn store_error_for_an_unimplemented_call_is_printed() {
     let running = Store::start();
-    // Without a terminal, the command does not ask for confirmation.
-    let ran = run(&running.address, &["ns", "delete", "logs"]);
+    let ran = run(&running.address, &["ns", "delete", "logs", "--yes"]);
     assert_eq!((ran.code, ran.out()), (1, ""), "{}", ran.err);
     assert!(ran.err.contains("deleting a namespace failed"), "{}", ran.err);
 }

@@ -83,7 +83,7 @@ impl Verdict {
     ) {
         let (id, address) = name(store);
         let by_hand = format!(
-            "To replace it by hand, run `flaredb member remove {id}`, then `rdb-server {}` on an empty directory of a healthy disk",
+            "To replace it by hand, run `flaredb member remove {id} --yes`, then `rdb-server {}` on an empty directory of a healthy disk",
             join_flags(answer, id)
         );
         let repair = match answer.stores.len() {

@@ -39,8 +39,8 @@ pub(super) async fn convert(client: &Client, name: &str, yes: bool) -> Result<()
     let failing = impacts
         .map(|it| format!("{} recent {} would be {}", it.count, it.operations, it.consequence));
     warn(&Vec::from_iter(failing.chain(change.warnings)));
-    if !(yes || change.was_sharded || exit::confirmed(&format!("Shard {name}?"))) {
-        return Err(Error::Io(format!("namespace {name} was not changed")));
+    if !change.was_sharded {
+        exit::confirm(&format!("shard namespace {name} permanently"), yes)?;
     }
     client.shard_namespace(name, false).await?;
     Ok(())

@@ -140,8 +140,8 @@ async fn every_type_is_restored_as_it_was_through_splits_switches_and_deletions(
             "",
             "SET a 1 EX 9000,HSET h f 1 g 2,HEXPIRE h 9000 FIELDS 1 g,RPUSH l a b c,ZADD z 1 a,XADD x 1-1 f v",
         ),
-        ("cluster enable-placement", "LTRIM l 1 1,HDEL h f,PFADD p a,SADD s a b"),
-        ("ns update shop --sharded", "DEL large,SET zz 1"),
+        ("cluster enable-placement --yes", "LTRIM l 1 1,HDEL h f,PFADD p a,SADD s a b"),
+        ("ns update shop --sharded --yes", "DEL large,SET zz 1"),
         ("ns split shop m", "DEL a,ZADD z 2 b"),
         ("ns set-mode shop eventual", "INCR n,HSET h e 1,SREM s a,DEL zz"),
         ("ns set-mode shop strong", "INCR n,RPUSH l d"),
@@ -416,7 +416,7 @@ async fn a_shorter_keep_needs_consent() {
 async fn a_namespace_without_a_reachable_replica_keeps_its_last_state() {
     let mut cluster = start(3, &[]).await;
     let shell = Shell::of(&cluster);
-    shell.expect("cluster enable-placement", 0, "").await;
+    shell.expect("cluster enable-placement --yes", 0, "").await;
     shell.expect("ns create lone --replicas 1", 0, "").await;
     put_all(&client(&cluster), "lone", numbered(10)).await;
     let holder = eventually(TIMEOUT, "it has one replica", async || {

@@ -113,7 +113,7 @@ async fn a_removal_is_confirmed_even_of_the_store_behind_the_port() {
     let at = &forward(cluster.addr(0)).await;
     json(at, &["ns", "create", "cart", "--mode", "eventual"]);
     for store in [2, 0] {
-        let removed = json(at, &["member", "remove", &(store + 1).to_string()]);
+        let removed = json(at, &["member", "remove", &(store + 1).to_string(), "--yes"]);
         assert_eq!(removed["state"], "removed");
         let ended = cluster.node_mut(store).wait_exit(START).await.unwrap();
         assert_eq!(ended.code(), Some(0));
@@ -146,7 +146,7 @@ async fn tls_and_auth_work_under_another_name() {
     for (name, code) in [("", 4), ("other.example", 4), ("127.0.0.1:50051", 2)] {
         assert_eq!(run_as(name, "token list").code, code, "{name}");
     }
-    for command in ["token rotate app", "token revoke app", "member remove 1 --timeout 30s"] {
+    for command in ["token rotate app", "token revoke app", "member remove 1 --yes --timeout 30s"] {
         let ran = run_as("127.0.0.1", command);
         assert_eq!(ran.code, 0, "{command}: {}", ran.err);
     }

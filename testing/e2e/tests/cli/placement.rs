@@ -113,7 +113,7 @@ async fn shard_a_namespace(cluster: &Cluster) {
     client.txn("big", both, Default::default()).await.unwrap();
     cli.expect("ns update big --sharded --dry-run -o table", 1, "on several key groups  1");
     assert_eq!(cli.json("ns describe big")["sharded"], false);
-    cli.expect("ns update big --sharded", 0, "1 recent transactions");
+    cli.expect("ns update big --sharded --yes", 0, "1 recent transactions");
     for _ in 0..2 {
         assert_eq!(cli.json("ns split big {n}2")["start"], "{n}");
     }

@@ -202,7 +202,7 @@ async fn long_members_keep_their_order_through_conflicts_files_a_split_and_a_swi
         &format!("export -n db1 {file}.jsonl"),
         &format!("import -n imported {file}.jsonl"),
         "cluster enable-placement --yes",
-        "ns update db1 --sharded",
+        "ns update db1 --sharded --yes",
         "ns split db1 m",
         "ns set-mode db1 strong",
     ] {

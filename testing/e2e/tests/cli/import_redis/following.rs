@@ -203,7 +203,7 @@ async fn following_continues_through_both_switches_and_a_split() {
     let mut back = Valkey::start(&[]).await.unwrap();
     let (cluster, _ports, _) = start(&[]).await;
     let at = endpoints(&cluster);
-    assert_eq!(run(&at, &["cluster", "enable-placement"]).code, 0);
+    assert_eq!(run(&at, &["cluster", "enable-placement", "--yes"]).code, 0);
     json(&at, &["ns", "create", "app", "--sharded"]);
     let import = Follower::start(&at, &["import", &source.url(), "-n", "app"]).await;
     let export = Follower::start(&at, &["export", &back.url(), "-n", "app"]).await;
