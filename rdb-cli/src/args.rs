@@ -67,7 +67,7 @@ pub(crate) struct Shared {
      - jsonl  one document per line, streamed\n\
      - raw    values only: the value for get; the version for put, del and cas; key TAB value for \
      scan; event TAB key TAB value for watch\n\
-     \nraw does not escape anything. Use another format if keys or values can contain tabs or \
+     \nraw escapes nothing in a pipe or a file. Use another format if keys or values can contain tabs or \
      newlines.\n\n\
      In JSON, 64-bit integers are strings, and a key or value that is not UTF-8 appears as \
      key_base64 or value_base64. Default: raw for get and incr, table for status; otherwise table on a terminal and jsonl \

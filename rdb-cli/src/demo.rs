@@ -159,12 +159,8 @@ fn report_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> 
         1 => "One promise is broken.".to_owned(),
         several => format!("{several} promises are broken."),
     };
-    let colour = if broken.is_empty() { "32" } else { "31" };
-    screen.plain(&if output::colours() {
-        format!("\x1b[1;{colour}m{verdict}\x1b[0m")
-    } else {
-        verdict
-    })?;
+    let colour = if broken.is_empty() { output::Colour::Green } else { output::Colour::Red };
+    screen.coloured(colour, &verdict)?;
     Ok(broken.is_empty())
 }
 

@@ -1,5 +1,6 @@
 //! Exit codes and error messages. Scripts depend on the codes, so they never change.
 
+use crate::escape::escaped;
 use rdb_client::{ClientError, ErrorKind, Outcome};
 use rdb_types::Reason;
 use std::collections::BTreeMap;
@@ -156,7 +157,7 @@ pub(crate) fn confirm(action: &str, yes: bool) -> Result<(), Error> {
             "this would {action}, and there is no terminal to ask on. If you intend that, add --yes. Nothing was changed"
         )));
     }
-    let _ = write!(io::stderr().lock(), "This will {action}. Continue? [y/N] ");
+    let _ = write!(io::stderr().lock(), "This will {}. Continue? [y/N] ", escaped(action));
     let mut answer = String::new();
     // A read error or the end of the input counts as no.
     let _ = io::stdin().read_line(&mut answer);
@@ -166,9 +167,9 @@ pub(crate) fn confirm(action: &str, yes: bool) -> Result<(), Error> {
     }
 }
 
-/// Prints a line to stderr, ignoring write errors.
+/// Prints a line to stderr, ignoring write errors. It is escaped even in a log, which someone will display.
 pub(crate) fn note(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "{line}");
+    let _ = writeln!(io::stderr().lock(), "{}", escaped(line));
 }
 
 #[cfg(test)]

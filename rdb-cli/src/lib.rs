@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - Only data goes to stdout.
+//! - Stored and remote text reaches a terminal only through `escape`.
 //! - A failure prints its cause and remedy on stderr and exits with a code from `exit`.
 //! - A closed pipe (`flaredb scan | head`) is not a failure.
 
@@ -12,6 +13,7 @@ mod args;
 mod cli;
 mod cmd;
 mod demo;
+mod escape;
 mod exit;
 mod location;
 mod migration;

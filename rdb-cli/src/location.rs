@@ -11,6 +11,7 @@ pub(crate) use encryption::{Cipher, Identities, Input, Keys, Recipients, decrypt
 pub(crate) use folder::{Folder, NewFile};
 
 use crate::cmd::import::write::now_ms;
+use crate::escape::Guard;
 use crate::exit::{self, Error};
 use crate::signals::Signals;
 use rdb_server::config::{ThisHost, expand_home};
@@ -243,14 +244,16 @@ impl Location {
     async fn create(&self) -> io::Result<Sink> {
         let stream = |out| Ok(Sink::Stream(BufWriter::new(out)));
         let path = match self {
-            Location::Standard => return stream(Box::new(io::stdout()) as Box<dyn Write>),
+            Location::Standard => {
+                return stream(Box::new(Guard::new(io::stdout())) as Box<dyn Write>);
+            }
             Location::S3(object) => return object.upload().await.map(Sink::S3),
             Location::Path(path) => path,
         };
         // A rename would replace a device, a pipe or a symbolic link instead of writing to it.
         let path = match fs::metadata(path) {
             Ok(metadata) if metadata.is_file() => fs::canonicalize(path)?,
-            Ok(_) => return stream(Box::new(File::options().write(true).open(path)?)),
+            Ok(_) => return stream(Box::new(Guard::new(File::options().write(true).open(path)?))),
             Err(_) if path.is_symlink() => {
                 return Err(io::Error::other("it is a broken symbolic link"));
             }

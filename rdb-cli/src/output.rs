@@ -4,6 +4,7 @@
 //! document. `jsonl` streams one document per line, so truncated output ends at a line boundary.
 
 use crate::args::Format;
+use crate::escape::{Guard, escaped};
 use crate::exit::Error;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde_json::Value;
@@ -20,7 +21,7 @@ const FALLBACK_COLUMNS: u16 = 80;
 
 /// Writes a command's results to stdout.
 pub(crate) struct Output {
-    out: BufWriter<io::StdoutLock<'static>>,
+    out: BufWriter<Guard<io::StdoutLock<'static>>>,
     format: Format,
     header: &'static [&'static str],
     rows: Vec<Vec<String>>,
@@ -52,7 +53,7 @@ impl Output {
     fn new(chosen: Option<Format>, header: &'static [&'static str], is_list: bool) -> Output {
         let default = if io::stdout().is_terminal() { Format::Table } else { Format::Jsonl };
         Output {
-            out: BufWriter::new(io::stdout().lock()),
+            out: BufWriter::new(stdout()),
             format: chosen.unwrap_or(default),
             header,
             rows: Vec::new(),
@@ -134,10 +135,14 @@ fn shortened(cell: String) -> String {
     }
 }
 
-/// Prints bytes unchanged, for `get`. Adds a missing final newline only on a terminal.
+fn stdout() -> Guard<io::StdoutLock<'static>> {
+    Guard::new(io::stdout().lock())
+}
+
+/// Prints bytes, for `get`. A terminal gets them escaped, and with a final newline. Anything else gets them unchanged.
 pub(crate) fn raw(bytes: &[u8]) -> Result<(), Error> {
-    let mut out = io::stdout().lock();
-    let ends_line = !out.is_terminal() || bytes.ends_with(b"\n");
+    let mut out = stdout();
+    let ends_line = !io::stdout().is_terminal() || bytes.ends_with(b"\n");
     out.write_all(bytes)
         .and_then(|()| if ends_line { Ok(()) } else { out.write_all(b"\n") })
         .and_then(|()| out.flush())
@@ -146,7 +151,26 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Error> {
 
 /// Prints `text` and a newline.
 pub(crate) fn line(text: &str) -> Result<(), Error> {
-    writeln!(io::stdout().lock(), "{text}").map_err(write_failed)
+    writeln!(stdout(), "{text}").map_err(write_failed)
+}
+
+/// The ANSI code of a verdict's colour.
+#[derive(Clone, Copy)]
+pub(crate) enum Colour {
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+}
+
+/// Like [`line()`], with the first line of `text` in colour if [`colours`] are used.
+pub(crate) fn headed(colour: Colour, text: &str) -> Result<(), Error> {
+    if !colours() {
+        return line(text);
+    }
+    let text = escaped(text);
+    let (head, rest) = text.split_at(text.find('\n').unwrap_or(text.len()));
+    writeln!(io::stdout().lock(), "\x1b[1;{}m{head}\x1b[0m{rest}", colour as u8)
+        .map_err(write_failed)
 }
 
 /// Renders a borderless table that fits the terminal's width.
@@ -165,7 +189,8 @@ fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<St
         None => {}
     }
     table.set_header(header.iter().copied());
-    table.add_rows(rows);
+    // Escaping changes the width of a cell, so it comes before the layout.
+    table.add_rows(rows.iter().map(|row| Vec::from_iter(row.iter().map(escaped))));
     for (column, header) in table.column_iter_mut().zip(header) {
         column.set_padding((0, 2));
         // Never wrap an id, because users copy it.

@@ -3,6 +3,7 @@
 //! UTF-8 is printed as text, and other bytes as labelled base64. Arguments are text unless a flag
 //! selects base64.
 
+use crate::escape;
 use crate::exit::Error;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -53,7 +54,7 @@ pub(crate) fn insert(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) 
 /// Formats bytes for a table cell, with control characters escaped.
 pub(crate) fn cell(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        Ok(text) if text.chars().any(char::is_control) => text.escape_debug().to_string(),
+        Ok(text) if text.chars().any(escape::is_control) => text.escape_debug().to_string(),
         Ok(text) => text.to_owned(),
         Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
     }
@@ -91,6 +92,7 @@ mod tests {
         insert(&mut object, "value", &[0xFF, 0x00]);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"käse","value_base64":"/wA="}"#);
         assert_eq!(cell(b"a\nb\x1b[31m"), r"a\nb\u{1b}[31m");
+        assert_eq!(cell("a\u{202e}b".as_bytes()), r"a\u{202e}b");
         assert_eq!(cell(&[0xFF]), "base64:/w==");
     }
 

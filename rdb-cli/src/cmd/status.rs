@@ -39,9 +39,17 @@ pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
         Some(Format::Jsonl) => output::line(&document(&answer, &verdict).to_string())?,
         Some(Format::Raw) => output::line(verdict.word())?,
         // The table is the default even in a pipe, as in `flaredb status | less`.
-        Some(Format::Table) | None => output::line(&screen(&answer, &verdict, output::colours()))?,
+        Some(Format::Table) | None => output::headed(colour(&verdict), &screen(&answer, &verdict))?,
     }
     Ok(exit_code(&verdict))
+}
+
+fn colour(verdict: &Verdict) -> output::Colour {
+    match verdict.word() {
+        "healthy" => output::Colour::Green,
+        "degraded" => output::Colour::Yellow,
+        _ => output::Colour::Red,
+    }
 }
 
 fn exit_code(verdict: &Verdict) -> ExitCode {
@@ -53,10 +61,10 @@ fn exit_code(verdict: &Verdict) -> ExitCode {
 
 /// Renders a status response that the caller has already fetched.
 pub(crate) fn screen_of(answer: &ClusterStatusResponse) -> String {
-    screen(answer, &Verdict::of(answer), output::colours())
+    screen(answer, &Verdict::of(answer))
 }
 
-fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> String {
+fn screen(answer: &ClusterStatusResponse, verdict: &Verdict) -> String {
     let all = regions::list(answer);
     let has_zones = answer.stores.iter().any(|store| !store.zone.is_empty());
     let (shown, further_stores) = placement::notable_stores(answer);
@@ -112,7 +120,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         cells.extend(answer.placement.map(|_| replicas(row.replicas)));
         cells
     });
-    let mut text = opening(verdict, colours);
+    let mut text = opening(verdict);
     let cluster = match answer.cluster_id.as_str() {
         "" => "no cluster yet".to_owned(),
         id => format!("cluster {id}"),
@@ -217,17 +225,8 @@ fn state(store: &StoreSummary) -> String {
 }
 
 /// Formats the verdict, the findings with their advice, and the notes.
-fn opening(verdict: &Verdict, colours: bool) -> String {
-    let colour = match verdict.word() {
-        "healthy" => "32",
-        "degraded" => "33",
-        _ => "31",
-    };
-    let mut text = if colours {
-        format!("\x1b[1;{colour}m{}\x1b[0m", verdict.word())
-    } else {
-        verdict.word().to_owned()
-    };
+fn opening(verdict: &Verdict) -> String {
+    let mut text = verdict.word().to_owned();
     for finding in verdict.findings() {
         text += &format!("\n- {finding}");
     }

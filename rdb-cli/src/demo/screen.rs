@@ -30,6 +30,11 @@ impl Screen {
         self.bar.suspend(|| output::line(text))
     }
 
+    /// Prints a line in colour, without a prefix.
+    pub(super) fn coloured(&self, colour: output::Colour, text: &str) -> Result<(), Error> {
+        self.bar.suspend(|| output::headed(colour, text))
+    }
+
     /// Shows a spinner with a description of the current step.
     pub(super) fn doing(&self, text: impl Into<String>) {
         self.bar.set_style(ProgressStyle::default_spinner());

@@ -11,6 +11,7 @@ mod consent;
 mod credentials;
 mod debug;
 mod encryption;
+mod escapes;
 mod events;
 mod export;
 mod fixtures;

@@ -9,6 +9,7 @@
 
 use super::{mode, mode_parser, state};
 use crate::args::Shared;
+use crate::escape::escaped;
 use crate::exit::{self, Error};
 use crate::output::{self, Item, Output};
 use crate::signals;
@@ -263,7 +264,7 @@ impl Screen {
 
     fn add(&mut self, change: ModeChange) -> Result<(), Error> {
         match &self.bar {
-            Some(bar) => bar.set_message(progress_line(&change)),
+            Some(bar) => bar.set_message(escaped(progress_line(&change))),
             None if should_report(self.reported.as_ref(), &change, Instant::now()) => {
                 self.reported = Some((change.clone(), Instant::now()));
                 if self.out.is_text() {

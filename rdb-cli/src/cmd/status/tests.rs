@@ -91,7 +91,7 @@ fn healthy() {
     assert_eq!((verdict.word(), exit_code(&verdict)), ("healthy", ExitCode::SUCCESS));
     let region = Region::of(&answer, 2);
     assert_eq!((region.leader, region.term, region.applied), (2, 7, 42), "the newest term's word");
-    let screen = screen(&answer, &verdict, false);
+    let screen = screen(&answer, &verdict);
     for part in ["s3:1", "store 2", "default", "strong", "42", "healthy"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
     }
@@ -147,7 +147,7 @@ fn no_quorum_is_exit_code_4_and_says_what_to_do() {
 #[test]
 fn unformed_cluster_waits_for_all_initial_members() {
     let answer = ClusterStatusResponse { answered_by: 1, ..Default::default() };
-    let screen = screen(&answer, &Verdict::of(&answer), false);
+    let screen = screen(&answer, &Verdict::of(&answer));
     for part in ["no cluster yet, as store 1 sees it", "all initial members"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
     }
@@ -226,7 +226,7 @@ fn the_verdict_comes_first_and_each_finding_says_what_to_do() {
     let there = [1, 3].map(|id| store(id, &[(1, 7, 40, true)]));
     let answer = cluster([there.into(), vec![gone(2)]].concat());
     let verdict = Verdict::of(&answer);
-    let screen = screen(&answer, &verdict, false);
+    let screen = screen(&answer, &verdict);
     let mut lines = screen.lines();
     assert_eq!(lines.next(), Some("degraded"));
     let finding = lines.next().unwrap();

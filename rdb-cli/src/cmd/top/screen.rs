@@ -4,6 +4,7 @@
 //! terminal drops whole columns before it truncates any.
 
 use super::model::{MAX_REGIONS, MAX_STORES, Model, NamespaceRow, Rates, StoreRow};
+use crate::escape;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
@@ -52,6 +53,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
     frame.render_widget(table, namespaces);
     let keys_line = " q quit   up/down namespaces   details: flaredb status";
     frame.render_widget(Paragraph::new(keys_line).style(paint.dim()), keys);
+    // ratatui drops the other controls, but can attach a bidirectional one to a cell.
+    for cell in &mut frame.buffer_mut().content {
+        if cell.symbol().contains(escape::is_control) {
+            cell.set_char(char::REPLACEMENT_CHARACTER);
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -416,6 +423,16 @@ mod tests {
         ] {
             assert!(squeezed.contains(part), "no {part:?} in\n{whole}");
         }
+    }
+
+    #[test]
+    fn remote_text_cannot_control_the_terminal() {
+        let (mut model, text) = (model(1), "a\x1b[2J\u{9b}2J\u{202e}b");
+        model.stores[0].address = text.into();
+        model.findings = vec![text.into()];
+        let view = ViewState { stale: text.into(), ..ViewState::default() };
+        let whole = drawn(&model, &view, 120, 24).concat();
+        assert!(whole.contains("[2J") && !whole.contains(escape::is_control), "{whole:?}");
     }
 
     /// A narrow terminal drops columns instead of truncating names, modes or findings.

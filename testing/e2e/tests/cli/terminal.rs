@@ -80,13 +80,18 @@ impl Terminal {
 
     /// Waits for `text`, which must differ from the echo of what was typed.
     pub(super) async fn expect(&self, text: &str) {
+        self.read_through(text).await;
+    }
+
+    /// Like [`Terminal::expect`], and returns the output up to the end of `text`.
+    pub(super) async fn read_through(&self, text: &str) -> String {
         let shown = eventually(TIMEOUT, text, async || {
             let mut screen = self.screen.lock().unwrap();
             let at = screen.find(text).ok_or_else(|| screen.clone())?;
-            screen.drain(..at + text.len());
-            Ok(())
+            let passed: String = screen.drain(..at + text.len()).collect();
+            Ok(passed)
         });
-        shown.await.unwrap();
+        shown.await.unwrap()
     }
 }
 

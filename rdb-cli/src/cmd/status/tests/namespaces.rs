@@ -48,7 +48,7 @@ fn an_eventual_namespace_shows_its_lag_and_whose_writes_are_held() {
             .contains("the writes of store 3 to namespace default have been held at store 2"),
         "{verdict:?}"
     );
-    let screen = screen(&answer, &verdict, false);
+    let screen = screen(&answer, &verdict);
     for part in ["7 writes", "30s", "4 (+3 dropped)", "store 3"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
     }
@@ -114,7 +114,7 @@ fn a_switch_is_a_note_until_it_takes_long() {
     assert_eq!(verdict.word(), "healthy");
     let note = "namespace default has been switching from strong to eventual for 4000ms (waiting for store 3)";
     assert_eq!(verdict.notes, [note]);
-    assert!(screen(&young, &verdict, false).contains(&format!("note: {note}")));
+    assert!(screen(&young, &verdict).contains(&format!("note: {note}")));
     assert_eq!(document(&young, &verdict)["switches"][0]["waiting_for"][0], 3);
 
     let stuck = Verdict::of(&switching(70_000, 2, vec![3]));
@@ -158,7 +158,7 @@ fn a_thousand_namespaces_fit_on_a_screen() {
         })
         .collect();
     let verdict = Verdict::of(&answer);
-    let screen = screen(&answer, &verdict, false);
+    let screen = screen(&answer, &verdict);
     assert!(screen.lines().count() < 40, "{screen}");
     assert!(screen.contains("and 990 more: `flaredb ns modes`"), "{screen}");
     assert!(screen.contains("n777"), "what switches is shown first: {screen}");
@@ -224,7 +224,7 @@ fn many_eventual_namespaces_fit_on_a_screen_and_those_that_lag_come_first() {
             ..Default::default()
         })
         .collect();
-    let screen = screen(&answer, &Verdict::of(&answer), false);
+    let screen = screen(&answer, &Verdict::of(&answer));
     assert!(screen.lines().count() < 50, "{screen}");
     assert!(screen.contains("\nn777") && screen.contains("and 995 more eventual"), "{screen}");
 }

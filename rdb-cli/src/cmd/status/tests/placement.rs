@@ -175,7 +175,7 @@ fn a_zone_with_a_majority_is_a_note_and_its_name_stays_text() {
     answer.stores[6..8].iter_mut().for_each(|store| store.zone = "\x1b[2J".into());
     let verdict = Verdict::of(&answer);
     assert_says(&verdict.notes, "would cost the quorum of region 5");
-    assert!(!screen(&answer, &verdict, false).contains('\x1b'));
+    assert!(!screen(&answer, &verdict).contains('\x1b'));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn fifty_stores_and_a_thousand_regions_stay_readable() {
     );
     assert_says(&verdict.degraded, "too few voters are available in regions 1, 2, 3 and 997 more");
     assert!(verdict.findings().count() <= 10, "{verdict:#?}");
-    let screen = screen(&answer, &verdict, false);
+    let screen = screen(&answer, &verdict);
     assert!(screen.lines().count() < 80, "{screen}");
     assert!(screen.contains("1000 regions: 1000 under-replicated"), "{screen}");
     let model = Model::of(None, &answer, &verdict);
