@@ -20,6 +20,7 @@ mod migration;
 mod output;
 mod records;
 mod signals;
+mod stdin;
 mod text;
 
 use std::process::ExitCode;

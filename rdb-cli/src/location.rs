@@ -14,6 +14,7 @@ use crate::cmd::import::write::now_ms;
 use crate::escape::Guard;
 use crate::exit::{self, Error};
 use crate::signals::Signals;
+use crate::stdin;
 use rdb_server::config::{ThisHost, expand_home};
 use rdb_status::text::utc;
 use std::fmt;
@@ -162,6 +163,12 @@ impl Location {
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
     /// first copied to an unnamed temporary file.
     pub(crate) async fn open(&self, identities: &Identities) -> Result<Input, Error> {
+        let claimed = match self {
+            Location::Standard => stdin::claim("the data"),
+            Location::Path(path) => stdin::claim_if_named(path, "the data"),
+            Location::S3(_) => Ok(()),
+        };
+        claimed.map_err(Error::Usage)?;
         let identities = identities.load()?;
         let input = self
             .try_open()

@@ -9,7 +9,7 @@ use crate::error::ClientError;
 use futures::future::BoxFuture;
 use rdb_tls::{Files, Stream, Tls};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
 /// The TLS files and token for [`crate::Client::with_credentials`]. The default is plaintext without a token.
@@ -23,6 +23,8 @@ use std::{fmt, io};
 pub struct Credentials {
     ca: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
+    /// The TLS files, once a client has loaded them. Clones share them, because a pipe can be read only once.
+    loaded: Arc<Mutex<Option<Arc<Tls>>>>,
     server_name: Option<String>,
     /// A malformed secret is reported when a client is created.
     token: Option<Result<Token, &'static str>>,
@@ -33,6 +35,7 @@ pub struct Credentials {
 impl Credentials {
     /// Uses TLS, and trusts the CA certificates in a PEM file. All files are read again for each new connection,
     /// and every second while one is in use. A connection ends when the store's certificate expires or its CA is removed.
+    /// A pipe is read only once, however many clients use these credentials.
     pub fn tls(ca: impl Into<PathBuf>) -> Credentials {
         Credentials { ca: Some(ca.into()), ..Credentials::default() }
     }
@@ -45,7 +48,7 @@ impl Credentials {
         key: impl Into<PathBuf>,
     ) -> Credentials {
         let identity = Some((cert.into(), key.into()));
-        Credentials { identity, ..self }
+        Credentials { identity, loaded: Arc::default(), ..self }
     }
 
     /// Checks the stores' certificates against this host name or IP address instead of the endpoint's, for a tunnel.
@@ -115,9 +118,13 @@ impl Credentials {
                 false => Ok(Arc::new(Tcp)),
             };
         };
-        let identity = self.identity.clone();
-        let tls =
-            Tls::for_client(Files { ca, identity }).map_err(|error| usage(error.to_string()))?;
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let tls = match loaded.clone() {
+            Some(tls) => tls,
+            None => Tls::for_client(Files { ca, identity: self.identity.clone() })
+                .map_err(|error| usage(error.to_string()))?,
+        };
+        *loaded = Some(tls.clone());
         Ok(Arc::new(TcpWithTls { tls, verify_as }))
     }
 

@@ -2,11 +2,12 @@
 
 use super::path;
 use crate::exit::Error;
+use crate::stdin;
 use clap::Args;
 use clap::parser::{ArgMatches, ValueSource};
 use rdb_client::Credentials;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Args, Clone)]
 pub(crate) struct CredentialArgs {
@@ -55,6 +56,14 @@ pub(crate) struct CredentialArgs {
     user: Option<String>,
 }
 
+/// A secret, or the file that holds it.
+enum Login<'a> {
+    Token(&'a str),
+    TokenFile(&'a Path),
+    Password(Vec<u8>),
+    PasswordFile(&'a Path),
+}
+
 impl CredentialArgs {
     /// Call it once, since the token file may be a pipe. A flag overrides a variable.
     pub(super) fn resolve(&self, matches: &ArgMatches) -> Result<Credentials, String> {
@@ -67,44 +76,59 @@ impl CredentialArgs {
             (None, None) => {}
             _ => return Err("give both --tls-cert and --tls-key, or neither".to_owned()),
         }
-        let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-        let token = self.token.clone().filter(|token| !token.is_empty() || is_flag("token"));
-        let password = match &self.password_file {
-            Some(file) => Some(rdb_server::config::read_password(file)?),
-            None => std::env::var_os("FLAREDB_PASSWORD")
-                .filter(|it| !it.is_empty())
-                .map(|it| it.into_encoded_bytes()),
-        };
-        let has_token_flag = is_flag("token") || is_flag("token_file");
-        match password {
-            Some(_)
-                if has_token_flag == is_flag("password_file")
-                    && (token.is_some() || self.token_file.is_some()) =>
-            {
-                return Err(
-                    "give a token or a password, not both; check the FLAREDB_ variables".to_owned()
-                );
-            }
-            Some(password) if !has_token_flag => {
-                return Ok(
-                    credentials.with_password(self.user.as_deref().unwrap_or("default"), password)
-                );
-            }
-            None if is_flag("user") => {
-                return Err("--user needs --password-file or FLAREDB_PASSWORD".to_owned());
-            }
-            _ => {}
+        for file in [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().flatten() {
+            stdin::claim_if_named(file, "a TLS file")?;
         }
-        match (token, &self.token_file) {
-            (Some(_), Some(_)) if is_flag("token") == is_flag("token_file") => {
-                Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned())
+        let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let user = self.user.as_deref().filter(|user| !user.is_empty());
+        let is_user_overridden = !is_flag("user") && (is_flag("token") || is_flag("token_file"));
+        match self.login(is_flag)? {
+            Some(Login::Password(password)) => {
+                Ok(credentials.with_password(user.unwrap_or("default"), password))
             }
-            (token, Some(file)) if token.is_none() || is_flag("token_file") => {
+            Some(Login::PasswordFile(file)) => {
+                stdin::claim_if_named(file, "the password")?;
+                let password = rdb_server::config::read_password(file)?;
+                Ok(credentials.with_password(user.unwrap_or("default"), password))
+            }
+            _ if user.is_some() && !is_user_overridden => Err(
+                "--user (or FLAREDB_USER) needs --password-file or FLAREDB_PASSWORD, and no token"
+                    .to_owned(),
+            ),
+            Some(Login::TokenFile(file)) => {
+                stdin::claim_if_named(file, "the token")?;
                 credentials.with_token_file(file).map_err(|error| error.message)
             }
-            (Some(token), _) if !token.is_empty() => Ok(credentials.with_token(token)),
-            _ => Ok(credentials),
+            Some(Login::Token("")) | None => Ok(credentials),
+            Some(Login::Token(secret)) => Ok(credentials.with_token(secret)),
         }
+    }
+
+    /// The one login among the flags, or else among the variables. An empty variable is unset.
+    fn login(&self, is_flag: impl Fn(&str) -> bool) -> Result<Option<Login<'_>>, String> {
+        let token = self.token.as_deref().filter(|token| !token.is_empty() || is_flag("token"));
+        let password = std::env::var_os("FLAREDB_PASSWORD").filter(|it| !it.is_empty());
+        let (mut flags, mut variables) = (Vec::new(), Vec::new());
+        for (id, login) in [
+            ("token", token.map(Login::Token)),
+            ("token_file", self.token_file.as_deref().map(Login::TokenFile)),
+            ("password_file", self.password_file.as_deref().map(Login::PasswordFile)),
+        ] {
+            let Some(login) = login else { continue };
+            match is_flag(id) {
+                true => flags.push((format!("--{}", id.replace('_', "-")), login)),
+                false => variables.push((format!("FLAREDB_{}", id.to_uppercase()), login)),
+            }
+        }
+        if let Some(password) = password {
+            let login = Login::Password(password.into_encoded_bytes());
+            variables.push(("FLAREDB_PASSWORD".to_owned(), login));
+        }
+        let mut given = if flags.is_empty() { variables } else { flags };
+        if let [(first, _), (second, _), ..] = &given[..] {
+            return Err(format!("give {first} or {second}, not both"));
+        }
+        Ok(given.pop().map(|(_, login)| login))
     }
 }
 

@@ -203,6 +203,7 @@ async fn create_with_password(
     request: CreateTokenRequest,
     file: &std::path::Path,
 ) -> Result<(), Error> {
+    crate::stdin::claim_if_named(file, "the new secret").map_err(Error::Usage)?;
     let password = rdb_server::config::read_password(file).map_err(Error::Usage)?.into();
     // An older store ignores the password, and must reject this secret instead of generating one.
     let secret = "upgrade for --secret-file".to_owned();

@@ -1,6 +1,7 @@
 //! Reads a value from an argument, standard input or a file, up to a size limit.
 
 use crate::exit::Error;
+use crate::stdin;
 use bytes::Bytes;
 use clap::Args;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ impl ValueArg {
     pub(crate) async fn read(&self) -> Result<Bytes, Error> {
         match (&self.file, self.value.as_deref()) {
             (Some(path), _) => {
+                stdin::claim_if_named(path, "the data").map_err(Error::Usage)?;
                 let file =
                     tokio::fs::File::open(path).await.map_err(|error| unreadable(path, &error))?;
                 bounded(file)
@@ -38,10 +40,13 @@ impl ValueArg {
                     .map_err(|error| unreadable(path, &error))?
                     .ok_or_else(|| too_large(&path.display()))
             }
-            (None, Some("-")) => bounded(tokio::io::stdin())
-                .await
-                .map_err(|error| Error::io("cannot read standard input", &error))?
-                .ok_or_else(|| too_large(&"standard input")),
+            (None, Some("-")) => {
+                stdin::claim("the data").map_err(Error::Usage)?;
+                bounded(tokio::io::stdin())
+                    .await
+                    .map_err(|error| Error::io("cannot read standard input", &error))?
+                    .ok_or_else(|| too_large(&"standard input"))
+            }
             (None, Some(text)) => Ok(Bytes::copy_from_slice(text.as_bytes())),
             (None, None) => Err(Error::Usage(
                 "no value was given: pass VALUE, - for standard input, or --file PATH".into(),

@@ -7,6 +7,7 @@
 use super::Location;
 use crate::args::path;
 use crate::exit::Error;
+use crate::stdin;
 use age::armor::ArmoredReader;
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient};
@@ -120,10 +121,13 @@ impl Identities {
                         .to_owned(),
                 ));
             }
-            // A pasted key often has spaces around it.
+            stdin::claim_if_named(path, "the identity").map_err(Error::Usage)?;
+            // A pasted key often has spaces around it, and an editor may add a byte order mark.
             let text =
                 File::open(path).and_then(|it| io::read_to_string(it.take(MAX_IDENTITY_BYTES)));
-            let text = text.map(|it| Vec::from_iter(it.lines().map(str::trim)).join("\n"));
+            let text = text.map(|it| {
+                Vec::from_iter(it.trim_start_matches('\u{feff}').lines().map(str::trim)).join("\n")
+            });
             let file = text.and_then(|it| IdentityFile::from_buffer(it.as_bytes()));
             let found = file.and_then(|it| it.into_identities().map_err(io::Error::other));
             let found = found.and_then(|it| {

@@ -138,9 +138,11 @@ fn read(path: &Path) -> Result<HeaderValue, String> {
         let name = Some(path.display().to_string()).filter(|name| !name.starts_with("fdb_"));
         format!("cannot use the token file {}: {why}", name.unwrap_or_default())
     };
-    let mut text = String::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(4096).read_to_string(&mut text));
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(4096).read_to_end(&mut bytes));
     read.map_err(|error| unusable(&error.to_string()))?;
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| unusable("it is not text: save it as UTF-8"))?;
     match text.trim_start_matches('\u{feff}').trim() {
         "" => Err(unusable("it is empty")),
         secret => bearer(secret).filter(|_| !secret.starts_with('{')).ok_or_else(|| {

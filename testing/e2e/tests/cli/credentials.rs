@@ -1,9 +1,10 @@
-//! Token files and certificate files: replacing them, and commands that run while they are replaced.
+//! Token, password and certificate files: reading them, replacing them, and commands that run while they are replaced.
 
 use super::real_stores::{TIMEOUT, endpoints, prepare};
 use super::{flaredb, run};
+use rdb_testkit::cluster::Cluster;
 use rdb_testkit::ports::Port;
-use rdb_testkit::security::Authority;
+use rdb_testkit::security::{Authority, ROOT_TOKEN};
 use rdb_testkit::wait::{ensure, eventually};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -70,6 +71,79 @@ async fn a_watch_and_a_locked_job_survive_a_rotation_that_keeps_the_files_owner(
     drop(job.stdin.take());
     let job = job.wait_with_output().await.unwrap();
     assert!(job.status.success(), "{job:?}");
+}
+
+/// Runs a line of bash in the cluster's directory, and checks its exit code and a part of its output.
+async fn shell(cluster: &Cluster, line: &str, code: i32, part: &str) -> Result<(), String> {
+    let script = format!("flaredb() {{ \"$CLI\" \"$@\"; }}; {line}");
+    let mut bash = Command::new("bash");
+    bash.args(["-c", &script]).current_dir(cluster.dir());
+    bash.env("CLI", rdb_e2e::process::cli()).env("FLAREDB_ENDPOINTS", endpoints(cluster));
+    let output = bash.output().await.unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    ensure(output.status.code() == Some(code) && said.contains(part), format!("{line}: {said}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn token_and_tls_files_may_be_pipes_or_come_from_an_editor() {
+    let mut cluster = prepare(1, &[]);
+    let authority = Authority::create(cluster.dir().join("certs")).unwrap();
+    authority.secure(cluster.node_mut(0)).unwrap();
+    authority.require_token(cluster.node_mut(0));
+    cluster.launch(0).unwrap();
+    let put = "flaredb --tls-ca certs/ca.crt --token-file certs/root.token put k stored";
+    eventually(TIMEOUT, "the store serves", async || shell(&cluster, put, 0, "").await)
+        .await
+        .unwrap();
+
+    // This command creates a second client.
+    let piped =
+        "flaredb --tls-ca <(cat certs/ca.crt) --token-file <(cat certs/root.token) auth enable";
+    shell(&cluster, piped, 0, "already enabled").await.unwrap();
+
+    let utf16 = |text: String| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    for (bytes, code, part) in [
+        (format!("\u{feff}{ROOT_TOKEN}\r\n").into_bytes(), 0, "stored"),
+        (utf16(format!("\u{feff}{ROOT_TOKEN}")), 2, "save it as UTF-8"),
+        (utf16(ROOT_TOKEN.to_owned()), 2, "save it as UTF-8"),
+        (format!("{ROOT_TOKEN}\nmore\n").into_bytes(), 2, "only the secret"),
+        (Vec::new(), 2, "it is empty"),
+    ] {
+        fs::write(cluster.dir().join("token"), bytes).unwrap();
+        let get = "flaredb --tls-ca certs/ca.crt --token-file token get k";
+        shell(&cluster, get, code, part).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_credential_is_ignored_or_taken_for_data() {
+    let mut cluster = prepare(1, &["--requirepass", "hunter2"]);
+    cluster.launch(0).unwrap();
+    fs::write(cluster.dir().join("pw"), "\u{feff}hunter2\r\n").unwrap();
+    let put = "flaredb --password-file pw put k stored";
+    eventually(TIMEOUT, "the store serves", async || shell(&cluster, put, 0, "").await)
+        .await
+        .unwrap();
+    for (line, code, part) in [
+        ("cat pw | flaredb --password-file /dev/stdin put k -", 2, "cannot hold both"),
+        ("flaredb --password-file /dev/stdin put k - <pw", 2, "cannot hold both"),
+        ("flaredb --password-file /dev/fd/0 put k --file /dev/stdin <pw", 2, "cannot hold both"),
+        ("cat pw | flaredb --password-file /dev/stdin import -", 2, "cannot hold both"),
+        ("cat pw | flaredb --password-file /dev/stdin get k", 0, "stored"),
+        ("FLAREDB_PASSWORD=other FLAREDB_PASSWORD_FILE=pw flaredb get k", 2, "not both"),
+        ("FLAREDB_PASSWORD=other flaredb --password-file pw get k", 0, "stored"),
+        ("FLAREDB_TOKEN=other FLAREDB_PASSWORD=hunter2 flaredb get k", 2, "not both"),
+        ("FLAREDB_USER=app flaredb get k", 2, "needs --password-file"),
+        ("FLAREDB_USER= FLAREDB_PASSWORD=hunter2 flaredb get k", 0, "stored"),
+        ("FLAREDB_PASSWORD=hunter2 flaredb --user app --token t get k", 2, "needs --password-file"),
+        (
+            "FLAREDB_USER=app FLAREDB_PASSWORD_FILE=missing flaredb --token t get k",
+            2,
+            "only over TLS",
+        ),
+    ] {
+        shell(&cluster, line, code, part).await.unwrap();
+    }
 }
 
 #[test]

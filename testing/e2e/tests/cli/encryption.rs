@@ -67,9 +67,11 @@ async fn files_open_only_with_an_identity_and_whole() {
 
     let identity = std::fs::read_to_string(path("first")).unwrap();
     let secret_key = identity.lines().last().unwrap();
-    for (text, code, part) in
-        [(format!(" {secret_key} \r\n "), 0, "default"), (String::new(), 1, "no key")]
-    {
+    for (text, code, part) in [
+        (format!(" {secret_key} \r\n "), 0, "default"),
+        (format!("\u{feff}{identity}"), 0, "default"),
+        (String::new(), 1, "no key"),
+    ] {
         std::fs::write(path("pasted"), text).unwrap();
         expect("backup verify data.backup.age --identity pasted", code, part);
     }
