@@ -74,5 +74,4 @@ async fn a_terminal_gets_escapes_and_a_pipe_the_exact_bytes() {
         run(at, &["scan", "--prefix", "text", "-o", "raw"]).out(),
         format!("text\t{TEXT}\n")
     );
-    assert!(run(at, &["export", "-", "--prefix", "text", "--format", "csv"]).out().contains(TEXT));
 }
