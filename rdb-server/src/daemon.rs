@@ -1,11 +1,13 @@
-//! The directives `daemonize`, `logfile` and `pidfile`. The program starts itself again for the first two.
+//! The directives `daemonize`, `logfile` and `pidfile`. The program starts itself again for the first two, and to take
+//! passwords off its command line.
 
-use rdb_server::config::Directives;
+use crate::invocation;
+use rdb_server::config::{Config, Directives};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 
 /// Set in the process that has been started again: to [`DETACHED`] if its parent waits for [`report_started`].
 const RELAUNCHED: &str = "RDB_SERVER_RELAUNCHED";
@@ -16,17 +18,30 @@ fn is_detached() -> bool {
 }
 
 /// Returns the exit code if the store runs in another process, or cannot start.
-pub(crate) fn relaunch(directives: &Directives) -> Option<ExitCode> {
+pub(crate) fn relaunch(config: &Config) -> Option<ExitCode> {
     if is_detached() {
         // It fails only in a process that has restarted itself, and so has its session already.
         let _ = rustix::process::setsid();
     }
+    let (directives, auth) = (&config.resp.directives, &config.auth);
     // A service manager that waits for notifications supervises this very process.
     let detaches = directives.daemonize && std::env::var_os("NOTIFY_SOCKET").is_none();
-    if std::env::var_os(RELAUNCHED).is_some() || !(detaches || directives.log_file.is_some()) {
+    let is_due = detaches || directives.log_file.is_some();
+    let is_due = is_due && std::env::var_os(RELAUNCHED).is_none();
+    if !is_due && !invocation::shows_secrets() {
         return None;
     }
-    Some(start_again(directives, detaches).unwrap_or_else(|error| {
+    // The next process does not get this one's standard input. It reports any error.
+    for path in [&auth.aclfile, &auth.requirepass_file, &auth.root_token_file].into_iter().flatten()
+    {
+        let _ = rdb_server::inputs::read(path);
+    }
+    let started = match invocation::shows_secrets() {
+        // The parent of a daemon stays until that serves, so it must not show them either.
+        true => invocation::again().and_then(|mut command| Err(command.exec())),
+        false => start_again(directives, detaches),
+    };
+    Some(started.unwrap_or_else(|error| {
         eprintln!("cannot start: {error}");
         ExitCode::FAILURE
     }))
@@ -44,13 +59,12 @@ fn start_again(directives: &Directives, detaches: bool) -> io::Result<ExitCode> 
             .into(),
         None => Stdio::null(),
     };
-    let (mut args, mut command) = (std::env::args_os(), Command::new(std::env::current_exe()?));
-    command.arg0(args.next().unwrap_or_default()).args(args).stderr(log);
+    let mut command = invocation::again()?;
+    command.stderr(log);
     if !detaches {
         return Err(command.env(RELAUNCHED, "logging").exec());
     }
-    let mut child =
-        command.env(RELAUNCHED, DETACHED).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    let mut child = command.env(RELAUNCHED, DETACHED).stdout(Stdio::piped()).spawn()?;
     let report = child.stdout.take().and_then(|it| BufReader::new(it).lines().next()?.ok());
     if report.as_deref() == Some("") {
         return Ok(ExitCode::SUCCESS);

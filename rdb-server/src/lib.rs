@@ -49,6 +49,8 @@ pub mod api;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
+pub mod inputs;
+#[doc(hidden)]
 pub mod peer;
 #[doc(hidden)]
 pub mod reload;

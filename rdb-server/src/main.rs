@@ -3,6 +3,7 @@
 
 mod allocator;
 mod daemon;
+mod invocation;
 mod restart;
 
 use futures::FutureExt;
@@ -13,7 +14,7 @@ use rdb_server::server::rebuild::{self, Cause};
 use rdb_server::server::{
     NewConfig, Progress, StartError, Store, StoreOptions, open_files, preflight,
 };
-use rdb_server::service_manager;
+use rdb_server::{inputs, service_manager};
 use rdb_storage::DataDirError;
 use std::cell::Cell;
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -47,9 +48,16 @@ fn main() -> ExitCode {
 }
 
 fn run_process() -> ExitCode {
-    let cli = Cli::from_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let args = match invocation::begin() {
+        Ok(args) => args.iter().cloned(),
+        Err(error) => {
+            eprintln!("cannot read the inputs of the previous process: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let cli = Cli::from_args(args).unwrap_or_else(|error| error.exit());
     let host = LookupTracker::default();
-    let loaded = config::load_on(&host, &cli, config::process_env(), |path| std::fs::read(path));
+    let loaded = config::load_on(&host, &cli, config::process_env(), inputs::read);
     let (mut loaded, origins) = match loaded {
         Ok(loaded) => loaded,
         Err(errors) => {
@@ -87,7 +95,7 @@ fn run_process() -> ExitCode {
         return report(&cli, loaded.config, &origins, warnings);
     }
     if !cli.recover
-        && let Some(code) = daemon::relaunch(&loaded.config.resp.directives)
+        && let Some(code) = daemon::relaunch(&loaded.config)
     {
         return code;
     }
@@ -436,7 +444,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
 
 /// Reloads the configuration, and applies its log level to the whole process.
 fn reload_config(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
-    let loaded = config::load(cli, config::process_env(), |path| std::fs::read(path));
+    let loaded = config::load(cli, config::process_env(), inputs::read);
     let mut loaded = loaded.map_err(|errors| {
         let errors = errors.as_slice().iter();
         errors.map(ToString::to_string).collect::<Vec<_>>()

@@ -41,6 +41,7 @@ pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
     let needed = max_request.saturating_mul(2).saturating_add(1 << 20);
     options.max_message_bytes = options.max_message_bytes.max(needed);
     options.require_certificate = config.tls.cert.is_some();
+    options.is_insecure = config.auth.insecure;
     options
 }
 

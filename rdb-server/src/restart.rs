@@ -1,18 +1,14 @@
 //! Replaces the process with a new one of the same program: to rebuild the store, or to read its disk again.
 
-use crate::{EXIT_RESTARTABLE, IS_SIGNALLED, fail_with};
+use crate::{EXIT_RESTARTABLE, IS_SIGNALLED, fail_with, invocation};
 use rdb_server::config::Config;
 use rdb_server::logging;
 use rdb_server::server::rebuild::Cause;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-/// On Linux, still this program after an upgrade has replaced its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
 /// The environment variable that counts the consecutive restarts after read errors.
 const REREADS: &str = "RDB_SERVER_REREADS";
 /// Read errors that outlast this many further attempts to run the store are a cause for a rebuild.
@@ -22,17 +18,9 @@ const STEADY_AFTER: Duration = Duration::from_secs(10 * 60);
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Call it first. Gives a process that was started as [`OWN_PROGRAM`] its name back, for `ps` and the system log.
+/// Call it first.
 pub(crate) fn begin() {
-    const NAME: &str = "/proc/self/comm";
     LazyLock::force(&STARTED);
-    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    if let Some(name) = program.file_name()
-        && std::fs::read(NAME).is_ok_and(|it| it == b"exe\n")
-    {
-        // The store works under any name.
-        let _ = std::fs::write(NAME, name.as_encoded_bytes());
-    }
 }
 
 /// The number of recent restarts after read errors.
@@ -71,14 +59,10 @@ pub(crate) fn to_rebuild(cause: &Cause, config: &Config) {
 
 fn exec(rereads: u32) -> ! {
     logging::end(None);
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_default();
-    let program = match Path::new(OWN_PROGRAM) {
-        path if path.exists() => path.to_owned(),
-        _ => std::env::current_exe().unwrap_or_else(|_| name.clone().into()),
+    let error = match invocation::again() {
+        Ok(mut command) => command.env(REREADS, rereads.to_string()).exec(),
+        Err(error) => error,
     };
-    let error =
-        Command::new(program).arg0(name).args(args).env(REREADS, rereads.to_string()).exec();
     eprintln!("cannot restart: {error}; start the store again");
     rdb_storage::exit_immediately(EXIT_RESTARTABLE)
 }

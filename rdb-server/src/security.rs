@@ -2,13 +2,14 @@
 //!
 //! Who may do what is decided in `api::access`.
 
-use crate::config::Config;
+use crate::cluster::roster::is_wildcard;
+use crate::config::{Config, Host, ThisHost};
 use crate::users::Declarations;
 use parking_lot::Mutex;
-use rdb_proto::raft::{SecurityStatus, TlsFailure};
+use rdb_proto::raft::{Member, SecurityStatus, TlsFailure};
 use rdb_request::context::hash;
 use rdb_tls::{Files, Tls};
-use std::io::Read;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,10 +24,9 @@ pub(crate) fn hash_chosen(secret: &str) -> Result<[u8; 32], &'static str> {
 
 /// The hash of the secret in `auth.root_token_file`.
 pub(crate) fn read_root_token(path: &Path) -> Result<[u8; 32], String> {
-    let mut text = String::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(4096).read_to_string(&mut text));
     let failed = |why: &str| format!("cannot use the root token file {}: {why}", path.display());
-    read.map_err(|error| failed(&error.to_string()))?;
+    let bytes = crate::inputs::read(path).map_err(|error| failed(&error.to_string()))?;
+    let text = String::from_utf8(bytes).map_err(|_| failed("it is not text: save it as UTF-8"))?;
     hash_chosen(text.trim_start_matches('\u{feff}').trim()).map_err(failed)
 }
 
@@ -40,9 +40,10 @@ pub(crate) fn check_users(config: &Config) -> Result<Declarations, String> {
     }
 }
 
-/// Loads the configured certificates, and checks the root token file and the declared users.
+/// Loads the configured certificates, and checks the root token file, the declared users and the peers.
 pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
     check_users(config)?;
+    check_peers(config, &[])?;
     let files = match (config.tls.ca.clone(), config.tls.cert.clone(), config.tls.key.clone()) {
         (Some(ca), Some(cert), Some(key)) => Files { ca, identity: Some((cert, key)) },
         (None, None, None) if config.auth.root_token_file.is_none() => return Ok(None),
@@ -52,6 +53,13 @@ pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
             );
         }
     };
+    let mut paths = [&config.tls.ca, &config.tls.cert, &config.tls.key].into_iter().flatten();
+    if let Some(path) = paths.find(|it| crate::inputs::is_stream(it)) {
+        return Err(format!(
+            "cannot use TLS: {} must be a regular file, because the store reads it again for renewals",
+            path.display()
+        ));
+    }
     config.auth.root_token_file.as_deref().map(read_root_token).transpose()?;
     let tls = Tls::for_store(
         files,
@@ -68,20 +76,45 @@ pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
     })
 }
 
-/// Whether other machines may be able to reach a port.
+/// Whether other machines may be served without a password or token.
 pub(crate) fn is_exposed(config: &Config) -> bool {
-    [config.store.addr, config.store.http_addr]
-        .into_iter()
-        .chain(
-            config
-                .resp
-                .ports()
-                .into_iter()
-                .map(|(_, (addr, ..))| addr)
-                .chain(config.resp.directives.more_addrs.iter().map(|it| it.0))
-                .filter(|_| !config.resp.protected_mode),
-        )
-        .any(|addr| !addr.ip().to_canonical().is_loopback())
+    let own = [config.store.addr, config.store.http_addr].into_iter();
+    let redis = config.resp.ports().into_iter().map(|(_, (addr, ..))| addr);
+    let redis = redis.chain(config.resp.directives.more_addrs.iter().map(|it| it.0));
+    own.filter(|_| config.auth.insecure)
+        .chain(redis.filter(|_| !config.protects_redis_ports()))
+        .any(|addr| !is_loopback(&addr))
+}
+
+fn is_loopback(addr: &SocketAddr) -> bool {
+    addr.ip().to_canonical().is_loopback()
+}
+
+/// Checks that the other stores could be admitted. `stored` has the members that the data directory lists, which count
+/// only if the configuration names none.
+pub(crate) fn check_peers(config: &Config, stored: &[Member]) -> Result<(), String> {
+    if config.auth.insecure || config.tls.cert.is_some() {
+        return Ok(());
+    }
+    let (me, cluster) = (config.store.id, &config.cluster);
+    let peers = cluster.peers.iter().filter(|(id, _)| **id != me).map(|(_, address)| address);
+    let mut addresses = Vec::from_iter(peers.chain(&cluster.join).cloned());
+    if addresses.is_empty() {
+        let others = stored.iter().filter(|it| it.store_id != u32::from(me));
+        addresses.extend(others.map(|it| it.address.clone()));
+    }
+    // A store that dials this one at another address also arrives from there.
+    let own = Some(config.advertised_addr()).filter(|it| !addresses.is_empty() && !is_wildcard(it));
+    let is_local = |address: &String| {
+        let is_local = |it: &SocketAddr| is_loopback(it) || it.ip().is_unspecified();
+        ThisHost.resolve(address).is_ok_and(|addrs| addrs.iter().any(is_local))
+    };
+    match addresses.into_iter().chain(own).find(|it| !is_local(it)) {
+        Some(address) => Err(format!(
+            "{address} is not a loopback address, and stores without TLS accept each other only there: give every store --tls-ca, --tls-cert and --tls-key (see `flaredb cert --help`), or open them to everyone with --insecure"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The security state of a running store.
@@ -92,8 +125,6 @@ pub(crate) struct Security {
     pub(crate) address: OnceLock<String>,
     /// The revision of the auth state that would survive a crash.
     pub(crate) synced_revision: AtomicU64,
-    /// The logins on the Redis ports whose passwords nothing has checked.
-    pub(crate) unchecked_passwords: AtomicU64,
     /// Until it is done, callers are not admitted.
     pub(crate) startup: crate::startup::Startup,
     reload_error: Mutex<Option<String>>,
@@ -129,7 +160,6 @@ impl Security {
             tls: expiry.is_some(),
             exposed: is_exposed(config),
             auth_enabled,
-            unchecked_passwords: self.unchecked_passwords.load(Ordering::Relaxed),
             auth_revision: self.synced_revision.load(Ordering::Acquire),
             certificate_expires_at_ms: expiry.map_or(0, |it| it.certificate * 1000),
             ca_expires_at_ms: expiry.map_or(0, |it| it.ca * 1000),

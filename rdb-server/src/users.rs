@@ -1,14 +1,13 @@
 //! Derives the token of a Redis user from ACL rules. Randomness and the slow hash are arguments.
-//!
-//! On the Redis ports a user has the grants of its token, or `root`, narrowed by its rules. gRPC and HTTP have no commands
-//! that rules could name, so there it has only the grants that are safe whichever command an operation stands for.
 
 mod declared;
+mod grants;
 #[cfg(test)]
 mod tests;
 
 pub use declared::read_password;
 pub(crate) use declared::{Apply, Declarations, write_file};
+pub(crate) use grants::implied_grants;
 
 use bytes::Bytes;
 use rdb_proto::raft::{RedisUser, TokenRow};
@@ -16,15 +15,13 @@ use rdb_redis::acl::Rules;
 use rdb_region::meta::auth::{AuthState, DEFAULT_USER, UNRESTRICTED_RULES, default_user};
 use rdb_request::context::hash;
 use rdb_request::passwords::{self, Hash};
-use rdb_types::{Grant, Level};
+use rdb_types::Grant;
+use std::collections::BTreeMap;
 
 /// The limit of a chosen password.
 pub(crate) const MAX_PASSWORD_BYTES: usize = 512;
 /// The most passwords that one change may hash.
 const MAX_HASHES: usize = 32;
-/// A token has at most 64 grants, of 4 KiB in all.
-const MAX_IMPLIED_GRANTS: usize = 32;
-const MAX_IMPLIED_GRANT_BYTES: usize = 128;
 
 const MALFORMED_HASH: &str = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters";
 const UNKNOWN_PASSWORD: &str = "The password you are trying to remove from the user does not exist";
@@ -32,8 +29,6 @@ const UNKNOWN_PASSWORD: &str = "The password you are trying to remove from the u
 /// What a change needs from its surroundings.
 pub(crate) struct Editor<'a> {
     pub(crate) now_ms: u64,
-    /// The namespace of database 0.
-    pub(crate) first_namespace: &'a str,
     pub(crate) new_salt: &'a dyn Fn() -> String,
     pub(crate) slow_hash: &'a dyn Fn(&str, &Hash) -> Hash,
 }
@@ -131,11 +126,8 @@ impl Editor<'_> {
             })?;
         }
         user.rules = rules.to_string();
-        let grants = if user.is_off {
-            Vec::new()
-        } else {
-            implied_grants(&user.grants, &rules, self.first_namespace)
-        };
+        // The stored grants are those that hold whatever the databases are.
+        let grants = implied_grants(&user, &BTreeMap::new());
         Ok(TokenRow { grants, user: Some(user), ..row })
     }
 
@@ -204,41 +196,4 @@ impl Given<'_> {
             || str::from_utf8(text).ok().filter(|it| passwords::parse_stored(it).is_some());
         sha.map(Given::Sha).or_else(|| stored().map(Given::Stored)).ok_or(MALFORMED_HASH)
     }
-}
-
-/// The part of `grants` that gives nothing beyond the rules.
-fn implied_grants(grants: &[String], rules: &Rules, first_namespace: &str) -> Vec<String> {
-    if rules.allows_category("all") && rules.readable_prefixes().any(|it| it == ("", true)) {
-        return grants.to_vec();
-    }
-    if !rules.allows_category("read") {
-        return Vec::new();
-    }
-    let most = if rules.allows_category("write") { Level::Write } else { Level::Read };
-    let mut implied = Vec::new();
-    for grant in grants.iter().filter_map(|it| it.parse().ok()) {
-        let (level, namespace, granted) = match &grant {
-            Grant::Root => (Level::Write, "*", ""),
-            Grant::Monitor => continue,
-            Grant::Namespace { level, namespace, prefix } => (*level, &**namespace, &**prefix),
-        };
-        let is_confined = namespace == "*" && !rules.allows("select", "");
-        let namespace = if is_confined { first_namespace } else { namespace };
-        for (prefix, is_writable) in rules.readable_prefixes() {
-            let level = level.min(if is_writable { most } else { Level::Read });
-            let longer = if prefix.len() > granted.len() { prefix } else { granted };
-            let narrowed =
-                Grant::Namespace { level, namespace: namespace.to_owned(), prefix: longer.into() };
-            let text = narrowed.to_string();
-            if longer.starts_with(prefix)
-                && longer.starts_with(granted)
-                && text.len() <= MAX_IMPLIED_GRANT_BYTES
-                && text.parse() == Ok(narrowed)
-            {
-                implied.push(text);
-            }
-        }
-    }
-    implied.truncate(MAX_IMPLIED_GRANTS);
-    implied
 }

@@ -47,17 +47,46 @@ pub fn find(name: &str) -> Option<(&'static str, Treatment)> {
     all().find(|(it, _)| it.eq_ignore_ascii_case(name))
 }
 
-impl Treatment {
-    /// Fails if the value is refused.
-    pub fn check(self, value: &str) -> Result<(), String> {
-        match self {
-            Treatment::Refused { harmless, remedy }
-                if !harmless.iter().any(|it| it.eq_ignore_ascii_case(value)) =>
-            {
-                Err(format!("FlareDB does not support this: {remedy}"))
+/// Checks the number of a directive's values, and the values of one that is not mapped.
+///
+/// A directive without effect is checked too, because a misplaced word among its values may be a file or a password.
+pub fn check(name: &str, treatment: Treatment, values: &[&str]) -> Result<(), String> {
+    let words_of =
+        |table: &[(&str, &'static str)]| table.iter().find(|it| it.0 == name).map(|it| it.1);
+    let is_among =
+        |words: &str, word: &str| words.split(' ').any(|it| it.eq_ignore_ascii_case(word));
+    let is_number =
+        |word: &str| word.trim_end_matches('%').parse::<f64>().is_ok() || size(word).is_ok();
+    let expect = |is_valid: bool, what: &str| match is_valid {
+        true => Ok(()),
+        false => Err(format!("argument(s) must be {what}")),
+    };
+    match (treatment, words_of(table::LISTS), values) {
+        (Treatment::Refused { harmless, remedy }, ..) => {
+            match harmless.iter().any(|it| it.eq_ignore_ascii_case(&values.join(" "))) {
+                true => Ok(()),
+                false => Err(format!("FlareDB does not support this: {remedy}")),
             }
-            _ => Ok(()),
         }
+        (_, Some(keywords), _) => {
+            let mut words = values.iter().flat_map(|it| it.split_whitespace());
+            let expected = format!("numbers, or among these: {keywords}");
+            let expected = if keywords.is_empty() { "numbers" } else { &expected };
+            expect(words.all(|it| is_number(it) || is_among(keywords, it)), expected)
+        }
+        // Only the last `bind` is resolved, so the others could hide a line that has been joined to them.
+        _ if name == "bind" => {
+            let is_protective = |word: &&str| is_among("aclfile include requirepass user", word);
+            expect(!values.iter().any(is_protective), "addresses")
+        }
+        _ if name == "user" => Ok(()),
+        (_, _, [] | [_, _, ..]) => Err("it takes one value".to_owned()),
+        (Treatment::Mapped, ..) => Ok(()),
+        (Treatment::Needless(default), _, [value]) => match words_of(table::CHOICES) {
+            Some(choices) => expect(is_among(choices, value), &format!("one of these: {choices}")),
+            None if switch(default).is_ok() => switch(value).map(drop),
+            None => expect(is_number(value) || !is_number(default), "a number"),
+        },
     }
 }
 

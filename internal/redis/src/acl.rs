@@ -238,12 +238,24 @@ impl Rules {
         last.map_or(self.allows_others, |(allows, _)| *allows)
     }
 
-    /// Whether every command of a category may run. `all` is a category too.
-    pub fn allows_category(&self, name: &str) -> bool {
+    /// The first arguments that a rule names, and with which the command may run.
+    pub fn allowed_arguments(&self, command: &str) -> impl Iterator<Item = &str> {
+        self.commands.iter().filter_map(move |(_, target)| match target {
+            Target::Argument(name, first) if name == command && self.allows(name, first) => {
+                Some(&**first)
+            }
+            _ => None,
+        })
+    }
+
+    /// Whether every command of a category may run, apart from those of the category `except`. `all` is a category too.
+    pub fn allows_category(&self, name: &str, except: Option<&str>) -> bool {
+        let except = except.and_then(Categories::named);
         categories::commands(name).is_some_and(|mut all| {
             all.all(|name| {
                 let (command, argument) = name.split_once('|').unwrap_or((name, ""));
                 self.allows(command, argument)
+                    || except.is_some_and(|it| Categories::of(command, argument).includes(it))
             })
         })
     }

@@ -98,7 +98,7 @@ pub trait Authorize: Send + Sync {
     fn await_users<'a>(&'a self, context: &'a RequestContext) -> BoxFuture<'a, ()>;
 
     /// Checks the context's secret as the password of a user, or of `default`, and returns the credentials for later calls.
-    /// The secret of a token needs no name. With auth off, it succeeds unless a user is named.
+    /// The secret of a token needs no name. With auth off, gRPC and HTTP ignore a secret that names no user.
     fn log_in<'a>(
         &'a self,
         context: &'a RequestContext,

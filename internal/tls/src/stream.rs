@@ -54,6 +54,11 @@ impl Origin {
         Origin { address, identity: OnceLock::new() }
     }
 
+    /// Whether it is on this host.
+    pub fn is_loopback(&self) -> bool {
+        self.address.ip().to_canonical().is_loopback()
+    }
+
     /// Whether the connection uses TLS.
     pub fn is_encrypted(&self) -> bool {
         self.identity.get().is_some()

@@ -9,12 +9,15 @@
 //! - A store with TLS serves nothing until it knows whether auth is on, and no store before it has applied the users of its
 //!   configuration.
 //! - With auth on and without TLS, no caller is taken for a store.
+//! - While callers need no secret, those on other hosts get only the probes, unless the configuration lifts that.
 //! - A stream delivers nothing once its token is invalid, and ends within [`RECHECK_INTERVAL`].
 
 mod login;
+mod reach;
 
 use super::ApiError;
 use super::audit::AuditLog;
+use crate::config::Config;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::startup::{Startup, Step};
@@ -22,13 +25,14 @@ use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
+use rdb_raft::transport::grpc::check_plaintext_store;
 use rdb_region::meta::auth::{AuthState, DEFAULT_USER, Token};
 use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
 use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_request::operation::{Call, Need, Operation};
 use rdb_request::passwords::Verifier;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_tls::Identity;
+use rdb_tls::{Identity, Origin};
 use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -39,6 +43,7 @@ pub(super) struct Access {
     store: LocalStore,
     pub(super) audit: AuditLog,
     pub(super) verifier: Verifier,
+    reaches: reach::Cache,
 }
 
 impl Access {
@@ -49,6 +54,7 @@ impl Access {
             store: LocalStore::new(core),
             audit: AuditLog::new(&core.config().load(), core.has_data_dir()),
             verifier: Verifier::default(),
+            reaches: reach::Cache::default(),
         }
     }
 
@@ -80,6 +86,11 @@ impl Access {
             || self.store.context().config.load().auth.root_token_file.is_some()
     }
 
+    /// See [`check_host`]. It is for requests that need no token, and is part of authenticating the others.
+    pub(super) fn check_host(&self, context: &RequestContext) -> Result<(), Error> {
+        check_host(&self.namespaces.tables().auth, &self.store.context().config.load(), context)
+    }
+
     fn authenticate_store(
         &self,
         context: &RequestContext,
@@ -88,7 +99,11 @@ impl Access {
         match context.credentials.identity() {
             Some(identity) if identity.is_store(call.store_id) => Ok(Principal::Unrestricted),
             _ if !self.has_tls() => {
-                self.store.context().cluster.check_open().map(|()| Principal::Unrestricted)
+                let store = self.store.context();
+                store.cluster.check_open()?;
+                let origin = context.credentials.origin.as_deref();
+                check_plaintext_store(origin, store.config.load().auth.insecure)?;
+                Ok(Principal::Unrestricted)
             }
             _ => Err(Error::permission_denied(format!(
                 "joining as store {} needs that store's certificate",
@@ -212,11 +227,15 @@ impl Authorize for Access {
                 return Err(Error::unauthenticated(text));
             }
         }
-        if !tables.auth.row.enabled && context.credentials.user.is_none() {
-            if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
-            {
-                return Err(Error::joining().outcome(Outcome::NotApplied));
-            }
+        let is_unchecked = !tables.auth.row.enabled && context.credentials.user.is_none();
+        if is_unchecked
+            && self.has_tls()
+            && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
+        {
+            return Err(Error::joining().outcome(Outcome::NotApplied));
+        }
+        check_host(&tables.auth, &config, context)?;
+        if is_unchecked {
             return Ok(Principal::Unrestricted);
         }
         let token = match find_token(&tables.auth, context, self.now_ms()) {
@@ -234,8 +253,10 @@ impl Authorize for Access {
                 return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
             }
         }
-        let on_redis = token.on_redis.as_ref().filter(|_| context.caller == Caller::Resp);
-        Ok(Principal::Token(on_redis.unwrap_or(token).clone()))
+        Ok(Principal::Token(match context.caller {
+            Caller::Resp => token.on_redis.as_ref().unwrap_or(token).clone(),
+            _ => self.beyond_redis(token),
+        }))
     }
 
     fn authorize(&self, context: &RequestContext, call: &Call<'_>) -> Result<Principal, Error> {
@@ -260,6 +281,24 @@ impl Authorize for Access {
         }
         error
     }
+}
+
+/// Rejects a caller on another host while no secret is needed: auth is off, or `default` has no password.
+fn check_host(auth: &AuthState, config: &Config, context: &RequestContext) -> Result<(), Error> {
+    let is_trusted = |origin: &Origin| {
+        origin.is_loopback() || matches!(origin.identity(), Some(Identity::Store(_)))
+    };
+    let is_lifted = match context.caller {
+        Caller::Resp => !config.protects_redis_ports(),
+        _ => config.auth.insecure,
+    };
+    if is_lifted || context.credentials.origin.as_deref().is_none_or(is_trusted) || !auth.is_open()
+    {
+        return Ok(());
+    }
+    Err(Error::permission_denied(
+        "this store needs no password or token, so it serves only its own host: start it with --requirepass, or with TLS and --root-token-file, or open it to everyone with --insecure",
+    ))
 }
 
 /// A bearer token takes precedence over a client certificate.

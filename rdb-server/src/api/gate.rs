@@ -102,9 +102,6 @@ impl Gate {
         describe: impl FnOnce() -> (&'a str, String),
     ) -> Result<(), Error> {
         use Operation::{Batch, CompareAndSwap, Delete, Get, Put, Scan, Txn, Watch};
-        if !self.access.may_deny() {
-            return Ok(());
-        }
         // Monitoring has the weakest conditions: it works with tokens that no quorum has confirmed.
         let Err(error) = self.access.authenticate(context, Operation::Metrics) else {
             return Ok(());
@@ -117,6 +114,11 @@ impl Gate {
         }
         let call = Call::from(operation.unwrap_or(Operation::Connect)).detail(detail);
         Err(self.access.deny(context, None, &call, error))
+    }
+
+    /// Checks a request that needs no token but is no probe, such as one for the console's files.
+    pub(crate) fn check_host(&self, context: &RequestContext) -> Result<(), Error> {
+        self.access.check_host(context)
     }
 
     /// See [`require_tls`].

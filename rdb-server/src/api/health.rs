@@ -66,15 +66,13 @@ impl ProbeService {
             notes.extend(disk.await.unwrap_or_default());
             Ok((checks, notes))
         };
-        let operation = if verbose && self.access.is_required() {
-            Operation::ReadinessDetails
-        } else {
-            Operation::Readiness
-        };
+        let is_guarded = self.access.is_required() || self.access.check_host(context).is_err();
+        let operation =
+            if verbose && is_guarded { Operation::ReadinessDetails } else { Operation::Readiness };
         let (mut checks, mut notes) = self.gate.run(context, operation, work).await?;
         let details = Operation::ReadinessDetails;
         let caller = || self.access.authenticate(context, details);
-        if self.access.is_required() && !caller().is_ok_and(|caller| caller.may(&details.into())) {
+        if is_guarded && !caller().is_ok_and(|caller| caller.may(&details.into())) {
             notes.clear();
             for problem in checks.iter_mut().filter_map(|check| check.problem.as_mut()) {
                 "failed; the log or a monitor token gives details".clone_into(problem);

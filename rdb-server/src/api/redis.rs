@@ -145,7 +145,7 @@ impl Environment for RedisStore {
             is_durable: config.store.engine == EngineKind::Rocksdb,
             is_sentinel_anonymous: config.resp.sentinel_anonymous,
             allows_plaintext: config.resp.plaintext,
-            is_protected: config.resp.protected_mode,
+            is_protected: config.protects_redis_ports(),
             allows_stale_reads: config.resp.stale_reads,
             idle_timeout: config.resp.timeout,
             divides_eagerly: self.keys.is_eager(),

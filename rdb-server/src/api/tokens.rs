@@ -237,7 +237,8 @@ impl TokenService {
     ) -> ApiResult<auth::ListTokensResponse> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            let tokens = tables.auth.tokens().map(|token| without_secrets(&token.row)).collect();
+            let tokens = tables.auth.tokens().map(|token| self.access.beyond_redis(token));
+            let tokens = tokens.map(|token| without_secrets(&token.row)).collect();
             Ok(auth::ListTokensResponse { tokens })
         };
         self.gate.run(context, Operation::ListTokens, work).await

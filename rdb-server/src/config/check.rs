@@ -156,11 +156,6 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 fn check_security(builder: &mut Builder) {
-    let is_on_command_line = matches!(builder.origin("auth.requirepass"), Origin::Flag(_));
-    if is_on_command_line && builder.config.auth.requirepass.is_some() {
-        let text = "--requirepass: the host's other users can read the password with ps; use --requirepass-file";
-        builder.warnings.push(text.to_owned());
-    }
     if builder.config.auth.requirepass.is_some() && builder.config.auth.requirepass_file.is_some() {
         let (path, other) = last_set_first(builder, "auth.requirepass_file", "auth.requirepass");
         reject(builder, path, format!("{other} is set too: give only one of them"));

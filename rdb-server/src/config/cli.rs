@@ -217,6 +217,10 @@ pub struct Cli {
     /// This store's private key
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub tls_key: Option<String>,
+    /// Serve other hosts without a password or token, and accept stores there without TLS. Anyone who
+    /// can reach a port can then read and change all data [default: false]
+    #[arg(long, help_heading = "Security")]
+    pub insecure: bool,
     /// Enable auth with the secret in this file as the root token. Each secret is applied once, so a
     /// new one replaces a lost root token
     #[arg(long, value_name = "FILE", help_heading = "Security")]
@@ -228,7 +232,7 @@ pub struct Cli {
     /// The password of the user `default`, which every port then requires. A cluster needs TLS for it
     #[arg(long, value_name = "PASSWORD", allow_hyphen_values = true, help_heading = "Security")]
     pub requirepass: Option<String>,
-    /// A file that holds that password. Other users can see command lines
+    /// A file that holds that password
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub requirepass_file: Option<String>,
     /// A file of Redis users and their ACL rules
@@ -282,9 +286,10 @@ pub struct Cli {
     /// With TLS: also accept Redis clients without it [default: false]
     #[arg(long, help_heading = "Redis protocol")]
     pub resp_plaintext: bool,
-    /// Reject Redis clients on other hosts while no password is needed [default: false]
-    #[arg(long, help_heading = "Redis protocol")]
-    pub resp_protected_mode: bool,
+    /// With false, the Redis ports serve other hosts even while no password is needed [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(help_heading = "Redis protocol")]
+    pub resp_protected_mode: Option<String>,
     /// Treat Redis clients as if they had sent READONLY: they read locally from a namespace with
     /// max_staleness [default: false]
     #[arg(long, help_heading = "Redis protocol")]

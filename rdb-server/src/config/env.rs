@@ -1,13 +1,14 @@
 //! Reads `FLAREDB_SECTION__KEY` environment variables.
 //!
 //! An unknown `FLAREDB_*` variable is only a warning, because orchestrators inject some
-//! (`FLAREDB_SERVICE_HOST`). Other variables are ignored, and order does not matter.
+//! (`FLAREDB_SERVICE_HOST`). One that may be meant to protect the store is an error. Other variables
+//! are ignored, and order does not matter.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::domain::{is_namespace_name, parse_store_id};
-use super::error::{Origin, did_you_mean};
+use super::error::{Origin, Problem, did_you_mean};
 use super::keys::{self, NAMESPACES, PEERS, SECTIONS};
 use super::layer::{Layer, Target, illegal_name, illegal_store_id};
 use super::suggest::nearest;
@@ -18,16 +19,26 @@ pub(crate) const PREFIX: &str = "FLAREDB_";
 /// Names the configuration file, as `--config` does.
 pub(crate) const CONFIG_FILE: &str = "FLAREDB_CONFIG";
 /// Variables that the `flaredb` client reads.
-const CLIENT_VARIABLES: [&str; 8] = [
+const CLIENT_VARIABLES: [&str; 16] = [
     "FLAREDB_FENCING_TOKEN",
     "FLAREDB_ENDPOINTS",
     "FLAREDB_CLUSTER_ID",
+    "FLAREDB_PASSWORD",
+    "FLAREDB_PASSWORD_FILE",
+    "FLAREDB_SENTINEL_PASSWORD",
+    "FLAREDB_SENTINEL_USER",
     "FLAREDB_SOURCE_PASSWORD",
     "FLAREDB_TARGET_PASSWORD",
     "FLAREDB_TLS_CA",
+    "FLAREDB_TLS_CERT",
+    "FLAREDB_TLS_KEY",
+    "FLAREDB_TLS_SERVER_NAME",
     "FLAREDB_TOKEN",
     "FLAREDB_TOKEN_FILE",
+    "FLAREDB_USER",
 ];
+/// An unknown variable with one of these in its name may hold a credential.
+const CREDENTIAL_WORDS: [&str; 7] = ["acl_", "aclfile", "auth__", "pass", "tls__", "token", "user"];
 /// Separates the section from the key.
 const SEPARATOR: &str = "__";
 
@@ -68,10 +79,21 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
             .is_some_and(|(section, key)| add_variable(&mut layer, name, section, key, value));
         if !is_known {
             let hint = did_you_mean(suggestion(&suffix).as_deref());
-            layer.warnings.push(format!("{name}: unknown variable, ignored{hint}"));
+            if CREDENTIAL_WORDS.iter().any(|word| suffix.contains(word)) && !is_injected(&suffix) {
+                let why =
+                    format!("unknown variable, which may be meant to protect the store{hint}");
+                layer.error(Origin::Env(name.clone()), "", Problem::Inconsistent(why));
+            } else {
+                layer.warnings.push(format!("{name}: unknown variable, ignored{hint}"));
+            }
         }
     }
     layer
+}
+
+/// Whether Kubernetes may have set it, for a service such as `flaredb-users`.
+fn is_injected(suffix: &str) -> bool {
+    suffix.ends_with("_service_host") || suffix.split('_').any(|word| word == "port")
 }
 
 /// Adds one variable to the layer. Returns `false` if it names no key.

@@ -45,9 +45,11 @@ pub trait Host {
     fn find_store(&self, path: &Path, store_id: u16) -> Option<PathBuf>;
 
     /// The entries of a directory, for an `include` with wildcards.
-    fn list(&self, directory: &Path) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
+    ///
+    /// # Errors
+    /// It cannot be read.
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
     }
 }
 

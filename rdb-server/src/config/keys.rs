@@ -222,12 +222,16 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(tls.ca as tls_ca, Restart, optional_file, file),
     key!(tls.cert as tls_cert, Restart, optional_file, file),
     key!(tls.key as tls_key, Restart, optional_file, file),
+    key!(auth.insecure, Restart, Value::boolean, bare),
     key!(auth.root_token_file, Restart, optional_file, file),
     key!(auth.max_grant_age, Live, max_grant_age, duration),
     key!(auth.requirepass, Live, Secret::password, optional_text),
     key!(auth.requirepass_file, Live, optional_file, file),
     key!(auth.aclfile, Live, optional_file, file),
-    key!(auth.users as acl_user, Live, Secret::list, list),
+    Key {
+        set: |config, value| Secret::add_users(&mut config.auth.users, value),
+        ..key!(auth.users as acl_user, Live, Secret::list, list)
+    },
     key!(audit.file as audit_file, Restart, optional_file, file),
     key!(http.allowed_hosts, Live, Value::hosts, list),
     key!(resp.addr as resp_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),

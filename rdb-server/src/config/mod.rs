@@ -51,6 +51,8 @@ pub use print::Origins;
 pub use rdb_runtime::units::{
     ByteSize, UnitError, parse_duration, show_duration, try_parse_duration,
 };
+#[doc(hidden)]
+pub use redis::hide_secrets;
 pub use redis::{Arguments, Directives};
 pub(crate) use redis::{apply_setting, mapped_values};
 pub use reload::KeyChange;

@@ -7,7 +7,7 @@
 mod arguments;
 mod file;
 
-pub use arguments::Arguments;
+pub use arguments::{Arguments, hide_secrets};
 
 use super::Config;
 use super::error::{ConfigError, Origin, Problem};
@@ -179,7 +179,6 @@ impl Start {
 
     pub(super) fn apply_defaults(&self, builder: &mut Builder) {
         let (config, port) = (&mut builder.config, self.port());
-        config.resp.protected_mode = true;
         config.limits.max_connections = DEFAULT_MAX_CLIENTS;
         if port != DEFAULT_PORT {
             config.store.data_dir = Path::new(".").join(self.default_data_dir());

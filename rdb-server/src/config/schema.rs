@@ -242,6 +242,8 @@ pub struct TlsConfig {
 /// `[auth]`
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AuthConfig {
+    /// Whether other hosts are served while callers need no password or token, and may join as stores without TLS.
+    pub insecure: bool,
     /// Enables auth, with the secret in this file as the root token. Each secret is applied once, so a new one replaces
     /// a lost root token.
     pub root_token_file: Option<PathBuf>,
@@ -264,6 +266,13 @@ impl AuthConfig {
             || self.requirepass_file.is_some()
             || self.aclfile.is_some()
             || !self.users.is_empty()
+    }
+}
+
+impl Config {
+    /// Whether the Redis ports reject other hosts while no password is needed.
+    pub(crate) fn protects_redis_ports(&self) -> bool {
+        self.resp.protected_mode && !self.auth.insecure
     }
 }
 
@@ -308,7 +317,7 @@ pub struct RespConfig {
     pub cluster_advertise_addr: Option<String>,
     /// Whether the Redis ports of a store with TLS also accept connections without it.
     pub plaintext: bool,
-    /// Whether other hosts are rejected while no password is needed.
+    /// If false, the Redis ports serve other hosts even while no password is needed.
     pub protected_mode: bool,
     /// Whether connections read as after `READONLY`, until they send `READWRITE`.
     pub stale_reads: bool,
@@ -349,7 +358,7 @@ impl Default for RespConfig {
             sentinel_advertise_addr: None,
             cluster_advertise_addr: None,
             plaintext: false,
-            protected_mode: false,
+            protected_mode: true,
             stale_reads: false,
             timeout: Duration::ZERO,
             latency_threshold: Duration::ZERO,

@@ -5,7 +5,7 @@ use super::value::Value;
 use crate::users::MAX_PASSWORD_BYTES;
 use std::fmt;
 
-const HIDDEN: &str = "<hidden>";
+pub(super) const HIDDEN: &str = "<hidden>";
 
 /// Text that must not be shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Secret {
                 return Ok(text.clone().into());
             }
             Value::Bare(_) | Value::Text(_) => {
-                "--print-config has hidden this value: write it again"
+                "--print-config or the list of processes has hidden this value: write it again"
             }
             _ => "expected a string, in quotes",
         };
@@ -44,6 +44,15 @@ impl Secret {
             Value::List(values) => values.iter().map(Secret::parse).collect(),
             one => Ok(vec![Secret::parse(one)?]),
         }
+    }
+
+    /// Adds the users of a later source. It overrides only those that it names, or it could drop the password of `default`.
+    pub(super) fn add_users(users: &mut Vec<Secret>, value: &Value) -> Result<(), Problem> {
+        let added = Secret::list(value)?;
+        let name = |user: &Secret| user.0.split_ascii_whitespace().next().map(str::to_owned);
+        users.retain(|old| added.iter().all(|new| name(new) != name(old)));
+        users.extend(added);
+        Ok(())
     }
 }
 

@@ -7,10 +7,10 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use rdb_proto::raft::join_server::{Join, JoinServer};
 use rdb_proto::raft::{JoinReply, JoinRequest, peer_server};
-use rdb_raft::transport::grpc::{Incoming, Listen, PROBE_HEADER};
+use rdb_raft::transport::grpc::{Incoming, Listen, PROBE_HEADER, check_plaintext_store};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::{Permit, Permits};
-use rdb_tls::{Identity, Tls};
+use rdb_tls::{Identity, Origin, Tls};
 use rdb_types::Reason;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -29,24 +29,37 @@ fn not_ready() -> Error {
         .outcome(Outcome::NotApplied)
 }
 
-/// Whether the caller on this connection may be a store.
-fn is_store(has_tls: bool, connection: Option<&Arc<Permit>>) -> bool {
-    let identity = connection.and_then(|permit| permit.origin()?.identity());
-    !has_tls || matches!(identity, Some(Identity::Store(_)))
+/// Decides which callers may be stores.
+#[derive(Clone, Copy)]
+struct Trust {
+    has_tls: bool,
+    is_insecure: bool,
+}
+
+impl Trust {
+    fn check(self, connection: Option<&Arc<Permit>>) -> Result<(), Error> {
+        let origin = connection.and_then(|permit| permit.origin()).map(Arc::as_ref);
+        match origin.and_then(Origin::identity) {
+            Some(Identity::Store(_)) => Ok(()),
+            _ if self.has_tls => {
+                Err(Error::permission_denied("probing needs a store's certificate"))
+            }
+            _ => check_plaintext_store(origin, self.is_insecure),
+        }
+    }
 }
 
 struct Probes {
     progress: watch::Receiver<Progress>,
-    has_tls: bool,
+    trust: Trust,
 }
 
 #[tonic::async_trait]
 impl Join for Probes {
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
-        let candidate = match is_store(self.has_tls, request.extensions().get()) {
-            true => self.progress.borrow().candidate.clone().ok_or_else(not_ready),
-            false => Err(Error::permission_denied("probing needs a store's certificate")),
-        };
+        let checked = self.trust.check(request.extensions().get());
+        let candidate =
+            checked.and_then(|()| self.progress.borrow().candidate.clone().ok_or_else(not_ready));
         let error = candidate.as_ref().err().map(Error::to_wire);
         Ok(Response::new(JoinReply { candidate: candidate.ok(), error, ..JoinReply::default() }))
     }
@@ -56,18 +69,20 @@ impl Join for Probes {
 pub async fn serve_grpc<L: Listen>(
     listener: L,
     tls: Option<Arc<Tls>>,
+    is_insecure: bool,
     progress: watch::Receiver<Progress>,
     stop: CancellationToken,
 ) {
-    let (has_tls, dialled_at) = (tls.is_some(), progress.borrow().dialled_at.clone());
-    let probes = JoinServer::new(Probes { progress, has_tls });
+    let trust = Trust { has_tls: tls.is_some(), is_insecure };
+    let dialled_at = progress.borrow().dialled_at.clone();
+    let probes = JoinServer::new(Probes { progress, trust });
     let routes =
         Routes::new(probes.max_decoding_message_size(MAX_REQUEST_BYTES)).into_axum_router();
     let routes = routes.fallback(async move |request: axum::extract::Request| {
         let service = request.uri().path().split('/').nth(1);
         if service == Some(peer_server::SERVICE_NAME)
             && !request.headers().contains_key(PROBE_HEADER)
-            && is_store(has_tls, request.extensions().get())
+            && trust.check(request.extensions().get()).is_ok()
         {
             *dialled_at.lock() = Some(Instant::now());
         }

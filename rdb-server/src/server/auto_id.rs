@@ -54,6 +54,7 @@ pub(super) async fn resolve(
     servers.spawn(candidate::serve_grpc(
         duplicate_port(ports.0)?,
         tls.clone(),
+        config.auth.insecure,
         progress.subscribe(),
         stop.clone(),
     ));

@@ -118,9 +118,6 @@ fn writable(dir: &Path) -> Result<(), StartError> {
 
 /// Compares the configured peers with the members that the data directory records.
 fn check_members(config: &Config, findings: &mut Findings) {
-    if config.cluster.peers.is_empty() {
-        return;
-    }
     let read =
         |name| DataDir::read_row(&config.store.data_dir, Family::Region, &store_keys::row(name));
     let (bootstrap, roster) = match (read("plan"), read("roster")) {
@@ -132,8 +129,13 @@ fn check_members(config: &Config, findings: &mut Findings) {
     };
     let bootstrap = bootstrap.and_then(|row| BootstrapConfig::decode(row.as_slice()).ok());
     let roster = roster.and_then(|row| Roster::decode(row.as_slice()).ok());
-    if let Some(bootstrap) = bootstrap {
+    let Some(bootstrap) = bootstrap else { return };
+    if !config.cluster.peers.is_empty() {
         let listed = config.members().into_keys().map(u32::from).collect();
         findings.errors.extend(same_members(&bootstrap, roster.as_ref(), &listed).err());
+    } else if config.cluster.join.is_empty() {
+        let members = roster.map_or(bootstrap.members, |roster| roster.members);
+        let checked = crate::security::check_peers(config, &members);
+        findings.errors.extend(checked.err().map(StartError::Disk));
     }
 }

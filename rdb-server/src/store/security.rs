@@ -1,7 +1,7 @@
 //! The background tasks of a store with TLS: reloading certificates and syncing token changes.
 
 use super::{StartError, StoreCore};
-use crate::security::{is_exposed, name_warning};
+use crate::security::{check_peers, is_exposed, name_warning};
 use crate::users::Declarations;
 use rdb_region::meta::MetaState;
 use rdb_runtime::tasks;
@@ -24,7 +24,7 @@ impl StoreCore {
     /// Sets the certificates. Call it before serving.
     ///
     /// # Errors
-    /// There are none, but the cluster has auth: anyone could pose as a store.
+    /// There are none, but the cluster has auth or stores on other hosts: anyone could pose as a store.
     pub(crate) fn secure_with(&self, tls: Option<Arc<Tls>>) -> Result<(), StartError> {
         let Some(tls) = tls else {
             // Only a simulated store has stored metadata and no data directory.
@@ -39,6 +39,8 @@ impl StoreCore {
                 return Err(StartError::Disk(text.to_owned()));
             }
             let config = self.config.load();
+            let members = Vec::from_iter(stored.stores.values().filter_map(|it| it.member.clone()));
+            check_peers(&config, &members).map_err(StartError::Disk)?;
             self.cluster().shut_out_stores(has_auth || config.is_unwanted_port(config.store.addr));
             if !has_auth && is_exposed(&self.config.load()) {
                 tracing::warn!(

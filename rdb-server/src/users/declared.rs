@@ -4,6 +4,7 @@
 
 use super::{Editor, Given, MAX_PASSWORD_BYTES, current, requirepass};
 use crate::config::AuthConfig;
+use crate::inputs;
 use bytes::Bytes;
 use rdb_proto::raft::{DeclaredUsers, SetUsers, TokenRow};
 use rdb_region::meta::auth::{AuthState, DEFAULT_USER, revoked};
@@ -11,7 +12,7 @@ use rdb_request::context::hash;
 use rdb_request::passwords::{self, Hash};
 use rdb_types::Grant;
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::Path;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -64,19 +65,22 @@ pub(crate) fn write_file(path: &Path, config: &AuthConfig, auth: &AuthState) -> 
     std::fs::File::open(directory)?.sync_all()
 }
 
+/// The row that these rules give a new user, without the cost of a slow hash.
+fn preview(name: &str, words: &[Bytes]) -> Result<TokenRow, String> {
+    let new_salt = &|| passwords::salt([0; 16]);
+    Editor { now_ms: 0, new_salt, slow_hash: &|_, sha| *sha }.edit(name, None, words)
+}
+
 fn words_of(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(u8::is_ascii_whitespace).filter(|it| !it.is_empty())
 }
 
 fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path);
-    let read = file.and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    let why = match read {
+    let why = match inputs::read(path) {
         Err(error) => error.to_string(),
-        Ok(size) if size as u64 > MAX_FILE_BYTES => "it is larger than 1 MiB".to_owned(),
-        Ok(_) if bytes.contains(&0) => "it is not text: save it as UTF-8".to_owned(),
-        Ok(_) => return Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec()),
+        Ok(bytes) if bytes.len() as u64 > MAX_FILE_BYTES => "it is larger than 1 MiB".to_owned(),
+        Ok(bytes) if bytes.contains(&0) => "it is not text: save it as UTF-8".to_owned(),
+        Ok(bytes) => return Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec()),
     };
     Err(format!("cannot use the {what} {}: {why}", path.display()))
 }
@@ -88,7 +92,9 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
 pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
     let mut password = read(path, "password file")?;
     while password.pop_if(|it| b"\r\n".contains(it)).is_some() {}
-    match (1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains(&b'\n') {
+    match (1..=MAX_PASSWORD_BYTES).contains(&password.len())
+        && !password.iter().any(|it| b"\r\n".contains(it))
+    {
         true => Ok(password),
         false => Err(format!(
             "cannot use the password file {}: it must have one line of 1 to {MAX_PASSWORD_BYTES} bytes",
@@ -119,9 +125,8 @@ impl Declarations {
     }
 
     pub(super) fn add_file(&mut self, text: &[u8]) -> Result<(), (usize, String)> {
-        for (number, line) in (1..).zip(text.split(|it| *it == b'\n').map(<[u8]>::trim_ascii)) {
+        for (number, line) in inputs::lines(text) {
             let added = match line.split_at_checked(4) {
-                _ if line.is_empty() || line[0] == b'#' => Ok(()),
                 Some((b"user", rest @ [b' ' | b'\t', ..])) => self.add(rest),
                 _ => Err("expected `user NAME RULE...`".to_owned()),
             };
@@ -138,9 +143,7 @@ impl Declarations {
         let name = String::from_utf8_lossy(name).into_owned();
         let words =
             Vec::from_iter([&b"reset"[..]].into_iter().chain(words).map(Bytes::copy_from_slice));
-        let new_salt = &|| passwords::salt([0; 16]);
-        Editor { now_ms: 0, first_namespace: "default", new_salt, slow_hash: &|_, sha| *sha }
-            .edit(&name, None, &words)?;
+        preview(&name, &words)?;
         match self.users.insert(name.clone(), words) {
             Some(_) => Err(format!("the user {name} is declared twice")),
             None => Ok(()),
@@ -154,14 +157,16 @@ impl Declarations {
 
     /// Whether they turn auth on.
     pub(crate) fn restrict_default(&self) -> bool {
-        let new_salt = &|| passwords::salt([0; 16]);
-        let editor =
-            Editor { now_ms: 0, first_namespace: "default", new_salt, slow_hash: &|_, sha| *sha };
         let open = rdb_region::meta::auth::default_user().user;
-        let is_restricted =
-            |words| !editor.edit(DEFAULT_USER, None, words).is_ok_and(|row| row.user == open);
+        let is_restricted = |words| !preview(DEFAULT_USER, words).is_ok_and(|row| row.user == open);
         !self.password.is_empty()
             || self.users.get(DEFAULT_USER).is_some_and(|it| is_restricted(it))
+    }
+
+    /// Whether `auth.users` or the ACL file leaves `default` with a password.
+    fn has_default_password(&self) -> bool {
+        let row = self.users.get(DEFAULT_USER).and_then(|words| preview(DEFAULT_USER, words).ok());
+        row.and_then(|it| it.user).is_some_and(|it| !it.passwords.is_empty())
     }
 
     /// The password of `requirepass`, if there is one.
@@ -172,9 +177,8 @@ impl Declarations {
     /// The rules of each user. As in Redis, `requirepass` gives way to the passwords of a declared `default`.
     fn rules(&self, auth: &AuthState) -> BTreeMap<String, Vec<Bytes>> {
         let mut users = self.users.clone();
-        let is_password = |it: &Bytes| matches!(it.first(), Some(b'>' | b'#'));
         match (self.password(), users.get_mut(DEFAULT_USER)) {
-            (Some(password), Some(words)) if !words.iter().any(is_password) => {
+            (Some(password), Some(words)) if !self.has_default_password() => {
                 words.push([b">", password].concat().into());
             }
             (Some(password), None) => {
@@ -208,7 +212,9 @@ impl Declarations {
         let text = Vec::from_iter(lines.chain([self.password.clone()])).join(&b'\n');
         let mut fingerprint = passwords::stored(&salt, &(editor.slow_hash)(&salt, &hash(&text)));
         // As in Redis, a start brings back a password that was removed at run time.
-        let restores_password = !auth.row.enabled && self.restrict_default();
+        let has_password = self.password().is_some() || self.has_default_password();
+        let restores_password =
+            (auth.is_open() && has_password) || (!auth.row.enabled && self.restrict_default());
         if apply == Apply::Changed && old_whole == Some(&fingerprint) && !restores_password {
             return Ok(SetUsers::default());
         }
@@ -220,7 +226,7 @@ impl Declarations {
             // The other rules of `requirepass` depend on whether the user exists.
             let skipped = if self.users.contains_key(name) { 0 } else { words.len() - 1 };
             let print = print_of(&words[skipped..], |sha| (editor.slow_hash)(&salt, sha));
-            let is_open_default = name == DEFAULT_USER && !auth.row.enabled;
+            let is_open_default = name == DEFAULT_USER && (!auth.row.enabled || restores_password);
             let is_known =
                 (auth.named(name).is_some() || auth.was_revoked(name)) && !is_open_default;
             let is_new = applied.get(name) != Some(&&*print) && !(only_adds && is_known);

@@ -7,7 +7,6 @@ use rdb_proto::raft::{ChangeAuth, SetUsers};
 use rdb_region::meta::MetaState;
 
 const EDITOR: Editor = Editor {
-    first_namespace: "default",
     now_ms: 1,
     new_salt: &|| passwords::salt(rand::random()),
     slow_hash: &|salt, sha| hash(&[salt.as_bytes(), sha].concat()),
@@ -25,15 +24,21 @@ fn other_protocols_get_only_what_every_command_could_do() {
         (None, "on ~* +@all", "root"),
         (None, "off ~* +@all", ""),
         (None, "on ~* +@all -config|set", "write:*"),
-        (None, "on ~* +@all -flushall", "read:*"),
+        (None, "on ~app:* +@all -@dangerous", "write:*/app:"),
+        (None, "on ~* +@all -del", "read:*"),
         (None, "on ~* +@all -hget", ""),
-        (None, "on ~* +@read", "read:default"),
+        (None, "on ~* +@read", "read:app"),
+        (None, "on ~* +@read +select|2 +select|3 +select|x +select|*", "read:app read:cart read:x"),
+        (token("write:shop"), "-select", ""),
+        (token("write:shop"), "-select +select|shop", "write:shop"),
         (None, "on ~a* %R~b* %W~c* ~d ~e?* +@all", "write:*/a read:*/b"),
         (token("write:shop/ab"), "resetkeys ~a* ~abc* ~b*", "write:shop/ab write:shop/abc"),
         (token("read:shop"), "+@all", "read:shop"),
         (token("monitor"), "-get", ""),
     ] {
-        assert_eq!(edit(old, rules).unwrap().grants.join(" "), implied, "{rules}");
+        let user = edit(old, rules).unwrap().user.unwrap();
+        let databases = BTreeMap::from([(0, "app".to_owned()), (2, "cart".to_owned())]);
+        assert_eq!(implied_grants(&user, &databases).join(" "), implied, "{rules}");
     }
 }
 

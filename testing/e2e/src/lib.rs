@@ -20,6 +20,7 @@ pub mod eventual;
 pub mod faulty_disk;
 pub mod load;
 pub mod modes;
+pub mod namespaces;
 pub mod process;
 pub mod resp;
 pub mod small_disk;

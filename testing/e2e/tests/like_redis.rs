@@ -2,6 +2,7 @@
 
 mod administration;
 mod backups;
+mod inputs;
 mod passwords;
 mod start;
 mod users;

@@ -8,6 +8,7 @@ mod dry_run;
 mod endings;
 mod events;
 mod matrix;
+mod other_hosts;
 mod peers;
 mod quotas;
 mod rebuild;

@@ -110,6 +110,7 @@ const ALL_KEYS: &[&str] = &[
     "tls.ca",
     "tls.cert",
     "tls.key",
+    "auth.insecure",
     "auth.root_token_file",
     "auth.max_grant_age",
     "auth.requirepass",
@@ -260,6 +261,7 @@ cert = "/certs/store-2.crt"
 key = "/certs/store-2.key"
 
 [auth]
+insecure = true
 root_token_file = "/certs/root.token"
 max_grant_age = "1h"
 requirepass_file = "/certs/password"
@@ -284,7 +286,7 @@ advertise_addr = "db1.example"
 sentinel_advertise_addr = "db1.example:1"
 cluster_advertise_addr = "[::1]:2"
 plaintext = true
-protected_mode = true
+protected_mode = false
 stale_reads = true
 timeout = "5m"
 latency_threshold = "10ms"

@@ -100,7 +100,7 @@ impl Connection {
 /// The store rejected them, or their outcome is unknown.
 pub async fn run_job(api: &Api, namespace: &str, job: &str) -> Result<Vec<Reply>, Error> {
     let mut connection =
-        Connection::open(api, &format!("AUTH {ROOT_SECRET}; SELECT {namespace}")).await?;
+        Connection::open(api, &format!("AUTH default {ROOT_SECRET}; SELECT {namespace}")).await?;
     let is_transaction = job.contains(';');
     let job = if is_transaction { &format!("MULTI; {job}; EXEC") } else { job };
     let replies = connection.exchange(&Vec::from_iter(job.split(';').map(words))).await?;

@@ -80,6 +80,8 @@ impl SimStore {
         tune: impl FnOnce(&mut Config),
     ) -> SimStore {
         let mut config = Config::default();
+        // The simulated hosts have no certificates.
+        config.auth.insecure = true;
         config.store.id = id.get();
         config.cluster.peers.clone_from(peers);
         tune(&mut config);

@@ -27,7 +27,7 @@ pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Connecting, Dial, Tcp, TcpWithTls};
 pub use link::explain;
 pub use probe::{PROBE_HEADER, Prober};
-pub use serve::PeerService;
+pub use serve::{PeerService, check_plaintext_store};
 
 use super::{Handshake, Lane, Transport, TransportError};
 use futures::future::BoxFuture;
@@ -85,6 +85,8 @@ pub struct GrpcOptions {
     pub max_in_flight: usize,
     /// Whether a caller needs the certificate of the store that it claims to be.
     pub require_certificate: bool,
+    /// Whether a caller on another host needs no certificate.
+    pub is_insecure: bool,
 }
 
 impl Default for GrpcOptions {
@@ -96,6 +98,7 @@ impl Default for GrpcOptions {
             max_message_bytes: 16 << 20,
             max_in_flight: 4096,
             require_certificate: false,
+            is_insecure: false,
         }
     }
 }

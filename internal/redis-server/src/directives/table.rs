@@ -59,6 +59,27 @@ pub(super) const REFUSED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
+/// The needless directives that take one of these words. Any other has the type of its first value in [`NEEDLESS`].
+pub(super) const CHOICES: &[(&str, &str)] = &[
+    ("appendfsync", "always everysec no"),
+    ("enable-debug-command", "yes no local"),
+    ("enable-module-command", "yes no local"),
+    ("enable-protected-configs", "yes no local"),
+    ("oom-score-adj", "yes no relative absolute"),
+    ("sanitize-dump-payload", "yes no clients"),
+    ("tls-auth-clients", "yes no optional"),
+];
+
+/// The needless directives that take several values: numbers, or these words.
+pub(super) const LISTS: &[(&str, &str)] = &[
+    ("client-output-buffer-limit", "normal pubsub replica slave"),
+    ("latency-tracking-info-percentiles", ""),
+    ("oom-score-adj-values", ""),
+    ("save", ""),
+    ("shutdown-on-sigint", "default save nosave now force safe failover"),
+    ("shutdown-on-sigterm", "default save nosave now force safe failover"),
+];
+
 /// These tune something that FlareDB lacks or does by itself, or apply only with a refused directive. Each has the value that
 /// `CONFIG GET` shows at first.
 pub(super) const NEEDLESS: &str = "\

@@ -95,7 +95,6 @@ async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
     };
     let (max_bytes, policy) = memory_settings(session);
     let script_ms = config.script_timeout.as_millis().to_string();
-    let anonymous = session.context().with_credentials(Default::default());
     values.extend([
         ("busy-reply-threshold", script_ms.clone()),
         ("commandlog-execution-slower-than", slower_than.clone()),
@@ -110,10 +109,7 @@ async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
         ("port", session.shared.port.to_string()),
         ("protected-mode", if config.is_protected { "yes" } else { "no" }.to_owned()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
-        (
-            "requirepass",
-            if redis.access.is_authenticated(&anonymous) { "" } else { HIDDEN }.to_owned(),
-        ),
+        ("requirepass", if session.needs_no_password() { "" } else { HIDDEN }.to_owned()),
         ("slowlog-log-slower-than", slower_than),
         ("slowlog-max-len", config.slow_requests.to_string()),
         ("timeout", config.idle_timeout.as_secs().to_string()),
@@ -154,7 +150,7 @@ impl Changes {
             return Err("the value is too long".to_owned());
         }
         let text = String::from_utf8_lossy(value);
-        treatment.check(&text)?;
+        directives::check(name, treatment, &[&text])?;
         match (treatment, Setting::parse(name, &text)?) {
             (Treatment::Needless(_), _) if name == "save" && !text.is_empty() => {
                 return Err(NO_SAVE_POINTS.to_owned());

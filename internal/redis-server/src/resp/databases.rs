@@ -5,7 +5,7 @@ use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::Redis;
 use crate::jobs::{Client, Job};
-use crate::store::Pending;
+use crate::store::{Databases, Pending};
 use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
@@ -24,14 +24,21 @@ const NUMBERED: RangeInclusive<u32> = 1..=15;
 /// How often a store that is starting checks for the cluster's metadata.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+impl Databases {
+    /// The namespace of each database.
+    pub fn namespaces(self) -> BTreeMap<u32, String> {
+        let mut databases = BTreeMap::from([(0, NamespaceName::DEFAULT.to_owned())]);
+        if self.has_numbered == Some(true) {
+            databases.extend(NUMBERED.map(|number| (number, format!("db{number}"))));
+        }
+        databases.extend(self.mapped);
+        databases
+    }
+}
+
 /// The namespace of each database, as far as this store knows.
 pub(crate) fn known(redis: &Redis) -> BTreeMap<u32, String> {
-    let mut databases = BTreeMap::from([(0, NamespaceName::DEFAULT.to_owned())]);
-    if redis.store.databases().has_numbered == Some(true) {
-        databases.extend(NUMBERED.map(|number| (number, format!("db{number}"))));
-    }
-    databases.extend(redis.store.databases().mapped);
-    databases
+    redis.store.databases().namespaces()
 }
 
 /// Like [`known`], but waits for a store that is starting. Some clients ignore a failed `SELECT` and use database 0.

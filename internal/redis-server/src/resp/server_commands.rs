@@ -86,6 +86,12 @@ async fn log_in(session: &mut Session, name: Option<&[u8]>, secret: &[u8]) -> Ou
     });
     match verified {
         Ok(credentials) => session.credentials = credentials,
+        Err(error) if error.is_denial() && name.is_none() && session.needs_no_password() => {
+            // Clients recognize these words.
+            return err(
+                "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+            );
+        }
         Err(error) if error.is_denial() => {
             return Err(Failure::Command(format!(
                 "WRONGPASS invalid username-password pair: {}",

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
-const PROTECTED_MODE: &str = "DENIED FlareDB is running in protected mode and has no password, so it accepts only connections from its own host: start it with --requirepass, or with --protected-mode no";
+const PROTECTED_MODE: &str = "DENIED FlareDB is running in protected mode and has no password, so it accepts only connections from its own host: start it with --requirepass, or open it to everyone with --protected-mode no or --insecure";
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
@@ -196,6 +196,12 @@ impl Session {
         self.has_logged_in
     }
 
+    /// Whether the user `default` has no password.
+    pub(super) fn needs_no_password(&self) -> bool {
+        let anonymous = self.context().with_credentials(Credentials::default());
+        self.shared.redis.access.is_authenticated(&anonymous)
+    }
+
     pub(super) fn max_command_bytes(&mut self) -> usize {
         match self.is_logged_in() {
             true => self.shared.redis.store.settings().max_request_bytes as usize,
@@ -341,8 +347,7 @@ impl Session {
             return Some(Reply::Error(text.to_owned()));
         }
         redis.access.await_users(&context).await;
-        let is_remote = !self.origin.address.ip().to_canonical().is_loopback();
-        if settings.is_protected && is_remote {
+        if settings.is_protected && !self.origin.is_loopback() {
             let anonymous = context.with_credentials(Credentials::default());
             match redis.access.authenticate(&anonymous, rdb_request::operation::Operation::Metrics)
             {

@@ -29,7 +29,7 @@ pub struct Settings {
     pub is_sentinel_anonymous: bool,
     /// `resp.plaintext`.
     pub allows_plaintext: bool,
-    /// `resp.protected_mode`.
+    /// `resp.protected_mode`, unless the store is insecure.
     pub is_protected: bool,
     /// `resp.stale_reads`.
     pub allows_stale_reads: bool,

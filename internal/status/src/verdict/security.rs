@@ -50,11 +50,6 @@ impl Verdict {
             if security.exposed && !security.auth_enabled {
                 if security.tls { &mut open } else { &mut plaintext }.push(id.to_string());
             }
-            if security.unchecked_passwords > 0 && !security.auth_enabled {
-                self.notes.push(format!(
-                    "warning: Redis clients send passwords to store {id}, but auth is off, so any password or none is accepted; set one with --requirepass"
-                ));
-            }
             if !security.reload_error.is_empty() {
                 self.notes.push(format!(
                     "store {id} still uses its previous certificates, and could not restart: {}",

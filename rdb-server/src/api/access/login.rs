@@ -6,9 +6,8 @@ use rdb_request::access::Authorize;
 use rdb_request::context::{Caller, Credentials, Login, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_request::passwords::{self, Hash};
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Outcome};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -66,25 +65,32 @@ impl Access {
             return Ok(credentials);
         }
         let is_named = name.is_some_and(|it| it != DEFAULT_USER.as_bytes());
-        if auth.has_users() && (is_named || auth.row.enabled) {
+        let is_wrong = match context.caller {
+            // As in Redis, only `AUTH default PASSWORD` takes any password while auth is off.
+            Caller::Resp => is_named || name.is_none() || auth.row.enabled,
+            _ => auth.has_users() && (is_named || auth.row.enabled),
+        };
+        if is_wrong && !auth.row.enabled && self.is_unsure_of_tokens() {
+            return Err(Error::joining().outcome(Outcome::NotApplied));
+        }
+        if is_wrong {
             let error = Error::unauthenticated(match name {
-                Some(_) => "the user is unknown or disabled, or its password is wrong",
-                None => "the password is wrong, or the token is unknown or revoked, or was rotated",
+                Some(_) if auth.has_users() => {
+                    "the user is unknown or disabled, or its password is wrong"
+                }
+                _ if auth.has_users() => {
+                    "the password is wrong, or the token is unknown or revoked, or was rotated"
+                }
+                _ => "the token is unknown or revoked, or was rotated",
             });
             return Err(self.deny(context, None, &Operation::Connect.into(), error));
         }
-        if !auth.row.enabled && context.caller == Caller::Resp && self.is_authenticated(context) {
-            let count = self.store.security().unchecked_passwords.fetch_add(1, Relaxed) + 1;
-            if 10u64.pow(count.ilog10()) == count {
-                let from = context.credentials.origin.as_ref().map(|it| it.address.to_string());
-                tracing::warn!(
-                    from,
-                    count,
-                    "a client sent a password, but auth is off, so nothing checks it and anyone can connect: set one with --requirepass"
-                );
-            }
-        }
         Ok(context.credentials.clone())
+    }
+
+    /// Whether a valid secret may be missing from this store's tables, because it is starting.
+    fn is_unsure_of_tokens(&self) -> bool {
+        self.namespaces.tables().cluster.is_none() || self.is_required()
     }
 
     /// The credentials of the token or user that has the context's secret.
@@ -98,12 +104,10 @@ impl Access {
         let of_token = |hash: &Hash| {
             let token = auth.with_hash(hash, self.now_ms()).filter(|it| !it.is_off())?;
             // While auth is off, only rules are enforced.
-            match auth.row.enabled {
-                true => {
-                    Some(Credentials { secret_hash: Some(*hash), ..context.credentials.clone() })
-                }
-                false => token.row.user.is_some().then(|| as_user(context, token, Some(*hash))),
-            }
+            Some(match token.row.user.is_some() && !auth.row.enabled {
+                true => as_user(context, token, Some(*hash)),
+                false => Credentials { secret_hash: Some(*hash), ..context.credentials.clone() },
+            })
         };
         if let Some(credentials) = of_token(&secret) {
             return Ok(Some(credentials));
@@ -116,7 +120,8 @@ impl Access {
         }
         let stored = user.iter().flat_map(|it| &it.passwords);
         let stored = Vec::from_iter(stored.filter_map(|it| passwords::parse_stored(it)));
-        let of_secrets = auth.salts().filter(|_| auth.row.enabled || auth.has_users());
+        let is_checked = auth.row.enabled || auth.has_users() || context.caller == Caller::Resp;
+        let of_secrets = auth.salts().filter(|_| is_checked);
         let mut salts = Vec::from_iter(stored.iter().map(|it| it.0).chain(of_secrets));
         salts.dedup();
         let accept = |salt: &str, hash: &Hash| match stored.contains(&(salt, *hash)) {

@@ -27,6 +27,9 @@ impl RedisStore {
                     .then(|| {
                         "proto-max-bulk-len is at most 12mb, and limits.max_request".to_owned()
                     }),
+                    Setting::ProtectedMode(true) if config.auth.insecure => Some(
+                        "--insecure lifts protected mode: restart the store without it".to_owned(),
+                    ),
                     _ => None,
                 };
                 too_much.map_or(Ok(()), |why| Err(refused(why)))?;

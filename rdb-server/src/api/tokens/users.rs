@@ -174,9 +174,7 @@ impl TokenService {
 
     async fn derive(&self, auth: Arc<AuthState>, derive: Derive) -> Result<SetUsers, Error> {
         let (access, now_ms) = (self.access.clone(), self.router.unix_ms());
-        let first = self.gate.config().resp.databases.get(&0).cloned();
         let derived = passwords::off_worker(move || {
-            let first_namespace = first.as_deref().unwrap_or(rdb_types::NamespaceName::DEFAULT);
             let slow_hash = &|salt: &str, password: &Hash| {
                 let known = access.verifier.known(salt, password);
                 let hash = known.unwrap_or_else(|| passwords::slow_hash(salt, password));
@@ -184,7 +182,7 @@ impl TokenService {
                 hash
             };
             let new_salt = &|| passwords::salt(rand::random());
-            derive(&auth, &Editor { now_ms, first_namespace, new_salt, slow_hash })
+            derive(&auth, &Editor { now_ms, new_salt, slow_hash })
         });
         derived.await?.map_err(|why: String| {
             Error::new(Reason::InvalidArgument, why).outcome(Outcome::NotApplied)

@@ -1,6 +1,7 @@
 //! Separates the arguments that are for redis-server from the flags of `rdb-server`.
 
 use super::super::Cli;
+use super::super::secret::HIDDEN;
 use super::file::split;
 use clap::CommandFactory;
 use rdb_redis_server::directives;
@@ -10,6 +11,17 @@ use std::path::{Path, PathBuf};
 
 /// The flags that both programs have.
 const SHARED: [&str; 2] = ["requirepass", "aclfile"];
+
+/// The flags and directives whose values can hold a password.
+const SECRET: [&str; 7] = [
+    "acl-user",
+    "masterauth",
+    "primaryauth",
+    "requirepass",
+    "tls-client-key-file-pass",
+    "tls-key-file-pass",
+    "user",
+];
 
 /// The arguments of a start like that of redis-server.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -29,18 +41,46 @@ fn is_server(name: &OsString) -> bool {
     Path::new(name).file_name().is_some_and(|it| it == "redis-server" || it == "valkey-server")
 }
 
+fn is_flag(arg: &OsString) -> bool {
+    arg.as_encoded_bytes().starts_with(b"--")
+}
+
+/// A command line with a placeholder for every value that can hold a password.
+pub fn hide_secrets(args: &[OsString]) -> Vec<OsString> {
+    let (mut args, mut shown) = (args.iter().peekable(), Vec::new());
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
+        let flag = text.split(['=', ' ']).next().unwrap_or_default();
+        let name = flag.strip_prefix("--").unwrap_or_default();
+        if !SECRET.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+            shown.push(arg.clone());
+            continue;
+        }
+        // A password may begin with dashes.
+        args.next_if(|_| text == "--requirepass");
+        while args.next_if(|it| !is_flag(it)).is_some() {}
+        shown.extend([flag.into(), HIDDEN.into()]);
+    }
+    shown
+}
+
 impl Cli {
     /// Parses a command line, which may hold a `redis.conf` and directives of Redis.
     ///
     /// # Errors
     /// As [`clap::Parser::try_parse_from`].
     pub fn from_args(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+        let args = Vec::from_iter(args);
+        // A path would take in the other flags, and the store would start without them.
+        if hide_secrets(&args).iter().skip(1).any(|it| it.to_string_lossy().contains(" --")) {
+            let text = "one argument holds several flags: give each flag and each value as an argument of its own";
+            return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
+        }
         let mut args = args.into_iter().peekable();
         let mut own = Vec::from_iter(args.next());
         // A container's command may begin with the program's name.
         let is_named = args.next_if(is_server).is_some() || own.iter().any(is_server);
         own.extend(args.next_if(|it| it == "-v").map(|_| "--version".into()));
-        let is_flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--");
         let file = args.next_if(|it| !it.as_encoded_bytes().starts_with(b"-")).map(PathBuf::from);
         let mut redis = Arguments { file, directives: Vec::new() };
         let (command, mut has_own_flag) = (Cli::command(), false);
@@ -62,7 +102,8 @@ impl Cli {
                 has_own_flag |= !SHARED.contains(&name);
                 own.push(arg);
                 let takes_value = flag.is_some_and(|it| it.get_action().takes_values());
-                own.extend(args.next_if(|_| takes_value && value.is_none()));
+                let is_value = |it: &OsString| name == "requirepass" || !is_flag(it);
+                own.extend(args.next_if(|it| takes_value && value.is_none() && is_value(it)));
                 continue;
             }
             let values = std::iter::from_fn(|| args.next_if(|it| !is_flag(it)));

@@ -9,7 +9,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const MAX_FILE_BYTES: usize = 4 << 20;
 /// Also ends a cycle of includes.
 const MAX_FILES: usize = 256;
 const MAX_ERRORS: usize = 20;
@@ -89,14 +88,10 @@ impl Reader<'_> {
             Ok(_) if path.extension().is_some_and(|it| it == "toml") => {
                 "a first argument names a redis.conf: give a TOML file with --config".to_owned()
             }
-            Ok(bytes) if bytes.len() > MAX_FILE_BYTES => "it is larger than 4 MiB".to_owned(),
             Ok(bytes) if bytes.contains(&0) => "it is not text: save it as UTF-8".to_owned(),
             Ok(bytes) => {
                 let text = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
-                // Otherwise the first comment of a file with the line ends of an old Mac would hide every directive.
-                let end = if text.contains(&b'\n') { b'\n' } else { b'\r' };
-                let lines = (1..).zip(text.split(|it| *it == end).map(<[u8]>::trim_ascii));
-                for (number, line) in lines.filter(|(_, it)| !it.is_empty() && it[0] != b'#') {
+                for (number, line) in crate::inputs::lines(text) {
                     let words = split(line).ok_or("its quotes are unbalanced").and_then(|words| {
                         let words = words.into_iter().map(String::from_utf8);
                         words.collect::<Result<_, _>>().map_err(|_| "it is not UTF-8")
@@ -127,15 +122,10 @@ impl Reader<'_> {
                 Problem::Inconsistent(format!("unknown directive{hint}")),
             );
         };
-        match (treatment.check(&words.join(" ")), &words[..]) {
+        let values = Vec::from_iter(words.iter().map(String::as_str));
+        match (directives::check(name, treatment, &values), &words[..]) {
             (Err(why), _) => self.reject(&origin, name, Problem::Inconsistent(why)),
             (_, [pattern]) if name == "include" => self.include(Path::new(pattern)),
-            (_, [] | [_, _, ..])
-                if treatment == directives::Treatment::Mapped
-                    && !matches!(name, "bind" | "user") =>
-            {
-                self.reject(&origin, name, Problem::Inconsistent("it takes one value".to_owned()))
-            }
             _ => self.lines.push(Line { name, values: words, origin }),
         }
     }
@@ -151,7 +141,15 @@ impl Reader<'_> {
         if directory.to_string_lossy().contains(['*', '?', '[']) {
             return self.read(&pattern);
         }
-        let mut paths = self.host.list(directory);
+        let mut paths = match self.host.list(directory) {
+            Ok(paths) => paths,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+            // One of its files may hold the password.
+            Err(error) => {
+                let origin = Origin::File { path: Arc::new(pattern.clone()), line: None };
+                return self.reject(&origin, "", Problem::Unreadable(error.to_string()));
+            }
+        };
         paths.retain(|it| {
             it.file_name()
                 .map(|it| it.as_encoded_bytes())

@@ -22,6 +22,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response, header};
 use tower::{Layer, Service};
 
+const REFLECTION: &str = "/grpc.reflection.";
+
 /// Puts [`Admission`] around tonic's services. It must be inside the layer that adds the [`Permit`].
 #[derive(Clone)]
 pub(crate) struct AdmissionLayer {
@@ -40,8 +42,9 @@ impl AdmissionLayer {
         credentials: Credentials,
     ) -> Result<Option<Arc<Permit>>, Error> {
         let path = request.uri().path();
+        let context = RequestContext::new(Caller::Grpc, None).with_credentials(credentials);
         let Some(method) = client_method(path) else {
-            return Ok(None);
+            return self.api.gate.check_host(&context).map(|()| None);
         };
         let permit = request.extensions().get::<Arc<Permit>>();
         let over_limit = permit.filter(|permit| permit.is_over_limit()).cloned();
@@ -51,7 +54,6 @@ impl AdmissionLayer {
             permit.record_rejection();
             return Err(too_many_connections(permit.max_clients()));
         }
-        let context = RequestContext::new(Caller::Grpc, None).with_credentials(credentials);
         self.api.gate.authenticate(&context, || (method, path.to_owned()))?;
         // The handler need not hash the secret again.
         request.extensions_mut().insert(context.credentials);
@@ -94,10 +96,15 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if client_method(request.uri().path()).is_none() {
+        let path = request.uri().path();
+        // Stores are checked by their services, and probes not at all.
+        if client_method(path).is_none() && !path.starts_with(REFLECTION) {
             return Either::Left(self.inner.call(request));
         }
         let origin = request.extensions().get::<Arc<Permit>>().and_then(|it| it.origin()).cloned();
+        if path.starts_with(REFLECTION) {
+            return self.call_as(request, Ok(Credentials::new(origin, None)));
+        }
         let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let login = match self.layer.api.gate.credentials(Caller::Grpc, origin, authorization) {
             (credentials, None) => return self.call_as(request, Ok(credentials)),

@@ -111,13 +111,16 @@ fn log_in(
     }
 }
 
-/// Checks the token of a request to the API or for metrics.
+/// Checks the caller of any request but a probe.
 fn authenticate(api: &Api, request: &Request, credentials: &Credentials) -> Result<(), Error> {
     let (method, path) = (request.method(), request.uri().path());
-    if !needs_token(path) {
+    if matches!(path, "/livez" | "/readyz") {
         return Ok(());
     }
     let context = RequestContext::new(Caller::Http, None).with_credentials(credentials.clone());
+    if !needs_token(path) {
+        return api.gate.check_host(&context);
+    }
     let describe = || (grpc_method(method, path), format!("{method} {path}"));
     match api.gate.authenticate(&context, describe) {
         // No body is read, and each route has its own way to say that the store is not ready.

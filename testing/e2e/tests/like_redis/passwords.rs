@@ -1,6 +1,6 @@
 //! Tests that a password without TLS protects every port of a lone store.
 
-use super::{START, ensure, eventually};
+use super::{START, Server, ensure, eventually};
 use futures::future::join_all;
 use rdb_client::{Client, ClientOptions, Credentials, ReadOptions};
 use rdb_e2e::cluster::Cluster;
@@ -119,17 +119,13 @@ async fn a_password_leaves_no_side_door() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_password_that_nothing_checks_is_reported_and_one_that_is_set_ends_anonymous_access() {
+async fn a_password_that_is_set_ends_anonymous_access() {
     let mut cluster = Cluster::prepare(1, &[]);
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
     let connect = || Resp::connect(ports[0].addr());
     let (mut admin, mut subscriber) = (connect().await, connect().await);
-    assert!(!flaredb(&cluster, "", "status").contains("send passwords"));
-    admin.expect(&[("AUTH anything", "+OK"), ("SET k v", "+OK")]).await;
-    cluster.says(0, "nothing checks it").await;
-    assert!(flaredb(&cluster, "", "status").contains("send passwords"));
-
+    admin.expect(&[("SET k v", "+OK")]).await;
     subscriber.expect(&[("SUBSCRIBE news", "[")]).await;
     admin.expect(&[("CONFIG SET requirepass one", "+OK"), ("PUBLISH news secret", ":")]).await;
     assert!(subscriber.reply().await.starts_with("-NOAUTH"));
@@ -154,6 +150,54 @@ async fn a_password_that_nothing_checks_is_reported_and_one_that_is_set_ends_ano
         ensure(read_as(&cluster, None, "k").await == Code::Ok, "it is on")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_password_that_nothing_checks_gets_the_replies_of_valkey() {
+    for mut server in [Some(Server::flaredb()), Server::valkey()].into_iter().flatten() {
+        let steps = [
+            (
+                "AUTH wrong",
+                "-ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+            ),
+            ("AUTH other wrong", "-WRONGPASS"),
+            ("HELLO 2 AUTH other wrong", "-WRONGPASS"),
+            ("AUTH default anything", "+OK"),
+        ];
+        let mut client = server.start("").await;
+        client.expect(&steps).await;
+        client.expect(&[("ACL SETUSER default -flushall", "+OK")]).await;
+        client.expect(&steps).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_without_select_follows_database_0_on_every_port() {
+    let mut cluster = Cluster::prepare(
+        1,
+        &["--requirepass", "admin", "--acl-user", "app on >pw ~* +@read -@dangerous"],
+    );
+    let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("store.toml"));
+    std::fs::write(&file, "").unwrap();
+    cluster.node_mut(0).set_flag("--config", file.to_str().unwrap());
+    cluster.launch(0);
+    cluster.wait_ready(0).await;
+    flaredb(&cluster, "admin", "ns create shop");
+    for namespace in ["default", "shop"] {
+        flaredb(&cluster, "admin", &format!("-n {namespace} put k in-{namespace}"));
+    }
+    for (reached, other) in [("default", "shop"), ("shop", "default"), ("default", "shop")] {
+        std::fs::write(&file, format!("[resp]\ndatabases = [\"0={reached}\"]\n")).unwrap();
+        flaredb(&cluster, "admin", "reload");
+        let steps = [("AUTH app pw", "+OK"), ("GET k", &*format!("\"in-{reached}"))];
+        Resp::connect(ports[0].addr()).await.expect(&steps).await;
+        let get = |namespace| flaredb(&cluster, "pw", &format!("--user app -n {namespace} get k"));
+        assert!(get(reached).starts_with("in-"), "{}", get(reached));
+        assert!(get(other).contains("needs the grant"), "{}", get(other));
+        let status = http_status(&cluster, "Basic YXBwOnB3").await;
+        assert_eq!(status, if reached == "default" { 200 } else { 403 });
+        assert!(flaredb(&cluster, "admin", "token list").contains(&format!("read:{reached}")));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -75,6 +75,12 @@ async fn categories_and_key_flags_are_those_of_valkey() {
         Vec::from_iter(unknown.difference(&known).filter(is_directive)),
         Vec::<&String>::new()
     );
+    for name in unknown.intersection(&known).filter(is_directive) {
+        let setting = theirs.run(&format!("CONFIG GET {name}")).await;
+        let Some(value) = setting.split('"').nth(3) else { continue };
+        let reply = ours.call(&["CONFIG", "SET", name, value]).await;
+        assert!(!reply.contains("argument(s) must be") && !reply.contains("'yes'"), "{reply}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

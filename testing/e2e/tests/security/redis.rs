@@ -476,7 +476,7 @@ async fn a_login_without_a_password_stays_refused_once_there_is_a_root_token() {
     let ports = resp::add_ports(&mut secure.cluster);
     secure.start(0..3).await;
     let [mut redis, mut unchecked] = [(); 2].map(|()| connect(&secure, ports[0].addr()));
-    unchecked.expect(&[("AUTH wrong", "+OK"), ("ACL SETUSER default -debug", "+OK")]).await;
+    unchecked.expect(&[("AUTH default wrong", "+OK"), ("ACL SETUSER default -debug", "+OK")]).await;
     redis.expect(&[("ACL SETUSER default -flushall", "+OK"), ("AUTH default wrong", "+OK")]).await;
     secure.cluster.kill(2);
     secure.ca.require_token(&mut secure.cluster.nodes[2]);

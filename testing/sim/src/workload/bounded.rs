@@ -102,7 +102,7 @@ impl Visit {
     /// Uses one connection until a read lacks a key, and then describes that read.
     async fn run(&self, api: &Api, trace: &Trace, seed: u64) -> Result<Option<String>, Error> {
         let Visit { namespace, bound_ms, bug, ledger } = self;
-        let greeting = format!("AUTH {ROOT_SECRET}; SELECT {namespace}; READONLY");
+        let greeting = format!("AUTH default {ROOT_SECRET}; SELECT {namespace}; READONLY");
         let mut connection = Connection::open(api, &greeting).await?;
         let (mut rng, mut known) = (Xoshiro256PlusPlus::seed_from_u64(seed), BTreeSet::new());
         for _ in 0..COMMANDS {

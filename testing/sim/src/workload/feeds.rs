@@ -202,7 +202,7 @@ impl Feeds {
             heard,
             cache,
         };
-        [&*format!("HELLO 3 AUTH root {ROOT_SECRET}"), &format!("SELECT {namespace}")]
+        [&*format!("HELLO 3 AUTH default {ROOT_SECRET}"), &format!("SELECT {namespace}")]
             .iter()
             .chain(commands)
             .for_each(|it| connection.send(it));

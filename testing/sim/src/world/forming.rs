@@ -243,7 +243,7 @@ impl Host {
             tokio::select! {
                 biased;
                 state = discovery.run(stored) => state.map_err(|it| it.to_string()),
-                () = serve_candidate(port, None, progress.subscribe(), stop) => Err("the port closed".to_owned()),
+                () = serve_candidate(port, None, true, progress.subscribe(), stop) => Err("the port closed".to_owned()),
             }
         };
         self.candidate = Some((owner, tokio::task::spawn_local(task)));

@@ -4,6 +4,7 @@
 //!
 //! - With TLS, nothing is read from a caller without a store's certificate, and `Hello` must name that store,
 //!   or the member that has inherited its certificate.
+//! - Without TLS, nothing is read from another host, unless the store is insecure.
 //! - Nothing is served until `Hello` is accepted. A stream without one closes after
 //!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
 //!   closes after that reply.
@@ -24,7 +25,7 @@ use rdb_proto::raft::peer_server::{Peer, PeerServer};
 use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::Permit;
-use rdb_tls::Identity;
+use rdb_tls::{Identity, Origin};
 use rdb_types::{RegionId, StoreId};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,6 +36,19 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Request, Response, Status, Streaming};
 
+/// Checks a caller that claims to be a store, on a port without TLS. One in this process has no origin.
+///
+/// # Errors
+/// It is on another host, and the store is not insecure.
+pub fn check_plaintext_store(origin: Option<&Origin>, is_insecure: bool) -> Result<(), Error> {
+    if is_insecure || origin.is_none_or(Origin::is_loopback) {
+        return Ok(());
+    }
+    Err(Error::permission_denied(
+        "that store has no TLS, so it accepts only stores on its own host: start every store with --tls-ca, --tls-cert and --tls-key, or with --insecure",
+    ))
+}
+
 /// Serves the streams of other stores.
 pub struct PeerService {
     handler: Arc<dyn PeerHandler>,
@@ -42,6 +56,7 @@ pub struct PeerService {
     max_in_flight: usize,
     max_message_bytes: usize,
     require_certificate: bool,
+    is_insecure: bool,
     /// Whether the port passes framed connections to this service.
     pub(super) accepts_frames: AtomicBool,
     closed: CancellationToken,
@@ -60,6 +75,7 @@ impl PeerService {
             max_in_flight: options.max_in_flight.max(1),
             max_message_bytes: options.max_message_bytes,
             require_certificate: options.require_certificate,
+            is_insecure: options.is_insecure,
             accepts_frames: false.into(),
             closed: CancellationToken::new(),
         })
@@ -85,13 +101,14 @@ impl PeerService {
 
     /// The store that the caller's certificate names, if it names one.
     fn certificate_of(&self, permit: Option<&Permit>) -> Result<Option<u16>, Error> {
-        match permit.and_then(|permit| permit.origin()?.identity()) {
+        let origin = permit.and_then(Permit::origin).map(Arc::as_ref);
+        match origin.and_then(Origin::identity) {
             Some(Identity::Store(rdb_tls::ANY_STORE)) => Ok(None),
             Some(Identity::Store(id)) => Ok(Some(*id)),
             _ if self.require_certificate => {
                 Err(Error::permission_denied("the peer service requires a store's certificate"))
             }
-            _ => Ok(None),
+            _ => check_plaintext_store(origin, self.is_insecure).map(|()| None),
         }
     }
 

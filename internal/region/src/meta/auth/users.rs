@@ -66,6 +66,11 @@ impl AuthState {
             .filter(|it| self.row.enabled && self.takes_any_password(&it.row) && !it.is_off())
     }
 
+    /// Whether a caller without credentials is served.
+    pub fn is_open(&self) -> bool {
+        !self.row.enabled || self.anonymous().is_some()
+    }
+
     /// Whether a user has `nopass`. That of `default` does not count beside a root token, even if its row is older than that.
     pub fn takes_any_password(&self, row: &TokenRow) -> bool {
         let follows_user = !self.row.enabled || self.row.is_by_default_user;

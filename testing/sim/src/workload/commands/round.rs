@@ -102,7 +102,7 @@ impl Round {
     ) -> Vec<Session<'a>> {
         let sessions = stores.iter().enumerate().map(|(at, store)| {
             let mut greeting = format!(
-                "HELLO {} AUTH any {}; SELECT {}",
+                "HELLO {} AUTH default {}; SELECT {}",
                 2 + u8::from(self.is_resp3),
                 self.secret,
                 namespace.name

@@ -45,7 +45,7 @@ impl World {
         let process = operator.process(victim)?;
         let write = async move {
             // A store's first login waits some seconds for the current users.
-            let greeting = format!("AUTH {ROOT_SECRET}; SELECT {NAME}");
+            let greeting = format!("AUTH default {ROOT_SECRET}; SELECT {NAME}");
             let open =
                 async || Connection::open(&process.api, &greeting).await.map_err(|it| it.message);
             let mut connection = eventually(liveness::WITHIN, open).await?;
