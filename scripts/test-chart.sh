@@ -34,7 +34,7 @@ install_wanted
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 # Helm must not find the user's cluster.
-export KUBECONFIG=$work/kubeconfig HELM_CACHE_HOME=$work/helm HELM_CONFIG_HOME=$work/helm HELM_DATA_HOME=$work/helm
+export KUBECONFIG=$work/run/kubeconfig HELM_CACHE_HOME=$work/helm HELM_CONFIG_HOME=$work/helm HELM_DATA_HOME=$work/helm
 
 for tool in helm python3; do
   have $tool || skip "the Helm chart was not tested" "$tool is not installed"
@@ -48,5 +48,10 @@ for tool in kube-apiserver kube-controller-manager kube-scheduler etcd ip openss
 done
 "${isolate[@]}" sh -c 'ip link add name pods type bridge && ip link add name one type veth peer name other' \
   || skip "the Helm chart was not installed" "the kernel has no bridge or veth devices"
+# Chart 0.5.0, the last that was unsecured by default.
+mkdir "$work"/{run,0.5.0}
+git archive d355e74e deploy/helm deploy/prometheus | tar -x -C "$work/0.5.0" \
+  || skip "the Helm chart was not installed" "this clone lacks release 0.5.0 (git fetch --unshallow)"
 # Processes, mounts and ports disappear with the namespaces, even after a failure.
-"${isolate[@]}" python3 scripts/test-chart/lifecycle.py "$(realpath "${BUILT:-${CARGO_TARGET_DIR:-target}/debug}")" "$work"
+"${isolate[@]}" python3 scripts/test-chart/lifecycle.py "$(realpath "${BUILT:-${CARGO_TARGET_DIR:-target}/debug}")" "$work/run" \
+  "$work/0.5.0/deploy/helm/flaredb"

@@ -67,17 +67,19 @@ class ControlPlane:
         with open(self.work / f"{program}.log", "w") as log:
             subprocess.Popen([program, *flags], stdout=log, stderr=log, env={"PATH": os.environ["PATH"]})
 
-    def open(self, method: str, path: str, body: Json | None = None) -> HTTPResponse:
+    def open(self, method: str, path: str, body: Json | str | None = None) -> HTTPResponse:
+        """A string is sent as YAML."""
         kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
+        kind = "application/yaml" if isinstance(body, str) else kind
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
-        data = None if body is None else json.dumps(body).encode()
+        data = None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode()
         opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.tls)
         )
         response: HTTPResponse = opener.open(urllib.request.Request(SERVER + path, data, headers, method=method))
         return response
 
-    def call(self, method: str, path: str, body: Json | None = None) -> Json:
+    def call(self, method: str, path: str, body: Json | str | None = None) -> Json:
         with self.open(method, path, body) as response:
             result: Json = json.load(response)
         return result

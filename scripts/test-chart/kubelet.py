@@ -26,7 +26,7 @@ from support import Json, repeat, run
 
 NAMESPACE = "data"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
-UTILITIES = ["sh", "date", "mv", "rm", "sort", "sleep"]
+UTILITIES = ["sh", "date", "ln", "mv", "rm", "sort", "sleep"]
 RESTART_DELAY_S = 1
 # The ids of a pod that names none, as OpenShift assigns them.
 ASSIGNED = {"runAsUser": 1_000_650_000, "runAsGroup": 0, "fsGroup": 1_000_650_000}
@@ -215,12 +215,22 @@ class Kubelet:
         return pod
 
     def start(self, pod: Pod) -> None:
+        with open(pod.directory / "log", "a") as log:
+            # The init containers run once. After a failure, the next sync tries again.
+            for container in [] if pod.exits else pod.spec.get("initContainers", []):
+                enter, command = self.command_line(pod, container)
+                subprocess.run(enter + command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
+            pod.enter, command = self.command_line(pod, pod.container)
+            pod.process = subprocess.Popen(pod.enter + command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def command_line(self, pod: Pod, container: Json) -> tuple[list[str], list[str]]:
+        """Returns the words that enter the container, and its command."""
         env = {"PATH": "/usr/local/bin:/bin"}
-        for variable in pod.container["env"]:
+        for variable in container.get("env", []):
             if (value := self.resolve(pod, variable, env)) is not None:
                 env[variable["name"]] = value
         script = ["set -e"]
-        for mount in pod.container.get("volumeMounts", []):
+        for mount in container.get("volumeMounts", []):
             target = self.root / mount["mountPath"].lstrip("/")
             target.mkdir(parents=True, exist_ok=True)
             script.append(shlex.join(["mount", "--bind", str(self.prepare(pod, mount["name"])), str(target)]))
@@ -228,10 +238,8 @@ class Kubelet:
         variables = [f"{name}={value}" for name, value in env.items()]
         chroot = ["env", "-i", *variables, shutil.which("chroot") or "chroot", *user, str(self.root)]
         script.append(f'exec {shlex.join(chroot)} "$@"')
-        pod.enter = ["ip", "netns", "exec", pod.ip, "unshare", "--mount", "sh", "-c", "\n".join(script), "sh"]
-        command = [expand(it, env) for it in pod.container["command"] + pod.container.get("args", [])]
-        with open(pod.directory / "log", "a") as log:
-            pod.process = subprocess.Popen(pod.enter + command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        enter = ["ip", "netns", "exec", pod.ip, "unshare", "--mount", "sh", "-c", "\n".join(script), "sh"]
+        return enter, [expand(it, env) for it in container["command"] + container.get("args", [])]
 
     def resolve(self, pod: Pod, variable: Json, env: dict[str, str]) -> str | None:
         source = variable.get("valueFrom", {})

@@ -1,12 +1,14 @@
 """Takes a release through its life with Helm, on a real control plane, and checks that no write is lost.
 
-Usage: lifecycle.py BUILT WORK, in new mount, network and PID namespaces (scripts/test-chart.sh).
+Usage: lifecycle.py BUILT WORK OLD_CHART, in new mount, network and PID namespaces (scripts/test-chart.sh).
 """
 
 import base64
 import json
 import os
 import secrets
+import socket
+import ssl
 import sys
 import time
 from dataclasses import replace
@@ -23,13 +25,13 @@ from support import CHART, TIMEOUT_S, Json, eventually, failure, run
 NAME = "flaredb"
 # A strong and an eventual one.
 NAMESPACES = ["default", "cart"]
-SMALL = {
+SMALL: Json = {
     "anyUser": True,
     "minReadySeconds": 0,
     "shutdownDelaySeconds": 0,
     "config": '[storage]\nmemory = "32MiB"\nreserve = "0"\n[namespaces.cart]\nmode = "eventual"\n',
 }
-SECURE = {
+SECURE: Json = {
     "tls": {"certManager": {"enabled": True}},
     "auth": {"rootTokenSecret": "root"},
     "redis": {"sentinel": {"enabled": True, "name": "orders"}, "cluster": {"enabled": True}},
@@ -37,12 +39,15 @@ SECURE = {
     "backup": {"enabled": True, "existingClaim": "backups", "schedule": "0 0 29 2 *"},
     "metrics": {"serviceMonitor": {"enabled": True, "tokenSecret": "monitor"}, "rules": {"enabled": True}},
 }
+GENERATED = [f"{NAME}-generated-ca", f"{NAME}-generated-root"]
+# Chart 0.5.0 runs today's stores here. This makes them as open as those of its own release.
+AS_IN_OLD_RELEASE = [{"name": "FLAREDB_AUTH__INSECURE", "value": "true"}]
 BATCH = f"/apis/batch/v1/namespaces/{NAMESPACE}"
 
 
 class Release:
-    def __init__(self, built: Path, work: Path) -> None:
-        self.built, self.work = built, work
+    def __init__(self, built: Path, work: Path, old_chart: Path) -> None:
+        self.built, self.work, self.old_chart = built, work, old_chart
         self.api = ControlPlane(work)
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
@@ -63,19 +68,70 @@ class Release:
 
     # ---- the steps ----
 
-    def install_with_the_defaults(self) -> None:
-        self.helm("install", **SMALL, zone={"podLabel": "absent", "byOrdinal": ["x", "y"], "preferred": ["y", "x"]})
+    def refuse_to_upgrade_an_unsecured_release(self) -> None:
+        self.helm("install", chart=self.old_chart, **SMALL, env=AS_IN_OLD_RELEASE)
+        self.check([1, 2, 3])
+        for flags in [[], ["--reuse-values"], ["--set=metrics.serviceMonitor.enabled=true"]]:
+            refusal = self.refusal(*flags)
+            assert "set insecure=true" in refusal and "helm uninstall" in refusal, refusal
+        # Argo CD renders without the cluster, and then runs the hook.
+        secured = "--set=tls.certManager.enabled=true,auth.rootTokenSecret=root"
+        hooks = run("helm", "template", NAME, self.chart, f"-n={NAMESPACE}", secured, "-s=templates/drain.yaml")
+        self.create_secret("root", {"token": self.redis.token})
+        self.api.call("POST", f"{BATCH}/jobs", hooks.split("\n---\n")[-1])
+        eventually("the hook fails", lambda: self.api.call("GET", f"{BATCH}/jobs/{NAME}-drain")["status"].get("failed"))
+        assert "insecure=true" in self.kubelet.pod(f"{NAME}-drain").log()
+
+    def keep_it_open(self) -> None:
+        self.helm("upgrade", "--reuse-values", insecure=True, env=[])
+        self.check([1, 2, 3])
+        assert self.http_status("/v1/kv/default/key-0") == 200
+        assert "set insecure=true" in self.refusal("--set=insecure=false")
+
+    def install_again_with_the_defaults(self) -> None:
+        self.uninstall()
+        zone = {"podLabel": "absent", "byOrdinal": ["x", "y"], "preferred": ["y", "x"]}
+        monitor = {"serviceMonitor": {"enabled": True, "tokenSecret": "monitor"}}
+        self.helm("install", **SMALL, zone=zone, metrics=monitor)
         self.check([1, 2, 3])
         eventually("the listed zones apply", lambda: self.zones() == ["x", "y", ""])
         assert json.loads(self.flaredb(0, "cluster", "prefer-zones", "-o", "json"))["zones"] == ["y", "x"]
-        self.values["zone"] = {}
-        assert "helm uninstall" in failure(lambda: self.helm("upgrade", **SECURE))
+        ca, token = self.secret(GENERATED[0])["ca.crt"], self.secret(GENERATED[1])["token"]
+        assert self.http_status("/v1/kv/default/key-0", ca) == 401
+        assert self.http_status("/v1/kv/default/key-0", ca, token) == 200
+        files = run(*self.kubelet.pod(f"{NAME}-0").enter, "sh", "-c", "echo /etc/flaredb/*/*")
+        assert "store-auto.key" in files and "ca.key" not in files, files
+        notes = run("helm", "get", "notes", NAME, f"--namespace={NAMESPACE}")
+        assert all(it in notes for it in GENERATED) and "WARNING" not in notes, notes
 
-    def install_again_with_tls_and_auth(self) -> None:
-        run("helm", "uninstall", NAME, f"--namespace={NAMESPACE}")
-        eventually("the pods are gone", lambda: not self.pods())
-        self.create_secret("root", {"token": self.redis.token})
-        self.helm("install", **SECURE)
+    def scrape_as_the_service_monitor_says(self) -> None:
+        path = f"/apis/monitoring.coreos.com/v1/namespaces/{NAMESPACE}/servicemonitors/{NAME}"
+        [endpoint] = self.api.call("GET", path)["spec"]["endpoints"]
+        source, name = endpoint["tlsConfig"]["ca"]["secret"], endpoint["tlsConfig"]["serverName"]
+        token = self.flaredb(0, "token", "create", "prometheus", "--grant=monitor", "-o", "raw").strip()
+        assert self.http_status(endpoint["path"], self.secret(source["name"])[source["key"]], token, name) == 200
+
+    def keep_the_generated_secrets(self) -> None:
+        before = [self.secret(it) for it in GENERATED]
+        self.helm("upgrade", replicas=4)
+        self.check([1, 2, 3, 4])
+        run("helm", "rollback", NAME, f"--namespace={NAMESPACE}", f"--timeout={TIMEOUT_S}s")
+        self.check([1, 2, 3])
+        self.uninstall()
+        self.helm("install", **SMALL, tls={"hosts": ["db.example"]})
+        self.check([1, 2, 3])
+        assert [self.secret(it) for it in GENERATED] == before
+        assert self.http_status("/livez", before[0]["ca.crt"], name="db.example") == 200
+
+    def refuse_to_replace_them(self) -> None:
+        for value in ["insecure=true", "tls.certManager.enabled=true"]:
+            assert "could not talk" in self.refusal(f"--set={value},tls.hosts=null")
+        self.api.call("DELETE", f"{CORE}/secrets/{GENERATED[0]}")
+        assert f"{GENERATED[0]} is missing" in self.refusal()
+
+    def refuse_to_upgrade_a_release_with_only_tls(self) -> None:
+        self.uninstall()
+        self.helm("install", chart=self.old_chart, **SMALL, tls=SECURE["tls"])
         # What cert-manager would do.
         spec = self.api.call("GET", f"/apis/cert-manager.io/v1/namespaces/{NAMESPACE}/certificates/{NAME}")["spec"]
         assert spec["uris"] == ["flaredb://store/auto"]
@@ -84,8 +140,19 @@ class Release:
         run(self.built / "flaredb", "cert", "store", "auto", "--dir", certs, "--host", *spec["dnsNames"])
         files = {"ca.crt": "ca.crt", "tls.crt": "store-auto.crt", "tls.key": "store-auto.key"}
         self.create_secret(spec["secretName"], {key: (certs / file).read_text() for key, file in files.items()})
+        eventually("the pods are ready", lambda: self.is_rolled_out(3))
+        refusal = self.refusal("--reuse-values")
+        assert "set insecure=true" in refusal and "set auth.rootTokenSecret" in refusal, refusal
+        self.helm("upgrade", "--reuse-values", "--set=insecure=true", "--dry-run=server")
+        self.helm("upgrade", "--reuse-values", "--dry-run=server", **SECURE)
+
+    def upgrade_a_secured_release(self) -> None:
+        self.helm("upgrade", chart=self.old_chart)
+        self.check([1, 2, 3])
+        self.helm("upgrade", "--reuse-values")
         self.check([1, 2, 3])
         assert "token" in failure(lambda: self.flaredb(0, "--token=wrong", "scan"))
+        assert "cannot be undone" in self.refusal("--set=auth.rootTokenSecret=,insecure=true")
 
     def follow_the_announced_primary(self) -> None:
         first = eventually("the primary accepts writes", self.write_to_primary)
@@ -108,10 +175,10 @@ class Release:
 
     def lose_a_volume(self) -> None:
         lost = self.lose_volume(1)
-        eventually("the new store is up", lambda: self.members().get(4) == 1)
+        eventually("the new store is up", lambda: self.members().get(5) == 1)
         assert lost in self.members()
         self.flaredb(0, "member", "remove", str(lost), "--accept-missing", "--yes")
-        self.check(sorted({1, 2, 3, 4} - {lost}))
+        self.check(sorted({1, 2, 3, 5} - {lost}))
 
     def upgrade_one_store_at_a_time(self) -> None:
         before, self.kubelet.fewest_up = sorted(self.members()), 3
@@ -139,12 +206,12 @@ class Release:
     def lose_a_volume_and_replace_the_member(self) -> None:
         before = set(self.members())
         lost = self.lose_volume(0)
-        self.check(sorted(before - {lost} | {5}))
+        self.check(sorted(before - {lost} | {6}))
 
     def scale_up_without_restarts(self) -> None:
         before, self.kubelet.fewest_up = sorted(self.members()), 3
         self.helm("upgrade", replicas=5)
-        self.check([*before, 6, 7])
+        self.check([*before, 7, 8])
         assert self.kubelet.fewest_up == 3
 
     def refuse_to_scale_down_past_a_stopped_store(self) -> None:
@@ -171,7 +238,7 @@ class Release:
         before = sorted(self.members())
         assert (self.kubelet.volume(f"data-{NAME}-2") / "store/DRAINED").exists()
         self.helm("upgrade", replicas=3)
-        self.check([*before, 8])
+        self.check([*before, 9])
         run("helm", "rollback", NAME, f"--namespace={NAMESPACE}", f"--timeout={TIMEOUT_S}s")
         self.check(before)
 
@@ -208,10 +275,35 @@ class Release:
 
     # ---- actions and observations ----
 
-    def helm(self, verb: str, **changes: object) -> None:
+    def helm(self, verb: str, *flags: str, chart: Path | None = None, **changes: object) -> None:
         self.values.update(changes)
-        flags = [f"--namespace={NAMESPACE}", f"--timeout={TIMEOUT_S}s", "--values=-"]
-        run("helm", verb, NAME, self.chart, *flags, stdin=json.dumps(self.values))
+        common = [f"--namespace={NAMESPACE}", f"--timeout={TIMEOUT_S}s", "--values=-"]
+        run("helm", verb, NAME, chart or self.chart, *common, *flags, stdin=json.dumps(self.values))
+
+    def refusal(self, *flags: str) -> str:
+        """Returns the error of an upgrade that must fail, and must leave the stores as they are."""
+        before = self.statefulset()["metadata"]["generation"]
+        error = failure(lambda: self.helm("upgrade", *flags))
+        assert self.statefulset()["metadata"]["generation"] == before
+        return error
+
+    def uninstall(self) -> None:
+        run("helm", "uninstall", NAME, f"--namespace={NAMESPACE}")
+        eventually("the pods are gone", lambda: not self.pods())
+        self.values = {}
+
+    def http_status(self, path: str, ca: str = "", token: str = "", name: str = "localhost") -> int:
+        """Asks the first store from outside its pod, with TLS if there is a CA."""
+        connection = socket.create_connection((self.kubelet.pod(f"{NAME}-0").ip, 50061), timeout=60)
+        if ca:
+            connection = ssl.create_default_context(cadata=ca).wrap_socket(connection, server_hostname=name)
+        with connection, connection.makefile("rb") as response:
+            login = f"Authorization: Bearer {token}\r\n" if token else ""
+            connection.sendall(f"GET {path} HTTP/1.1\r\nHost: {name}\r\n{login}\r\n".encode())
+            return int(response.readline().split()[1])
+
+    def secret(self, name: str) -> dict[str, str]:
+        return self.kubelet.read("secrets", {"name": name})
 
     def flaredb(self, ordinal: int, *arguments: str, stdin: str = "") -> str:
         """As `kubectl exec POD -- flaredb`, but connected to that pod's store only."""
@@ -312,7 +404,7 @@ class Release:
 
 
 def main() -> None:
-    built, work = map(Path, sys.argv[1:])
+    built, work, old_chart = map(Path, sys.argv[1:])
     os.umask(0o022)
     # /run holds the names of the pods' network namespaces.
     for directory in [work, Path("/run")]:
@@ -320,10 +412,16 @@ def main() -> None:
     run("ip", "link", "set", "lo", "up")
     release = None
     try:
-        release = Release(built, work)
+        release = Release(built, work, old_chart)
         for step in [
-            release.install_with_the_defaults,
-            release.install_again_with_tls_and_auth,
+            release.refuse_to_upgrade_an_unsecured_release,
+            release.keep_it_open,
+            release.install_again_with_the_defaults,
+            release.scrape_as_the_service_monitor_says,
+            release.keep_the_generated_secrets,
+            release.refuse_to_replace_them,
+            release.refuse_to_upgrade_a_release_with_only_tls,
+            release.upgrade_a_secured_release,
             release.follow_the_announced_primary,
             release.spread_and_limit_evictions,
             release.lose_a_volume,

@@ -19,6 +19,8 @@ EVERYTHING = (
 
 
 def render(values: str, template: str = "", release: str = "db", chart: Path = CHART) -> str:
+    """Helm cannot generate secrets here, so a release without a root token is insecure by default."""
+    values = values if "rootTokenSecret" in values else f"insecure=true,{values}"
     only = [f"--show-only=templates/{template}.yaml"] if template else []
     return run("helm", "template", release, chart, "--namespace=up", f"--set={values}", *only)
 
@@ -46,7 +48,10 @@ class Rendering(unittest.TestCase):
             ("zone.preferred={a,a}", "preferred"),
             ("redis.sentinel.name=a b", "name"),
             ("redis.enabled=false,redis.sentinel.enabled=true", "set redis.enabled"),
-            ("auth.rootTokenSecret=root", "needs TLS"),
+            ("auth.rootTokenSecret=root,tls.secretName=tls,insecure=true", "or insecure, not both"),
+            ("tls.secretName=tls,tls.hosts={db.example}", "only to the certificates of the generated CA"),
+            ("tls.hosts={--ttl}", "hosts"),
+            (f"{RULES},metrics.serviceMonitor.tokenSecret=monitor", "needs TLS"),
             ("tls.secretName=tls,tls.certManager.enabled=true", "not both"),
             ("backup.enabled=true", "one destination"),
             ("archive.enabled=true", "archive needs one destination"),
@@ -58,6 +63,18 @@ class Rendering(unittest.TestCase):
         ]:
             with self.subTest(values), self.assertRaisesRegex(CommandError, message):
                 render(values)
+
+    def test_secrets_are_not_generated_without_a_cluster(self) -> None:
+        # `helm upgrade --reuse-values` from chart 0.5.0 leaves the key out.
+        for values in ["insecure=null", "insecure=false,tls.secretName=tls", "auth.rootTokenSecret=root"]:
+            with self.subTest(values), self.assertRaisesRegex(CommandError, "no access to the cluster.*insecure=true"):
+                render(values)
+        self.assertEqual(render(EVERYTHING), render(EVERYTHING))
+
+    def test_only_an_insecure_release_is_open(self) -> None:
+        self.assertNotIn("INSECURE", render(EVERYTHING))
+        self.assertNotRegex(render("insecure=true"), "kind: Secret|--tls-|--root-token")
+        self.assertRegex(render("insecure=true,tls.secretName=tls"), "(?s)--tls-cert.*FLAREDB_AUTH__INSECURE")
 
     def test_any_user_removes_the_ids_from_every_pod(self) -> None:
         self.assertEqual(render(EVERYTHING).count("runAsUser: 10001"), 5)

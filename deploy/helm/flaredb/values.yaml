@@ -69,8 +69,13 @@ redis:
     # Serve Redis Cluster clients on port 7379.
     enabled: false
 
-# Set secretName or certManager.enabled to require TLS on every port.
+# Generate neither a CA nor a root token, and serve anyone who can reach the stores. A certificate in `tls` still applies.
+insecure: false
+
+# Every port requires TLS. Without secretName or certManager.enabled, the chart generates a CA in the secret NAME-generated-ca.
 tls:
+  # With that CA: more names and addresses by which clients reach the stores.
+  hosts: []
   # A secret with ca.crt, tls.crt and tls.key. The certificate needs the URI SAN flaredb://store/auto.
   secretName: ""
   certManager:
@@ -83,7 +88,7 @@ tls:
     ipAddresses: []
 
 auth:
-  # A secret whose key `token` is the root token, of at least 32 characters. It enables auth, and needs TLS.
+  # A secret whose key `token` is the root token, of at least 32 characters. By default, the chart generates NAME-generated-root.
   rootTokenSecret: ""
 
 # "preferred" spreads the stores where possible. "required" leaves a pod pending otherwise.
@@ -155,7 +160,7 @@ metrics:
   serviceMonitor:
     enabled: false
     interval: 15s
-    # With auth: a secret whose key `token` is a token with the monitor grant.
+    # A secret whose key `token` is a token with the monitor grant. Required unless `insecure` is set. It can be created after the release.
     tokenSecret: ""
     # The labels by which your Prometheus selects it.
     labels: {}

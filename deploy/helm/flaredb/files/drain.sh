@@ -10,9 +10,17 @@
 #   TARGET_REPLICAS       the size after it
 #   CURRENT_CHECKSUM      of the pod template before this change
 #   TARGET_CHECKSUM       the same after it
+#   CURRENT_TLS           true, false or generated, before this change
+#   TARGET_TLS            the same after it
 #   SKIP_QUORUM_CHECK     true or false
 #   DRAIN_TIMEOUT         how long a drain may make no progress
 set -eu
+
+# templates/checks.yaml cannot see the running release in a rollback, or under a tool that applies the output of `helm template`.
+if [ "${CURRENT_TLS:-$TARGET_TLS}" != "$TARGET_TLS" ]; then
+  echo "This change turns TLS on or off, or replaces the CA, so restarted stores could not talk to the others. Keep the release's TLS values (insecure=true if it has no TLS), or uninstall it, which keeps the volumes, and install it again." >&2
+  exit 1
+fi
 
 if ! members=$(flaredb --endpoints "$SERVICE" member list --output table); then
   if [ "$TARGET_REPLICAS" -lt "${CURRENT_REPLICAS:-0}" ]; then

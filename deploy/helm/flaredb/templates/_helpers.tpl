@@ -39,10 +39,42 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 {{- end -}}
 
-{{/* The name of the secret with the stores' certificate. Empty without TLS. */}}
+{{/* The host names in the stores' certificate, as a YAML list. localhost is for kubectl port-forward. */}}
+{{- define "flaredb.dnsNames" -}}
+{{- $name := include "flaredb.name" . -}}
+- "*.{{ include "flaredb.domain" . }}"
+- {{ include "flaredb.host" . }}
+- {{ $name }}.{{ .Release.Namespace }}.svc
+- {{ $name }}.{{ .Release.Namespace }}
+- {{ quote $name }}
+- localhost
+{{- end -}}
+
+{{/* Whether the stores use TLS: "false", "true" with the user's certificate, or "generated" with the chart's CA. */}}
+{{- define "flaredb.tls" -}}
+{{ if or .Values.tls.certManager.enabled .Values.tls.secretName }}true{{ else if .Values.insecure }}false{{ else }}generated{{ end }}
+{{- end -}}
+
+{{/* The same for the root token. */}}
+{{- define "flaredb.auth" -}}
+{{ if .Values.auth.rootTokenSecret }}true{{ else if .Values.insecure }}false{{ else }}generated{{ end }}
+{{- end -}}
+
+{{/* The name of the secret with the root token. Empty without one. */}}
+{{- define "flaredb.tokenSecret" -}}
+{{- if eq (include "flaredb.auth" .) "generated" -}}
+{{ include "flaredb.name" . }}-generated-root
+{{- else -}}
+{{ .Values.auth.rootTokenSecret }}
+{{- end -}}
+{{- end -}}
+
+{{/* The name of the secret with ca.crt, and with the stores' certificate or the generated CA's key. Empty without TLS. */}}
 {{- define "flaredb.tlsSecret" -}}
 {{- if .Values.tls.certManager.enabled -}}
 {{ include "flaredb.name" . }}-tls
+{{- else if eq (include "flaredb.tls" .) "generated" -}}
+{{ include "flaredb.name" . }}-generated-ca
 {{- else -}}
 {{ .Values.tls.secretName }}
 {{- end -}}
@@ -105,7 +137,7 @@ command:
 - name: FLAREDB_TLS_CA
   value: /etc/flaredb/secrets/ca.crt
 {{- end }}
-{{- if .Values.auth.rootTokenSecret }}
+{{- if include "flaredb.tokenSecret" . }}
 - name: FLAREDB_TOKEN_FILE
   value: /etc/flaredb/secrets/root.token
 {{- end }}
@@ -124,11 +156,11 @@ command:
           optional: {{ $optional }}
           items:
             - {key: ca.crt, path: ca.crt}
-            {{- if eq (last .) "store" }}
+            {{- if and (eq (last .) "store") (eq (include "flaredb.tls" $root) "true") }}
             - {key: tls.crt, path: tls.crt}
             - {key: tls.key, path: tls.key}
             {{- end }}
-      {{- with $root.Values.auth.rootTokenSecret }}
+      {{- with include "flaredb.tokenSecret" $root }}
       - secret:
           name: {{ quote . }}
           items:

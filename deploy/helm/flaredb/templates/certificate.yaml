@@ -15,13 +15,7 @@ spec:
   uris:
     - flaredb://store/auto
   dnsNames:
-    - "*.{{ include "flaredb.domain" . }}"
-    - {{ include "flaredb.host" . }}
-    - {{ $name }}.{{ .Release.Namespace }}.svc
-    - {{ $name }}.{{ .Release.Namespace }}
-    - {{ quote $name }}
-    # For kubectl port-forward.
-    - localhost
+    {{- include "flaredb.dnsNames" . | nindent 4 }}
     {{- range $values.dnsNames }}
     - {{ quote . }}
     {{- end }}

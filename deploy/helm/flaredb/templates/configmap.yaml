@@ -8,6 +8,7 @@ data:
   replicas: {{ int .Values.replicas | quote }}
   addresses: {{ include "flaredb.addresses" . | quote }}
   zones: {{ join " " .Values.zone.byOrdinal | quote }}
-  tls: {{ ne (include "flaredb.tlsSecret" .) "" | quote }}
+  tls: {{ include "flaredb.tls" . | quote }}
+  auth: {{ include "flaredb.auth" . | quote }}
   podChecksum: {{ include "flaredb.podChecksum" . | quote }}
   flaredb.toml: {{ toJson .Values.config }}

@@ -54,6 +54,11 @@ spec:
                 configMapKeyRef: {name: {{ $name }}, key: podChecksum, optional: true}
             - name: TARGET_CHECKSUM
               value: {{ include "flaredb.podChecksum" . | quote }}
+            - name: CURRENT_TLS
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: tls, optional: true}
+            - name: TARGET_TLS
+              value: {{ include "flaredb.tls" . | quote }}
             - name: SKIP_QUORUM_CHECK
               value: {{ .Values.skipQuorumCheck | default false | quote }}
             - name: DRAIN_TIMEOUT

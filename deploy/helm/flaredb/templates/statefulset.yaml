@@ -1,5 +1,6 @@
 {{- $name := include "flaredb.name" . -}}
 {{- $hasTls := include "flaredb.tlsSecret" . -}}
+{{- $issuesCertificate := eq (include "flaredb.tls" .) "generated" -}}
 {{- $scheme := empty $hasTls | ternary "HTTP" "HTTPS" -}}
 {{- $any := .Values.ipv6 | ternary "[::]" "0.0.0.0" -}}
 apiVersion: apps/v1
@@ -49,6 +50,21 @@ spec:
             - weight: 100
               podAffinityTerm: {{- toYaml $term | nindent 16 }}
           {{- end }}
+      {{- if $issuesCertificate }}
+      initContainers:
+        - name: certificate
+          {{- include "flaredb.container" (list . "certificate") | nindent 10 }}
+          args:
+            {{- include "flaredb.dnsNames" . | nindent 12 }}
+            - 127.0.0.1
+            {{- range .Values.tls.hosts }}
+            - {{ quote . }}
+            {{- end }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: authority, mountPath: /etc/flaredb/authority, readOnly: true}
+            - {name: certificate, mountPath: /etc/flaredb/certificate}
+      {{- end }}
       containers:
         - name: store
           {{- include "flaredb.container" (list . "start") | nindent 10 }}
@@ -81,10 +97,15 @@ spec:
             {{- end }}
             {{- if $hasTls }}
             - --tls-ca=/etc/flaredb/secrets/ca.crt
+            {{- end }}
+            {{- if $issuesCertificate }}
+            - --tls-cert=/etc/flaredb/certificate/store-auto.crt
+            - --tls-key=/etc/flaredb/certificate/store-auto.key
+            {{- else if $hasTls }}
             - --tls-cert=/etc/flaredb/secrets/tls.crt
             - --tls-key=/etc/flaredb/secrets/tls.key
             {{- end }}
-            {{- if .Values.auth.rootTokenSecret }}
+            {{- if include "flaredb.tokenSecret" . }}
             - --root-token-file=/etc/flaredb/secrets/root.token
             {{- end }}
           env:
@@ -107,6 +128,11 @@ spec:
                 configMapKeyRef: {name: {{ $name }}-target, key: replicas, optional: true}
             - name: FLAREDB_CONFIG
               value: /etc/flaredb/config/flaredb.toml
+            {{- /* Not the flag, which would stop the store of an older image.tag. */}}
+            {{- if .Values.insecure }}
+            - name: FLAREDB_AUTH__INSECURE
+              value: "true"
+            {{- end }}
             # `kubectl exec POD -- flaredb` uses these too.
             - name: FLAREDB_ENDPOINTS
               valueFrom:
@@ -152,6 +178,9 @@ spec:
             {{- if $hasTls }}
             - {name: secrets, mountPath: /etc/flaredb/secrets, readOnly: true}
             {{- end }}
+            {{- if $issuesCertificate }}
+            - {name: certificate, mountPath: /etc/flaredb/certificate, readOnly: true}
+            {{- end }}
       volumes:
         # `flaredb backup restore` and `flaredb import` copy their input here.
         - name: tmp
@@ -163,6 +192,18 @@ spec:
               - {key: flaredb.toml, path: flaredb.toml}
         {{- if $hasTls }}
         {{- include "flaredb.secretsVolume" (list . "store") | nindent 8 }}
+        {{- end }}
+        {{- if $issuesCertificate }}
+        - name: authority
+          projected:
+            sources:
+              - secret:
+                  name: {{ include "flaredb.tlsSecret" . }}
+                  items:
+                    - {key: ca.crt, path: ca.crt}
+                    - {key: ca.key, path: ca.key}
+        - name: certificate
+          emptyDir: {medium: Memory}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
