@@ -232,13 +232,91 @@ check_artifacts() {
 
 check_one_store() {
   example "One store"
-  prints hello redis-cli GET greeting
+  REDISCLI_AUTH=$FLAREDB_PASSWORD prints hello redis-cli GET greeting
+  prints hello flaredb get greeting
+  unset FLAREDB_PASSWORD
+  [[ $(redis-cli GET greeting) == NOAUTH* ]]
   prints 10001 podman exec flaredb id -u
   podman healthcheck run flaredb
   podman stop flaredb >/dev/null
   prints 0 podman inspect --format '{{.State.ExitCode}}' flaredb
   podman rm flaredb >/dev/null
-  ok "one store runs without root, is healthy without TLS, and stops cleanly"
+  ok "one store needs its password, runs without root, is healthy without TLS, and stops cleanly"
+}
+
+# start_lone ARGUMENT...: replaces the container `lone` with that of `podman run ARGUMENT...`, and sets `host` to its address
+start_lone() {
+  podman run --detach --replace --name lone --stop-timeout 0 "$@" >/dev/null
+  host=$(podman inspect --format '{{.NetworkSettings.IPAddress}}' lone)
+  eventually "the store is ready" podman exec lone flaredb ready
+}
+at_lone() { timeout 20 redis-cli --no-auth-warning -h "$host" "$@" 2>&1 || true; }
+http_status() { curl -s -o /dev/null -w '%{http_code}' "http://$host:50061$1"; }
+
+# Requires that gRPC and HTTP answer another host only on the probes.
+serves_only_probes() {
+  prints 200 http_status /readyz
+  [[ $(http_status /metrics) == 40[13] && $(http_status /v1/kv/default/greeting) == 40[13] ]]
+  [[ $(flaredb --endpoints "$host:50051" put greeting hello 2>&1 || true) == *--insecure* ]]
+}
+
+check_without_auth() {
+  local host
+  start_lone flaredb
+  podman healthcheck run lone
+  podman exec lone flaredb put greeting hello >/dev/null
+  [[ $(at_lone GET greeting) == *DENIED* ]]
+  serves_only_probes
+
+  start_lone flaredb --insecure
+  flaredb --endpoints "$host:50051" put greeting hello >/dev/null
+  prints hello at_lone GET greeting
+  prints 200 http_status /metrics
+
+  start_lone flaredb:redis --addr 0.0.0.0:50051 --http-addr 0.0.0.0:50061
+  prints OK at_lone SET greeting hello
+  serves_only_probes
+  podman rm --force lone >/dev/null
+  ok "without auth, other hosts get only the probes, and the Redis port of flaredb:redis, unless --insecure is given"
+}
+
+# needs_password ARGUMENT...: requires that the container of these arguments has the password `secret`
+needs_password() {
+  start_lone --volume "$work/secrets:/secrets:ro" "$@"
+  [[ $(at_lone GET greeting) == NOAUTH* ]] || fail "the store is open with: $*"
+  prints OK at_lone -a secret SET greeting hello
+}
+
+# stops_with TEXT OPTION...
+stops_with() {
+  local said
+  ! said=$(timeout 60 podman run --rm --volume "$work/secrets:/secrets:ro" "${@:2}" flaredb:redis 2>&1) && [[ $said == *"$1"* ]] \
+    || fail "with ${*:2}, the container did not stop with \"$1\": $said"
+}
+
+check_variables_of_other_images() {
+  local host
+  mkdir -m 755 "$work/secrets"
+  (umask 077 && printf '\xef\xbb\xbfsecret\r\n' >"$work/secrets/password")
+  (umask 022 && echo 'user default on >secret ~* +@all' >"$work/secrets/users.acl" && touch "$work/secrets/empty")
+  needs_password --env REDIS_PASSWORD=secret flaredb:redis
+  needs_password --env VALKEY_PASSWORD_FILE=/secrets/password flaredb:redis
+  needs_password --env REDIS_ACLFILE=/secrets/users.acl flaredb:redis
+  needs_password --env 'REDIS_ARGS=--requirepass secret' flaredb:redis
+  needs_password --env 'VALKEY_EXTRA_FLAGS=--requirepass secret' flaredb:redis sh -c 'exec valkey-server'
+  needs_password --env REDIS_PASSWORD=other flaredb:redis --requirepass secret
+  # A user cannot be declared twice, so these flags must not be added again.
+  needs_password --env 'REDIS_ARGS=--user app on --requirepass secret' flaredb:redis sh -c 'exec redis-server $REDIS_ARGS'
+  stops_with 'cannot read REDIS_PASSWORD_FILE' --env REDIS_PASSWORD_FILE=/secrets/missing
+  stops_with 'empty file' --env REDIS_PASSWORD_FILE=/secrets/empty
+  stops_with 'set only one' --env REDIS_PASSWORD=one --env VALKEY_PASSWORD=other
+
+  start_lone --env REDIS_HOST_PASSWORD=secret flaredb:redis
+  [[ $(at_lone GET greeting) == *DENIED* && $(podman logs lone 2>&1) == *'found REDIS_HOST_PASSWORD'* ]]
+  start_lone --env REDIS_PASSWORD= flaredb:redis
+  prints OK at_lone SET greeting hello
+  podman rm --force lone >/dev/null
+  ok "flaredb:redis applies the passwords of other images, stops, or serves no other host"
 }
 
 # redis_services VOLUME...: writes a Compose file with the usual services of Redis and Valkey. The first four get these volumes.
@@ -441,6 +519,8 @@ inside() {
 
   check_artifacts
   check_one_store
+  check_variables_of_other_images
+  check_without_auth
   run_health_checks >/dev/null 2>&1 &
   check_redis_image
   check_first_start

@@ -43,9 +43,8 @@ COPY bin/rdb-server bin/flaredb deploy/container/docker-entrypoint.sh deploy/con
 # Also fails the build if the base image's libraries are too old.
 RUN ln -s redis-server /usr/local/bin/valkey-server && rdb-server --version && flaredb --version
 
-# Directives override both. The data directory is the one that `dir ./` gives, so it does not depend on the port.
-ENV FLAREDB_RESP__PROTECTED_MODE=false \
-    FLAREDB_STORE__DATA_DIR=flaredb-data
+# Directives override it. The data directory is the one that `dir ./` gives, so it does not depend on the port.
+ENV FLAREDB_STORE__DATA_DIR=flaredb-data
 WORKDIR /data
 VOLUME /data
 EXPOSE 6379
