@@ -42,7 +42,7 @@ sed 's|^#data_dir = "\./data"$|data_dir = "/var/lib/flaredb"|' deploy/flaredb.ex
 grep -q '^data_dir = "/var/lib/flaredb"$' "$root$config" || fail "deploy/flaredb.example.toml has no data_dir line"
 "$bin/rdb-server" --config "$root$config" --print-config >/dev/null
 echo "$config" >"$root/DEBIAN/conffiles"
-install deploy/debian/{postinst,postrm,prerm} "$root/DEBIAN/"
+install deploy/debian/{preinst,postinst,postrm,prerm} "$root/DEBIAN/"
 chmod -R u=rwX,go=rX,g-s "$root"
 
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}

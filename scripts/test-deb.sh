@@ -153,6 +153,7 @@ inside() {
 
   check_contents
   check_store
+  check_upgrade_of_open_store
   check_removal
 }
 
@@ -245,6 +246,24 @@ check_store() {
   ok "SIGTERM exits with 0, and the data survives a restart"
 }
 
+# Installs the package over itself, after making dpkg take the installed one for release 0.5.0.
+upgrade_from_0_5() {
+  sed -i '/^Package: flaredb$/,/^$/s/^Version: .*/Version: 0.5.0-1/' "$root/var/lib/dpkg/status"
+  run env DEBIAN_FRONTEND=noninteractive dpkg --install /srv/flaredb.deb 2>&1
+}
+
+check_upgrade_of_open_store() {
+  local config=$root/etc/flaredb/flaredb.toml said
+  upgrade_from_0_5 >/dev/null
+  sed -i '/^\[store\]/a addr = "0.0.0.0:50051"' "$config"
+  ! said=$(upgrade_from_0_5) || fail "a store that serves other hosts without auth was upgraded"
+  [[ $said == *'insecure = true'* && $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]
+  sed -i '/^\[auth\]/a insecure = true' "$config"
+  upgrade_from_0_5 >/dev/null
+  run rdb-server --config /etc/flaredb/flaredb.toml --check-config >/dev/null
+  ok "a store that is open to other hosts is upgraded from 0.5.0 only with insecure = true"
+}
+
 check_removal() {
   run dpkg --remove flaredb >/dev/null
   [[ ! -e $root/usr/bin/rdb-server && -s $root/etc/flaredb/flaredb.toml && -s $root/var/lib/flaredb/STORE ]]
@@ -328,7 +347,7 @@ unit_is() { [[ $(unit "$1") == "$2" ]]; }
 serves_anew() { [[ $(unit MainPID) != @(0|"$1") ]] && unit_is StatusText serving; }
 
 runs_the_unit() {
-  local config=$root/etc/flaredb/flaredb.toml store
+  local config=$root/etc/flaredb/flaredb.toml store service
   on env DEBIAN_FRONTEND=noninteractive dpkg --install /srv/flaredb.deb >/dev/null
   unit_is ActiveState inactive
   on systemctl enable --quiet --now flaredb
@@ -349,6 +368,15 @@ runs_the_unit() {
   until_true "the backup is written" on sh -c 'flaredb backup verify /var/lib/flaredb-backups/flaredb-*.backup'
   rm "$root/etc/flaredb/backup.env"
   ok "systemd: the backup service waits for the store and writes a backup"
+
+  echo 'export BACKUP_ENCRYPT_TO=age1q' >"$root/etc/flaredb/backup.env"
+  for service in flaredb-backup flaredb-archive; do
+    on systemctl start --no-block $service
+    until_true "$service refuses to run unencrypted" journal_says 'BACKUP_ENCRYPT_TO .* has no effect' $service
+    on systemctl stop $service
+  done
+  rm "$root/etc/flaredb/backup.env"
+  ok "systemd: a key that systemd skips stops the backup and the archive"
 
   on systemctl start flaredb-archive
   until_true "the archive has a point" on sh -c 'flaredb status | grep -q "^archive .* behind"'

@@ -22,7 +22,7 @@ cargo clippy --workspace --all-targets --locked -- -D warnings
 
 step "shell scripts"
 if have shellcheck; then
-  shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/container/{flaredb-secrets,redis-server,*.sh} deploy/debian/{postinst,postrm,prerm} \
+  shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/container/{flaredb-secrets,redis-server,*.sh} deploy/debian/{preinst,postinst,postrm,prerm} \
     deploy/helm/flaredb/files/*.sh
 else
   skipped "the shell scripts were not checked" "shellcheck is not installed"
