@@ -7,6 +7,11 @@ scrape_configs:
   - job_name: flaredb
     # Keeps FlareDB's namespace label if the target has one too. The dashboard needs this.
     honor_labels: true
+    # Remove these three for stores that run with --insecure. The token needs the monitor grant. A certificate does not
+    # list the address of its pod, so server_name is the host of the client service.
+    scheme: https
+    tls_config: {ca_file: ca.crt, server_name: flaredb.default.svc.cluster.local}
+    authorization: {credentials_file: prometheus.token}
     kubernetes_sd_configs:
       - role: pod
     relabel_configs:

@@ -13,6 +13,10 @@ scrape_configs:
     metrics_path: /metrics
     # Keeps FlareDB's labels, such as namespace and region, if the target has labels of the same name.
     honor_labels: true
+    # Stores on other hosts need a token with the monitor grant, unless they run with --insecure.
+    # scheme: https
+    # tls_config: {ca_file: ca.crt}
+    # authorization: {credentials_file: prometheus.token}
     static_configs:
       # The HTTP port of each store (--http-addr).
       - targets: ["127.0.0.1:50061", "127.0.0.1:50062", "127.0.0.1:50063"]

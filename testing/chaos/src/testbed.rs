@@ -152,6 +152,9 @@ impl Testbed {
         let mut wrapper = Vec::new();
         if let Network::Namespaces(net) = &self.network {
             node.set_addrs(net.addr(host), net.http_addr(host));
+            if security::everywhere().is_none() {
+                node.add_args(&["--insecure".to_owned()]);
+            }
             wrapper = net.wrapper(host);
         }
         if command(&format!("{SETPRIV} true")).is_ok() {
