@@ -69,7 +69,7 @@ class Release:
     # ---- the steps ----
 
     def refuse_to_upgrade_an_unsecured_release(self) -> None:
-        self.helm("install", chart=self.old_chart, **SMALL, env=AS_IN_OLD_RELEASE)
+        self.helm("install", chart=self.old_chart, **SMALL, env=AS_IN_OLD_RELEASE, zone={"podLabel": "absent"})
         self.check([1, 2, 3])
         for flags in [[], ["--reuse-values"], ["--set=metrics.serviceMonitor.enabled=true"]]:
             refusal = self.refusal(*flags)
