@@ -36,6 +36,21 @@ pub static POLICIES: &[Policy] = &[
     row("keyspace_events",    "none",   None,           Some(WIRE_MINOR_NOTICES),  Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
 ];
 
+/// A directive of `redis.conf` that is a policy of each database, and its value in a namespace as `CONFIG GET` shows it.
+pub type Directive = (&'static str, fn(&NamespaceRow) -> String);
+
+/// Every such directive.
+pub const DIRECTIVES: [Directive; 3] = [
+    ("maxmemory", |row| row.quota.unwrap_or_default().max_bytes.to_string()),
+    ("maxmemory-policy", |row| redis_policy(row.quota.unwrap_or_default().policy()).to_owned()),
+    ("notify-keyspace-events", |row| Classes(row.keyspace_events).to_string()),
+];
+
+/// The name that Redis has for an eviction policy.
+pub fn redis_policy(name: &str) -> &str {
+    if name == "none" { "noeviction" } else { name }
+}
+
 const LONGEST_BOUND: Duration = Duration::from_millis(rdb_types::namespace::MAX_LAG_MS);
 /// The values of `max_staleness`. Few replicas could confirm a lower one.
 pub const MAX_STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=LONGEST_BOUND;

@@ -1,6 +1,6 @@
 //! Quotas and the names of eviction policies.
 
-use crate::raft::{Eviction, EvictionOrder, NamespaceRow, Quota, SetQuota};
+use crate::raft::{Eviction, EvictionOrder, NamespaceRow, Quota, SetQuota, SetQuotaCommand};
 
 /// The name of every eviction policy, in flags and JSON.
 pub const EVICTION_POLICIES: [&str; 8] = [
@@ -32,6 +32,14 @@ impl SetQuota {
         let at = EVICTION_POLICIES.iter().position(|it| it.eq_ignore_ascii_case(name))?;
         let (evict, order) = FIELDS[at];
         Some(SetQuota { evict: Some(evict.into()), evict_order: order.into(), ..self })
+    }
+}
+
+impl From<SetQuota> for SetQuotaCommand {
+    fn from(request: SetQuota) -> SetQuotaCommand {
+        let SetQuota { namespace, max_bytes, max_keys, max_rate, evict, evict_order } = request;
+        let respects_protection = true;
+        Self { namespace, max_bytes, max_keys, max_rate, evict, evict_order, respects_protection }
     }
 }
 

@@ -126,7 +126,8 @@ impl Api {
         let keys = kv::KeyService::new(handles, &gate, &catalog, &backup);
         let restore = restore::RestoreService::new(handles, &gate, &keys);
         let members = members::MemberService::new(handles, &gate);
-        let admin = admin::AdminService::new(handles, &gate);
+        let directives = namespaces::DirectiveService::new(core, handles, &catalog);
+        let admin = admin::AdminService::new(handles, &gate, &directives);
         let placement = placement::PlacementService::new(handles, &gate, &catalog, &admin);
         let shards = sharding::ShardService::new(handles, &gate, &placement);
         let tokens = tokens::TokenService::new(handles, &gate);
@@ -180,7 +181,7 @@ impl Api {
         if gate.config().auth.declares_users() || core.has_stored_users() {
             handles.access.startup().require(crate::startup::Step::Users);
         }
-        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core);
+        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core, directives);
         // Only a simulated store has no data directory, and its configuration is never reloaded.
         if core.has_data_dir() || gate.config().auth.declares_users() {
             core.tasks().spawn(tokens.clone().keep_declared_users(handles.reloader.clone()));

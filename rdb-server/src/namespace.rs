@@ -6,6 +6,7 @@
 mod installing;
 mod settings;
 
+use crate::config::Config;
 use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
 use crate::region::{Region, Regions};
@@ -14,6 +15,7 @@ use rdb_proto::policies::Bounds;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
+use rdb_redis_server::store::Databases;
 use rdb_region::meta::modes::is_rolling_back;
 use rdb_region::meta::{self, MetaState, WriteRules};
 use rdb_region::placement;
@@ -521,6 +523,15 @@ impl Namespaces {
         let tables = self.refresh(deadline).await.ok()?;
         let row = tables.namespaces.get(&id?)?;
         row.deleted.then(|| row.clone())
+    }
+}
+
+/// The Redis databases of a store.
+pub(crate) fn databases(config: &Config, tables: &MetaState) -> Databases {
+    let of_cluster = tables.cluster.as_ref().map(|it| it.numbered_databases);
+    Databases {
+        mapped: config.resp.databases.clone(),
+        has_numbered: config.resp.numbered_databases.or(of_cluster),
     }
 }
 

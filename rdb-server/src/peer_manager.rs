@@ -258,9 +258,15 @@ impl PeerManager {
         });
         let disk_state = self.context.disk_health.state();
         let auth_enabled = self.tables().auth.row.enabled;
+        let config = self.context.config.load();
+        let directives = config.database_directives();
+        let databases = (!directives.is_empty())
+            .then(|| crate::namespace::databases(&config, &self.tables()).namespaces());
         raft::StoreStatus {
+            directives,
+            databases: databases.unwrap_or_default().into_values().collect(),
             usage: None,
-            security: Some(self.security.status(&self.context.config.load(), auth_enabled)),
+            security: Some(self.security.status(&config, auth_enabled)),
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),

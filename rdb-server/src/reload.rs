@@ -9,8 +9,8 @@ use crate::security::Security;
 use crate::telemetry::logging::LogLevel;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
+use rdb_runtime::watch;
 use rdb_types::Reason;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -42,7 +42,7 @@ pub struct Reloader {
     /// Locked for a whole reload, so the later of two concurrent reloads wins.
     source: Mutex<Option<ReadConfig>>,
     config_applied: Notify,
-    count: AtomicU64,
+    count: watch::Sender<u64>,
     log_level: OnceLock<Arc<LogLevel>>,
     security: OnceLock<Arc<Security>>,
 }
@@ -54,7 +54,7 @@ impl Reloader {
             config,
             source: Mutex::new(None),
             config_applied: Notify::new(),
-            count: AtomicU64::new(0),
+            count: watch::channel(0).0,
             log_level: OnceLock::new(),
             security: OnceLock::new(),
         })
@@ -110,7 +110,12 @@ impl Reloader {
 
     /// The number of reloads that have succeeded.
     pub(crate) fn count(&self) -> u64 {
-        self.count.load(SeqCst)
+        *self.count.borrow()
+    }
+
+    /// Follows [`Reloader::count`].
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.count.subscribe()
     }
 
     /// Resolves once a configuration has been applied since the last call. Supports a single waiter.
@@ -180,7 +185,10 @@ impl Reloader {
         let old = self.config.load();
         let changes = old.diff_reloadable(new);
         self.config.store(Arc::new(old.reloaded(new)));
-        self.count.fetch_add(1, SeqCst);
+        self.count.send_if_modified(|count| {
+            *count += 1;
+            true
+        });
         self.config_applied.notify_one();
         changes
     }

@@ -346,6 +346,9 @@ pub trait Routing {
 
 /// The operations behind `CLIENT`, `CONFIG`, `FUNCTION`, `SCRIPT`, `SENTINEL`, `SLOWLOG` and `WAIT`. The store admits those with a context.
 pub trait Operations {
+    /// Fails if protection forbids these limits, by the local metadata. It checks no grant.
+    fn check_quota(&self, change: raft::SetQuota) -> Result<(), Error>;
+
     /// Changes the limits of a namespace, which a write could create.
     fn set_quota<'a>(
         &'a self,

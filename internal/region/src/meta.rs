@@ -1,7 +1,7 @@
 //! The meta region's tables (namespaces, stores, tokens, region map) and the commands that change them.
 //!
-//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`]. Namespaces and the map of
-//! regions have their own modules too. The rows are ordinary records of namespace 0, so snapshots, digests and reads need
+//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`]. Namespaces, their policies
+//! and the map of regions have their own modules too. The rows are ordinary records of namespace 0, so snapshots, digests and reads need
 //! no special cases.
 //!
 //! # Invariants
@@ -21,13 +21,15 @@ mod migrations;
 pub mod modes;
 mod namespaces;
 pub mod placement;
+mod policies;
 mod primary;
 pub(crate) mod recovery;
 pub mod shards;
 pub mod spread;
 pub mod zones;
 
-pub use namespaces::{check_sharding, updated_policies};
+pub use namespaces::check_sharding;
+pub use policies::updated_policies;
 
 use bytes::Bytes;
 use prost::Message;

@@ -19,6 +19,7 @@ mod discovery;
 mod members;
 mod namespaces;
 mod placement;
+mod policies;
 mod preference;
 mod quotas;
 mod security;
@@ -112,6 +113,7 @@ impl Verdict {
             switches,
             replicas.collect(),
             quotas.collect(),
+            vec![policies::mismatch_findings(answer)],
             vec![security::token_findings(answer)],
             vec![conflict_findings(answer)],
         ] {

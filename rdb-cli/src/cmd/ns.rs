@@ -343,6 +343,8 @@ impl Ns {
                 let policies = create.policies.change().apply_to(Policies::default());
                 let atomics = create.policies.atomics.map(|it| it.to_string()).unwrap_or_default();
                 let ms = |bound: Duration| i64::try_from(bound.as_millis()).unwrap_or(i64::MAX);
+                // A protected namespace cannot start to evict, so a cache is protected once it has its quota.
+                let protects_last = create.policies.protect && create.policies.evict.is_some();
                 let request = raft::CreateNamespaceRequest {
                     name: create.name,
                     mode: create.mode.map_or(0, convert::mode_to_wire),
@@ -351,7 +353,7 @@ impl Ns {
                         reads: create.policies.reads.map(|it| it.to_string()).unwrap_or_default(),
                         max_staleness_ms: create.policies.max_staleness.map(ms),
                         max_unreplicated_ms: create.policies.max_unreplicated.map(ms),
-                        protect: create.policies.protection(),
+                        protect: create.policies.protection().filter(|_| !protects_last),
                         ..convert::policies_to_wire(&policies)
                     }),
                     replicas: create.replicas,
@@ -361,7 +363,11 @@ impl Ns {
                 let made = client.create_namespace_from(request).await?;
                 create.policies.check_eviction(&client, &made.name).await?;
                 replicas::warn_of_new(&made);
-                show_namespace(shared, &create.policies.set_others(&client, made).await?)?;
+                let mut made = create.policies.set_others(&client, made).await?;
+                if protects_last {
+                    made = client.set_protected(&made.name, true).await?;
+                }
+                show_namespace(shared, &made)?;
             }
             Ns::Describe { name } => {
                 let namespace = client.describe_namespace(&name).await?;
@@ -408,11 +414,14 @@ impl Ns {
                 if let Some(reads) = policies.reads {
                     client.set_reads(&name, reads).await?;
                 }
+                if policies.no_protect {
+                    client.set_protected(&name, false).await?;
+                }
                 let updated = client.change_policies(&name, policies.change()).await?;
                 let mut updated = policies.set_others(&client, updated).await?;
                 // Last, because it can fail after taking effect.
-                if let Some(protect) = policies.protection() {
-                    updated = client.set_protected(&name, protect).await?;
+                if policies.protect {
+                    updated = client.set_protected(&name, true).await?;
                 }
                 show_namespace(shared, &updated)?;
             }

@@ -5,6 +5,7 @@ use super::access::Access;
 use super::bounds::hide_bounds;
 use super::gate::Gate;
 use super::handles::Handles;
+use super::namespaces::DirectiveService;
 use crate::config::KeyChange;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
@@ -34,11 +35,16 @@ pub(crate) struct AdminService {
     namespaces: Namespaces,
     stores: Stores,
     reloader: Arc<Reloader>,
+    directives: Arc<DirectiveService>,
     access: Arc<Access>,
 }
 
 impl AdminService {
-    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        directives: &Arc<DirectiveService>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             gate: gate.clone(),
             store_id: handles.store_id,
@@ -47,6 +53,7 @@ impl AdminService {
             namespaces: handles.namespaces.clone(),
             stores: handles.stores.clone(),
             reloader: handles.reloader.clone(),
+            directives: directives.clone(),
             access: handles.access.clone(),
         })
     }
@@ -246,14 +253,16 @@ impl AdminService {
         &self,
         context: &RequestContext,
     ) -> ApiResult<admin::ReloadResponse> {
-        let work = |_| async move {
+        let work = |deadline| async move {
             let reloaded = self.reloader.reload()?;
-            let lines = |changes: &[KeyChange]| changes.iter().map(KeyChange::to_string).collect();
+            let databases = self.directives.report(deadline).await;
+            let lines =
+                |changes: &[KeyChange]| Vec::from_iter(changes.iter().map(KeyChange::to_string));
             Ok(admin::ReloadResponse {
                 store_id: u32::from(self.store_id.get()),
-                changed: lines(&reloaded.changed),
+                changed: [lines(&reloaded.changed), databases.changed()].concat(),
                 waiting: lines(&reloaded.waiting),
-                warnings: reloaded.warnings,
+                warnings: [reloaded.warnings, Vec::from_iter(databases.warnings)].concat(),
             })
         };
         self.gate.run(context, Operation::Reload, work).await

@@ -1,6 +1,9 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
+mod directives;
 mod redis_settings;
+
+pub(super) use directives::DirectiveService;
 
 use super::gate::Gate;
 use super::handles::Handles;

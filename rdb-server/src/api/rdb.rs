@@ -3,7 +3,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`first_load`] | whether a starting store must load a file, and the marker of an unfinished load |
-//! | [`loader`] | loads that file, and gives the databases the settings of `redis.conf` |
+//! | [`loader`] | loads that file |
 //! | [`saver`] | `SAVE`, `BGSAVE` and `SYNC` |
 //! | [`encoder`] | turns the pages of an export into a file, in bounded memory |
 
@@ -29,7 +29,7 @@ fn sync_directory_of(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces a small file durably.
-fn write_list(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write_list(path: &Path, text: &str) -> io::Result<()> {
     let partial = path.with_extension("partial");
     std::fs::write(&partial, text)?;
     std::fs::File::open(&partial)?.sync_all()?;

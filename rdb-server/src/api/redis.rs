@@ -153,13 +153,7 @@ impl Environment for RedisStore {
     }
 
     fn databases(&self) -> Databases {
-        let resp = &self.config.load().resp;
-        let cluster_setting =
-            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
-        Databases {
-            mapped: resp.databases.clone(),
-            has_numbered: resp.numbered_databases.or_else(cluster_setting),
-        }
+        crate::namespace::databases(&self.config.load(), &self.namespaces.tables())
     }
 
     fn zone(&self) -> String {
@@ -415,6 +409,10 @@ impl Replica for RedisStore {
 }
 
 impl Operations for RedisStore {
+    fn check_quota(&self, change: SetQuota) -> Result<(), Error> {
+        self.namespaces.tables().check_quota(&change.into())
+    }
+
     fn set_quota<'a>(&'a self, context: &'a RequestContext, change: SetQuota) -> Pending<'a, ()> {
         Box::pin(
             self.catalog.set_quota(context, change).map_ok(drop).map_err(|failed| failed.error),

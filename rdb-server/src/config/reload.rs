@@ -3,7 +3,8 @@
 //! Invariant: `a.reloaded(&b)` differs from `a` in exactly the live changes of
 //! `a.diff_reloadable(&b)`, and from `b` in exactly the changes that need a restart.
 
-use std::collections::BTreeSet;
+use rdb_proto::policies::{DIRECTIVES, redis_policy};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::keys::{KEYS, NAMESPACE_KEYS, PEERS, Reload, namespace_path};
@@ -35,6 +36,18 @@ impl fmt::Display for KeyChange {
 }
 
 impl Config {
+    /// The given directives among [`DIRECTIVES`], with their values as `CONFIG GET` shows them.
+    pub(crate) fn database_directives(&self) -> BTreeMap<String, String> {
+        let given = &self.resp.directives;
+        let values = [
+            given.max_memory.map(|it| it.to_string()),
+            given.policy.as_deref().map(|it| redis_policy(it).to_owned()),
+            given.events.map(|it| it.to_string()),
+        ];
+        let pairs = DIRECTIVES.into_iter().zip(values);
+        pairs.filter_map(|((name, _), value)| Some((name.to_owned(), value?))).collect()
+    }
+
     /// Compares the current configuration with `new`. Returns the changes that a reload applies, and those that need a
     /// restart.
     #[must_use]
@@ -51,6 +64,10 @@ impl Config {
             }
         }
         restart.extend(change(format!("cluster.{PEERS}"), show_peers(self), show_peers(new)));
+        let (from, to) = (self.database_directives(), new.database_directives());
+        for (name, _) in DIRECTIVES {
+            live.extend(change(name.to_owned(), from.get(name).cloned(), to.get(name).cloned()));
+        }
         // An ordered set keeps the log lines in a stable order.
         let names: BTreeSet<&String> =
             self.namespaces.keys().chain(new.namespaces.keys()).collect();
@@ -86,6 +103,8 @@ impl Config {
             (key.copy)(new, &mut next);
         }
         next.namespaces = new.namespaces.clone();
+        let (to, from) = (&mut next.resp.directives, &new.resp.directives);
+        (to.max_memory, to.policy, to.events) = (from.max_memory, from.policy.clone(), from.events);
         next
     }
 }

@@ -61,7 +61,7 @@ impl Namespaces {
     /// Changes the given limits of a namespace, and its eviction policy.
     ///
     /// # Errors
-    /// The policy is unknown, a store is too old, or the meta region rejects the change or lacks a quorum.
+    /// The policy is unknown, protection forbids it, a store is too old, or the meta region rejects the change or lacks a quorum.
     pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
         self.refresh(deadline).await.map_err(not_applied)?;
         let evict = request.evict.unwrap_or_default();
@@ -82,9 +82,12 @@ impl Namespaces {
         }
         let quota = Some(raft::Quota { evict, ..Default::default() });
         self.require_policies(NamespaceRow { quota, ..Default::default() }, &[], deadline).await?;
+        // Apply decides, but a change that it would reject should not reach the log.
+        let command = request.into();
+        self.tables().check_quota(&command)?;
         self.regions
             .require(RegionId::META)?
-            .propose(command::Kind::SetQuota(request), deadline)
+            .propose(command::Kind::SetQuota(command), deadline)
             .await
             .map(drop)
     }

@@ -4,6 +4,7 @@ mod administration;
 mod backups;
 mod inputs;
 mod passwords;
+mod policies;
 mod start;
 mod users;
 

@@ -6,11 +6,10 @@
 use super::databases;
 use super::failure::{Outcome, err};
 use super::session::Session;
-use crate::directives::{self, MAX_SCRIPT_TIMEOUT, NO_EVICTION, Setting, Treatment};
+use crate::directives::{self, MAX_SCRIPT_TIMEOUT, Setting, Treatment};
 use crate::store::{Namespace, UserChange};
 use bytes::Bytes;
-use rdb_proto::raft::Eviction;
-use rdb_proto::raft::Quota;
+use rdb_proto::policies::redis_policy;
 use rdb_proto::raft::SetQuota;
 use rdb_redis::args::word;
 use rdb_redis::glob::Glob;
@@ -71,7 +70,7 @@ fn keyspace_events(session: &Session) -> Classes {
 /// `maxmemory` and `maxmemory-policy` of the selected database.
 pub(super) fn memory_settings(session: &Session) -> (u64, &'static str) {
     let quota = selected(session).map(|it| it.quota).unwrap_or_default();
-    (quota.max_bytes, Some(quota.policy()).filter(|it| *it != "none").unwrap_or(NO_EVICTION))
+    (quota.max_bytes, redis_policy(quota.policy()))
 }
 
 /// The value of each directive that has one. The store's paths and addresses need `monitor`, and the password is never shown.
@@ -179,14 +178,6 @@ impl Changes {
     }
 }
 
-/// Whether a change turns eviction on, extends it to all keys, or lowers the size that it keeps.
-fn evicts_more(old: Quota, change: &SetQuota) -> bool {
-    let max_bytes = change.max_bytes.unwrap_or(old.max_bytes);
-    let new = Quota { max_bytes, evict: change.evict.unwrap_or(old.evict), ..old };
-    let widens = new.evict() == Eviction::AllkeysLru && old.evict() != Eviction::AllkeysLru;
-    new.evicts() && (!old.evicts() || widens || new.size_limits() < old.size_limits())
-}
-
 /// Checks all of the settings before it applies any. One that has its present value needs no grant.
 async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
     let (pairs @ [_, ..], []) = settings.as_chunks() else { return Ok(wrong_arity("config|set")?) };
@@ -227,9 +218,10 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
         seen.push(name);
     }
     let Changes { quota, events, password, of_store, needless } = changes;
-    let namespace = redis.store.namespace(&ShardRef::whole(&session.namespace));
-    if namespace.is_some_and(|it| evicts_more(it.quota, &quota)) {
-        redis.store.check_unprotected(&session.namespace, redis.default_deadline()).await?;
+    let quota = (quota != SetQuota::default())
+        .then(|| SetQuota { namespace: session.namespace.clone(), ..quota });
+    if let Some(quota) = &quota {
+        redis.store.check_quota(quota.clone())?;
     }
     if !of_store.is_empty() || !needless.is_empty() {
         redis.store.configure(&context, of_store.clone()).await?;
@@ -241,8 +233,7 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
             session.shared.permits.set_max_clients(most as usize);
         }
     }
-    if quota != SetQuota::default() {
-        let quota = SetQuota { namespace: session.namespace.clone(), ..quota };
+    if let Some(quota) = quota {
         redis.store.set_quota(&context, quota).await?;
     }
     if let Some(classes) = events {

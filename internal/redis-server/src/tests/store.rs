@@ -370,6 +370,9 @@ impl Routing for MapStore {
 }
 
 impl Operations for MapStore {
+    fn check_quota(&self, _: rdb_proto::raft::SetQuota) -> Result<(), Error> {
+        unreachable!()
+    }
     fn set_quota<'a>(
         &'a self,
         _: &'a RequestContext,

@@ -1,4 +1,4 @@
-//! The commands that create, update and delete namespaces, and the settings that a new one gets.
+//! The commands that create and delete namespaces, and the settings that a new one gets.
 
 use super::map::ALL;
 use super::{MetaState, Rows, WriteRules, modes, not_found, not_initialised, placement, shards};
@@ -122,26 +122,6 @@ impl MetaState {
             .unwrap_or(0)
     }
 
-    /// Changes the selected policies of a namespace.
-    pub fn update_namespace(
-        &mut self,
-        command: &raft::UpdateNamespaceCommand,
-    ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let known = self.namespace(&command.name).cloned();
-        let known = known.ok_or_else(|| not_found(&command.name))?;
-        let policies = updated_policies(&known, command)?;
-        if is_unchanged(&known, &policies) {
-            return Ok((known, Rows::new()));
-        }
-        if known.bounds().max_unreplicated.is_none() {
-            self.check_unreplicated(Some(&policies), known.replicas)?;
-        }
-        let row = raft::NamespaceRow { policies: Some(policies), ..known };
-        let mut rows = Rows::new();
-        self.put_namespace(&mut rows, row.clone());
-        Ok((row, rows))
-    }
-
     /// Checks that a namespace with `max_unreplicated` has a second replica.
     pub(super) fn check_unreplicated(
         &self,
@@ -154,40 +134,6 @@ impl MetaState {
         }
         let text = "a namespace with one replica has no other store to sync its writes: give it more replicas, or leave max_unreplicated off";
         Err(Error::invalid("policies.max_unreplicated_ms", text).outcome(Outcome::NotApplied))
-    }
-
-    /// Changes the given limits of a namespace.
-    pub(crate) fn set_quota(&mut self, command: &raft::SetQuota) -> Result<Rows, Error> {
-        let known = self.namespace(&command.namespace).cloned();
-        let mut row = known.ok_or_else(|| not_found(&command.namespace))?;
-        let old = row.quota.unwrap_or_default();
-        let quota = raft::Quota {
-            max_bytes: command.max_bytes.unwrap_or(old.max_bytes),
-            max_keys: command.max_keys.unwrap_or(old.max_keys),
-            max_rate: command.max_rate.unwrap_or(old.max_rate),
-            evict: command.evict.unwrap_or(old.evict),
-            evict_order: command.evict.map_or(old.evict_order, |_| command.evict_order),
-        };
-        row.quota = (quota != raft::Quota::default()).then_some(quota);
-        let mut rows = Rows::new();
-        self.put_namespace(&mut rows, row);
-        Ok(rows)
-    }
-
-    pub(crate) fn set_keyspace_events(
-        &mut self,
-        command: &raft::SetKeyspaceEvents,
-    ) -> Result<Rows, Error> {
-        let known = self
-            .namespace(&command.namespace)
-            .cloned()
-            .ok_or_else(|| not_found(&command.namespace))?;
-        let mut rows = Rows::new();
-        self.put_namespace(
-            &mut rows,
-            raft::NamespaceRow { keyspace_events: command.classes, ..known },
-        );
-        Ok(rows)
     }
 
     /// Deletes a namespace. Its name stops resolving, and the regions then drop its data.
@@ -215,20 +161,6 @@ impl MetaState {
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
-    }
-
-    /// Fails if a namespace has the policy `protect`.
-    pub fn check_unprotected(&self, name: &str) -> Result<(), Error> {
-        if !self.namespace(name).is_some_and(raft::NamespaceRow::is_protected) {
-            return Ok(());
-        }
-        let text = format!(
-            "namespace {name} is protected, so it cannot be emptied or deleted; nothing was applied. To allow that, run `flaredb ns update {name} --no-protect`"
-        );
-        Err(Error::new(Reason::Refused, text)
-            .with("namespace", name)
-            .with("protected", true)
-            .outcome(Outcome::NotApplied))
     }
 
     /// The mode that a namespace would get from its first write.
@@ -283,25 +215,8 @@ pub fn check_sharding(command: &raft::CreateNamespaceCommand) -> Result<(), Erro
     Err(Error::invalid("slot_shards", text).outcome(Outcome::NotApplied))
 }
 
-/// The policies of a namespace after an update.
-///
-/// # Errors
-/// The update selects a policy that does not exist.
-pub fn updated_policies(
-    row: &raft::NamespaceRow,
-    update: &raft::UpdateNamespaceCommand,
-) -> Result<raft::Policies, Error> {
-    let old = row.policies.clone().unwrap_or_default();
-    let new = update.policies.clone().unwrap_or_default();
-    convert::merge_policies(old, &new, &update.only).map_err(|name| {
-        let names = rdb_proto::policies::selectable().join(", ");
-        let text = format!("{name:?} is not a policy: use one of {names}");
-        Error::invalid("only", text).outcome(Outcome::NotApplied)
-    })
-}
-
 /// Whether `policies` are equivalent to those of a namespace.
-fn is_unchanged(row: &raft::NamespaceRow, policies: &raft::Policies) -> bool {
+pub(super) fn is_unchanged(row: &raft::NamespaceRow, policies: &raft::Policies) -> bool {
     let policies = Some(policies);
     same_policies(row.policies.as_ref(), policies)
         && row.atomics() == convert::atomics(policies)

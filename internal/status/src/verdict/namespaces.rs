@@ -27,6 +27,7 @@ pub(super) enum Kind {
     TokenExpiring,
     TokenNote,
     DeclaresOld,
+    DeclaresPolicy,
     Switches,
     Conflicts,
 }
@@ -34,7 +35,14 @@ pub(super) enum Kind {
 impl Kind {
     /// Whether the kind is only informational.
     pub(super) fn is_note(self) -> bool {
-        matches!(self, Kind::TokenNote | Kind::DeclaresOld | Kind::Switches | Kind::Conflicts)
+        matches!(
+            self,
+            Kind::TokenNote
+                | Kind::DeclaresOld
+                | Kind::DeclaresPolicy
+                | Kind::Switches
+                | Kind::Conflicts
+        )
     }
 
     /// Describes the findings that are only counted, and the command that lists them.
@@ -58,6 +66,9 @@ impl Kind {
             }
             Kind::DeclaresOld => {
                 "namespaces that are switching while stores declare another mode: `flaredb ns modes`"
+            }
+            Kind::DeclaresPolicy => {
+                "policies that stores configure otherwise: `flaredb ns describe NAME`"
             }
             Kind::Switches => "namespaces that are switching: `flaredb ns modes`",
             Kind::Conflicts => "namespaces with conflicts: `flaredb conflicts NAME`",

@@ -217,3 +217,22 @@ fn redis_ports_that_differ_between_the_stores_are_reported() {
         "",
     );
 }
+
+#[test]
+fn a_declared_policy_that_the_namespace_lacks_is_a_note() {
+    let policies = rdb_proto::raft::Policies {
+        ttl_ms: 5000,
+        conflict_log_bytes: 64 << 20,
+        ..Default::default()
+    };
+    let declared = rdb_proto::raft::DeclaredNamespace {
+        name: "cart".into(),
+        policies: Some(policies),
+        ..Default::default()
+    };
+    let mut answer = cluster(3, |status| status.declared = vec![declared.clone()]);
+    let note = r#"in cart: the configuration of stores 1, 2, 3 has ttl "5s" instead of "none"."#;
+    assert_reports(&answer, "", note);
+    answer.namespaces[0].policies.get_or_insert_default().ttl_ms = 5000;
+    assert_reports(&answer, "", "");
+}

@@ -1,20 +1,19 @@
-//! Loads the RDB file that a new store has found, and applies `maxmemory` and `notify-keyspace-events` at every start.
+//! Loads the RDB file that a new store has found.
 //!
 //! Invariant: a load leaves nothing out but expired data. Otherwise it stops the store, before that has served anyone.
 
 use super::super::handles::Handles;
 use super::super::load::LoadService;
-use super::super::namespaces::NamespaceService;
+use super::super::namespaces::{DirectiveService, NamespaceService};
 use super::first_load::{FirstLoad, check_first_load};
-use super::write_list;
-use crate::config::{Config, EngineKind};
+use crate::config::Config;
 use crate::startup::Step;
 use crate::store::StoreCore;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
 use rdb_proto::collections::LoadRequest;
-use rdb_proto::raft::{ChangeLibraries, SetQuota};
+use rdb_proto::raft::ChangeLibraries;
 use rdb_redis::dump::{Contents, FileReader, Item};
 use rdb_redis::elements::Element;
 use rdb_redis_server::{Redis, elements, library_of};
@@ -35,8 +34,6 @@ const PART_BYTES: usize = 256 << 10;
 const MAX_IN_FLIGHT: [usize; 2] = [256, 16 << 20];
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_ATTEMPTS: u32 = 1200;
-/// In the data directory: the directives for databases that the last start had.
-const APPLIED_DIRECTIVES: &str = "applied-directives";
 
 /// A request, its size, and whether more of its key follow.
 type Part = (LoadRequest, usize, bool);
@@ -154,10 +151,9 @@ impl Loader {
     }
 
     /// Holds back the clients, and starts the steps that the configuration asks for.
-    pub(in crate::api) fn start(self, core: &StoreCore) {
+    pub(in crate::api) fn start(self, core: &StoreCore, directives: Arc<DirectiveService>) {
         let config = self.handles.config.load_full();
-        let directives = &config.resp.directives;
-        if directives.rdb_file.is_none() {
+        if config.resp.directives.rdb_file.is_none() {
             return;
         }
         let (load, startup) = (check_first_load(&config), self.handles.access.startup());
@@ -173,11 +169,7 @@ impl Loader {
                 return;
             }
             self.handles.access.startup().finish(Step::Load);
-            while let Err(error) = retrying(|| self.apply_settings(&config)).await {
-                tracing::error!(%error, "cannot apply maxmemory or notify-keyspace-events");
-                sleep(100 * RETRY_INTERVAL).await;
-            }
-            self.handles.access.startup().finish(Step::Settings);
+            directives.follow().await;
         });
     }
 
@@ -293,52 +285,5 @@ impl Loader {
         let deadline =
             tokio::time::Instant::now() + self.handles.config.load().consistency.request_timeout;
         self.handles.namespaces.find_or_create(namespace, |_| true, deadline).await.map(drop)
-    }
-
-    /// Needs no quorum if every database has the settings already.
-    async fn apply_settings(&self, config: &Config) -> Result<(), Error> {
-        let mut directives = config.resp.directives.clone();
-        // A directive that has been removed returns to its default, or keys would still be evicted.
-        let path = config.store.data_dir.join(APPLIED_DIRECTIVES);
-        let before = std::fs::read_to_string(&path).unwrap_or_default();
-        let given = [
-            ("maxmemory\n", directives.max_memory.is_some()),
-            ("maxmemory-policy\n", directives.policy.is_some()),
-            ("notify-keyspace-events\n", directives.events.is_some()),
-        ];
-        let [had_memory, had_policy, had_events] = given.map(|(line, _)| before.contains(line));
-        directives.max_memory = directives.max_memory.or(had_memory.then_some(0));
-        directives.policy = directives.policy.or(had_policy.then(|| "none".to_owned()));
-        directives.events = directives.events.or(had_events.then(Default::default));
-        for namespace in self.redis.databases().await?.into_values() {
-            let row =
-                self.handles.namespaces.tables().namespace(&namespace).cloned().unwrap_or_default();
-            let quota = row.quota.unwrap_or_default();
-            let max_bytes = directives.max_memory.filter(|it| *it != quota.max_bytes);
-            let change =
-                SetQuota { namespace: namespace.clone(), max_bytes, ..SetQuota::default() };
-            let policy = directives.policy.as_ref().filter(|it| *it != quota.policy());
-            let change = policy.and_then(|it| change.clone().with_policy(it)).unwrap_or(change);
-            if change.max_bytes.is_some() || change.evict.is_some() {
-                self.create(&namespace).await?;
-                self.catalog.set_quota(&local(), change).await.map_err(|it| it.error)?;
-            }
-            if let Some(classes) = directives.events.filter(|it| it.0 != row.keyspace_events) {
-                self.create(&namespace).await?;
-                let (context, classes) = (local(), classes.to_string());
-                self.catalog
-                    .set_keyspace_events(&context, &namespace, &classes)
-                    .await
-                    .map_err(|it| it.error)?;
-            }
-        }
-        let now = String::from_iter(given.into_iter().filter(|it| it.1).map(|it| it.0));
-        if now != before && config.store.engine == EngineKind::Rocksdb {
-            let written = tasks::blocking(move || write_list(&path, &now)).await.flatten();
-            written.unwrap_or_else(
-                |error| tracing::warn!(%error, "cannot write {APPLIED_DIRECTIVES}"),
-            );
-        }
-        Ok(())
     }
 }

@@ -9,6 +9,7 @@ use rdb_e2e::wait::eventually;
 use rdb_proto::backup::{Begin, Record, Records, RestoreRequest, restore_request::Step};
 use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{TxnOp, TxnRequest};
+use rdb_proto::raft::SetQuota;
 use rdb_testkit::http;
 use rdb_testkit::wait::ensure;
 use rdb_types::{Policies, Reason};
@@ -190,4 +191,51 @@ async fn a_protected_cache_does_not_start_to_evict_keys_without_an_expiry() {
     redis.expect(&[("CONFIG SET maxmemory 10mb maxmemory-policy volatile-lru", "+OK")]).await;
     flaredb(&stores.cluster, "ns update default --protect").await;
     assert_protected(&redis.run("CONFIG SET maxmemory-policy allkeys-lru").await, "default");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_or_restore_makes_a_protected_namespace_evict() {
+    let stores = Redis::start(1, &[]).await;
+    let (cluster, client) = (&stores.cluster, stores.cluster.client());
+    let file = cluster.dir().join("all.backup").display().to_string();
+    for line in [
+        "ns create pages --protect --max-keys 100 --evict allkeys-lru",
+        "ns create pages --protect --max-keys 100 --evict allkeys-lru",
+        "ns create bank --protect",
+        "ns update default --protect",
+        "-n pages put k v",
+        &format!("backup create {file}"),
+        &format!("backup restore {file} -n pages --as copy"),
+        &format!("backup restore {file} -n pages --as bank"),
+    ] {
+        flaredb(cluster, line).await;
+    }
+    let evicts = async |name| {
+        client.describe_namespace(name).await.unwrap().quota.is_some_and(|it| it.evicts())
+    };
+    for (name, is_cache) in [("pages", true), ("copy", true), ("bank", false)] {
+        assert_eq!(
+            (is_protected(cluster, name).await, evicts(name).await),
+            (true, is_cache),
+            "{name}"
+        );
+        assert_eq!(flaredb(cluster, &format!("-n {name} get k")).await.trim(), "v");
+        let quota = SetQuota { namespace: name.into(), max_keys: Some(1), ..Default::default() };
+        let error = client.set_quota(quota.with_policy("allkeys-lru").unwrap()).await.unwrap_err();
+        assert_protected(&error.message, name);
+    }
+    let json = [("content-type".to_owned(), "application/json".to_owned())];
+    let (path, body) = ("/v1/namespaces/pages/quota", br#"{"max_keys":200,"max_bytes":1}"#);
+    assert_eq!(
+        http::send(cluster.http_addr(0), "PATCH", path, &json, body).await.unwrap().status,
+        409
+    );
+
+    let mut redis = stores.connect(0).await;
+    let all = "CONFIG SET timeout 77 maxmemory 1 maxmemory-policy allkeys-lru";
+    assert_protected(&redis.run(all).await, "default");
+    redis.expect(&[("CONFIG GET timeout", r#"["timeout", "0"]"#)]).await;
+
+    flaredb(cluster, "ns update bank --no-protect --max-keys 100 --evict allkeys-lru").await;
+    assert!(evicts("bank").await);
 }

@@ -224,10 +224,6 @@ impl Job<'_> {
             }
             result => drop(result?),
         }
-        // A restore never removes protection.
-        if namespace.policies.as_ref().is_some_and(raft::Policies::protect) {
-            client.set_protected(&run.name, true).await?;
-        }
         client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
             add_libraries(client, &run.name, &namespace.libraries).await?;
@@ -241,7 +237,13 @@ impl Job<'_> {
                 evict: Some(quota.evict),
                 evict_order: quota.evict_order,
             };
-            client.set_quota(request).await?;
+            match client.set_quota(request).await {
+                Err(error) if error.metadata.contains_key("protected") => exit::note(&format!(
+                    "flaredb: {} is restored without the backup's quota: {error}",
+                    run.name
+                )),
+                result => drop(result?),
+            }
         } else if let Some(quota) = client.describe_namespace(&run.name).await?.quota {
             // The restored data was no cache.
             if quota.evict != 0 {
@@ -254,6 +256,10 @@ impl Job<'_> {
                     run.name
                 ));
             }
+        }
+        // A restore never removes protection. It follows the quota, because a protected namespace cannot start to evict.
+        if namespace.policies.as_ref().is_some_and(raft::Policies::protect) {
+            client.set_protected(&run.name, true).await?;
         }
         run.load(client, steps).await?;
         run.switch_to(client, namespace.mode).await?;
