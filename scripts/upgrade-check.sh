@@ -26,6 +26,7 @@ commit_of() {
     0.2.0) echo fb313a8fb54b115b350f8fb854ce4e443444ecff ;;
     0.3.0) echo 5705a0c11776f3941702edb319520d9685eb37ef ;;
     0.4.0) echo d4d1890f27b2e44a3b7fe5eef4436aa7f239a682 ;;
+    0.5.0) echo d355e74e9c2301163640d1811bc2156347de2510 ;;
   esac
 }
 
@@ -59,7 +60,7 @@ build_release() {
 
 action=--test
 case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
-(($#)) || set -- 0.4.0
+(($#)) || set -- 0.5.0
 
 optimized=(--config .cargo/optimized.toml --workspace --locked)
 tests=(cargo test "${optimized[@]}" --test embedded)
@@ -82,6 +83,7 @@ for old; do
   # --version cannot tell the releases apart, but their commands can.
   if "$dir/flaredb" debug --help >/dev/null 2>&1; then
     version=0_4_0 filters=(upgrade:: upgrade_0_3::{the_released_cli_works,a_placed_cluster} upgrade_0_2::{the_released_cli_works,each_build_joins})
+    ! "$dir/flaredb" backup follow --help >/dev/null 2>&1 || version=0_5_0
   elif "$dir/flaredb" region --help >/dev/null 2>&1; then
     version=0_3_0 filters=(upgrade:: upgrade_0_3:: upgrade_0_2::{the_released_cli_works,each_build_joins})
   elif "$dir/flaredb" txn --help >/dev/null 2>&1; then

@@ -6,6 +6,7 @@ mod data_dirs;
 mod data_dirs_0_2;
 mod data_dirs_0_3;
 mod data_dirs_0_4;
+mod data_dirs_0_5;
 mod dataset;
 mod fixture;
 #[rustfmt::skip]
@@ -17,6 +18,8 @@ mod frozen_client_0_3;
 #[rustfmt::skip]
 mod frozen_client_0_4;
 #[rustfmt::skip]
+mod frozen_client_0_5;
+#[rustfmt::skip]
 pub(crate) mod frozen_embedded;
 #[rustfmt::skip]
 mod frozen_embedded_0_2;
@@ -24,6 +27,7 @@ mod frozen_embedded_0_2;
 mod frozen_embedded_0_3;
 #[rustfmt::skip]
 mod frozen_embedded_0_4;
+mod interrupted_0_5;
 mod migration;
 mod strays;
 mod upgrade;
@@ -59,9 +63,10 @@ fn released(program: &str) -> PathBuf {
     PathBuf::from(dir).join(program)
 }
 
-/// Whether the released CLI has a command. `debug` came with 0.4.0.
+/// Whether the released CLI has a command. `debug` came with 0.4.0, and `backup follow` with 0.5.0.
 fn release_has(command: &str) -> bool {
-    let help = std::process::Command::new(released("flaredb")).args([command, "--help"]).output();
+    let mut cli = std::process::Command::new(released("flaredb"));
+    let help = cli.args(command.split(' ')).arg("--help").output();
     help.unwrap().status.success()
 }
 

@@ -63,7 +63,7 @@ async fn until_shards(addr: SocketAddr, accept: fn(&[bool]) -> bool) {
 }
 
 /// Runs this build's CLI.
-async fn flaredb(addr: SocketAddr, args: &[&str]) {
+pub(crate) async fn flaredb(addr: SocketAddr, args: &[&str]) {
     let mut command = tokio::process::Command::new(rdb_e2e::process::cli());
     command.args(["--timeout", "45s", "--endpoints", &addr.to_string()]).args(args);
     let output = command.output().await.unwrap();

@@ -76,11 +76,15 @@ impl Fixture {
 
 /// Archives the directories of the stores `ids`, which are down.
 pub(crate) fn pack(name: &str, cluster: &Cluster, ids: RangeInclusive<u16>) {
+    pack_paths(name, cluster, &Vec::from_iter(ids.map(|id| format!("store-{id}"))).join(" "));
+}
+
+/// Archives paths in the cluster's directory, which are separated by spaces.
+pub(crate) fn pack_paths(name: &str, cluster: &Cluster, paths: &str) {
     let now = SystemClock::new().unix_ms();
     fs::write(cluster.dir().join("unix-ms"), now.to_string()).unwrap();
     // RocksDB's LOG files are diagnostics.
-    let mut args = "--create --dereference --numeric-owner --exclude=LOG* unix-ms".to_owned();
-    ids.for_each(|id| args += &format!(" store-{id}"));
+    let args = format!("--create --dereference --numeric-owner --exclude=LOG* unix-ms {paths}");
     tar(name, cluster.dir(), &args);
 }
 

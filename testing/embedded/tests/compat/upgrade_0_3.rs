@@ -105,6 +105,11 @@ async fn a_placed_cluster_rolls_back_and_then_upgrades_under_load() {
     cluster.kill(0);
     cluster.node_mut(0).set_program(old);
     cluster.launch(0);
+    // Release 0.5.0 knows that format.
+    if release_has("backup follow") {
+        cluster.wait_all_ready().await;
+        return assert_eq!(read(ports[0].addr()).await, before);
+    }
     assert!(!cluster.node_mut(0).wait_exit(TIMEOUT).await.unwrap().success());
     assert!(cluster.log(0).contains("has format version 5"));
 }
