@@ -76,8 +76,8 @@ impl Client {
         .await
     }
 
-    /// Restores a losing value as a new write. With `if_untouched`, skips it if the key was written
-    /// after the conflict.
+    /// Restores a losing value as a new write. With `if_untouched`, skips it if the key may have been written after
+    /// the conflict. Passing `false` is the CLI's `--overwrite`: later writes are replaced, and not kept.
     pub async fn restore_conflict(
         &self,
         namespace: &str,
@@ -88,6 +88,7 @@ impl Client {
             namespace: namespace.to_owned(),
             id: id.to_owned(),
             if_untouched,
+            overwrite: !if_untouched,
             ..Default::default()
         };
         self.restore(request).await
@@ -107,6 +108,7 @@ impl Client {
             all: prefix.is_empty(),
             prefix,
             if_untouched,
+            overwrite: !if_untouched,
             ..Default::default()
         };
         self.restore(request).await
@@ -159,6 +161,7 @@ impl Client {
             all: prefix.is_empty(),
             prefix,
             if_untouched,
+            overwrite: !if_untouched,
             ..Default::default()
         };
         self.raft(call, request, |mut client, mut request| {

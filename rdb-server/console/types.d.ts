@@ -242,6 +242,9 @@ interface CollectionPage {
   type: string;
   count: string;
   version: string;
+  change_tag: string;
+  /** Only a list has it. */
+  first_index?: string;
   expires_at_ms: string;
   elements: CollectionElement[];
   next_cursor: string | null;
@@ -271,6 +274,8 @@ interface Stored {
   value: Bytes | null;
   /** "0" if the key does not exist. */
   version: string;
+  /** Unlike the version, it also changes when an older write is merged. */
+  changeTag: string;
   mode: string;
   /** Milliseconds until it expires; 0 for never. */
   ttlMs: number;
@@ -296,6 +301,7 @@ interface ConflictElement extends Omit<Pair, "version"> {
   current_type: string;
   current_value?: string;
   current_value_base64?: string;
+  current_change_tag: string;
 }
 
 interface Member {

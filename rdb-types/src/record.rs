@@ -192,6 +192,11 @@ impl Record {
         }
     }
 
+    /// The [change tag](Record::change_tag) that a conditional write compares. In a strong namespace, it is the timestamp.
+    pub fn compared_tag(&self, is_strong: bool) -> u64 {
+        if is_strong { self.timestamp.0 } else { self.change_tag() }
+    }
+
     /// The header, if the record is a collection's.
     pub fn header(&self) -> Option<Header> {
         self.kind.is_collection().then(|| Header::decode(self.value.clone()))?

@@ -1,7 +1,7 @@
 //! JSON types for collections. An export uses the same form of an element.
 
-use super::Digits;
 use super::kv::Receipt;
+use super::{Digits, Number};
 use crate::text_or_base64;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -19,8 +19,12 @@ pub struct CollectionPage {
     kind: String,
     /// The number of fields, items, members or stream entries.
     count: Digits,
-    /// Pages with the same version show the same state.
     version: Digits,
+    /// Pages with the same tag show the same state. In a strong namespace, it is the version.
+    change_tag: Digits,
+    /// The index of the page's first item, if the key is a list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_index: Option<Digits>,
     /// Unix time; 0: never.
     expires_at_ms: Digits,
     elements: Vec<Element>,
@@ -44,6 +48,8 @@ impl From<&ReadResponse> for CollectionPage {
             kind: page.r#type.clone(),
             count: page.count.into(),
             version: page.version.into(),
+            change_tag: page.change_tag.into(),
+            first_index: (page.r#type == "list").then(|| page.first_index.into()),
             expires_at_ms: page.expires_at_ms.into(),
             elements: page.elements.iter().map(Element::from).collect(),
             next_cursor: cursor.map(|cursor| BASE64_URL_SAFE_NO_PAD.encode(cursor)),
@@ -69,6 +75,24 @@ pub struct ElementEdit {
     /// Without it, the element is removed.
     #[schema(format = Byte)]
     pub new_base64: Option<String>,
+    /// The `version` of the page that showed the element, which must not have been written since. A list must not have changed at all.
+    #[schema(value_type = Option<super::txn::Unsigned>)]
+    pub version: Option<Number>,
+}
+
+/// A change of a whole key.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeyEdit {
+    /// The change tag from a read of the key, or 0 if the key must not exist.
+    #[schema(value_type = super::txn::Unsigned)]
+    pub change_tag: Number,
+    /// The new string. Without it, the key is deleted.
+    #[schema(format = Byte)]
+    pub value_base64: Option<String>,
+    /// Milliseconds, or a duration such as `1h`; 0: never. Without it, a key keeps its expiry, and a new one gets the namespace's default.
+    #[schema(value_type = Option<super::txn::Unsigned>)]
+    pub ttl_ms: Option<Number>,
 }
 
 /// The result of an edit.

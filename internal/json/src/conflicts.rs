@@ -1,6 +1,6 @@
 //! JSON types for listing, restoring and dismissing conflicts.
 
-use super::Digits;
+use super::{Digits, Number};
 use crate::text_or_base64;
 use rdb_proto::raft;
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,8 @@ pub struct ConflictElement {
     current_value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     current_value_base64: Option<String>,
+    /// The element's change tag; 0: the key has no such element.
+    current_change_tag: Digits,
 }
 
 impl From<raft::ConflictElement> for ConflictElement {
@@ -81,6 +83,7 @@ impl From<raft::ConflictElement> for ConflictElement {
             current_type: it.current_type,
             current_value,
             current_value_base64,
+            current_change_tag: it.current_change_tag.into(),
         }
     }
 }
@@ -130,10 +133,17 @@ pub struct Restore {
     #[serde(default)]
     #[schema(required = false)]
     pub all: bool,
-    /// Skip keys that have been written since the conflict.
+    /// Names the default: skip keys and elements that may have been written since the conflict. False has no effect.
     #[serde(default)]
     #[schema(required = false)]
     pub if_untouched: bool,
+    /// Replace later writes too. They are not kept.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub overwrite: bool,
+    /// With `id` and `overwrite`: skip the conflict unless its key or element still has this change tag; 0: it is absent.
+    #[schema(value_type = Option<super::txn::Unsigned>)]
+    pub change_tag: Option<Number>,
 }
 
 /// The result of a restore.

@@ -203,8 +203,7 @@ impl<'a> Db<'a> {
             return Ok(None);
         }
         let record = self.storage.get(key)?;
-        let version_of = |it: &Record| if self.merges() { it.change_tag() } else { it.timestamp.0 };
-        let version = record.as_ref().map_or(0, version_of);
+        let version = record.as_ref().map_or(0, |it| it.compared_tag(!self.merges()));
         self.note(key, record.as_ref(), Read::Version(version))?;
         Ok(record.map(|record| Value {
             kind: record.kind,

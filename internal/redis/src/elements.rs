@@ -8,6 +8,7 @@
 
 mod decode;
 mod edit;
+mod edit_key;
 mod load;
 mod page;
 #[cfg(test)]
@@ -16,8 +17,9 @@ mod tests;
 pub use crate::commands::streams::id::StreamId;
 pub use decode::Decoder;
 pub use edit::{EDIT, Edit};
+pub use edit_key::{EDIT_KEY, KeyEdit};
 pub use load::{Batch, has_version, load, load_string, only_extends};
-pub use page::read_page;
+pub use page::{first_index, read_page};
 
 use bytes::Bytes;
 use rdb_types::collection::Kind;

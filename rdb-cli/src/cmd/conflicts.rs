@@ -40,8 +40,8 @@ pub(crate) struct Conflicts {
 enum Action {
     /// Restore a losing value as a new write
     ///
-    /// The value becomes the newest version, keeps its expiry time, and leaves the conflict log. Any
-    /// later write to the key is overwritten and not logged. Use --if-untouched to skip such keys.
+    /// The value becomes the newest version, keeps its expiry time, and leaves the conflict log. If the
+    /// key may have been written after the conflict, the conflict is skipped and stays listed.
     /// Restoring an element of a hash, a set or a sorted set leaves the other elements as they are.
     Restore {
         /// The conflict's id, as listed
@@ -50,9 +50,12 @@ enum Action {
         /// Restore all conflicts, or all that match --prefix
         #[arg(long)]
         all: bool,
-        /// Skip keys that were written after the conflict
+        /// Skip keys that were written after the conflict (the default)
         #[arg(long)]
         if_untouched: bool,
+        /// Replace later writes too; they are not kept
+        #[arg(long, conflicts_with = "if_untouched")]
+        overwrite: bool,
     },
     /// Remove a conflict from the log without changing the key
     ///
@@ -75,16 +78,16 @@ impl Conflicts {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match &self.action {
             None => self.list(shared).await?,
-            Some(Action::Restore { id, if_untouched, .. }) => {
+            Some(Action::Restore { id, overwrite, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
                 let mut restored = match id {
-                    Some(id) => client.restore_conflict(&self.name, id, *if_untouched).await?,
+                    Some(id) => client.restore_conflict(&self.name, id, !overwrite).await?,
                     None => {
                         let step = async |cursor: Option<String>| {
                             let step = client.restore_conflicts_step(
                                 &self.name,
                                 prefix.clone(),
-                                *if_untouched,
+                                !overwrite,
                                 cursor.as_deref(),
                             );
                             step.await.map(|(done, next)| (Totals::from(done), next))
@@ -181,7 +184,7 @@ impl Conflicts {
 
 /// Replaces the name of a request's field in a store's warning with that of the flag.
 fn with_flag_names(warning: &str) -> String {
-    warning.replace("without if_untouched", "without --if-untouched")
+    warning.replace("with overwrite", "with --overwrite")
 }
 
 /// Names an element in a table cell.
@@ -304,6 +307,7 @@ mod tests {
                 value: Some("1.5".into()),
                 current_type: current_type.into(),
                 current_value: current_value.map(Bytes::from),
+                ..ConflictElement::default()
             };
             let item = conflict_item(&Conflict { element: Some(element), ..Conflict::default() });
             assert_eq!(item.row[1], "rank (zset member ada)");

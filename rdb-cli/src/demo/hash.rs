@@ -68,7 +68,7 @@ pub(super) async fn observe(
     let mut listed = Fields::new();
     for (id, element) in conflicts {
         listed.insert(text::cell(&element.name), text::cell(&element.value.unwrap_or_default()));
-        client.restore_conflict(NAMESPACE, &id, false).await?;
+        client.restore_conflict(NAMESPACE, &id, true).await?;
     }
     let restored = eventually(TIMEOUT, "the restore changes the hash", async || {
         let now = read(client).await.map_err(|error| error.to_string())?;

@@ -1,6 +1,6 @@
 // Calls this store's HTTP API.
 
-import { toUrl } from "./bytes.js";
+import { toBase64, toUrl } from "./bytes.js";
 import { secret } from "./session.js";
 
 /** Only catches a store that hangs. It reports its own timeouts much sooner by default. */
@@ -96,7 +96,7 @@ export async function* events(path, options) {
 /**
  * @param {string} namespace
  * @param {Bytes} key
- * @param {"kv" | "collections"} route
+ * @param {"kv" | "collections" | "edits"} route
  */
 export function keyPath(namespace, key, route = "kv") {
   const segment = toUrl(key);
@@ -116,14 +116,35 @@ export async function readKey(namespace, key, consistency = "default") {
   /** @param {string} name */
   const header = (name) => response.headers.get(name) ?? "";
   const expiresAt = Number(header("FlareDB-Expires-At-Ms"));
+  const version = header("ETag").replace(/\D/g, "") || "0";
   return {
     value: response.ok ? new Uint8Array(await response.arrayBuffer()) : null,
-    version: header("ETag").replace(/\D/g, "") || "0",
+    version,
+    changeTag: header("FlareDB-Change-Tag") || version,
     mode: header("FlareDB-Mode"),
     stalenessMs: Number(header("FlareDB-Staleness-Ms")),
     // The store's clock decides when a key expires, and the browser's may differ.
     ttlMs: expiresAt && Math.max(expiresAt - (Date.parse(header("Date")) || Date.now()), 1),
   };
+}
+
+/**
+ * Writes or deletes a key of any type. The store refuses if the key no longer has this change tag.
+ * @param {string} namespace
+ * @param {Bytes} key
+ * @param {string} changeTag "0" for a new key
+ * @param {Bytes | null} value null deletes the key
+ * @param {string | number | null} ttlMs 0 for never; null keeps the expiry, or gives a new key the namespace's default
+ */
+export async function editKey(namespace, key, changeTag, value, ttlMs = null) {
+  const json = { change_tag: changeTag, value_base64: value && toBase64(value), ttl_ms: ttlMs };
+  /** @type {{ applied: boolean }} */
+  const { applied } = await call(keyPath(namespace, key, "edits"), { method: "POST", json });
+  if (applied) return;
+  if (changeTag === "0") throw new Error("This key already exists, so nothing was written. Choose another name, or open it from the list.");
+  throw new Error(value
+    ? "Someone else changed this key after you opened it, or it expired, so nothing was written. Copy your value, then cancel to see the current one."
+    : "Someone else changed this key after you opened it, or it expired, so nothing was deleted. Check its current contents.");
 }
 
 /** @param {number} ms */

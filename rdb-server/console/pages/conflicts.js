@@ -72,12 +72,6 @@ async function conflictCard(namespace, conflict, finish) {
   const isWinner = !element && !(current instanceof Node) && current.version === conflict.winner_version;
   // An element's expiry applies only if the restore creates its key.
   const expiresAt = element && element.current_type !== "none" ? 0 : Number(conflict.expires_at_ms);
-  const hasChanged = async () => {
-    if (!element) return current instanceof Node || (await readKey(namespace, key)).version !== current.version;
-    /** @type {{ conflicts: Conflict[] }} */
-    const { conflicts } = await call(`/v1/namespaces/${namespace}/conflicts?prefix=${toUrl(key)}`);
-    return JSON.stringify(conflicts.find((it) => it.id === conflict.id)?.element) !== JSON.stringify(element);
-  };
   const expiry = () => expiresAt > 0 && (expiresAt > Date.now()
     ? ` The losing write expires on ${time(expiresAt)}. If you restore it, the key disappears then.`
     : ` The losing write expired on ${time(expiresAt)}, so it cannot be restored.`);
@@ -91,14 +85,20 @@ async function conflictCard(namespace, conflict, finish) {
   /** @param {string[]} warnings */
   const warned = (warnings) => warnings.map((text) => notice("warn", prose(text)));
 
+  /** @param {object} json */
+  const sendRestore = async (json) => {
+    const { restored, warnings } = await send("restore", json);
+    await finish([Number(restored) ? notice("good", "Restored ", name(), ".") : notice("warn", name(), " was not restored, and the conflict stays listed."), warned(warnings)]);
+  };
+  /** @param {string} condition */
+  const consequence = (condition) => [name(), lost.deletion ? " will be deleted" : " will get the losing value", condition, h("b", {}, expiry())];
   const restore = async () => {
-    const consequence = [name(), lost.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept.", h("b", {}, expiry())];
-    if (!(await confirm("Restore this write?", consequence, "Restore"))) return;
-    if (await hasChanged()) {
-      return finish(notice("warn", name(), " changed after this page loaded, so nothing was restored. Compare the values again."));
-    }
-    const { restored, warnings } = await send("restore", { if_untouched: isWinner });
-    await finish([Number(restored) ? notice("good", "Restored ", name(), ".") : notice("warn", name(), " was not restored."), warned(warnings)]);
+    if (await confirm("Restore this write?", consequence(", unless it was written after the conflict. The winning value is not kept."), "Restore")) await sendRestore({});
+  };
+  /** @param {string} changeTag of the value that is shown */
+  const overwrite = (changeTag) => async () => {
+    const condition = ", even if the value that is shown was written after the conflict. That value is not kept.";
+    if (await confirm("Overwrite the current value?", consequence(condition), "Overwrite")) await sendRestore({ overwrite: true, change_tag: changeTag });
   };
   const dismiss = async () => {
     if (!(await confirm("Dismiss this conflict?", ["The losing write to ", name(), " will be discarded for good. The key does not change."], "Dismiss"))) return;
@@ -112,7 +112,11 @@ async function conflictCard(namespace, conflict, finish) {
     h("div", { class: "row" },
       h("h2", { class: "grow" }, h("a", { class: "key", href: `/ui/namespaces/${namespace}/keys?key=${toUrl(key)}` }, label(key)), part && ` ${part}`),
       may("write", namespace, key)
-        ? [button("Restore…", reported(restore), { disabled: current instanceof Node }), button("Dismiss…", reported(dismiss))]
+        ? [
+          button("Restore…", reported(restore), { disabled: current instanceof Node }),
+          !(current instanceof Node) && button("Overwrite…", reported(overwrite(current.changeTag)), { class: "danger" }),
+          button("Dismiss…", reported(dismiss)),
+        ]
         : h("span", { class: "muted" }, `Restoring needs the grant write:${namespace}.`)),
     h("p", { class: "muted" }, prose(`${conflict.reason}. `), conflict.winner_version !== "0" && `The winning write came from ${origin(conflict.winner_version)}.`),
     expiresAt > 0 && notice("warn", expiry()),
@@ -140,7 +144,7 @@ function currentElement(element) {
   if (current_type === "") return notice("warn", "This store cannot read the key at the moment.");
   if (![type, "none"].includes(current_type)) return notice("warn", `The key now holds a ${current_type}. Delete it to restore this element of a ${type}.`);
   const isPresent = (current_value ?? current_value_base64) !== undefined;
-  return { version: "0", stalenessMs: 0, value: isPresent ? shown(bytesOf(current_value, current_value_base64), element) : null };
+  return { version: "0", changeTag: element.current_change_tag, stalenessMs: 0, value: isPresent ? shown(bytesOf(current_value, current_value_base64), element) : null };
 }
 
 /**

@@ -68,8 +68,8 @@ function tokenRow({ name, grants, created_at_ms, expires_at_ms, old_secret_until
         Number(old_secret_until_ms) > Date.now() && h("div", { class: "muted" }, `Old secret: ${time(old_secret_until_ms)}`),
       ],
       [
-        button("Rotate…", () => rotateDialog(name, finish), { "aria-label": `Rotate ${name}` }), " ",
-        button("Revoke…", () => revoke(name, finish), { "aria-label": `Revoke ${name}`, class: "danger" }),
+        button("Rotate…", () => rotateDialog(name, created_at_ms, finish), { "aria-label": `Rotate ${name}` }), " ",
+        button("Revoke…", () => revoke(name, created_at_ms, finish), { "aria-label": `Revoke ${name}`, class: "danger" }),
       ],
     ],
   };
@@ -96,9 +96,10 @@ function createDialog(finish) {
 
 /**
  * @param {string} name
+ * @param {string} createdAt tells the listed token from a later one with its name
  * @param {() => void} finish
  */
-function rotateDialog(name, finish) {
+function rotateDialog(name, createdAt, finish) {
   const overlap = choice([["0", "Stops working at once"], ["5m", "Works for 5 minutes"], ["1h", "Works for 1 hour"], ["1d", "Works for 1 day"], ["7d", "Works for 7 days"]], "1h");
   const isOwn = name === callerName();
   const fields = [
@@ -106,7 +107,7 @@ function rotateDialog(name, finish) {
     field("The old secret", overlap),
   ];
   formDialog(`Rotate ${name}`, fields, "Rotate", async () => {
-    const secret = await issueSecret(name, `/v1/tokens/${name}/rotate`, { overlap_ms: overlap.value });
+    const secret = await issueSecret(name, `/v1/tokens/${name}/rotate?created_at_ms=${createdAt}`, { overlap_ms: overlap.value });
     if (secret && isOwn) replaceSecret(secret);
     finish();
   });
@@ -114,15 +115,16 @@ function rotateDialog(name, finish) {
 
 /**
  * @param {string} name
+ * @param {string} createdAt
  * @param {(message: Child) => void} finish
  */
-async function revoke(name, finish) {
+async function revoke(name, createdAt, finish) {
   const isOwn = name === callerName();
   const consequence = ["Its clients lose access, and their streams end. This cannot be undone.", isOwn && h("b", {}, " You are signed in with this token, and will be signed out.")];
   if (!(await confirm(`Revoke ${name}?`, consequence, "Revoke"))) return;
   try {
     /** @type {TokenChange} */
-    const change = await call(`/v1/tokens/${name}`, { method: "DELETE" });
+    const change = await call(`/v1/tokens/${name}?created_at_ms=${createdAt}`, { method: "DELETE" });
     if (!isOwn) return finish([notice("good", `Revoked ${name}.`), pendingNotice(change)]);
     if (change.pending_stores.length === 0) return restart(null);
     openDialog(`Revoked ${name}`, pendingNotice(change), h("div", { class: "row actions" }, button("Sign out", () => restart(null))));

@@ -52,7 +52,7 @@ const LAYOUTS = {
 
 export class CollectionView {
   view = h("div", { class: "stack" });
-  /** @type {{ cursor: string, index: number }[]} the start of each page after the first, up to the shown one */
+  /** @type {string[]} the start of each page after the first, up to the shown one */
   #cursors = [];
   #type = "";
   #turn = 0;
@@ -81,13 +81,13 @@ export class CollectionView {
       this.#cursors = to;
       void this.load(consistency);
     };
-    const path = `${keyPath(this.namespace, this.key, "collections")}?limit=${PAGE_ELEMENTS}&consistency=${consistency}&cursor=${cursors.at(-1)?.cursor ?? ""}`;
+    const path = `${keyPath(this.namespace, this.key, "collections")}?limit=${PAGE_ELEMENTS}&consistency=${consistency}&cursor=${cursors.at(-1) ?? ""}`;
     /** @type {CollectionPage | Node} */
     const page = await call(path).catch((error) => failure(error, button("Retry", go([]))));
     if (turn !== this.#turn) return;
     if (page instanceof Node) return update(this.view, page);
     const [columns, cells] = LAYOUTS[page.type];
-    const [editor, first, mayWrite] = [elementEditor(this, page.type), cursors.at(-1)?.index ?? 0, may("write", this.namespace, this.key)];
+    const [editor, first, mayWrite] = [elementEditor(this, page), Number(page.first_index ?? 0), may("write", this.namespace, this.key)];
     const mayEdit = mayWrite && (page.receipt.mode === "strong" || !["list", "stream"].includes(page.type));
     const rows = page.elements.map((element, index) => ({ key: index, cells: [...cells(element), ...(mayEdit ? [editor.actions(element, first + index)] : [])] }));
     const expires = Number(page.expires_at_ms) ? time(page.expires_at_ms) : "never";
@@ -96,7 +96,7 @@ export class CollectionView {
       facts([["Type", page.type], ["Elements", count(page.count)], ["Version", page.version], ["Written", origin(page.version)], ["Expires", expires], ["Mode", modeBadge(page.receipt.mode)]]),
       rows.length ? table("Elements", mayEdit ? [...columns, "Actions"] : columns, rows) : empty("There are no more elements."),
       (cursors.length > 0 || page.next_cursor !== null) &&
-        pager(`Page ${cursors.length + 1}`, cursors.length > 0 && go(cursors.slice(0, -1)), page.next_cursor !== null && go([...cursors, { cursor: page.next_cursor, index: first + rows.length }])),
+        pager(`Page ${cursors.length + 1}`, cursors.length > 0 && go(cursors.slice(0, -1)), page.next_cursor !== null && go([...cursors, page.next_cursor])),
       mayWrite && h("div", { class: "row" }, mayEdit && editor.add, editor.remove),
       !mayEdit && h("p", { class: "muted" }, `Read-only: editing needs ${mayWrite ? "a strong namespace" : `the grant write:${this.namespace}`}.`));
   }

@@ -1,8 +1,8 @@
 // The buttons and dialogs that change a collection.
 //
-// Invariant: a change of an element applies only if it still has the value that the user saw.
+// Invariant: a change applies only to what the page showed. The store checks that where it applies the write.
 
-import { call, keyPath, request } from "../lib/api.js";
+import { call, editKey, keyPath } from "../lib/api.js";
 import { bytesOf, fromText, shortLabel, toBase64 } from "../lib/bytes.js";
 import { h } from "../lib/dom.js";
 import { confirm } from "./dialog.js";
@@ -19,9 +19,9 @@ const code = (bytes) => h("code", { class: "key" }, shortLabel(bytes, 200));
 
 /**
  * @param {{ namespace: string, key: Bytes, onchange: (message: Child) => Promise<unknown> }} collection
- * @param {string} type
+ * @param {CollectionPage} page
  */
-export function elementEditor({ namespace, key, onchange }, type) {
+export function elementEditor({ namespace, key, onchange }, { type, version, change_tag }) {
   const labels = INPUTS[type];
 
   /**
@@ -30,13 +30,14 @@ export function elementEditor({ namespace, key, onchange }, type) {
    * @param {Bytes | null} value null removes it
    */
   async function write(name, old, value) {
-    const json = { type, name_base64: toBase64(name), old_base64: old && toBase64(old), new_base64: value && toBase64(value) };
+    const json = { type, version, name_base64: toBase64(name), old_base64: old && toBase64(old), new_base64: value && toBase64(value) };
     /** @type {{ applied: boolean }} */
     const { applied } = await call(keyPath(namespace, key, "collections"), { method: "POST", json });
     if (applied) return;
-    throw new Error(old
-      ? "Someone else changed or moved this element after you opened it, so nothing was written. Select the key again to see its contents."
-      : "This element already exists, or the key no longer does, so nothing was written.");
+    if (!old) throw new Error("This element already exists, or the key no longer does, so nothing was written.");
+    throw new Error(`Someone else changed this ${type === "list" ? "list" : "element"} after it was shown, so nothing was ${value
+      ? "written. Copy your value, then cancel to see the current contents"
+      : "deleted. Check the current contents"}.`);
   }
 
   /** @param {{ name: Bytes, value: Bytes }} [old] absent for a new element */
@@ -44,7 +45,10 @@ export function elementEditor({ namespace, key, onchange }, type) {
     const name = !old && labels.name ? bytesInput(labels.name, NOTHING, 1) : null;
     const value = labels.value ? bytesInput(labels.value, old?.value ?? NOTHING, type === "zset" ? 1 : 8) : null;
     formDialog(old ? "Edit element" : "Add element", [old && h("p", {}, labels.name ?? "Index", " ", code(old.name)), name?.view, value?.view], "Save", async () => {
-      await write(old?.name ?? name?.read() ?? NOTHING, old?.value ?? null, value?.read() ?? NOTHING);
+      await write(old?.name ?? name?.read() ?? NOTHING, old?.value ?? null, value?.read() ?? NOTHING).catch((error) => {
+        void onchange(null);
+        throw error;
+      });
       await onchange(notice("good", "Saved."));
     });
   }
@@ -58,8 +62,8 @@ export function elementEditor({ namespace, key, onchange }, type) {
     if (await confirm(title, [consequence, " This cannot be undone."], "Delete")) await onchange(await action().then(() => notice("good", "Deleted."), failure));
   };
 
-  const removeKey = deletion("Delete this key?", [code(key), ` will be deleted from ${namespace}, with all the elements that it has by then.`],
-    () => request(keyPath(namespace, key), { method: "DELETE" }));
+  const removeKey = deletion("Delete this key?", [code(key), ` will be deleted from ${namespace}, with all its elements.`],
+    () => editKey(namespace, key, change_tag, null));
 
   return {
     add: labels !== undefined && button("Add element", () => edit()),

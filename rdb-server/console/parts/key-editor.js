@@ -1,11 +1,10 @@
 // The panel that shows, edits, creates and deletes one key. `collection.js` does that for a collection.
 //
 // Invariants:
-// - A change applies only to the version that the user saw. In a strong namespace, it is a compare-and-swap. An
-//   eventual namespace has none, so the key is read again just before the write.
+// - A change applies only to the version that the user saw. The store checks that where it applies the write.
 // - A failed save keeps the draft.
 
-import { ApiError, call, failedWith, keyPath, readKey, request } from "../lib/api.js";
+import { ApiError, call, editKey, readKey } from "../lib/api.js";
 import { fromText, label, toText } from "../lib/bytes.js";
 import { h, show, update } from "../lib/dom.js";
 import { duration, origin } from "../lib/format.js";
@@ -86,17 +85,19 @@ export class KeyEditor {
       show(parts.facts, stored instanceof Node ? stored : empty("This key does not exist. It may have been deleted or have expired."));
       return [parts.value.view, parts.actions].forEach((part) => show(part));
     }
-    const { value, version, mode, ttlMs } = stored;
-    const expiresAt = ttlMs && performance.now() + ttlMs;
+    const { value, version, changeTag, mode, ttlMs } = stored;
     const remove = async () => {
       const consequence = [h("code", { class: "key" }, label(key)), ` will be deleted from ${this.namespace}. This cannot be undone.`];
       if (!(await confirm("Delete this key?", consequence, "Delete"))) return;
-      await this.#write(key, version, "DELETE", "", null, "Deleted.").catch((error) => show(parts.result, failure(error)));
+      await this.#write(key, changeTag, null).catch(async (error) => {
+        show(parts.result, failure(error));
+        if (parts === this.#parts && !this.isEditing) await this.refresh(key);
+      });
     };
     update(parts.facts, facts([["Version", version], ["Written", origin(version)], ["Expires", ttlMs ? `in ${duration(ttlMs)}` : "never"], ["Mode", modeBadge(mode)]]));
     parts.value.set(value);
     update(parts.actions, may("write", this.namespace, key)
-      ? h("div", { class: "row" }, button("Edit", () => this.edit(key, value, version, expiresAt)), button("Delete", remove, { class: "danger" }))
+      ? h("div", { class: "row" }, button("Edit", () => this.edit(key, value, changeTag)), button("Delete", remove, { class: "danger" }))
       : h("p", { class: "muted" }, `Read-only: editing needs the grant write:${this.namespace}.`));
   }
 
@@ -109,22 +110,21 @@ export class KeyEditor {
   /**
    * @param {Bytes | null} key null for a new key
    * @param {Bytes} value
-   * @param {string} version
-   * @param {number} expiresAt on the clock of `performance.now`; 0 for never
+   * @param {string} changeTag
    */
-  edit(key, value = new Uint8Array(), version = "0", expiresAt = 0) {
+  edit(key, value = new Uint8Array(), changeTag = "0") {
     this.#turn++;
     [this.isEditing, this.#isDirty] = [true, false];
     const name = h("input", { required: true, spellcheck: "false", autocapitalize: "off" });
     const input = bytesInput("Value", value, 10);
-    const ttl = h("input", { placeholder: expiresAt ? "unchanged" : "none" });
+    const ttl = h("input", { placeholder: key ? "unchanged" : "none" });
     const ttlNote = h("div");
     // Without a quorum, the policy cannot be read.
-    void call(`/v1/namespaces/${this.namespace}`).then((/** @type {Namespace} */ { policies }) => {
+    if (!key) void call(`/v1/namespaces/${this.namespace}`).then((/** @type {Namespace} */ { policies }) => {
       if (!Number(policies.ttl_ms)) return;
-      if (!expiresAt) ttl.placeholder = duration(policies.ttl_ms);
-      show(ttlNote, notice("warn", `This namespace has a default time to live of ${duration(policies.ttl_ms)}. A key that is saved without its own gets that one.`));
-    }, () => show(ttlNote, notice("plain", "If this namespace has a default time to live, a key that is saved without its own gets that one.")));
+      ttl.placeholder = duration(policies.ttl_ms);
+      show(ttlNote, notice("warn", `This namespace has a default time to live of ${duration(policies.ttl_ms)}. A new key gets it, unless you enter another or none.`));
+    }, () => show(ttlNote, notice("plain", "If this namespace has a default time to live, a new key gets it, unless you enter another or none.")));
     const save = h("button", { class: "primary" }, "Save");
     const result = h("div");
 
@@ -133,8 +133,7 @@ export class KeyEditor {
       event.preventDefault();
       save.disabled = true;
       try {
-        const ttlMs = parseTtl(ttl.value) ?? (expiresAt && Math.max(Math.round(expiresAt - performance.now()), 1));
-        await this.#write(key ?? fromText(name.value), version, "PUT", `?ttl_ms=${encodeURIComponent(ttlMs)}`, input.read(), "Saved.");
+        await this.#write(key ?? fromText(name.value), changeTag, input.read(), parseTtl(ttl.value));
       } catch (error) {
         show(result, failure(error));
         save.disabled = false;
@@ -161,26 +160,16 @@ export class KeyEditor {
 
   /**
    * @param {Bytes} key
-   * @param {string} version the one that the user saw
-   * @param {string} method
-   * @param {string} query
-   * @param {Bytes | null} body
-   * @param {string} success
+   * @param {string} changeTag the one that the user saw
+   * @param {Bytes | null} value null deletes the key
+   * @param {string | number | null} [ttlMs]
    */
-  async #write(key, version, method, query, body, success) {
+  async #write(key, changeTag, value, ttlMs) {
     const shown = this.view.firstChild;
-    const changed = new Error(version === "0"
-      ? "This key already exists, so nothing was written. Choose another name, or open it from the list."
-      : "Someone else changed this key after you opened it, so nothing was written. Select it again to see the new value.");
-    const current = await readKey(this.namespace, key);
-    if (current.version !== version) throw current.value ? changed : new Error("This key expired or was deleted after you opened it, so nothing was written.");
-    const headers = current.mode === "strong" ? { "If-Match": `"${version}"` } : undefined;
-    await request(keyPath(this.namespace, key) + query, { method, headers, body }).catch((error) => {
-      throw failedWith(error, "PRECONDITION_FAILED") ? changed : error;
-    });
+    await editKey(this.namespace, key, changeTag, value, ttlMs);
     if (shown !== this.view.firstChild) return;
     this.onwrite(key);
     this.view.focus();
-    await this.open(key, notice("good", success));
+    await this.open(key, notice("good", value ? "Saved." : "Deleted."));
   }
 }

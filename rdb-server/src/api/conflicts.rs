@@ -5,6 +5,7 @@
 //!
 //! Invariant: a listing holds at most one page per replica in memory.
 
+mod condition;
 mod element;
 mod id;
 mod merge;
@@ -26,6 +27,7 @@ use crate::namespace::Namespaces;
 use crate::region::{Region, Regions};
 use crate::router::{Router, give_up};
 use bytes::Bytes;
+use condition::Condition;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use id::ConflictId;
@@ -165,6 +167,10 @@ impl ConflictService {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
+            Condition::validate(request)?;
+            // A store of release 0.5.0 overwrites unless this field is set.
+            let if_untouched = Condition::of(request) != Condition::Always;
+            let request = &raft::RestoreConflictRequest { if_untouched, ..request.clone() };
             if self.catalog.is_sharded(&request.namespace) {
                 return self.restore_in_shards(request, cursor, deadline).await;
             }
@@ -187,7 +193,10 @@ impl ConflictService {
         };
         let call = Operation::RestoreConflict
             .on(&request.namespace)
-            .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
+            .detail(format!(
+                "id={} all={} prefix={:?} overwrite={}",
+                request.id, request.all, request.prefix, request.overwrite
+            ))
             .prefix(&prefix);
         self.gate.run(context, call, work).await
     }
@@ -204,7 +213,13 @@ impl ConflictService {
         let logs = self.conflict_logs_here(at, deadline).await?;
         let steps = (&step, &self.paused_restores);
         let (response, cursor) = logs
-            .restore((&self.router, &self.redis), &selection, request.if_untouched, steps, deadline)
+            .restore(
+                (&self.router, &self.redis),
+                &selection,
+                Condition::of(&request),
+                steps,
+                deadline,
+            )
             .await?;
         Ok(Restored { response: Some(response), cursor })
     }
@@ -387,8 +402,9 @@ fn to_wire(row: MergedRow, router: &Router, logs: &ConflictLogs) -> raft::Confli
         let region = logs.replica(region);
         let now =
             region.and_then(|it| element::current(&it, logs.id(), &element, router.unix_ms()));
-        let (current_type, current_value) = now.unwrap_or_default();
-        raft::ConflictElement { current_type: current_type.to_owned(), current_value, ..shown }
+        let (current_type, current_value, current_change_tag) = now.unwrap_or_default();
+        let current_type = current_type.to_owned();
+        raft::ConflictElement { current_type, current_value, current_change_tag, ..shown }
     });
     raft::Conflict {
         id,

@@ -9,7 +9,7 @@ use crate::namespace::Namespaces;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::LoadRequest;
-use rdb_redis::elements::Edit;
+use rdb_redis::elements::{EDIT, EDIT_KEY, Edit, KeyEdit};
 use rdb_redis_server::{Redis, kind_of};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
@@ -71,7 +71,31 @@ impl LoadService {
                 self.gate.admit(context, &Operation::Put.on(namespace).prefix(&key))?;
             self.keys.check_new_record(&key, &[])?;
             self.namespaces.find(name_of(namespace), deadline).await?;
-            self.redis.edit(context, namespace, key, edit).await
+            self.redis.edit(context, namespace, (&EDIT, edit.into_args(key))).await
+        };
+        work.await.map_err(|error| failure(error, false))
+    }
+
+    /// Writes or deletes a key, and returns whether it was as expected.
+    pub(crate) async fn edit_key(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        key: Bytes,
+        edit: KeyEdit,
+    ) -> ApiResult<bool> {
+        let work = async {
+            let operation = if edit.value.is_some() { Operation::Put } else { Operation::Delete };
+            let (caller, deadline) =
+                self.gate.admit(context, &operation.on(namespace).prefix(&key))?;
+            let name = name_of(namespace);
+            edit.value.as_ref().map_or(Ok(()), |it| self.keys.check_new_record(&key, it))?;
+            if edit.value.is_some() && edit.change_tag == 0 {
+                self.create_if_missing(context, &caller, name, Kind::String, deadline).await?;
+            } else {
+                self.namespaces.find(name, deadline).await?;
+            }
+            self.redis.edit(context, namespace, (&EDIT_KEY, edit.into_args(key))).await
         };
         work.await.map_err(|error| failure(error, false))
     }

@@ -177,11 +177,12 @@ impl TokenService {
         Ok((salt, Bytes::copy_from_slice(&slow_hash)))
     }
 
-    /// Gives a token a new secret.
+    /// Gives a token a new secret. With `created_at_ms`, a later token of that name is left as it is.
     pub(crate) async fn rotate_token(
         &self,
         context: &RequestContext,
         request: auth::RotateTokenRequest,
+        created_at_ms: Option<u64>,
     ) -> ApiResult<TokenChange> {
         let auth::RotateTokenRequest { name, overlap_ms, secret } = request;
         let call = Call::from(Operation::RotateToken)
@@ -193,20 +194,23 @@ impl TokenService {
                 hash: hash.clone(),
                 overlap_ms: check_duration_ms("overlap_ms", overlap_ms)?,
             };
-            self.commit_auth(Change::Rotate(rotate), deadline).await?;
+            let expected = created_at_ms.map(|it| (name.as_str(), it));
+            self.commit_auth_if(Change::Rotate(rotate), expected, deadline).await?;
             Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
         self.gate.run(context, call, work).await
     }
 
-    /// Revokes a token.
+    /// Revokes a token. `created_at_ms` is as in a rotation.
     pub(crate) async fn revoke_token(
         &self,
         context: &RequestContext,
         name: &str,
+        created_at_ms: Option<u64>,
     ) -> ApiResult<TokenChange> {
         let work = |deadline| async move {
-            self.commit_auth(Change::Revoke(name.to_owned()), deadline).await?;
+            let expected = created_at_ms.map(|it| (name, it));
+            self.commit_auth_if(Change::Revoke(name.to_owned()), expected, deadline).await?;
             Ok(self.await_confirmation(name, None, deadline, false).await)
         };
         self.gate
@@ -283,7 +287,24 @@ impl TokenService {
     }
 
     async fn commit_auth(&self, change: Change, deadline: Instant) -> Result<(), Error> {
+        self.commit_auth_if(change, None, deadline).await
+    }
+
+    /// `expected` is the name of a token, and the creation time that it must have.
+    async fn commit_auth_if(
+        &self,
+        change: Change,
+        expected: Option<(&str, u64)>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+        if let Some((name, created_at_ms)) = expected
+            && tables.auth.named(name).is_some_and(|it| it.row.created_at_ms != created_at_ms)
+        {
+            return Err(refused(format!(
+                "another token has taken the name {name}, so nothing was changed: list the tokens again"
+            )));
+        }
         // Checked here and not in apply, which must replay the entries of release 0.2.0 as that did.
         if let Change::Create(row) = &change
             && row.client_certificate
@@ -315,9 +336,11 @@ impl TokenService {
             let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "set passwords or ACL rules")?;
         }
-        // The check of the administrators must hold where the change is applied.
-        let revision = (matches!(change, Change::Revoke(_)) && tables.auth.has_users())
-            .then_some(tables.auth.row.revision);
+        // These checks must hold where the change is applied. A store that ignored the revision would diverge.
+        let is_checked = (matches!(change, Change::Revoke(_)) && tables.auth.has_users())
+            || (expected.is_some()
+                && tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "").is_ok());
+        let revision = is_checked.then_some(tables.auth.row.revision);
         let change = ChangeAuth { now_ms: self.router.unix_ms(), revision, change: Some(change) };
         // Keeps an invalid or oversized change out of the log.
         (*tables).clone().change_auth(&change)?;

@@ -22,6 +22,7 @@ mod collections;
 mod conflicts;
 mod console;
 mod diagnostics;
+mod edits;
 mod encoding;
 mod etag;
 mod event_log;
@@ -64,7 +65,8 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
         .route("/v1/folders/{ns}", get(folders::list))
-        .route("/v1/collections/{ns}/{*key}", get(collections::read).post(collections::edit))
+        .route("/v1/collections/{ns}/{*key}", get(collections::read).post(edits::element))
+        .route("/v1/edits/{ns}/{*key}", axum::routing::post(edits::key))
         .route("/v1/search/{ns}", get(search::page))
         .route("/v1/watch/{ns}", get(watch::stream))
         .route("/v1/txn/{ns}", axum::routing::post(txn::run))

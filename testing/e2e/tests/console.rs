@@ -40,6 +40,26 @@ async fn collections_slow_requests_and_clients_are_shown_and_stay_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_items_change_only_where_they_were_shown() {
+    play_with_redis("shown-items.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_and_elements_change_only_as_they_were_shown() {
+    play_with_redis("shown-keys.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_time_to_live_of_none_stays_none() {
+    play_with_redis("shown-expiry.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_merged_write_that_was_not_shown_is_neither_deleted_nor_overwritten() {
+    play_with_redis("shown-merges.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_cut_off_warns_of_stale_values() {
     play_in_plaintext("stale.js").await;
 }
@@ -99,6 +119,16 @@ async fn play_in_plaintext(scenario: &str) {
     let cluster = Cluster::start_meshed(3, &CART).await;
     let client = cluster.client();
     play(scenario, "http", cluster, client, None).await;
+}
+
+/// The Redis connection is to store 1.
+async fn play_with_redis(scenario: &str) {
+    let mut cluster = Cluster::prepare(3, &CART);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.add_mesh(std::time::Duration::ZERO).await;
+    cluster.start_all().await.unwrap();
+    let (client, redis) = (cluster.client(), Resp::connect(ports[0].addr()).await);
+    play(scenario, "http", cluster, client, Some(redis)).await;
 }
 
 async fn play(

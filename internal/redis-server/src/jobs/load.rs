@@ -1,4 +1,4 @@
-//! Loads and edits the elements of a collection, as jobs whose commands are in no table.
+//! Loads collections, and edits keys and elements, as jobs whose commands are in no table.
 //!
 //! Invariant: a load's id is a digest of the whole request, so a retry is applied at most once. In an eventual
 //! namespace, that holds on the stores that have received the first attempt.
@@ -12,7 +12,8 @@ use prost::Message;
 use rdb_proto::collections::LoadRequest;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::db::Db;
-use rdb_redis::elements::{self, Batch, EDIT, Edit, Element};
+use rdb_redis::elements::{self, Batch, Element};
+use rdb_redis::parse::Args;
 use rdb_redis::reply::{self, Abort, Reply};
 use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
@@ -63,21 +64,16 @@ impl Redis {
         })
     }
 
-    /// Changes one element, and returns whether it was as expected. The request has been admitted.
+    /// Runs [`elements::EDIT`] or [`elements::EDIT_KEY`], and returns whether it was applied. The request has been admitted.
     pub fn edit<'a>(
         self: &'a Arc<Self>,
         context: &RequestContext,
         namespace: &str,
-        key: Bytes,
-        edit: Edit,
+        edit: (&'static Command, Args),
     ) -> Pending<'a, bool> {
         let client = self.client_without_connection(context, ShardRef::whole(namespace));
         Box::pin(async move {
-            match self
-                .run_job(&client, Job::of(vec![(&EDIT, edit.into_args(key))]))
-                .await?
-                .into_reply()
-            {
+            match self.run_job(&client, Job::of(vec![edit])).await?.into_reply() {
                 Reply::Error(text) if text.starts_with("ERR ") => {
                     Err(Error::invalid("body", &text[4..]))
                 }

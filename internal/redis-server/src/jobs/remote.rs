@@ -16,6 +16,7 @@ use rdb_proto::raft::job::Watched;
 use rdb_proto::raft::{self, Arguments, JobResult};
 use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
+use rdb_redis::elements::{EDIT, EDIT_KEY};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_request::access::Principal;
@@ -30,8 +31,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The commands that are in no table, because clients cannot call them.
-static INTERNAL: [&Command; 4] =
-    [&load::LOAD, &rdb_redis::elements::EDIT, &across::READ, &across::WRITE];
+static INTERNAL: [&Command; 5] = [&load::LOAD, &EDIT, &EDIT_KEY, &across::READ, &across::WRITE];
 
 /// The arguments with which a command gives the same reply on a store that has other scripts.
 fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Arguments {

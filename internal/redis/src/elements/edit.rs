@@ -2,17 +2,20 @@
 
 use crate::args::integer;
 use crate::changes::Intent;
+use crate::collection::Collection;
 use crate::command::{Command, ONE, write};
+use crate::commands::streams::format::State;
+use crate::commands::streams::id::StreamId;
 use crate::db::Db;
 use crate::parse::Args;
 use crate::reply::{Failure, Outcome, Reply, err};
 use crate::table;
 use bytes::Bytes;
 use rand::RngExt;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, member_subkey};
 
 /// Takes [`Edit::into_args`], and replies with whether it was applied. It is not in the table.
-pub static EDIT: Command = write("edit", 6, ONE, run);
+pub static EDIT: Command = write("edit", 7, ONE, run);
 
 /// A change of one element. Its value is that of a field or item, a score, or else empty.
 #[derive(Clone, Debug)]
@@ -25,14 +28,33 @@ pub struct Edit {
     pub old: Option<Bytes>,
     /// `None` removes it.
     pub new: Option<Bytes>,
+    /// The version of the collection that the user has seen. The element must not have been written or moved since.
+    pub version: Option<u64>,
+}
+
+/// An optional argument.
+pub(super) fn marked(value: Option<Bytes>) -> Bytes {
+    value.map_or_else(Bytes::new, |it| [b"=", &it[..]].concat().into())
+}
+
+/// The inverse of [`marked`].
+pub(super) fn unmarked(argument: &Bytes) -> Option<Bytes> {
+    (!argument.is_empty()).then(|| argument.slice(1..))
+}
+
+/// An optional number as an argument.
+pub(super) fn encode_number(number: Option<u64>) -> Bytes {
+    number.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.to_be_bytes()))
+}
+
+/// The inverse of [`encode_number`].
+pub(super) fn decode_number(argument: &[u8]) -> Option<u64> {
+    argument.try_into().ok().map(u64::from_be_bytes)
 }
 
 impl Edit {
     /// The arguments of [`EDIT`].
     pub fn into_args(self, key: Bytes) -> Args {
-        let marked = |value: Option<Bytes>| {
-            value.map_or_else(Bytes::new, |it| [b"=", &it[..]].concat().into())
-        };
         vec![
             EDIT.name.into(),
             key,
@@ -40,15 +62,40 @@ impl Edit {
             self.name,
             marked(self.old),
             marked(self.new),
+            encode_number(self.version),
         ]
     }
+}
+
+/// Whether a name may now stand for another element than it did in this version of its collection.
+fn has_changed(db: &Db, collection: &Collection, name: &[u8], version: u64) -> Outcome<bool> {
+    let subkey = match (collection.kind.member_tag(), collection.kind) {
+        (Some(tag), _) => Some(member_subkey(tag, name)),
+        (None, Kind::Stream) => {
+            let state = State::decode(collection.fields.clone())?;
+            StreamId::parse(name).map(|id| state.entry_key(id))
+        }
+        // Any write of a list may move its items, and equal ones cannot be told apart.
+        (None, _) => None,
+    };
+    if db.storage.get(&collection.key)?.is_some_and(|it| it.timestamp.0 == version) {
+        return Ok(false);
+    }
+    let Some(subkey) = subkey else { return Ok(true) };
+    Ok(db.storage.row(&collection.key, &subkey)?.is_none_or(|row| row.timestamp.0 > version))
 }
 
 fn run(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (key, kind, name) =
         (&args[1], Kind::from_number(integer(&args[2])? as u32).unwrap_or_default(), &args[3]);
-    let [old, new] = [&args[4], &args[5]].map(|it| (!it.is_empty()).then(|| it.slice(1..)));
+    let [old, new] = [&args[4], &args[5]].map(unmarked);
     let Some(mut collection) = db.open(key, kind)? else { return Ok(false.into()) };
+    let is_addition = old.is_none() && new.is_some();
+    if let Some(version) = decode_number(&args[6]).filter(|_| !is_addition)
+        && has_changed(db, &collection, name, version)?
+    {
+        return Ok(false.into());
+    }
     if kind == Kind::Hash {
         let (found, deadline_ms) = db.field(Some(&collection), name)?.unzip();
         if found == old {

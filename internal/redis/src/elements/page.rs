@@ -1,11 +1,14 @@
 //! Reads a collection a page at a time. A cursor is the subkey of the next element.
 
 use super::{Decoder, Element, StreamId};
-use crate::collection::tag;
+use crate::collection::{Collection, tag};
+use crate::commands::lists::list::List;
 use crate::commands::streams::format::{self, WHOLE_GROUP};
 use crate::reply::Abort;
+use crate::storage::Value;
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind};
+use rdb_types::{Expiry, Record};
 use std::ops::Range;
 
 /// Returns the elements from `cursor` on, and the cursor of the next page. A cursor is empty for the first page and after
@@ -34,6 +37,17 @@ pub fn read_page<Rows: Iterator<Item = Result<(Bytes, Bytes), Abort>>>(
         elements.push(element);
     }
     Ok((elements, next_cursor))
+}
+
+/// The index of the item with which a list's page starts, or 0 for another type. It changes as the list does, although the
+/// cursor stays.
+pub fn first_index(record: &Record, cursor: &[u8]) -> u64 {
+    if record.kind != Kind::List {
+        return 0;
+    }
+    let value = Value { kind: record.kind, bytes: record.value.clone(), expiry: Expiry::Never };
+    let list = Collection::of(&Bytes::new(), value).and_then(List::of);
+    list.ok().and_then(|list| list.position_from(cursor)).unwrap_or(0)
 }
 
 /// The subkeys that can hold elements, in order. The decoder learns of every group and consumer, because the page may

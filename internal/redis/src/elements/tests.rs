@@ -44,6 +44,31 @@ fn run(memory: &mut Memory, line: &str) -> Reply {
     memory.execute(&Vec::from_iter(line.split(' ').map(|word| Bytes::from(word.to_owned()))))
 }
 
+#[test]
+fn an_edit_of_a_key_has_the_keyspace_events_of_its_command() {
+    let mut memory = Memory::default();
+    run(&mut memory, "HSET k f v");
+    let events = |args: Vec<Bytes>, command: &crate::command::Command| {
+        let events = memory.clone().transact(|db| {
+            db.changes.notices.is_on = true;
+            command.run(db, &args)?;
+            Ok(db.changes.notices.events.clone())
+        });
+        events.ok().unwrap()
+    };
+    for (line, value, ttl_ms) in [
+        ("del k", None, None),
+        ("set k v", Some("v"), Some(0)),
+        ("psetex k 5 v", Some("v"), Some(5)),
+    ] {
+        let edit = KeyEdit { change_tag: 1, value: value.map(Bytes::from), ttl_ms };
+        let args = Vec::from_iter(line.split(' ').map(Bytes::from));
+        let expected = events(args.clone(), crate::table::named(&args[0]).unwrap());
+        assert!(!expected.is_empty());
+        assert_eq!(events(edit.into_args(KEY), &EDIT_KEY), expected, "{line}");
+    }
+}
+
 /// Decodes every row that the map holds, as an export does.
 fn decode(memory: &mut Memory) -> Vec<Element> {
     let elements = memory.transact(|db| {

@@ -54,7 +54,7 @@ pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     timestamp.ok().map(Timestamp)
 }
 
-/// The last write that a restore of a key or an element would overwrite, or 0. `read` returns tombstones too.
+/// A number that changes with every write that a restore of a key or an element would overwrite. `read` returns tombstones too.
 pub fn last_touched<E>(
     key: &Bytes,
     read: impl Fn(&[u8]) -> Result<Option<Record>, E>,
@@ -62,7 +62,8 @@ pub fn last_touched<E>(
     let owner = Element::of_key(key).map(|it| read(&it.owner)).transpose()?.flatten();
     let replaced =
         owner.and_then(|it| MergeState::of(&it, Epoch(0))).map(|it| it.assigned.write.timestamp);
-    Ok(read(key)?.map(|it| it.timestamp).max(replaced).unwrap_or_default().0)
+    let record = read(key)?.filter(|it| Some(it.timestamp) >= replaced);
+    Ok(record.map_or(replaced.unwrap_or_default().0, |it| it.change_tag()))
 }
 
 /// A record's origin and sequence number, or `None` if it was written through the Raft log.

@@ -123,7 +123,7 @@ impl Scrubs {
         for (region, (found, converted)) in &by_region {
             let remedy = match converted < found {
                 true => "To turn them into conflicts, run this again once every store is upgraded and running".to_owned(),
-                false => format!("They are conflicts now: list and restore them with `flaredb conflicts {namespace}`"),
+                false => format!("They are conflicts now: list them with `flaredb conflicts {namespace}`, and restore them with --overwrite"),
             };
             exit::note(&format!(
                 "flaredb: region {region} had stray keys ({found}), which an earlier release stored in the wrong shard. {remedy}"

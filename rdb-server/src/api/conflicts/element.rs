@@ -9,7 +9,7 @@ use rdb_redis::float;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{Kind, decode_score};
 use rdb_types::element::Element;
-use rdb_types::{NamespaceId, Record};
+use rdb_types::{Mode, NamespaceId, Record};
 
 /// Describes a write to an element, without the key's current state. Returns `None` for a write of a whole key.
 pub fn element_of(row: &ConflictRow) -> Option<ConflictElement> {
@@ -23,20 +23,26 @@ pub fn element_of(row: &ConflictRow) -> Option<ConflictElement> {
     })
 }
 
-/// Reads the type of an element's key, and the element's value, from this store's replica.
+/// Reads the type of an element's key, and the element's value and change tag, from this store's replica.
 pub(super) fn current(
     region: &Region,
     namespace: NamespaceId,
     element: &Element,
     now_ms: u64,
-) -> Result<(&'static str, Option<Bytes>), Error> {
-    let is_live = |it: &Record| !it.tombstone && !(1..=now_ms).contains(&it.expires_at_ms);
+) -> Result<(&'static str, Option<Bytes>, u64), Error> {
+    let is_live = |it: &Record| is_live(it, now_ms);
     let Some(owner) = region.current_record(namespace, &element.owner)?.filter(is_live) else {
-        return Ok(("none", None));
+        return Ok(("none", None, 0));
     };
     let row = region.current_record(namespace, &element.key())?.filter(is_live);
     let row = row.filter(|row| is_visible(row, element, &owner));
-    Ok((owner.kind.as_str(), row.map(|row| shown(element.kind, row.value))))
+    let is_strong = region.mode(namespace) == Some(Mode::Strong);
+    let tag = row.as_ref().map_or(0, |row| row.compared_tag(is_strong));
+    Ok((owner.kind.as_str(), row.map(|row| shown(element.kind, row.value)), tag))
+}
+
+pub(super) fn is_live(record: &Record, now_ms: u64) -> bool {
+    !record.tombstone && !(1..=now_ms).contains(&record.expires_at_ms)
 }
 
 /// Whether an element's row is part of the key's live record.

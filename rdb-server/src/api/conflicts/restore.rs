@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A restored write is an ordinary new write. Its conflict row is removed only after that write
 //!   is acknowledged.
-//! - `if_untouched` overwrites only the version that it checked.
+//! - A restore with a [`Condition`] overwrites only the version that it checked.
 
 mod element_ops;
 mod elements;
@@ -11,6 +11,8 @@ mod parts;
 mod sketches;
 
 use super::ConflictLogs;
+use super::condition::Condition;
+use super::element;
 use super::id::ConflictId;
 use super::merge::MergedRow;
 use super::remove::{NotRemoved, unreachable};
@@ -45,8 +47,9 @@ const MAX_WARNINGS: usize = 20;
 const ATTEMPTS: usize = 32;
 
 const CONTENDED: &str = "other clients kept changing the key; try again";
-const ELEMENT_REMOVED: &str = "the element was removed since, or may have been: to restore it anyway, select it by id without if_untouched";
-const STRAY: &str = "it was stored in the wrong shard, so later writes to the key are unknown: to restore it anyway, leave out if_untouched";
+const ELEMENT_REMOVED: &str = "the element was removed since, or may have been";
+const STRAY: &str = "it was stored in the wrong shard, so later writes to the key are unknown";
+const WRITTEN_MEANWHILE: &str = "the key was written meanwhile";
 
 impl ConflictLogs {
     /// Writes the selected conflicts again as new writes. Also returns the next step's cursor.
@@ -57,17 +60,18 @@ impl ConflictLogs {
         &self,
         (router, redis): (&Router, &Arc<Redis>),
         selection: &Selection,
-        if_untouched: bool,
+        condition: Condition,
         (step, paused): (&Step, &PausedRestores),
         deadline: Instant,
     ) -> Result<(RestoreConflictResponse, Option<String>), Error> {
         let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
+        let is_conditional = condition != Condition::Always;
         let mut restore = Restore {
             logs: self,
             router,
             redis,
             incomplete: BTreeSet::new(),
-            if_untouched,
+            condition,
             deadline,
             response: RestoreConflictResponse::default(),
             own_writes: paused.take(self.id(), step),
@@ -84,7 +88,7 @@ impl ConflictLogs {
             }
             // A second write to a key needs the version of the first, so it starts a new batch.
             let is_repeated_key =
-                if_untouched && batch.iter().any(|other| other.row.key == row.row.key);
+                is_conditional && batch.iter().any(|other| other.row.key == row.row.key);
             // A batch does not keep the order between a key's elements and its puts and deletes.
             let key = user_key(&row.row.key);
             let is_element = key != row.row.key;
@@ -106,7 +110,7 @@ impl ConflictLogs {
             }
         }
         restore.restore_batch(batch).await?;
-        if let Some(cursor) = next.clone().filter(|_| if_untouched) {
+        if let Some(cursor) = next.clone().filter(|_| is_conditional) {
             paused.keep(self.id(), cursor, restore.own_writes);
         }
         let mut response = restore.response;
@@ -143,10 +147,10 @@ struct Restore<'r> {
     redis: &'r Arc<Redis>,
     /// The lists and streams of which a part was skipped.
     incomplete: BTreeSet<Bytes>,
-    if_untouched: bool,
+    condition: Condition,
     deadline: Instant,
     response: RestoreConflictResponse,
-    /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
+    /// This restore's last write to each key, kept only under a condition. Later writes to a key are checked against
     /// its state before the first. The prefix of a collection's rows stands for any of its elements.
     own_writes: OwnWrites,
     /// The rows of the current batch that are to be removed from the logs.
@@ -176,7 +180,16 @@ pub(super) struct OwnWrite {
     deletion: bool,
 }
 
+/// Adds the remedy to the reason why a condition does not hold. The CLI puts its flag in place of the field.
+fn unless_overwritten(why: &str) -> String {
+    format!("{why}; to restore it anyway, repeat with overwrite")
+}
+
 impl Restore<'_> {
+    fn is_conditional(&self) -> bool {
+        self.condition != Condition::Always
+    }
+
     async fn restore_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let result = self.write_batch(rows).await;
         // Remove the restored rows from the logs even if other writes failed.
@@ -223,7 +236,7 @@ impl Restore<'_> {
     fn finish(&mut self, row: MergedRow, own_write: Option<(Option<Record>, u64)>) {
         let MergedRow { region, row, .. } = row;
         self.response.restored += 1;
-        if let Some((before, version)) = own_write.filter(|_| self.if_untouched) {
+        if let Some((before, version)) = own_write.filter(|_| self.is_conditional()) {
             let write = OwnWrite { before, version: Timestamp(version), deletion: row.deletion };
             self.own_writes.insert((region, row.key.clone()), write);
             if let Some(element) = Element::of_key(&row.key) {
@@ -239,8 +252,8 @@ impl Restore<'_> {
     async fn restore_keys(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let mut batch = Vec::with_capacity(rows.len());
         for row in rows {
-            let uses_cas = self.if_untouched && self.is_strong(row.region)?;
-            let (untouched_version, epoch) = self.condition(&row)?;
+            let uses_cas = self.is_conditional() && self.is_strong(row.region)?;
+            let (untouched_version, epoch) = self.eventual_condition(&row)?;
             let existing = self.key_state(&row, uses_cas)?;
             match self.op(&row, &existing, uses_cas)? {
                 Ok(op) => {
@@ -276,10 +289,10 @@ impl Restore<'_> {
         for ((row, op, before), written) in batch.into_iter().zip(written) {
             match written {
                 Ok(written) if lost_swap(&op, &written) => {
-                    self.skip(&row, "the key was written meanwhile");
+                    self.skip(&row, &unless_overwritten(WRITTEN_MEANWHILE));
                 }
                 Err(error) if error.metadata.contains_key(conflicts::TOUCHED) => {
-                    self.skip(&row, &error.message)
+                    self.skip(&row, &unless_overwritten(WRITTEN_MEANWHILE));
                 }
                 Ok(written) => self.finish(row, Some((before, written.applied.version))),
                 // An earlier restore already applied this write, with a longer remaining TTL. This does not hold for a
@@ -307,9 +320,10 @@ impl Restore<'_> {
     }
 
     /// The `untouched_version` and `epoch` that make an eventual write conditional. Call it before checking the row.
-    fn condition(&self, row: &MergedRow) -> Result<(Option<u64>, u64), Error> {
+    fn eventual_condition(&self, row: &MergedRow) -> Result<(Option<u64>, u64), Error> {
         let (region, id) = (self.logs.replica(row.region)?, self.logs.id());
-        let Some((Mode::Eventual, epoch)) = region.mode_and_epoch(id).filter(|_| self.if_untouched)
+        let Some((Mode::Eventual, epoch)) =
+            region.mode_and_epoch(id).filter(|_| self.is_conditional())
         else {
             return Ok((None, 0));
         };
@@ -323,10 +337,10 @@ impl Restore<'_> {
         Ok(self.logs.replica(region)?.mode(self.logs.id()) == Some(Mode::Strong))
     }
 
-    /// Reads the current state of a row's key, if `if_untouched` needs it. With `uses_cas`, any other write to the key
+    /// Reads the current state of a row's key, if the condition needs it. With `uses_cas`, any other write to the key
     /// makes the next compare-and-swap fail.
     fn key_state(&self, row: &MergedRow, uses_cas: bool) -> Result<KeyState, Error> {
-        if !self.if_untouched {
+        if !self.is_conditional() {
             return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.logs.id());
@@ -348,7 +362,10 @@ impl Restore<'_> {
                 is_own: true,
             },
             None => KeyState {
-                version: existing.as_ref().map_or(Timestamp::ZERO, |record| record.timestamp),
+                version: existing
+                    .as_ref()
+                    .filter(|record| !record.tombstone)
+                    .map_or(Timestamp::ZERO, |record| record.timestamp),
                 before: existing,
                 is_own: false,
             },
@@ -364,13 +381,17 @@ impl Restore<'_> {
         uses_cas: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
         let MergedRow { region, row, .. } = row;
-        // If this restore already overwrote the key, it was checked then.
-        if self.if_untouched
-            && !(existing.is_own && row.quarantined)
-            && let Some(why) =
-                self.modification_reason(*region, self.logs.id(), row, existing.before.as_ref())?
-        {
-            return Ok(Err(why.to_owned()));
+        let why = match self.condition {
+            Condition::Always => None,
+            Condition::Tagged(tag) => self.tag_mismatch(*region, row, tag)?,
+            // If this restore already overwrote the key, it was checked then.
+            Condition::Untouched if existing.is_own && row.quarantined => None,
+            Condition::Untouched => self
+                .modification_reason(*region, self.logs.id(), row, existing.before.as_ref())?
+                .map(unless_overwritten),
+        };
+        if let Some(why) = why {
+            return Ok(Err(why));
         }
         let now_ms = self.router.unix_ms();
         let mut expires_at_ms = row.expires_at_ms;
@@ -409,6 +430,45 @@ impl Restore<'_> {
         }))
     }
 
+    /// Explains why this replica does not know the later writes to a row's key, if the key is not stored here.
+    fn misplacement(
+        &self,
+        region: RegionId,
+        row: &ConflictRow,
+    ) -> Result<Option<&'static str>, Error> {
+        if row.is_stray {
+            return Ok(Some(STRAY));
+        }
+        let end = self.logs.replica(region)?.end(self.logs.id());
+        let is_moved = rdb_region::sharding::check_key(&end, &user_key(&row.key)).is_err();
+        Ok(is_moved.then_some("a split has moved its key, so later writes are unknown here"))
+    }
+
+    /// Explains why a row's key or element does not have this change tag. Call it after reading the state that the write
+    /// compares.
+    fn tag_mismatch(
+        &self,
+        region: RegionId,
+        row: &ConflictRow,
+        tag: u64,
+    ) -> Result<Option<String>, Error> {
+        if let Some(why) = self.misplacement(region, row)? {
+            return Ok(Some(format!("{why}; restore it with `flaredb conflicts` and --overwrite")));
+        }
+        let (replica, id, now_ms) =
+            (self.logs.replica(region)?, self.logs.id(), self.router.unix_ms());
+        let current = match Element::of_key(&row.key) {
+            Some(it) => element::current(&replica, id, &it, now_ms)?.2,
+            None => {
+                let is_strong = self.is_strong(region)?;
+                let record = replica.current_record(id, &row.key)?;
+                let record = record.filter(|it| element::is_live(it, now_ms));
+                record.map_or(0, |it| it.compared_tag(is_strong))
+            }
+        };
+        Ok((current != tag).then(|| "the current value has changed since it was read".to_owned()))
+    }
+
     /// Explains how the key was, or may have been, modified since this write lost or was
     /// quarantined. Returns `None` if this store knows of no modification.
     fn modification_reason(
@@ -418,28 +478,19 @@ impl Restore<'_> {
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
-        if row.is_stray {
-            return Ok(Some(STRAY));
+        if let Some(why) = self.misplacement(region, row)? {
+            return Ok(Some(why));
         }
         if row.from_backup && !rdb_region::eventual::conflicts::is_copy(row) {
-            return Ok(Some(
-                "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
-            ));
+            return Ok(Some("it comes from a backup, so later writes to the key are unknown"));
         }
         let region = self.logs.replica(region)?;
-        if rdb_region::sharding::check_key(&region.end(namespace), &user_key(&row.key)).is_err() {
-            return Ok(Some(
-                "a split has moved its key, so later writes are unknown here: to restore it anyway, leave out if_untouched",
-            ));
-        }
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {
             (true, true) => "the element was written since",
             (true, false) => ELEMENT_REMOVED,
             (false, true) => "the key was written since",
-            (false, false) => {
-                "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"
-            }
+            (false, false) => "the key was deleted since, or may have been",
         };
         // Other stores may learn of a quarantined write long after the seal, when a newer record has replaced it. Rows
         // from an earlier build have no epoch.

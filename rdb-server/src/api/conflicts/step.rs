@@ -58,7 +58,7 @@ impl Step {
     }
 }
 
-/// The writes of the `if_untouched` restores that are between steps. A step that does not find them takes them for
+/// The writes of the conditional restores that are between steps. A step that does not find them takes them for
 /// another client's, and skips further conflicts of those keys.
 #[derive(Default)]
 pub(in crate::api) struct PausedRestores(Mutex<VecDeque<(NamespaceId, ConflictId, OwnWrites)>>);

@@ -271,11 +271,13 @@ pub(super) fn positions_of(results: &[OpResult]) -> impl Iterator<Item = OriginP
 }
 
 fn read_response(found: Found) -> batch_response::Result {
+    let is_strong = found.receipt.mode == kv::Mode::Strong as i32;
     let receipt = Some(found.receipt);
     batch_response::Result::Get(match found.record {
         None => kv::GetResponse { receipt, ..Default::default() },
         Some(record) => kv::GetResponse {
             found: true,
+            change_tag: Some(record.compared_tag(is_strong)).filter(|it| *it != record.timestamp.0),
             value: record.value,
             version: record.timestamp.0,
             expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),

@@ -24,12 +24,12 @@ service!(impl Auth for Services {
 
     async fn rotate_token(services: &Services, request: Request<auth::RotateTokenRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(services.api().tokens.rotate_token(&context, request).await)
+        reply(services.api().tokens.rotate_token(&context, request, None).await)
     }
 
     async fn revoke_token(services: &Services, request: Request<auth::RevokeTokenRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(services.api().tokens.revoke_token(&context, &request.name).await)
+        reply(services.api().tokens.revoke_token(&context, &request.name, None).await)
     }
 
     async fn restore_token(

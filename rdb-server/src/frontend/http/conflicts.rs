@@ -102,7 +102,7 @@ pub(super) async fn list(
 /// Restore conflicts
 ///
 /// Restores one conflict by id, those under a key prefix, or all. Each becomes an ordinary new
-/// write.
+/// write. Without `overwrite`, one whose key or element may have been written since is skipped, and stays listed.
 #[utoipa::path(
     post,
     path = "/v1/namespaces/{ns}/conflicts/restore",
@@ -133,6 +133,8 @@ pub(super) async fn restore(
         all: restore.all,
         prefix,
         if_untouched: restore.if_untouched,
+        overwrite: restore.overwrite,
+        change_tag: restore.change_tag.map(|it| it.0),
     };
     let (restored, _) = api.conflicts.restore_conflicts(&call.context(), &message, None).await?;
     Ok(Json(Restored::from(restored)).into_response())

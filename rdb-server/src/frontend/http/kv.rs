@@ -35,6 +35,7 @@ const REGION: HeaderName = HeaderName::from_static("flaredb-region");
 const REVISION: HeaderName = HeaderName::from_static("flaredb-revision");
 const STALENESS: HeaderName = HeaderName::from_static("flaredb-staleness-ms");
 const EXPIRES: HeaderName = HeaderName::from_static("flaredb-expires-at-ms");
+const CHANGE_TAG: HeaderName = HeaderName::from_static("flaredb-change-tag");
 
 /// Encodes a receipt as headers.
 pub(super) fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
@@ -98,6 +99,7 @@ pub(super) fn receipt_of(
                 ("FlareDB-Revision" = String, description = "The region's revision; 0 in an eventual namespace"),
                 ("FlareDB-Staleness-Ms" = String, description = "Upper bound on staleness; 0: linearizable; 18446744073709551615: not known"),
                 ("FlareDB-Expires-At-Ms" = Option<String>, description = "Unix time; absent: never"),
+                ("FlareDB-Change-Tag" = Option<String>, description = "Changes with every write, also when an eventual replica merges an older one; absent: it equals the version"),
             )),
         (status = 304, description = "The key is unchanged according to `If-None-Match` or `If-Modified-Since`"),
         (status = 404, description = "No such key, or no such namespace", body = Document, content_type = "application/problem+json"),
@@ -134,6 +136,9 @@ pub(super) async fn get(
     }
     if found.expires_at_ms != 0 {
         headers.insert(EXPIRES, HeaderValue::from(found.expires_at_ms));
+    }
+    if let Some(tag) = found.change_tag {
+        headers.insert(CHANGE_TAG, HeaderValue::from(tag));
     }
     if receipt.mode != kv::Mode::Strong as i32 {
         preconditions.ignore_modified_since();

@@ -27,6 +27,24 @@ struct TokenPath {
     name: String,
 }
 
+/// The query parameter of a change of a token.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "it describes a parameter, which `with_condition` reads")]
+struct TokenCondition {
+    /// The token's creation time, as listed. The request is refused if another token has taken the name
+    #[param(minimum = 0)]
+    created_at_ms: Option<i64>,
+}
+
+fn with_condition(api: &Api, request: Request) -> Result<(HttpRequest, Option<u64>), Problem> {
+    let mut call = HttpRequest::of(api, request).map_err(Problem::rejected)?;
+    let created_at_ms =
+        call.query.number("created_at_ms", 0..=i64::MAX).map_err(Problem::rejected)?;
+    call.query.reject_unknown().map_err(Problem::rejected)?;
+    Ok((call, created_at_ms.map(i64::unsigned_abs)))
+}
+
 /// Show the caller's token and grants
 #[utoipa::path(
     get,
@@ -95,7 +113,7 @@ pub(super) async fn create(
     path = "/v1/tokens/{name}/rotate",
     tag = "tokens",
     operation_id = "rotate_token",
-    params(TokenPath),
+    params(TokenPath, TokenCondition),
     request_body(content = Rotation, content_type = "application/json"),
     responses(
         (status = 200, description = "The token and its new secret", body = TokenChange),
@@ -108,10 +126,10 @@ pub(super) async fn rotate(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = HttpRequest::plain_write(&api, request)?;
+    let (mut call, created_at_ms) = with_condition(&api, request)?;
     let rotation: Rotation = call.json().await?;
     let message = rotation.into_wire(call.namespace.clone());
-    let rotated = api.tokens.rotate_token(&call.context(), message).await;
+    let rotated = api.tokens.rotate_token(&call.context(), message, created_at_ms).await;
     Ok(changed(StatusCode::OK, rotated.map_err(problem_of_existing)?))
 }
 
@@ -123,7 +141,7 @@ pub(super) async fn rotate(
     path = "/v1/tokens/{name}",
     tag = "tokens",
     operation_id = "revoke_token",
-    params(TokenPath),
+    params(TokenPath, TokenCondition),
     responses(
         (status = 200, description = "The token is revoked, or already was", body = TokenChange),
         (status = 404, description = "No such token", body = Document, content_type = "application/problem+json"),
@@ -134,8 +152,8 @@ pub(super) async fn revoke(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = HttpRequest::plain_write(&api, request)?;
-    let revoked = api.tokens.revoke_token(&call.context(), &call.namespace).await;
+    let (call, created_at_ms) = with_condition(&api, request)?;
+    let revoked = api.tokens.revoke_token(&call.context(), &call.namespace, created_at_ms).await;
     Ok(changed(StatusCode::OK, revoked.map_err(problem_of_existing)?))
 }
 

@@ -103,7 +103,7 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     let listed = conflicts(&new);
     assert_eq!(listed, conflicts(&old));
     let lost = listed.iter().find(|row| row["key"] == "both").unwrap();
-    json(&to, &["conflicts", "cart", "restore", lost["id"].as_str().unwrap()]);
+    json(&to, &["conflicts", "cart", "restore", lost["id"].as_str().unwrap(), "--overwrite"]);
     assert_eq!(json(&to, &["-n", "cart", "get", "both"])["value"], lost["value"]);
 
     let again = run(&to, &["backup", "restore", &file]);

@@ -84,6 +84,7 @@ fn usage_errors_exit_2_with_empty_stdout() {
         &["verify"],
         &["conflicts"],
         &["conflicts", "n", "restore"],
+        &["conflicts", "n", "restore", "--all", "--overwrite", "--if-untouched"],
         &["conflicts", "n", "restore", "1-2-3", "--all"],
         &["conflicts", "n", "--prefix", "??", "--base64-key"],
         &["top", "--interval", "0s"],

@@ -184,13 +184,10 @@ async fn restore_all_skips_keys_written_since() {
     assert_eq!(listed.len(), 20);
     carts[1].put("k00", "since").await.unwrap();
     converged(&cluster, 0).await;
-    let request = RestoreConflictRequest {
-        namespace: "cart".into(),
-        all: true,
-        if_untouched: true,
-        ..Default::default()
-    };
-    let done = service(&cluster, 0).await.restore_conflict(request).await.unwrap().into_inner();
+    let request =
+        RestoreConflictRequest { namespace: "cart".into(), all: true, ..Default::default() };
+    let mut modes = service(&cluster, 0).await;
+    let done = modes.restore_conflict(request.clone()).await.unwrap().into_inner();
     assert_eq!((done.restored, done.skipped), (19, 1), "{done:?}");
     assert!(done.warnings.iter().any(|it| it.contains("written since")), "{done:?}");
     converged(&cluster, 0).await;
@@ -199,6 +196,17 @@ async fn restore_all_skips_keys_written_since() {
     let read = carts[2].get(std::str::from_utf8(&lost.key).unwrap()).await.unwrap();
     assert_eq!(read.value, lost.value);
     assert_eq!(conflicts(&cluster, 2).await.unwrap().0.len(), 1);
+
+    let overwrite = RestoreConflictRequest { overwrite: true, ..request };
+    for (request, field) in [
+        (RestoreConflictRequest { if_untouched: true, ..overwrite.clone() }, "overwrite"),
+        (RestoreConflictRequest { change_tag: Some(1), ..overwrite.clone() }, "change_tag"),
+    ] {
+        let rejected = modes.restore_conflict(request).await;
+        refused(rejected).is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
+    }
+    assert_eq!(modes.restore_conflict(overwrite).await.unwrap().into_inner().restored, 1);
+    assert_eq!(carts[0].get("k00").await.unwrap().value, listed[0].value);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

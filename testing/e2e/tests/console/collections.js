@@ -37,8 +37,9 @@ async function editElements(page) {
   await save({ Value: "mine" });
   await sees(dialog, /Someone else changed/);
   await inspect(page, "element");
-  await cluster("redis HSETEX hash KEEPTTL FIELDS 1 token old");
-  await save({});
+  await button(dialog, "Cancel").click();
+  await press(/token.*theirs/, "Edit");
+  await save({ Value: "mine" });
   await gives("HGET hash token", '"mine"');
   await gives("HPEXPIRETIME hash FIELDS 1 token", "[:4000000000000]");
 
@@ -122,7 +123,7 @@ run(async (open) => {
   await button(page, "New key").click();
   await panel.getByLabel("Key", { exact: true }).fill("set");
   await button(panel, "Save").click();
-  await sees(panel, /holds a set/);
+  await sees(panel, /already exists/);
 
   await cluster(`redis CLIENT SETNAME ${MARKUP}`);
   await cluster(`redis EVAL_RO while(1)do\tend 1 ${MARKUP}`);

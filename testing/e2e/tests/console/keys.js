@@ -45,10 +45,10 @@ run(async (open) => {
   await page.reload();
   await sees(panel, /user\/36[^]*12345678901234567890/);
 
-  // A concurrent write wins, and the draft stays. The second one arrives after the console's last read.
+  // A concurrent write wins, and the draft stays.
   await button(panel, "Edit").click();
   await area.fill("mine");
-  await page.route("**/user%2f36?ttl_ms=*", (route) => put("user/36", "theirs").then(() => route.continue()), { times: 1 });
+  await page.route("**/edits/default/user%2f36", (route) => put("user/36", "theirs").then(() => route.continue()), { times: 1 });
   await button(panel, "Save").click();
   await sees(panel, /Someone else changed this key/);
   assert.equal((await get("user/36")).text, "theirs");
@@ -115,9 +115,7 @@ run(async (open) => {
   await sees(panel, /Someone else changed this key/);
   assert.equal(await page.evaluate(() => document.activeElement.innerText), "Delete");
 
-  await api(1, "PATCH", "/v1/namespaces/default", { policies: { ttl_ms: "3h" } });
   await button(panel, "Edit").click();
-  await sees(panel, /default time to live of 3 h/);
   await panel.getByLabel("Time to live").fill("010");
   await button(panel, "Save").click();
   await sees(panel, /with a unit/);
@@ -135,7 +133,7 @@ run(async (open) => {
     await eventually(async () => assert.notEqual((await get(key)).headers.get("ETag"), before.headers.get("ETag")));
     const after = await get(key);
     assert.deepEqual(after.bytes, Buffer.from(value));
-    assert(Math.abs(after.headers.get("FlareDB-Expires-At-Ms") - before.headers.get("FlareDB-Expires-At-Ms")) < 60_000);
+    assert.equal(after.headers.get("FlareDB-Expires-At-Ms"), before.headers.get("FlareDB-Expires-At-Ms"));
   }
 
   // The feed resumes after a lost connection, with the changes made meanwhile.

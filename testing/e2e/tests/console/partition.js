@@ -71,7 +71,7 @@ run(async (open) => {
   await button(bob, "Restore…").click();
   await sees(dialog, /expires on .* the key disappears then/);
   await button(dialog, "Restore").click();
-  await sees(page.locator("main"), /nothing was restored[^]*Current value[^]*newer/);
+  await sees(page.locator("main"), /was not restored[^]*Current value[^]*newer/);
 
   // A feed keeps running through the switches.
   const keys = await open(2, "/ui/namespaces/cart/keys");

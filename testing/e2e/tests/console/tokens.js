@@ -108,7 +108,7 @@ run(async (open) => {
   await inspect(page, "tokens");
 
   // The secret is not lost with the response.
-  await page.route("**/rotate", (route) => route.fetch().then(() => route.abort()), { times: 1 });
+  await page.route(/\/rotate/, (route) => route.fetch().then(() => route.abort()), { times: 1 });
   await rotate("app", "0");
   await sees(page.getByRole("alert"), /may have been applied/);
   const third = await takeSecret();
@@ -131,9 +131,20 @@ run(async (open) => {
   await rotate("operator", "0");
   await takeSecret();
   assert.equal(await statusWith(operator), 401);
+
+  // Another token has taken the name of the listed one.
+  await cluster("revoke app");
+  const successor = await cluster("token app read:cart");
+  await rotate("app", "0");
+  await sees(dialog, /Another token has taken the name app/);
+  await button(dialog, "Cancel").click();
+  await revoke("app");
+  await sees(main, /Another token has taken the name app[^]*app\s+read:cart\s/);
+  assert.equal(await statusWith(successor), 200);
+
   await revoke("app");
   await sees(main, /Revoked app[^]*Actions\s+operator/);
-  assert.equal(await statusWith(third), 401);
+  assert.equal(await statusWith(successor), 401);
   await revoke("operator");
   await sees(main, /Sign in/);
   await signIn(await cluster("root token"));

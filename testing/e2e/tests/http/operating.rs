@@ -220,8 +220,18 @@ async fn conflict_losers_are_listed_and_restored() {
     let next = &get(&cluster, conflicts).await.is(200).json()["conflicts"][0]["id"];
     let one = dismiss(&format!(r#"{{"id":{next}}}"#)).send().await.is(200).json();
     assert_eq!(one["dismissed"], "1");
-    let all = restore(r#"{"all":true}"#).send().await.is(200).json();
+    put(&cluster, "/v1/kv/cart/k2", b"since").await.is(200);
+    for body in [r#"{"all":true}"#, r#"{"all":true,"if_untouched":false}"#] {
+        let all = restore(body).send().await.is(200).json();
+        assert!(
+            all["skipped"] == "1" && all["warnings"].to_string().contains("overwrite"),
+            "{all}"
+        );
+        assert_eq!(get(&cluster, "/v1/kv/cart/k2").await.bytes, b"since");
+    }
+    let all = restore(r#"{"all":true,"overwrite":true}"#).send().await.is(200).json();
     assert_eq!(all["restored"], "1");
+    assert_eq!(get(&cluster, "/v1/kv/cart/k2").await.bytes, b"\xFFlost");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,7 +51,7 @@ async fn the_openapi_document_lists_every_route_and_method() {
             assert!(operation["responses"]["503"].is_object(), "{method} {path}");
         }
     }
-    assert_eq!(paths.len(), 30);
+    assert_eq!(paths.len(), 31);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

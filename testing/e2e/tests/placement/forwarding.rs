@@ -133,6 +133,19 @@ async fn check_collections(cluster: &Cluster, store: usize, namespace: &str) {
         let response = http::send(cluster.http_addr(store), "GET", &path, &[], &[]).await.unwrap();
         assert!(response.status == 200 && response.body.contains(part), "{path}: {response:?}");
     }
+    let (at, json) =
+        (cluster.http_addr(store), [("Content-Type".to_owned(), "application/json".to_owned())]);
+    let edit = async |body: String| {
+        let path = format!("/v1/edits/{namespace}/edited");
+        http::send(at, "POST", &path, &json, body.as_bytes()).await.unwrap().body
+    };
+    for applied in [true, false] {
+        let created = edit(r#"{"change_tag":0,"value_base64":"eA=="}"#.to_owned()).await;
+        assert_eq!(created, format!(r#"{{"applied":{applied}}}"#));
+    }
+    let read = http::send(at, "GET", &format!("/v1/kv/{namespace}/edited"), &[], &[]).await;
+    let deleted = edit(format!(r#"{{"change_tag":{}}}"#, read.unwrap().header("etag")));
+    assert_eq!(deleted.await, r#"{"applied":true}"#);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -277,6 +277,8 @@ const ROUTE_ROWS: &[(&str, &str, &str, &str)] = &[
     ("DELETE /v1/kv/{ns}/{key}", "", "", WRITE_KEY),
     ("GET /v1/collections/{ns}/{key}", "", "", READ_KEY),
     ("POST /v1/collections/{ns}/{key}", "", r#"{"type":"set","name_base64":""}"#, WRITE_KEY),
+    ("POST /v1/edits/{ns}/{key}", "", r#"{"change_tag":"1"}"#, WRITE_KEY),
+    ("POST /v1/edits/{ns}/{key}", "", r#"{"change_tag":"1","value_base64":""}"#, WRITE_KEY),
     ("GET /v1/search/{ns}", "?pattern=*k", "", READ_ALL),
     ("GET /v1/search/{ns}", "?pattern=k*", "", READ_KEY),
     ("GET /v1/kv/{ns}", "", "", READ_ALL),

@@ -63,6 +63,12 @@ impl List {
         [&[LIST_ITEM][..], &(self.head + position).to_be_bytes()].concat().into()
     }
 
+    /// The position of the first item at or after a row. The row itself may have left the list.
+    pub(crate) fn position_from(&self, subkey: &[u8]) -> Option<u64> {
+        let index = u64::from_be_bytes(subkey.strip_prefix(&[LIST_ITEM])?.try_into().ok()?);
+        Some(index.saturating_sub(self.head).min(self.len()))
+    }
+
     pub(crate) fn subkeys(&self, positions: Range<u64>) -> Range<Bytes> {
         self.subkey(positions.start)..self.subkey(positions.end)
     }

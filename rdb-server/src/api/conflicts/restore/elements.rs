@@ -3,7 +3,8 @@
 //! Invariant: a key that holds another type is left as it is. The check is atomic with the write.
 
 use super::element_ops::{StrongWrite, eventual_op};
-use super::{ATTEMPTS, CONTENDED, ELEMENT_REMOVED, Restore, is_id_taken};
+use super::{ATTEMPTS, CONTENDED, ELEMENT_REMOVED, Restore, is_id_taken, unless_overwritten};
+use crate::api::conflicts::condition::Condition;
 use crate::api::conflicts::element::is_visible;
 use crate::api::conflicts::merge::MergedRow;
 use crate::region::Receipts;
@@ -88,7 +89,7 @@ impl Restore<'_> {
                 self.finish(merged, None);
                 continue;
             }
-            let (untouched_version, _) = self.condition(&merged)?;
+            let (untouched_version, _) = self.eventual_condition(&merged)?;
             let owner = snapshot.get(&element.owner)?;
             let stored = snapshot.row(&element.owner, &element.subkey)?;
             let stored = stored
@@ -105,10 +106,13 @@ impl Restore<'_> {
                 {
                     Some("it has expired".to_owned())
                 }
-                _ if self.if_untouched => self
-                    .element_modification(&merged, &element, stored.as_ref())?
-                    .map(str::to_owned),
-                _ => None,
+                _ => match self.condition {
+                    Condition::Always => None,
+                    Condition::Tagged(tag) => self.tag_mismatch(merged.region, row, tag)?,
+                    Condition::Untouched => self
+                        .element_modification(&merged, &element, stored.as_ref())?
+                        .map(unless_overwritten),
+                },
             };
             if let Some(why) = why {
                 self.skip(&merged, &why);

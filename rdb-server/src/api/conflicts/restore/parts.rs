@@ -1,6 +1,6 @@
 //! Restores a list or a stream that was a [stray key](crate::api::strays), by appending its parts in order.
 
-use super::{Restore, STRAY};
+use super::{Restore, STRAY, unless_overwritten};
 use crate::api::conflicts::merge::MergedRow;
 use prost::Message;
 use rdb_proto::collections::LoadRequest;
@@ -19,6 +19,10 @@ impl Restore<'_> {
         merged: MergedRow,
         part: Element,
     ) -> Result<(), Error> {
+        if self.is_conditional() {
+            self.skip(&merged, &unless_overwritten(STRAY));
+            return Ok(());
+        }
         let why = match self.load_part(&merged, &part).await {
             Err(error) if error.reason == Reason::InvalidArgument => {
                 Some(format!("{}: rename or delete the key first", error.message))
@@ -44,7 +48,6 @@ impl Restore<'_> {
         let snapshot =
             self.router.snapshot(&ShardRef::of(&self.logs.namespace), self.deadline).await?;
         let obstacles = [
-            (self.if_untouched, STRAY),
             (is_due(row.expires_at_ms, self.router.unix_ms()), "it has expired"),
             (
                 !snapshot.is_strong(),

@@ -45,8 +45,7 @@ impl Restore<'_> {
                 return Ok(None);
             }
             union.merge(&lost);
-            let version =
-                if snapshot.is_strong() { current.timestamp.0 } else { current.change_tag() };
+            let version = current.compared_tag(snapshot.is_strong());
             let expiry = SetExpiry {
                 key: key.clone(),
                 ttl_ms: 0,

@@ -95,15 +95,17 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
 
     for (name, select) in [("db1", "SELECT 1"), ("db2", "SELECT 2")] {
         let found = listed(&at, &[name], &all).await;
-        let restore =
-            |it: &Value| run(&at, &["conflicts", name, "restore", it["id"].as_str().unwrap()]);
+        // The conflicts of db2 come from a backup.
+        let command = ["conflicts", name, "restore", "--overwrite"];
+        let command = &command[..if name == "db2" { 4 } else { 3 }];
+        let restore = |it: &Value| run(&at, &[command, &[it["id"].as_str().unwrap()]].concat());
         assert_eq!(restore(&found[0]).code, 0);
         listed(&at, &[name], &all[1..]).await;
         assert_eq!(restore(&found[0]).code, 2, "it is no longer listed");
         let refused = restore(&found[2]);
         let printed = String::from_utf8_lossy(&refused.out);
         assert!(refused.code == 1 && printed.contains("now holds a string"), "{printed}");
-        assert_eq!(json(&at, &["conflicts", name, "restore", "--all"])["restored"], "2");
+        assert_eq!(json(&at, &[command, &["--all"]].concat())["restored"], "2");
         run_all(&mut one, &[select]).await;
         reaches(&mut one, "HGETALL h", r#"["f", "lost", "g", "lost", "kept", "1"]"#).await;
         reaches(&mut one, "ZRANGE z 0 -1 WITHSCORES", r#"["a", "1.5", "b", "5"]"#).await;
@@ -136,7 +138,7 @@ async fn the_elements_and_increments_of_an_excluded_store_are_quarantined_and_re
     let found = listed(&at, &["db1"], &all).await;
     assert!(found.iter().all(|it| it["set_aside"] == true), "{found:?}");
     reaches(&mut late, "HGET h b", r#""newer""#).await;
-    let restored = json(&at, &["conflicts", "db1", "restore", "--all", "--if-untouched"]);
+    let restored = json(&at, &["conflicts", "db1", "restore", "--all"]);
     assert!(restored["restored"] == "6" && restored["skipped"] == "1", "{restored}");
     let steps = [
         ("HGETALL h", r#"["a", "1", "b", "newer", "c", "4", "kept", "1"]"#),
@@ -147,6 +149,17 @@ async fn the_elements_and_increments_of_an_excluded_store_are_quarantined_and_re
         ("EXISTS gone", ":0"),
     ];
     one.expect(&steps).await;
+
+    let left = listed(&at, &["db1"], &["h.b=2"]).await;
+    let by_id = ["conflicts", "db1", "restore", left[0]["id"].as_str().unwrap()];
+    let skipped = run(&at, &by_id);
+    let printed = String::from_utf8_lossy(&skipped.out);
+    assert!(
+        skipped.code == 1 && printed.contains("written since") && printed.contains("--overwrite"),
+        "{printed}"
+    );
+    assert_eq!(json(&at, &[&by_id[..], &["--overwrite"]].concat())["restored"], "1");
+    one.expect(&[("HGET h b", r#""2""#)]).await;
 }
 
 /// Regression: `--all` was one request, which timed out halfway through a long log. A step has 2,048 conflicts.
@@ -172,7 +185,7 @@ async fn a_long_log_is_restored_and_dismissed_in_steps() {
         json(&at, &["conflicts", "db1", "restore", "--all", "--if-untouched", "--prefix", "h"]);
     assert!(restored["restored"] == "300" && restored["skipped"] == "2300", "{restored}");
     let warning = restored["warnings"][0].as_str().unwrap();
-    assert!(warning.contains("removed since") && warning.ends_with("--if-untouched"), "{warning}");
+    assert!(warning.contains("removed since") && warning.ends_with("--overwrite"), "{warning}");
     one.expect(&[("HLEN h", ":300"), ("HGET h f2599", r#""lost""#)]).await;
     assert_eq!(json(&at, &["conflicts", "db1", "dismiss", "--all"])["dismissed"], "2300");
     listed(&at, &["db1"], &[]).await;

@@ -89,8 +89,12 @@ async fn late_writes_of_an_excluded_store_are_quarantined_and_restorable() {
     // original on top of it gives a warning.
     late.put_as(asked).await.unwrap();
     let id = found.iter().find(|row| row.key == "asked").unwrap().id.clone();
-    let of_the_repeated =
-        RestoreConflictRequest { namespace: NAME.to_owned(), id, ..Default::default() };
+    let of_the_repeated = RestoreConflictRequest {
+        namespace: NAME.to_owned(),
+        id,
+        overwrite: true,
+        ..Default::default()
+    };
     let restored = modes(&cluster, 0).await.restore_conflict(of_the_repeated).await;
     let restored = restored.unwrap().into_inner();
     assert_eq!(restored.restored, 1);
