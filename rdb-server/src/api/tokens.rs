@@ -336,10 +336,9 @@ impl TokenService {
             let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "set passwords or ACL rules")?;
         }
-        // These checks must hold where the change is applied. A store that ignored the revision would diverge.
-        let is_checked = (matches!(change, Change::Revoke(_)) && tables.auth.has_users())
-            || (expected.is_some()
-                && tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "").is_ok());
+        // These checks must hold where the change is applied.
+        let is_checked =
+            expected.is_some() || (matches!(change, Change::Revoke(_)) && tables.auth.has_users());
         let revision = is_checked.then_some(tables.auth.row.revision);
         let change = ChangeAuth { now_ms: self.router.unix_ms(), revision, change: Some(change) };
         // Keeps an invalid or oversized change out of the log.

@@ -5,10 +5,10 @@
 
 use super::Access;
 use crate::config::Config;
+use crate::namespace::databases;
 use crate::users::implied_grants;
 use parking_lot::Mutex;
 use rdb_proto::raft::TokenRow;
-use rdb_redis_server::store::Databases;
 use rdb_region::meta::auth::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,10 +36,8 @@ impl Access {
         {
             return known.token.clone();
         }
-        let by_cluster = || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
-        let has_numbered = config.resp.numbered_databases.or_else(by_cluster);
-        let databases = Databases { mapped: config.resp.databases.clone(), has_numbered };
-        let grants = implied_grants(user, &databases.namespaces());
+        let grants =
+            implied_grants(user, &databases(&config, &self.namespaces.tables()).namespaces());
         let token = Arc::new(Token::of(TokenRow { grants, ..stored.row.clone() }));
         let derived = Derived { stored: stored.clone(), config, token: token.clone() };
         self.reaches.0.lock().insert(stored.row.name.clone(), derived);
