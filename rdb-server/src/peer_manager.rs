@@ -22,6 +22,7 @@ use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::PeerHandler;
 use rdb_redis_server::clients::Clients;
 use rdb_redis_server::pubsub::Hub;
+use rdb_region::meta::MetaState;
 use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
 use rdb_request::client_buffers::budget_for;
@@ -58,6 +59,8 @@ pub struct PeerManager {
     context: PeerContext,
     this: Weak<PeerManager>,
     peers: ArcSwap<BTreeMap<RegionId, Arc<Peer>>>,
+    /// The metadata at the shutdown. Without it, the store would answer its last requests as one without auth.
+    last_tables: OnceLock<Arc<MetaState>>,
     /// Counts the changes of `peers`.
     changes: watch::Sender<u64>,
     opening: Mutex<BTreeSet<RegionId>>,
@@ -99,6 +102,7 @@ impl PeerManager {
             opening: Mutex::default(),
             sources: Arc::new(Sources::new(this.clone())),
             peers: ArcSwap::default(),
+            last_tables: OnceLock::new(),
             hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes))),
             clients: Arc::default(),
             slow_log: SlowLog::default(),
@@ -375,6 +379,7 @@ impl PeerManager {
         // Stop them concurrently, so that a peer blocked on the disk does not delay the others.
         let peers = self.peers();
         futures::future::join_all(peers.iter().map(|peer| peer.shutdown())).await;
+        self.last_tables.get_or_init(|| self.tables());
         self.peers.store(Arc::default());
     }
 }

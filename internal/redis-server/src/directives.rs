@@ -74,18 +74,24 @@ pub fn check(name: &str, treatment: Treatment, values: &[&str]) -> Result<(), St
             let expected = if keywords.is_empty() { "numbers" } else { &expected };
             expect(words.all(|it| is_number(it) || is_among(keywords, it)), expected)
         }
-        // Only the last `bind` is resolved, so the others could hide a line that has been joined to them.
-        _ if name == "bind" => {
-            let is_protective = |word: &&str| is_among("aclfile include requirepass user", word);
-            expect(!values.iter().any(is_protective), "addresses")
+        // Only the last `bind` is resolved, so the others could hide a file, or a line that has been joined to them.
+        _ if matches!(name, "bind" | "rdma-bind") => {
+            let is_misplaced = |word: &&str| {
+                word.ends_with(".conf") || is_among("aclfile include requirepass user", word)
+            };
+            expect(!values.iter().any(is_misplaced), "addresses")
         }
         _ if name == "user" => Ok(()),
         (_, _, [] | [_, _, ..]) => Err("it takes one value".to_owned()),
-        (Treatment::Mapped, ..) => Ok(()),
-        (Treatment::Needless(default), _, [value]) => match words_of(table::CHOICES) {
-            Some(choices) => expect(is_among(choices, value), &format!("one of these: {choices}")),
-            None if switch(default).is_ok() => switch(value).map(drop),
-            None => expect(is_number(value) || !is_number(default), "a number"),
+        (_, _, [value]) => match (words_of(table::CHOICES), treatment) {
+            (Some(choices), _) => {
+                expect(is_among(choices, value), &format!("one of these: {choices}"))
+            }
+            (_, Treatment::Needless(default)) if switch(default).is_ok() => switch(value).map(drop),
+            (_, Treatment::Needless(default)) if is_number(default) => {
+                expect(is_number(value), "a number")
+            }
+            _ => Ok(()),
         },
     }
 }

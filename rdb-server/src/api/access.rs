@@ -17,7 +17,6 @@ mod reach;
 
 use super::ApiError;
 use super::audit::AuditLog;
-use crate::config::Config;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::startup::{Startup, Step};
@@ -35,6 +34,7 @@ use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::{Identity, Origin};
 use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::time::{Instant, timeout_at};
 
 pub(super) struct Access {
@@ -44,6 +44,8 @@ pub(super) struct Access {
     pub(super) audit: AuditLog,
     pub(super) verifier: Verifier,
     reaches: reach::Cache,
+    /// Whether another host has been served on a Redis port only because protected mode was off. It can be turned on again.
+    has_unprotected_clients: AtomicBool,
 }
 
 impl Access {
@@ -55,6 +57,7 @@ impl Access {
             audit: AuditLog::new(&core.config().load(), core.has_data_dir()),
             verifier: Verifier::default(),
             reaches: reach::Cache::default(),
+            has_unprotected_clients: AtomicBool::new(false),
         }
     }
 
@@ -86,9 +89,32 @@ impl Access {
             || self.store.context().config.load().auth.root_token_file.is_some()
     }
 
-    /// See [`check_host`]. It is for requests that need no token, and is part of authenticating the others.
+    /// Checks the host of a request that needs no token. For the others, that is part of authenticating them.
     pub(super) fn check_host(&self, context: &RequestContext) -> Result<(), Error> {
-        check_host(&self.namespaces.tables().auth, &self.store.context().config.load(), context)
+        self.check_host_by(&self.namespaces.tables().auth, context)
+    }
+
+    /// Rejects a caller on another host while no secret is needed: auth is off, or `default` has no password.
+    fn check_host_by(&self, auth: &AuthState, context: &RequestContext) -> Result<(), Error> {
+        let is_trusted = |origin: &Origin| {
+            origin.is_loopback() || matches!(origin.identity(), Some(Identity::Store(_)))
+        };
+        if context.credentials.origin.as_deref().is_none_or(is_trusted) || !auth.is_open() {
+            return Ok(());
+        }
+        let config = self.store.context().config.load();
+        if config.auth.insecure {
+            return Ok(());
+        }
+        if context.caller == Caller::Resp && !config.resp.protected_mode {
+            if !self.has_unprotected_clients.load(Relaxed) {
+                self.has_unprotected_clients.store(true, Relaxed);
+            }
+            return Ok(());
+        }
+        Err(Error::permission_denied(
+            "this store needs no password or token, so it serves only its own host, on a loopback address: start it with --requirepass, or with TLS and --root-token-file, or open it to everyone with --insecure",
+        ))
     }
 
     fn authenticate_store(
@@ -184,6 +210,8 @@ impl Authorize for Access {
             || self.startup().pending().is_some()
             || self.store.context().cluster.is_shut()
             || self.namespaces.tables().auth.has_users()
+            || (self.has_unprotected_clients.load(Relaxed)
+                && self.store.context().config.load().resp.protected_mode)
     }
 
     fn await_users<'a>(&'a self, context: &'a RequestContext) -> BoxFuture<'a, ()> {
@@ -234,7 +262,7 @@ impl Authorize for Access {
         {
             return Err(Error::joining().outcome(Outcome::NotApplied));
         }
-        check_host(&tables.auth, &config, context)?;
+        self.check_host_by(&tables.auth, context)?;
         if is_unchecked {
             return Ok(Principal::Unrestricted);
         }
@@ -281,24 +309,6 @@ impl Authorize for Access {
         }
         error
     }
-}
-
-/// Rejects a caller on another host while no secret is needed: auth is off, or `default` has no password.
-fn check_host(auth: &AuthState, config: &Config, context: &RequestContext) -> Result<(), Error> {
-    let is_trusted = |origin: &Origin| {
-        origin.is_loopback() || matches!(origin.identity(), Some(Identity::Store(_)))
-    };
-    let is_lifted = match context.caller {
-        Caller::Resp => !config.protects_redis_ports(),
-        _ => config.auth.insecure,
-    };
-    if is_lifted || context.credentials.origin.as_deref().is_none_or(is_trusted) || !auth.is_open()
-    {
-        return Ok(());
-    }
-    Err(Error::permission_denied(
-        "this store needs no password or token, so it serves only its own host: start it with --requirepass, or with TLS and --root-token-file, or open it to everyone with --insecure",
-    ))
 }
 
 /// A bearer token takes precedence over a client certificate.

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::domain::{is_namespace_name, parse_store_id};
-use super::error::{Origin, Problem, did_you_mean};
+use super::error::{ConfigError, Origin, Problem, did_you_mean};
 use super::keys::{self, NAMESPACES, PEERS, SECTIONS};
-use super::layer::{Layer, Target, illegal_name, illegal_store_id};
+use super::layer::{Builder, Layer, Target, illegal_name, illegal_store_id};
 use super::suggest::nearest;
 use super::value::{Value, bad};
 
@@ -37,8 +37,6 @@ const CLIENT_VARIABLES: [&str; 16] = [
     "FLAREDB_TOKEN_FILE",
     "FLAREDB_USER",
 ];
-/// An unknown variable with one of these in its name may hold a credential.
-const CREDENTIAL_WORDS: [&str; 7] = ["acl_", "aclfile", "auth__", "pass", "tls__", "token", "user"];
 /// Separates the section from the key.
 const SEPARATOR: &str = "__";
 
@@ -79,7 +77,7 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
             .is_some_and(|(section, key)| add_variable(&mut layer, name, section, key, value));
         if !is_known {
             let hint = did_you_mean(suggestion(&suffix).as_deref());
-            if CREDENTIAL_WORDS.iter().any(|word| suffix.contains(word)) && !is_injected(&suffix) {
+            if names_credential(&suffix) {
                 let why =
                     format!("unknown variable, which may be meant to protect the store{hint}");
                 layer.error(Origin::Env(name.clone()), "", Problem::Inconsistent(why));
@@ -91,9 +89,35 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
     layer
 }
 
-/// Whether Kubernetes may have set it, for a service such as `flaredb-users`.
-fn is_injected(suffix: &str) -> bool {
-    suffix.ends_with("_service_host") || suffix.split('_').any(|word| word == "port")
+/// Whether an unknown variable may hold a credential. Kubernetes sets harmless ones for a service such as `flaredb-users`.
+fn names_credential(suffix: &str) -> bool {
+    const WORDS: [&str; 7] =
+        ["acl", "aclfile", "pass", "password", "requirepass", "token", "users"];
+    let has = |words: &[&str]| suffix.split('_').any(|word| words.contains(&word));
+    let is_in_section = suffix.starts_with("auth__") || suffix.starts_with("tls__");
+    is_in_section || (has(&WORDS) && !has(&["port", "service"]))
+}
+
+/// Reports a password for the CLI that the owner may have meant for a store which has none.
+pub(crate) fn check_client_password(variables: &BTreeMap<String, String>, builder: &mut Builder) {
+    let auth = &builder.config.auth;
+    if auth.declares_users() || auth.root_token_file.is_some() {
+        return;
+    }
+    let is_set = |name: &&str| variables.get(*name).is_some_and(|it| !it.is_empty());
+    for name in ["FLAREDB_PASSWORD", "FLAREDB_PASSWORD_FILE"].into_iter().filter(is_set) {
+        let own = name.replace("PASSWORD", "AUTH__REQUIREPASS");
+        let why = format!("only the CLI reads it: set {own} to protect this store, or unset it");
+        // A shell that has it for another cluster can still start a store for its own host.
+        match crate::security::is_exposed(&builder.config) {
+            true => builder.errors.push(ConfigError {
+                origin: Origin::Env(name.to_owned()),
+                key: String::new(),
+                problem: Problem::Inconsistent(why),
+            }),
+            false => builder.warnings.push(format!("{name}: {why}")),
+        }
+    }
 }
 
 /// Adds one variable to the layer. Returns `false` if it names no key.

@@ -134,6 +134,7 @@ pub fn load_on<T: AsRef<[u8]>>(
     }
     host::resolve(&mut builder, host);
     check::check(&mut builder);
+    env::check_client_password(&variables, &mut builder);
 
     ConfigErrors::check(builder.errors)?;
     let loaded = Loaded { config: builder.config, warnings: builder.warnings, file: path };

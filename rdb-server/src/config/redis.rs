@@ -189,8 +189,13 @@ impl Start {
 
     pub(super) fn apply(&self, builder: &mut Builder, host: &dyn Host) {
         let is_last = |line: &&Line| self.last(line.name).is_some_and(|it| std::ptr::eq(it, *line));
-        for line in self.0.iter().filter(|it| it.name == "user" || is_last(it)) {
-            match self.apply_line(line, builder) {
+        for line in &self.0 {
+            // An overridden line is still checked, because its value may be a misplaced file.
+            let applied = match line.name == "user" || is_last(&line) {
+                true => self.apply_line(line, builder),
+                false => self.apply_line(line, &mut Builder::default()).map(|_| ""),
+            };
+            match applied {
                 Ok("") => {}
                 Ok(key) => _ = builder.origins.0.insert(key.to_owned(), line.origin.clone()),
                 Err(why) => builder.errors.push(line.error(why)),

@@ -95,7 +95,7 @@ impl PeerManager {
 
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
-        tables(&self.peers.load()).unwrap_or_default()
+        tables(&self.peers.load()).or_else(|| self.last_tables.get().cloned()).unwrap_or_default()
     }
 
     /// The peer of a region.

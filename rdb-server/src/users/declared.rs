@@ -44,6 +44,9 @@ fn is_plain_user(row: &TokenRow) -> bool {
 
 /// Replaces the ACL file with the present users, apart from those that `auth.users` declares.
 pub(crate) fn write_file(path: &Path, config: &AuthConfig, auth: &AuthState) -> io::Result<()> {
+    if inputs::is_stream(path) {
+        return Err(io::Error::other("it is a pipe"));
+    }
     let elsewhere = config.users.iter().filter_map(|it| words_of(it.reveal()).next());
     let (elsewhere, path) = (Vec::from_iter(elsewhere), path.canonicalize()?);
     let directory = path.parent().unwrap_or(&path);

@@ -59,7 +59,7 @@ pub(super) const REFUSED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// The needless directives that take one of these words. Any other has the type of its first value in [`NEEDLESS`].
+/// The directives without effect that take one of these words. Any other has the type of its first value in [`NEEDLESS`].
 pub(super) const CHOICES: &[(&str, &str)] = &[
     ("appendfsync", "always everysec no"),
     ("enable-debug-command", "yes no local"),
@@ -67,6 +67,7 @@ pub(super) const CHOICES: &[(&str, &str)] = &[
     ("enable-protected-configs", "yes no local"),
     ("oom-score-adj", "yes no relative absolute"),
     ("sanitize-dump-payload", "yes no clients"),
+    ("supervised", "no auto systemd upstart"),
     ("tls-auth-clients", "yes no optional"),
 ];
 

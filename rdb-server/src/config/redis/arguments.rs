@@ -47,12 +47,16 @@ fn is_flag(arg: &OsString) -> bool {
 
 /// A command line with a placeholder for every value that can hold a password.
 pub fn hide_secrets(args: &[OsString]) -> Vec<OsString> {
+    hide_values(args, &SECRET)
+}
+
+fn hide_values(args: &[OsString], names: &[&str]) -> Vec<OsString> {
     let (mut args, mut shown) = (args.iter().peekable(), Vec::new());
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
         let flag = text.split(['=', ' ']).next().unwrap_or_default();
         let name = flag.strip_prefix("--").unwrap_or_default();
-        if !SECRET.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+        if !names.iter().any(|it| it.eq_ignore_ascii_case(name)) {
             shown.push(arg.clone());
             continue;
         }
@@ -71,8 +75,11 @@ impl Cli {
     /// As [`clap::Parser::try_parse_from`].
     pub fn from_args(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
         let args = Vec::from_iter(args);
-        // A path would take in the other flags, and the store would start without them.
-        if hide_secrets(&args).iter().skip(1).any(|it| it.to_string_lossy().contains(" --")) {
+        // A value would take in the other flags, and the store would start without them. Only the password may look like that.
+        let has_inner_flag = |arg: &OsString| {
+            arg.to_string_lossy().split(char::is_whitespace).skip(1).any(|it| it.starts_with("--"))
+        };
+        if hide_values(&args, &["requirepass"]).iter().skip(1).any(has_inner_flag) {
             let text = "one argument holds several flags: give each flag and each value as an argument of its own";
             return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
         }

@@ -110,6 +110,15 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         ("store --appendfsync good.conf", "always everysec no"),
         ("store '--appendonly yes --requirepass hunter2'", "several flags"),
         ("store '--data-dir=data --requirepass hunter2'", "several flags"),
+        ("store '--masterauth=x --requirepass=hunter2'", "several flags"),
+        (r"store $'--data-dir=data\n--requirepass=hunter2'", "several flags"),
+        ("store --supervised good.conf", "no auto systemd"),
+        ("store --maxmemory good.conf --maxmemory 1mb", "must be a memory value"),
+        ("store --bind 127.0.0.1 good.conf", "must be addresses"),
+        (
+            "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --check-config",
+            "set FLAREDB_AUTH__REQUIREPASS",
+        ),
         ("store --appendonly 'yes requirepass hunter2'", "'yes' or 'no'"),
         ("echo appendonly yes requirepass hunter2 >file; store file", "it takes one value"),
         ("echo bind 127.0.0.1 requirepass hunter2 >file; store file", "must be addresses"),
@@ -127,6 +136,14 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         let log = store.log();
         assert!(log.contains(words) && !log.contains("hunter2"), "{line}: {log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_are_not_saved_to_a_pipe() {
+    let mut store = Server::flaredb();
+    let _process =
+        store.start_by("mkfifo fifo; echo user app on >fifo & store --aclfile fifo").await;
+    store.connect().await.expect(&[("ACL SAVE", "-ERR cannot write the ACL file")]).await;
 }
 
 #[cfg(target_os = "linux")]

@@ -119,6 +119,22 @@ async fn a_password_leaves_no_side_door() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_needs_its_password_until_it_has_stopped() {
+    let mut cluster = Cluster::prepare(1, &["--requirepass", "hunter2"]);
+    for _ in 0..3 {
+        cluster.restart(0).await;
+        let addr = cluster.http_addr(0);
+        let scrape = async {
+            while tokio::net::TcpStream::connect(addr).await.is_ok() {
+                let status = http::get(addr, "/metrics").await.map(|it| it.status);
+                assert_ne!(status, Ok(200));
+            }
+        };
+        tokio::join!(scrape, cluster.stop(0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_password_that_is_set_ends_anonymous_access() {
     let mut cluster = Cluster::prepare(1, &[]);
     let ports = resp::add_ports(&mut cluster);

@@ -93,6 +93,19 @@ fn another_host_is_served_only_while_it_needs_a_password() {
 }
 
 #[test]
+fn protected_mode_ends_the_subscriptions_of_other_hosts() {
+    with_another_address(async {
+        let (_cluster, ports) = start_lone(&["--resp-protected-mode", "false"]).await;
+        let mut subscriber = Resp::connect(from_outside(ports[0].addr())).await;
+        subscriber.expect(&[("SUBSCRIBE news", "[")]).await;
+        let steps = [("CONFIG SET protected-mode yes", "+OK"), ("PUBLISH news secret", ":")];
+        Resp::connect(ports[0].addr()).await.expect(&steps).await;
+        let reply = subscriber.reply().await;
+        assert!(reply.starts_with("-NOPERM"), "{reply}");
+    });
+}
+
+#[test]
 fn another_host_can_neither_join_nor_pose_as_a_member() {
     with_another_address(async {
         let (cluster, _ports) = start_lone(&[]).await;
