@@ -253,8 +253,12 @@ upgrade_from_0_5() {
 }
 
 check_upgrade_of_open_store() {
-  local config=$root/etc/flaredb/flaredb.toml said
+  local config=$root/etc/flaredb/flaredb.toml drop_in=$root/etc/systemd/system/flaredb.service.d said
   upgrade_from_0_5 >/dev/null
+  mkdir -p "$drop_in"
+  printf '[Service]\nEnvironment=FLAREDB_RESP__ADDR=0.0.0.0:6379\n' >"$drop_in/open.conf"
+  ! upgrade_from_0_5 >/dev/null || fail "a store that a drop-in opens was upgraded"
+  rm -r "$drop_in"
   sed -i '/^\[store\]/a addr = "0.0.0.0:50051"' "$config"
   ! said=$(upgrade_from_0_5) || fail "a store that serves other hosts without auth was upgraded"
   [[ $said == *'insecure = true'* && $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]

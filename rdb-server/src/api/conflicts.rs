@@ -168,6 +168,9 @@ impl ConflictService {
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
             Condition::validate(request)?;
+            // The replica may run release 0.5.0 during an upgrade, which overwrites unless this field is set.
+            let if_untouched = Condition::of(request) != Condition::Always;
+            let request = &raft::RestoreConflictRequest { if_untouched, ..request.clone() };
             if self.catalog.is_sharded(&request.namespace) {
                 return self.restore_in_shards(request, cursor, deadline).await;
             }

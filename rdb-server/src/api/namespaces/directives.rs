@@ -14,7 +14,6 @@ use crate::namespace::databases;
 use crate::startup::Step;
 use crate::store::StoreCore;
 use history::{Directives, History, Occasion};
-use rdb_proto::policies::DIRECTIVES;
 use rdb_proto::raft::SetQuota;
 use rdb_redis_server::directives::Setting;
 use rdb_region::meta;
@@ -141,8 +140,7 @@ impl DirectiveService {
         }
         let (due, next) = plan();
         for namespace in databases(&config, &namespaces.tables()).namespaces().into_values() {
-            // The size and the policy change together, because either may be harmful without the other.
-            for group in [&DIRECTIVES[..2], &DIRECTIVES[2..]] {
+            for group in history::groups() {
                 let row = namespaces.tables().namespace(&namespace).cloned().unwrap_or_default();
                 let (mut wanted, mut changes) = (Directives::new(), Vec::new());
                 for (name, value_in) in group {
@@ -178,9 +176,7 @@ impl DirectiveService {
         match last {
             None if !is_founder => Occasion::Join,
             _ if reloads > 0 => Occasion::Reload,
-            _ if is_founder && self.handles.namespaces.tables().stores.len() == 1 => {
-                Occasion::LoneStart
-            }
+            _ if self.handles.namespaces.tables().stores.len() == 1 => Occasion::LoneStart,
             _ => Occasion::MemberStart,
         }
     }

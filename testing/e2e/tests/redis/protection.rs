@@ -224,6 +224,17 @@ async fn no_request_or_restore_makes_a_protected_namespace_evict() {
         let error = client.set_quota(quota.with_policy("allkeys-lru").unwrap()).await.unwrap_err();
         assert_protected(&error.message, name);
     }
+
+    // A protected cache can neither take the backup's limits, nor be trusted to hold its keys within its own.
+    flaredb(cluster, "ns create tiny --protect --max-bytes 1 --evict allkeys-lru").await;
+    let restore = format!("backup restore {file} -n pages --as tiny");
+    let args = Vec::from_iter(restore.split(' '));
+    cluster.cli_says(0, &args, "--no-protect").await;
+    assert!(client.get("tiny", "k", Default::default()).await.is_err());
+    flaredb(cluster, "ns update tiny --no-protect").await;
+    flaredb(cluster, &restore).await;
+    assert_eq!(flaredb(cluster, "-n tiny get k").await.trim(), "v");
+
     let json = [("content-type".to_owned(), "application/json".to_owned())];
     let (path, body) = ("/v1/namespaces/pages/quota", br#"{"max_keys":200,"max_bytes":1}"#);
     assert_eq!(

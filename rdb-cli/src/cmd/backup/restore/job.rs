@@ -237,11 +237,16 @@ impl Job<'_> {
                 evict: Some(quota.evict),
                 evict_order: quota.evict_order,
             };
+            // A cache that kept its own limits could evict the restored keys.
+            let evicts =
+                client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evicts());
             match client.set_quota(request).await {
-                Err(error) if error.metadata.contains_key("protected") => exit::note(&format!(
-                    "flaredb: {} is restored without the backup's quota: {error}",
-                    run.name
-                )),
+                Err(error) if error.metadata.contains_key("protected") && !evicts => {
+                    exit::note(&format!(
+                        "flaredb: {} is restored without the backup's quota: {error}",
+                        run.name
+                    ))
+                }
                 result => drop(result?),
             }
         } else if let Some(quota) = client.describe_namespace(&run.name).await?.quota {

@@ -3,12 +3,17 @@
 //! The policies belong to the cluster, and a file only to one store. That file may be out of date, so in a cluster it
 //! takes effect only when somebody edits or reloads it.
 
-use rdb_proto::policies::DIRECTIVES;
+use rdb_proto::policies::{DIRECTIVES, Directive};
 use rdb_proto::raft::NamespaceRow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Values by the name of their directive.
 pub(super) type Directives = BTreeMap<String, String>;
+
+/// The directives that take effect together. A size with another policy than its own could evict what neither would.
+pub(super) fn groups() -> [&'static [Directive]; 2] {
+    [&DIRECTIVES[..2], &DIRECTIVES[2..]]
+}
 
 /// Why a store considers its directives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +22,7 @@ pub(super) enum Occasion {
     Join,
     /// A start in a cluster applies those that are new or edited.
     MemberStart,
-    /// A lone store applies all, as Redis does.
+    /// A lone store also applies the others again, as Redis does, but not those that it joined a cluster with.
     LoneStart,
     /// A reload applies all.
     Reload,
@@ -53,21 +58,24 @@ impl History {
     /// The values that every database is to get, and the history after that.
     pub(super) fn plan(&self, file: &Directives, occasion: Occasion) -> (Directives, History) {
         let (mut due, mut applied) = (Directives::new(), BTreeSet::new());
-        for (name, value_in) in DIRECTIVES {
-            let was_applied = self.applied.contains(name);
-            let Some(value) = file.get(name) else {
-                due.extend(
-                    was_applied.then(|| (name.to_owned(), value_in(&NamespaceRow::default()))),
-                );
-                continue;
-            };
-            let is_due = match occasion {
+        for group in groups() {
+            let given = || group.iter().filter_map(|(name, _)| file.get_key_value(*name));
+            let is_due = given().any(|(name, value)| match occasion {
                 Occasion::Join => false,
-                Occasion::MemberStart => self.seen.get(name).map_or(!was_applied, |it| it != value),
-                Occasion::LoneStart | Occasion::Reload => true,
-            };
-            due.extend(is_due.then(|| (name.to_owned(), value.clone())));
-            applied.extend((is_due || was_applied).then(|| name.to_owned()));
+                Occasion::Reload => true,
+                Occasion::LoneStart if self.applied.contains(name) => true,
+                Occasion::LoneStart | Occasion::MemberStart => self.seen.get(name) != Some(value),
+            });
+            for (name, value_in) in group {
+                let was_applied = self.applied.contains(*name);
+                let value = match file.get(*name) {
+                    Some(value) => is_due.then(|| value.clone()),
+                    None => was_applied.then(|| value_in(&NamespaceRow::default())),
+                };
+                due.extend(value.map(|value| ((*name).to_owned(), value)));
+                let stays = file.contains_key(*name) && (is_due || was_applied);
+                applied.extend(stays.then(|| (*name).to_owned()));
+            }
         }
         (due, History { seen: file.clone(), applied })
     }
@@ -95,6 +103,8 @@ mod tests {
     fn the_lines_that_a_store_joined_with_change_nothing_even_when_they_are_removed() {
         check("", &[(Join, CACHE, ""), (MemberStart, CACHE, ""), (MemberStart, "", "")]);
         check("", &[(Join, CACHE, ""), (Reload, "", "")]);
+        // A recovery has left it alone.
+        check("", &[(Join, CACHE, ""), (LoneStart, CACHE, "")]);
         check("", &[(Join, CACHE, ""), (Reload, CACHE, CACHE), (Reload, "", RESET)]);
     }
 
@@ -104,7 +114,7 @@ mod tests {
         let steps = [
             (MemberStart, CACHE, CACHE),
             (MemberStart, CACHE, ""),
-            (MemberStart, edited, "maxmemory 7"),
+            (MemberStart, edited, edited),
             (LoneStart, edited, edited),
             (MemberStart, "", RESET),
             (LoneStart, "", ""),
@@ -113,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn the_history_of_release_0_5_0_counts_as_applied() {
+    fn the_history_of_release_0_5_0_lacks_values_so_any_may_be_an_edit() {
         let stored = "maxmemory\nmaxmemory-policy\n";
-        check(stored, &[(MemberStart, CACHE, ""), (MemberStart, "", RESET)]);
+        check(stored, &[(MemberStart, CACHE, CACHE), (MemberStart, CACHE, "")]);
         check(stored, &[(MemberStart, "", RESET)]);
     }
 }
