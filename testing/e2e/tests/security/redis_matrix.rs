@@ -35,7 +35,7 @@ const COMMANDS: [(&str, &str); 31] = [
     ("COMMAND GETKEYSANDFLAGS SET k v", ANY_TOKEN),
     ("COMMAND LIST FILTERBY ACLCAT hash", ANY_TOKEN),
     ("CONFIG GET timeout", ANY_TOKEN),
-    ("CONFIG SET protected-mode no", ANY_TOKEN),
+    ("CONFIG SET protected-mode yes", ANY_TOKEN),
     ("CONFIG SET timeout 10#", ROOT),
     ("CONFIG SET maxclients 10#", ROOT),
     ("CONFIG SET hz 10#", ROOT),
@@ -79,7 +79,12 @@ async fn each_administrative_command_needs_its_grant_on_every_redis_port() {
                 redis.expect(&[(&format!("AUTH {secret}"), "+OK")]).await;
             }
             number += 1;
-            let denied = ["SHUTDOWN NOSAVE", "CONFIG SET requirepass new", "ACL LOAD"];
+            let denied = [
+                "SHUTDOWN NOSAVE",
+                "CONFIG SET requirepass new",
+                "CONFIG SET protected-mode no",
+                "ACL LOAD",
+            ];
             let denied = denied.into_iter().filter(|_| *name != ROOT).map(|it| (it, ROOT));
             for (command, allowed) in denied.chain(COMMANDS) {
                 let expected = match secret {
