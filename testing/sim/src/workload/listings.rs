@@ -1,4 +1,4 @@
-//! Redis jobs that each add a key and list its group, and `FLUSHDB`, also against protection.
+//! Redis jobs that each add a key and list its group, and `FLUSHDB`. A flush and eviction are also tried against protection.
 //!
 //! The jobs of a burst name different keys, so their batches overlap. Only the commit's check of the listing orders them.
 
@@ -9,6 +9,7 @@ use crate::invariants::outcomes::Outcomes;
 use crate::operator::Operator;
 use futures::future::join_all;
 use rand::RngExt;
+use rdb_proto::raft::{Eviction, SetQuota};
 use rdb_redis::reply::Reply;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub(crate) const LISTED: &str = "listed";
 /// Every key starts with this.
 pub(crate) const KEY_PREFIX: &str = "{listed";
 const NAME: &str = "listings are serializable";
-const PROTECTED: &str = "a protected namespace is not flushed";
+const PROTECTED: &str = "a protected namespace is neither flushed nor made a cache";
 const GROUPS: usize = 4;
 
 /// The only client of its namespace.
@@ -70,6 +71,16 @@ impl Listings {
                 client.env.findings.report(PROTECTED, format!("store {store}: {replies:?}"))
             }
             Err(error) => self.is_flush_in_flight |= error.maybe_applied,
+        }
+        let (namespace, evict) = (LISTED.to_owned(), Some(Eviction::AllkeysLru.into()));
+        let cache = SetQuota { namespace, max_keys: Some(1), evict, ..Default::default() };
+        match self.operator.set_quota(cache).await {
+            Ok(()) => client
+                .env
+                .findings
+                .report(PROTECTED, "it has accepted a quota that evicts".to_owned()),
+            Err(why) if why.contains("--no-protect") => self.counts.add("evictions refused"),
+            Err(_) => {}
         }
         self.may_lift = self.operator.protect(LISTED, false).await.is_err();
     }
