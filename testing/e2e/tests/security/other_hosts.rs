@@ -111,8 +111,9 @@ fn another_host_can_neither_join_nor_pose_as_a_member() {
         let (cluster, _ports) = start_lone(&[]).await;
         let target = from_outside(cluster.addr(0));
         for flag in ["--join", "--peer"] {
-            let mut outsider = Cluster::prepare(2, &["--insecure"]);
+            let mut outsider = Cluster::prepare(2, &[]);
             let node = outsider.node_mut(1);
+            node.set_env(vec![("FLAREDB_AUTH__INSECURE".to_owned(), "true".to_owned())]);
             node.remove_flag("--peer");
             node.set_flag(flag, &format!("{}{target}", if flag == "--peer" { "1=" } else { "" }));
             outsider.launch(1);
