@@ -10,6 +10,9 @@ use rdb_proto::collections::element::{Field, Kind, StreamId};
 use rdb_proto::collections::{self, ReadResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::schema::{
+    KnownFormat, ObjectBuilder, OneOfBuilder, Schema, SchemaFormat, Type,
+};
 
 /// A collection's type, its size and a page of its elements.
 #[derive(Debug, Serialize, ToSchema)]
@@ -75,9 +78,21 @@ pub struct ElementEdit {
     /// Without it, the element is removed.
     #[schema(format = Byte)]
     pub new_base64: Option<String>,
-    /// The `version` of the page that showed the element, which must not have been written since. A list must not have changed at all.
-    #[schema(value_type = Option<super::txn::Unsigned>)]
+    /// The version that the user has seen.
+    #[schema(schema_with = version_schema)]
     pub version: Option<Number>,
+}
+
+fn version_schema() -> Schema {
+    let of_type = |kind: Type| ObjectBuilder::new().schema_type(kind);
+    OneOfBuilder::new()
+        .description(Some(
+            "The `version` of the page that showed the element, which must not have been written since. A list must not have changed at all.",
+        ))
+        .item(of_type(Type::String).pattern(Some("^0*[0-9]{1,19}$")))
+        .item(of_type(Type::Integer).minimum(Some(0)).format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64))))
+        .item(of_type(Type::Null))
+        .into()
 }
 
 /// A change of a whole key.
