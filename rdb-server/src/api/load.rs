@@ -9,9 +9,10 @@ use crate::namespace::Namespaces;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::LoadRequest;
+use rdb_redis::acl::Rules;
 use rdb_redis::elements::{EDIT, EDIT_KEY, Edit, KeyEdit};
 use rdb_redis_server::{Redis, kind_of};
-use rdb_request::access::Principal;
+use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
 use rdb_runtime::error::{Error, Outcome};
@@ -101,6 +102,7 @@ impl LoadService {
     }
 
     /// The code of a namespace's libraries. Like an export of all its keys, it needs the grant to read them.
+    /// A Redis user has that grant with `@read`, which shows no code over Redis, so its rules are checked too.
     pub(crate) async fn libraries(
         &self,
         context: &RequestContext,
@@ -114,9 +116,22 @@ impl LoadService {
                 .libraries_of(name_of(namespace))
                 .iter()
                 .map(|it| it.source.clone())
-                .collect())
+                .collect::<Vec<_>>())
         };
-        self.gate.run(context, Operation::Scan.on(namespace).prefix(&[]), work).await
+        let call = || Operation::Scan.on(namespace).prefix(&[]);
+        let (caller, sources) = self.gate.run_as(context, call(), work).await?;
+        if let Some((user, rules)) = caller.rules().filter(|_| !sources.is_empty())
+            && !["list", "dump"].iter().any(|it| Rules::of(rules).allows("function", it))
+        {
+            let text = format!(
+                "namespace {} has functions, and user {user} needs +function|list or +function|dump to read them",
+                name_of(namespace)
+            );
+            let error = Error::permission_denied(text);
+            let error = self.access.deny(context, caller.token(), &call(), error);
+            return Err(ApiError::new(error, true));
+        }
+        Ok(sources)
     }
 
     async fn load_elements(&self, context: &RequestContext, request: LoadRequest) -> ApiResult<()> {

@@ -10,13 +10,16 @@ use rdb_e2e::resp::{self, Resp};
 use rdb_testkit::process::clean;
 use tonic::Code;
 
-/// The result of a read over gRPC.
-pub(super) async fn read_as(cluster: &Cluster, login: Option<(&str, &str)>, key: &str) -> Code {
+pub(super) fn client_as(cluster: &Cluster, login: Option<(&str, &str)>) -> Client {
     let credentials =
         login.map(|(user, password)| Credentials::default().with_password(user, password));
     let options = ClientOptions::new(cluster.endpoints());
-    let client = Client::with_credentials(options, &credentials.unwrap_or_default()).unwrap();
-    client
+    Client::with_credentials(options, &credentials.unwrap_or_default()).unwrap()
+}
+
+/// The result of a read over gRPC.
+pub(super) async fn read_as(cluster: &Cluster, login: Option<(&str, &str)>, key: &str) -> Code {
+    client_as(cluster, login)
         .get("default", key.to_owned(), ReadOptions::default())
         .await
         .map_or_else(|it| it.code, |_| Code::Ok)

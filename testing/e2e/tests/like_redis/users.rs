@@ -1,7 +1,7 @@
 //! Compares ACL rules with Valkey's, and tests them on every path of a cluster.
 
 use super::Server;
-use super::passwords::read_as;
+use super::passwords::{client_as, read_as};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -250,6 +250,32 @@ async fn rules_cannot_be_avoided_through_grpc_and_survive_a_backup() {
     }
     let steps = [("AUTH Writer pw", "+OK"), ("SET k v", "+OK"), ("GET k", "-NOPERM")];
     Resp::connect(ports[1][0].addr()).await.expect(&steps).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grpc_shows_the_code_of_functions_only_to_users_who_can_see_it_over_redis() {
+    let mut cluster = Cluster::prepare(1, &["--requirepass", "admin"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.launch(0);
+    cluster.wait_ready(0).await;
+    let mut admin = Resp::connect(ports[0].addr()).await;
+    let steps = [
+        ("AUTH admin", "+OK"),
+        ("SET k v", "+OK"),
+        ("ACL SETUSER reader on >pw ~* +@read", "+OK"),
+        ("ACL SETUSER lister on >pw ~* +@read +function|list", "+OK"),
+        ("ACL SETUSER dumper on >pw ~* +@read +function|dump", "+OK"),
+    ];
+    admin.expect(&steps).await;
+    let count_as = async |user| {
+        let libraries = client_as(&cluster, Some((user, "pw"))).libraries("default").await;
+        libraries.map(|it| it.len()).map_err(|it| it.code)
+    };
+    // An export asks for the libraries, and must work where there are none.
+    assert_eq!(count_as("reader").await, Ok(0));
+    admin.load_library().await;
+    assert_eq!(count_as("reader").await, Err(Code::PermissionDenied));
+    assert_eq!((count_as("lister").await, count_as("dumper").await), (Ok(1), Ok(1)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
