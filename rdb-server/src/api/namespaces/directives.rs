@@ -142,17 +142,13 @@ impl DirectiveService {
         for namespace in databases(&config, &namespaces.tables()).namespaces().into_values() {
             for group in history::groups() {
                 let row = namespaces.tables().namespace(&namespace).cloned().unwrap_or_default();
-                let (mut wanted, mut changes) = (Directives::new(), Vec::new());
-                for (name, value_in) in group {
-                    let from = value_in(&row);
-                    if let Some(to) = due.get(*name).filter(|to| **to != from) {
-                        changes.push(format!("{name} {from:?} became {to:?}"));
-                        wanted.insert((*name).to_owned(), to.clone());
-                    }
-                }
+                let wanted = history::missing_in(&row, group, &file, &due);
                 if wanted.is_empty() {
                     continue;
                 }
+                let changes = Vec::from_iter(group.iter().filter_map(|(name, value_in)| {
+                    Some(format!("{name} {:?} became {:?}", value_in(&row), wanted.get(*name)?))
+                }));
                 match self.set(&namespace, &wanted, deadline(&config)).await {
                     Ok(()) => changes.into_iter().for_each(|change| {
                         report.changes.entry(change).or_default().push(namespace.clone());

@@ -150,6 +150,31 @@ async fn a_reload_applies_the_file_and_reports_the_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_with_only_a_size_or_a_policy_does_not_borrow_the_other() {
+    let (mut cluster, file) = filled_store("maxmemory 1gb").await;
+    file.connect().await.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
+    // A line that changes nothing leaves the other setting alone.
+    cluster.kill(0);
+    cluster.restart(0).await;
+    let mut redis = file.connect().await;
+    let cache = r#"["maxmemory", "1073741824", "maxmemory-policy", "allkeys-lru"]"#;
+    redis.expect(&[(GET, cache)]).await;
+
+    file.write("maxmemory 10kb");
+    flaredb(&cluster, 0, "reload").await;
+    let full = r#"["maxmemory", "10240", "maxmemory-policy", "noeviction"]"#;
+    redis.expect(&[(GET, full), ("DBSIZE", ":300")]).await;
+
+    file.write("");
+    flaredb(&cluster, 0, "reload").await;
+    redis.expect(&[("CONFIG SET maxmemory 10kb", "+OK")]).await;
+    file.write("maxmemory-policy allkeys-lru");
+    flaredb(&cluster, 0, "reload").await;
+    let unlimited = r#"["maxmemory", "0", "maxmemory-policy", "allkeys-lru"]"#;
+    redis.expect(&[(GET, unlimited), ("DBSIZE", ":300")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_maxmemory_starts_although_a_database_was_deleted() {
     let (mut cluster, file) = filled_store("maxmemory 1mb").await;
     flaredb(&cluster, 0, "ns delete db3 --yes").await;
