@@ -76,6 +76,12 @@ pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
     })
 }
 
+/// Whether the configuration makes every caller log in. Users that cannot be read count too, since they stop the start.
+pub(crate) fn declares_login(config: &Config) -> bool {
+    config.auth.root_token_file.is_some()
+        || Declarations::load(&config.auth).ok().is_none_or(|it| it.close_default())
+}
+
 /// Whether other machines may be served without a password or token.
 pub(crate) fn is_exposed(config: &Config) -> bool {
     let own = [config.store.addr, config.store.http_addr].into_iter();

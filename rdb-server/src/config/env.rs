@@ -42,8 +42,7 @@ const SEPARATOR: &str = "__";
 
 /// Returns this process's `FLAREDB_*` variables, to pass to [`super::load`].
 ///
-/// Invalid UTF-8 is replaced, where `std::env::vars` would panic. This is the module's only impure
-/// function.
+/// Invalid UTF-8 is replaced, where `std::env::vars` would panic.
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .map(|(name, value)| {
@@ -91,21 +90,19 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
 
 /// Whether an unknown variable may hold a credential. Kubernetes sets harmless ones for a service such as `flaredb-users`.
 fn names_credential(suffix: &str) -> bool {
-    const WORDS: [&str; 7] =
-        ["acl", "aclfile", "pass", "password", "requirepass", "token", "users"];
-    let has = |words: &[&str]| suffix.split('_').any(|word| words.contains(&word));
-    let is_in_section = suffix.starts_with("auth__") || suffix.starts_with("tls__");
-    is_in_section || (has(&WORDS) && !has(&["port", "service"]))
+    const PARTS: [&str; 7] = ["acl", "auth", "pass", "secret", "tls", "token", "user"];
+    let is_injected = !suffix.contains(SEPARATOR)
+        && (suffix.ends_with("_service_host") || suffix.split('_').any(|word| word == "port"));
+    !is_injected && PARTS.iter().any(|part| suffix.contains(part))
 }
 
 /// Reports a password for the CLI that the owner may have meant for a store which has none.
 pub(crate) fn check_client_password(variables: &BTreeMap<String, String>, builder: &mut Builder) {
-    let auth = &builder.config.auth;
-    if auth.declares_users() || auth.root_token_file.is_some() {
-        return;
-    }
     let is_set = |name: &&str| variables.get(*name).is_some_and(|it| !it.is_empty());
     for name in ["FLAREDB_PASSWORD", "FLAREDB_PASSWORD_FILE"].into_iter().filter(is_set) {
+        if crate::security::declares_login(&builder.config) {
+            return;
+        }
         let own = name.replace("PASSWORD", "AUTH__REQUIREPASS");
         let why = format!("only the CLI reads it: set {own} to protect this store, or unset it");
         // A shell that has it for another cluster can still start a store for its own host.

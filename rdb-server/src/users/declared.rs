@@ -166,6 +166,13 @@ impl Declarations {
             || self.users.get(DEFAULT_USER).is_some_and(|it| is_restricted(it))
     }
 
+    /// Whether they keep a caller without a password from being `default`.
+    pub(crate) fn close_default(&self) -> bool {
+        let row = self.users.get(DEFAULT_USER).and_then(|words| preview(DEFAULT_USER, words).ok());
+        !self.password.is_empty()
+            || row.and_then(|it| it.user).is_some_and(|it| it.is_off || !it.takes_any_password)
+    }
+
     /// Whether `auth.users` or the ACL file leaves `default` with a password.
     fn has_default_password(&self) -> bool {
         let row = self.users.get(DEFAULT_USER).and_then(|words| preview(DEFAULT_USER, words).ok());

@@ -119,6 +119,10 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
             "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --check-config",
             "set FLAREDB_AUTH__REQUIREPASS",
         ),
+        (
+            "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --acl-user 'app on' --check-config",
+            "set FLAREDB_AUTH__REQUIREPASS",
+        ),
         ("store --appendonly 'yes requirepass hunter2'", "'yes' or 'no'"),
         ("echo appendonly yes requirepass hunter2 >file; store file", "it takes one value"),
         ("echo bind 127.0.0.1 requirepass hunter2 >file; store file", "must be addresses"),
@@ -130,12 +134,25 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         ("store --tls-ca <(echo) --tls-cert a --tls-key b", "must be a regular file"),
         ("FLAREDB_AUTH_REQUIREPASS=hunter2 store", "did you mean FLAREDB_AUTH__REQUIREPASS?"),
         ("FLAREDB_REQUIREPASS=hunter2 store", "meant to protect the store"),
+        ("FLAREDB_PASSWD=hunter2 store", "meant to protect the store"),
+        ("FLAREDB_AUTH=hunter2 store", "meant to protect the store"),
+        ("FLAREDB_SERVICE_PASSWORD=hunter2 store", "meant to protect the store"),
     ] {
         store.launch_by(line);
         assert!(!store.exit().await.success(), "{line}");
         let log = store.log();
         assert!(log.contains(words) && !log.contains("hunter2"), "{line}: {log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn variables_for_the_cli_or_from_kubernetes_do_not_stop_a_protected_store() {
+    let mut store = Server::flaredb();
+    store.launch_by(
+        "FLAREDB_PASSWORD=hunter2 FLAREDB_AUTH_SERVICE_HOST=10.0.0.1 FLAREDB_USERS_PORT_80_TCP_PROTO=tcp \
+         store --insecure --http-addr 0.0.0.0:0 --acl-user 'default on >hunter2 ~* +@all' --check-config",
+    );
+    assert!(store.exit().await.success(), "{}", store.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
