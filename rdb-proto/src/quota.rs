@@ -71,6 +71,18 @@ impl Quota {
         self.evict() != Eviction::None && (self.max_keys > 0 || self.max_bytes > 0)
     }
 
+    /// Whether it may evict keys that were safe under `old`: it turns eviction on, or extends it to all keys.
+    pub fn widens_eviction(&self, old: &Quota) -> bool {
+        let takes_all = |it: &Quota| it.evict() == Eviction::AllkeysLru;
+        self.evicts() && (!old.evicts() || (takes_all(self) && !takes_all(old)))
+    }
+
+    /// Whether it [widens eviction](Quota::widens_eviction), or lowers a size that eviction keeps.
+    pub fn evicts_more(&self, old: &Quota) -> bool {
+        let mut limits = self.size_limits().into_iter().zip(old.size_limits());
+        self.widens_eviction(old) || (self.evicts() && limits.any(|(new, old)| new < old))
+    }
+
     /// `max_keys` and `max_bytes`, with the highest number for no limit.
     pub fn size_limits(&self) -> [u64; 2] {
         [self.max_keys, self.max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit })

@@ -20,7 +20,7 @@ use rdb_server::json;
 use rdb_status::text::mode;
 use rdb_types::keyspace::Classes;
 use rdb_types::sharding::SLOT_SHARDS;
-use rdb_types::{Atomics, Durability, Mode, Policies, Reads};
+use rdb_types::{Atomics, Durability, Mode, Policies, Reads, Reason};
 use serde_json::{Value, json};
 use set_mode::SetMode;
 use std::process::ExitCode;
@@ -253,24 +253,54 @@ pub(crate) struct PolicyArgs {
 }
 
 impl PolicyArgs {
-    /// Fails if this would make a cache of the namespace, and evict most of it.
-    async fn check_eviction(&self, client: &Client, name: &str) -> Result<(), Error> {
+    /// A namespace with its quota before and after this change. `None` if it does not exist, or its sizes and eviction stay.
+    async fn quota_change(
+        &self,
+        client: &Client,
+        name: &str,
+    ) -> Result<Option<(raft::Namespace, [raft::Quota; 2])>, Error> {
         if self.max_bytes.or(self.max_keys).is_none() && self.evict.is_none() {
-            return Ok(());
+            return Ok(None);
         }
-        let raft::Namespace { name, keys, bytes, quota, .. } =
-            client.describe_namespace(name).await?;
-        let old = quota.unwrap_or_default();
+        let namespace = match client.describe_namespace(name).await {
+            Err(error) if error.reason == Some(Reason::NamespaceNotFound) => return Ok(None),
+            described => described?,
+        };
+        let old = namespace.quota.unwrap_or_default();
         let new = raft::Quota {
             max_bytes: self.max_bytes.unwrap_or(old.max_bytes),
             max_keys: self.max_keys.unwrap_or(old.max_keys),
             evict: self.evict.as_ref().and_then(|it| it.evict).unwrap_or(old.evict),
             ..old
         };
+        Ok(Some((namespace, [old, new])))
+    }
+
+    /// Fails if the namespace exists, and this could evict its keys.
+    async fn check_creation(&self, client: &Client, name: &str) -> Result<(), Error> {
+        match self.quota_change(client, name).await? {
+            Some((it, [old, new]))
+                if new.evicts_more(&old) && (it.keys > 0 || it.missing_regions > 0) =>
+            {
+                Err(Error::Usage(format!(
+                    "namespace {name} already exists, and this quota could evict its keys. If you intend that, use `flaredb ns update`"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if this could evict most of the namespace, including keys that were safe.
+    async fn check_eviction(&self, client: &Client, name: &str) -> Result<(), Error> {
+        let Some((raft::Namespace { keys, bytes, .. }, [old, new])) =
+            self.quota_change(client, name).await?
+        else {
+            return Ok(());
+        };
         let [max_keys, max_bytes] = new.size_limits();
-        match new.evicts() && !old.evicts() && (max_keys < keys / 2 || max_bytes < bytes / 2) {
+        match new.widens_eviction(&old) && (max_keys < keys / 2 || max_bytes < bytes / 2) {
             true => Err(Error::Usage(format!(
-                "namespace {name} has {keys} keys and {bytes} bytes, so this quota could evict most of it. If you intend that, use `flaredb ns update` with --yes"
+                "namespace {name} has {keys} keys and {bytes} bytes, so this quota could evict most of it. If you intend that, add --yes"
             ))),
             false => Ok(()),
         }
@@ -340,10 +370,11 @@ impl Ns {
         match self {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
+                create.policies.check_creation(&client, &create.name).await?;
                 let policies = create.policies.change().apply_to(Policies::default());
                 let atomics = create.policies.atomics.map(|it| it.to_string()).unwrap_or_default();
                 let ms = |bound: Duration| i64::try_from(bound.as_millis()).unwrap_or(i64::MAX);
-                // A protected namespace cannot start to evict, so a cache is protected once it has its quota.
+                // A protected namespace cannot start to evict, so a cache is protected after its quota, even if that fails.
                 let protects_last = create.policies.protect && create.policies.evict.is_some();
                 let request = raft::CreateNamespaceRequest {
                     name: create.name,
@@ -361,13 +392,13 @@ impl Ns {
                     slot_shards: create.slot_shards.unwrap_or(0),
                 };
                 let made = client.create_namespace_from(request).await?;
-                create.policies.check_eviction(&client, &made.name).await?;
                 replicas::warn_of_new(&made);
-                let mut made = create.policies.set_others(&client, made).await?;
+                let name = made.name.clone();
+                let mut made = create.policies.set_others(&client, made).await;
                 if protects_last {
-                    made = client.set_protected(&made.name, true).await?;
+                    made = made.and(client.set_protected(&name, true).await.map_err(Error::from));
                 }
-                show_namespace(shared, &made)?;
+                show_namespace(shared, &made?)?;
             }
             Ns::Describe { name } => {
                 let namespace = client.describe_namespace(&name).await?;

@@ -9,7 +9,7 @@
 use super::namespaces::is_unchanged;
 use super::{MetaState, Rows, not_found};
 use rdb_proto::convert;
-use rdb_proto::raft::{self, Eviction, NamespaceRow, Quota};
+use rdb_proto::raft::{self, NamespaceRow, Quota};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 
@@ -27,7 +27,7 @@ impl MetaState {
     fn check_policies(&self, new: &NamespaceRow) -> Result<(), Error> {
         let old = self.existing(&new.name)?;
         let [before, after] = [old, new].map(|row| row.quota.unwrap_or_default());
-        match old.is_protected() && evicts_more(before, after) {
+        match old.is_protected() && after.evicts_more(&before) {
             true => Err(protected(&old.name, "start to evict keys, or evict more")),
             false => Ok(()),
         }
@@ -110,13 +110,6 @@ fn with_quota(row: &NamespaceRow, command: &raft::SetQuotaCommand) -> NamespaceR
         evict_order: command.evict.map_or(old.evict_order, |_| command.evict_order),
     };
     NamespaceRow { quota: (quota != Quota::default()).then_some(quota), ..row.clone() }
-}
-
-/// Whether a change turns eviction on, extends it to all keys, or lowers a size that it keeps.
-fn evicts_more(old: Quota, new: Quota) -> bool {
-    let widens = new.evict() == Eviction::AllkeysLru && old.evict() != Eviction::AllkeysLru;
-    let shrinks = new.size_limits().into_iter().zip(old.size_limits()).any(|(new, old)| new < old);
-    new.evicts() && (!old.evicts() || widens || shrinks)
 }
 
 fn protected(name: &str, forbidden: &str) -> Error {

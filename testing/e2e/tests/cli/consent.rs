@@ -79,12 +79,26 @@ async fn neither_a_tiny_cache_nor_an_empty_name_empties_a_namespace() {
     let cache = |verb, rest: &[&'static str]| {
         [&["ns", verb, "default", "--max-bytes", "512", "--evict", "allkeys-lru"], rest].concat()
     };
-    for verb in ["create", "update"] {
-        expect(&at, &cache(verb, &[]), 2, "could evict most of it");
-    }
+    expect(&at, &cache("create", &[]), 2, "use `flaredb ns update`");
+    expect(&at, &cache("update", &[]), 2, "could evict most of it");
     expect(&at, &["del", "-n", "", "--prefix", "key:"], 2, "-n is empty");
     store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory", r#"["maxmemory", "0"]"#)]).await;
     expect(&at, &cache("update", &["--yes"]), 0, "allkeys-lru");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn creating_a_namespace_evicts_no_key_and_a_wider_policy_needs_consent() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    let run = |line: &str, code, text| expect(&at, &Vec::from_iter(line.split(' ')), code, text);
+    repeat(&mut store, 200, "redis.call('SET', 'key:' .. i, i)").await;
+    run("ns create default --protect --max-keys 120 --evict allkeys-lru", 2, "already exists");
+    run("ns update default --max-keys 500 --evict volatile-lru", 0, "volatile-lru");
+    run("ns create default --max-keys 500 --evict volatile-lru", 0, "volatile-lru");
+    run("ns create default --max-keys 120", 2, "already exists");
+    run("ns update default --max-keys 10 --evict allkeys-lru", 2, "could evict most of it");
+    let policy = r#"["maxmemory-policy", "volatile-lru"]"#;
+    store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory-policy", policy)]).await;
 }
 
 #[test]

@@ -55,6 +55,21 @@ fn has_text(dir: &std::path::Path, text: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cache_is_protected_although_its_quota_is_denied() {
+    let mut cluster = Cluster::prepare(1, &["--requirepass", "hunter2"]);
+    let secret = "s".repeat(32);
+    cluster.launch(0);
+    cluster.wait_ready(0).await;
+    std::fs::write(cluster.dir().join("chosen"), &secret).unwrap();
+    flaredb(&cluster, "hunter2", "token create app --grant admin:mine --secret-file chosen");
+    let said =
+        flaredb(&cluster, &secret, "ns create mine --protect --max-keys 9 --evict allkeys-lru");
+    assert!(said.contains("its quota was not set"), "{said}");
+    let said = flaredb(&cluster, &secret, "ns delete mine --yes");
+    assert!(said.contains("mine is protected"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_password_leaves_no_side_door() {
     let mut cluster = Cluster::prepare(1, &["--requirepass", "hunter2"]);
     let ports = resp::add_ports(&mut cluster);
