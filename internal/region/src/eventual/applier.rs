@@ -134,8 +134,8 @@ pub struct EventualApplier<'a> {
     fresh_ids: FreshIds,
     rewritten: Rewritten,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
-    /// The results of `seen_by`. Each element of a large entry asks for the same one.
-    seen_vectors: parking_lot::Mutex<HashMap<(NamespaceId, Dot), VersionVector>>,
+    /// The entries that conflicts have read. Each element of a large entry asks for the same one.
+    logged: parking_lot::Mutex<HashMap<(NamespaceId, Dot), causality::Logged>>,
     own_entries: Vec<OwnEntry>,
     conflicts: ConflictChanges,
     /// See [`EventualApplier::list_hidden_within`].
@@ -197,7 +197,7 @@ impl<'a> EventualApplier<'a> {
             fresh_ids: FreshIds::default(),
             rewritten: Rewritten::default(),
             fresh_entries: HashMap::default(),
-            seen_vectors: Default::default(),
+            logged: Default::default(),
             own_entries: Vec::new(),
             conflicts: ConflictChanges::default(),
             max_hidden_bytes: usize::MAX,

@@ -54,6 +54,11 @@ pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     timestamp.ok().map(Timestamp)
 }
 
+/// Whether the row's write was itself the restore of a conflict.
+pub fn is_lost_restore(row: &ConflictRow) -> bool {
+    restored_by(&row.request_id).is_some()
+}
+
 /// A number that changes with every write that a restore of a key or an element would overwrite. `read` returns tombstones too.
 pub fn last_touched<E>(
     key: &Bytes,

@@ -167,9 +167,12 @@ fn pop_smallest(logs: &mut [Log]) -> Option<MergedRow> {
                 let best =
                     if row.origin == u32::from(log.store.get()) { &row } else { &merged.row };
                 let expiry = (best.expires_at_ms, best.is_field_expiry);
+                // Only a replica that still had the write in its log knows its request.
+                let request_id = (&row.request_id).max(&merged.row.request_id).clone();
                 if row.winner_timestamp > merged.row.winner_timestamp {
                     merged.row = row;
                 }
+                merged.row.request_id = request_id;
                 (merged.row.expires_at_ms, merged.row.is_field_expiry) = expiry;
             }
         }

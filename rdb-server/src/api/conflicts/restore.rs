@@ -484,6 +484,10 @@ impl Restore<'_> {
         if row.from_backup && !rdb_region::eventual::conflicts::is_copy(row) {
             return Ok(Some("it comes from a backup, so later writes to the key are unknown"));
         }
+        // Its winner is a write after the first conflict, which the first restore could not see yet.
+        if conflicts::is_lost_restore(row) {
+            return Ok(Some("it was restored before, and lost to a later write"));
+        }
         let region = self.logs.replica(region)?;
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {

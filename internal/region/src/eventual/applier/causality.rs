@@ -16,6 +16,14 @@ use rdb_proto::raft::{ConflictRow, OriginEntry};
 use rdb_storage::{Family, StorageError};
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, Timestamp, VersionVector};
 
+/// What conflicts need from a write's entry in the origin log.
+#[derive(Clone)]
+pub(super) struct Logged {
+    seen: VersionVector,
+    /// The request id, if the write restores a conflict.
+    restore_id: Bytes,
+}
+
 impl EventualApplier<'_> {
     /// Whether the writer of `incoming` had seen `current`, which is older.
     pub(super) fn incoming_had_seen(
@@ -118,8 +126,12 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         write: Dot,
     ) -> Result<Option<VersionVector>, StorageError> {
-        if let Some(seen) = self.seen_vectors.lock().get(&(namespace, write)) {
-            return Ok(Some(seen.clone()));
+        Ok(self.logged(namespace, write)?.map(|it| it.seen))
+    }
+
+    fn logged(&self, namespace: NamespaceId, write: Dot) -> Result<Option<Logged>, StorageError> {
+        if let Some(logged) = self.logged.lock().get(&(namespace, write)) {
+            return Ok(Some(logged.clone()));
         }
         let stored = match self.fresh_entries.get(&(namespace, write)) {
             Some(encoded) => Some(encoded.clone()),
@@ -133,9 +145,13 @@ impl EventualApplier<'_> {
         };
         let entry = OriginEntry::decode(encoded)
             .map_err(|error| corrupt(self.region, "an entry of a log", error))?;
-        let seen = vector(&entry.seen).unwrap_or_default();
-        self.seen_vectors.lock().insert((namespace, write), seen.clone());
-        Ok(Some(seen))
+        let restore_id = match conflicts::restored_by(&entry.request_id) {
+            Some(_) => Bytes::copy_from_slice(&entry.request_id),
+            None => Bytes::new(),
+        };
+        let logged = Logged { seen: vector(&entry.seen).unwrap_or_default(), restore_id };
+        self.logged.lock().insert((namespace, write), logged.clone());
+        Ok(Some(logged))
     }
 
     /// Whether this write's entry has been truncated from the log.
@@ -211,6 +227,11 @@ impl EventualApplier<'_> {
         reason: &str,
     ) -> Result<(), StorageError> {
         let mut row = conflicts::row(key, loser, winner, reason);
+        if let Some(dot) = conflicts::dot(loser)
+            && let Some(logged) = self.logged(namespace, dot)?
+        {
+            row.request_id = logged.restore_id;
+        }
         // The parts of a merge state have no epoch of their own.
         if row.epoch == 0 {
             row.epoch = self.state(namespace).map_or(0, |state| state.epoch.0);

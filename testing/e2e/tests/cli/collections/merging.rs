@@ -119,6 +119,36 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_lost_to_a_later_write_is_not_repeated_over_it() {
+    let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
+    let at = cluster.addr(0).to_string();
+    run_all(&mut one, &["HSET h kept 1"]).await;
+    json(&at, &["verify", "db1"]);
+    mesh.isolate(2);
+    run_all(&mut alone, &["SET k lost", "HSET h f lost"]).await;
+    // This takes long enough for the next writes to be newer.
+    json(&at, &["ns", "list"]);
+    run_all(&mut one, &["SET k won", "HSET h f won"]).await;
+    mesh.heal();
+    json(&at, &["verify", "db1"]);
+    let lost = ["h.f=lost", "k.-=lost"];
+    listed(&at, &["db1"], &lost).await;
+
+    let restore = ["conflicts", "db1", "restore", "--all"];
+    mesh.isolate(2);
+    assert_eq!(json(&at, &restore)["restored"], "2");
+    json(&at, &["ns", "list"]);
+    run_all(&mut alone, &["SET k later", "HSET h f later"]).await;
+    mesh.heal();
+    json(&at, &["verify", "db1"]);
+    listed(&at, &["db1"], &lost).await;
+    assert_eq!(json(&at, &restore)["skipped"], "2");
+    one.expect(&[("GET k", r#""later""#), ("HGET h f", r#""later""#)]).await;
+    assert_eq!(json(&at, &[&restore[..], &["--overwrite"]].concat())["restored"], "2");
+    one.expect(&[("GET k", r#""lost""#), ("HGET h f", r#""lost""#)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_elements_and_increments_of_an_excluded_store_are_quarantined_and_restorable() {
     let (cluster, mesh, _ports, [mut one, mut late]) = start().await;
     let at = cluster.addr(0).to_string();
