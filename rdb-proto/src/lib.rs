@@ -141,7 +141,8 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 /// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
 /// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, copied conflicts, the records of migrations and archives, lease reads, bounds on staleness and on unreplicated writes, protected namespaces, commits with predecessors, passwords and users, and the LFU and random eviction policies |
-pub const WIRE_MINOR: u32 = 9;
+/// | 10 | protection checked where a quota is applied |
+pub const WIRE_MINOR: u32 = 10;
 /// The oldest minor version that a peer may speak: that of release 0.3.0.
 pub const OLDEST_WIRE_MINOR: u32 = 7;
 /// The first minor version whose stores apply namespace deletions.
@@ -200,6 +201,8 @@ pub const WIRE_MINOR_LEASES: u32 = 9;
 pub const WIRE_MINOR_BOUNDS: u32 = 9;
 /// The first minor version whose stores keep and enforce `Policies.protect`.
 pub const WIRE_MINOR_PROTECTION: u32 = 9;
+/// The first minor version whose stores apply `SetQuotaCommand.respects_protection`.
+pub const WIRE_MINOR_PROTECTED_QUOTAS: u32 = 10;
 /// The first minor version whose stores apply `CollectionWrites.predecessors`, and run linked jobs in order.
 pub const WIRE_MINOR_PREDECESSORS: u32 = 9;
 /// The first minor version whose stores keep `Quota.evict_order`.

@@ -83,8 +83,11 @@ impl Namespaces {
         let quota = Some(raft::Quota { evict, ..Default::default() });
         self.require_policies(NamespaceRow { quota, ..Default::default() }, &[], deadline).await?;
         // Apply decides, but a change that it would reject should not reach the log.
-        let command = request.into();
-        self.tables().check_quota(&command)?;
+        let (mut command, tables) = (raft::SetQuotaCommand::from(request), self.tables());
+        tables.check_quota(&command)?;
+        // An older replica would apply what the others reject.
+        command.respects_protection =
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PROTECTED_QUOTAS, "").is_ok();
         self.regions
             .require(RegionId::META)?
             .propose(command::Kind::SetQuota(command), deadline)

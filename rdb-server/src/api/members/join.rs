@@ -126,6 +126,13 @@ impl MemberService {
         }
         let wire_minor = request.store.as_ref().map_or(0, |it| it.wire_minor);
         crate::cluster::check_release(member.store_id, wire_minor)?;
+        let checked_quotas = rdb_proto::WIRE_MINOR_PROTECTED_QUOTAS;
+        if wire_minor < checked_quotas && view.tables.require_wire_minor(checked_quotas, "").is_ok()
+        {
+            return Err(refused(
+                "every member runs a later release than this store: upgrade it".to_owned(),
+            ));
+        }
         let is_older = wire_minor < rdb_proto::WIRE_MINOR_CANCELS;
         if is_older
             && view.tables.stores.values().any(|row| row.is_draining || row.certificate_id != 0)

@@ -3,12 +3,13 @@
 use crate::compat::{TIMEOUT, client_of, mixed_cluster, released, switch};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use rdb_client::proto::kv;
+use rdb_client::proto::{kv, raft};
 use rdb_client::{PutOptions, ReadOptions, ScanOptions};
 use rdb_e2e::cluster::{Cluster, DATA, META};
 use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_e2e::process::server;
 use rdb_e2e::wait::eventually;
+use rdb_testkit::node::Node;
 use rdb_types::{Mode, Reason};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -140,6 +141,48 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
         .await;
         assert!(!cluster.log(store).contains("panicked"));
     }
+}
+
+/// Release 0.5.0 applies a quota whatever the protection, so a new replica must not reject it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn old_and_new_stores_agree_on_a_quota_that_races_with_protection() {
+    let cluster = mixed_cluster(&[2], &[]).await;
+    cluster.move_leader(META, 0).await;
+    let [new, old] = [0, 2].map(|store| client_of(cluster.addr(store)));
+    for round in 0..10 {
+        let name = format!("race-{round}");
+        new.create_namespace(&name, None, None).await.unwrap();
+        let (max_keys, is_done) = (Cell::new(1_000_000), Cell::new(false));
+        let shrink = async || {
+            while !is_done.get() {
+                let max_keys = Some(max_keys.replace(max_keys.get() - 1));
+                let quota =
+                    raft::SetQuota { namespace: name.clone(), max_keys, ..Default::default() };
+                let _ = new.set_quota(quota.with_policy("allkeys-lru").unwrap()).await;
+            }
+        };
+        let protect = async {
+            // A release before 0.5.0 rules it out.
+            let _ = new.set_protected(&name, true).await;
+            is_done.set(true);
+        };
+        tokio::join!(protect, futures::future::join_all((0..8).map(|_| shrink())));
+        let (ours, theirs) =
+            tokio::join!(new.describe_namespace(&name), old.describe_namespace(&name));
+        assert_eq!(ours.unwrap().quota, theirs.unwrap().quota, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn the_release_cannot_join_once_every_member_is_upgraded() {
+    let mut cluster = mixed_cluster(&[], &[]).await;
+    let mut node = Node::new(&released("rdb-server"), cluster.dir(), 3, &[]).unwrap();
+    node.set_flag("--join", &cluster.addr(0).to_string());
+    cluster.nodes.push(node);
+    cluster.launch(3);
+    cluster.says(3, "every member runs a later release").await;
 }
 
 /// The election timeout is longer than the wait for a new leader, so only a transfer can produce one. Each transfer is
