@@ -262,6 +262,10 @@ check_upgrade_of_open_store() {
   sed -i '/^\[store\]/a addr = "0.0.0.0:50051"' "$config"
   ! said=$(upgrade_from_0_5) || fail "a store that serves other hosts without auth was upgraded"
   [[ $said == *'insecure = true'* && $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]
+  sed -i '/^\[auth\]/a users = ["default on >pw ~* +@all"]' "$config"
+  upgrade_from_0_5 >/dev/null
+  sed -i 's/^users = \["default /users = ["app /' "$config"
+  ! upgrade_from_0_5 >/dev/null || fail "a store whose user default has no password was upgraded"
   sed -i '/^\[auth\]/a insecure = true' "$config"
   upgrade_from_0_5 >/dev/null
   run rdb-server --config /etc/flaredb/flaredb.toml --check-config >/dev/null
