@@ -47,6 +47,12 @@ pub(crate) fn current(auth: &AuthState, name: &str) -> Option<TokenRow> {
     stored.or_else(|| (name == DEFAULT_USER && !auth.row.enabled).then(default_user))
 }
 
+/// Whether this is the row of `default`, and keeps out callers without a password.
+pub(crate) fn closes_default(row: &TokenRow) -> bool {
+    let is_closed = row.user.as_ref().is_some_and(|it| it.is_off || !it.takes_any_password);
+    row.name == DEFAULT_USER && is_closed
+}
+
 /// Whether somebody can log in and manage the users once `changed` is applied.
 pub(crate) fn has_administrator(auth: &AuthState, changed: &[TokenRow], now_ms: u64) -> bool {
     let root = Grant::Root.to_string();

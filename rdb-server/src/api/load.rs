@@ -9,10 +9,9 @@ use crate::namespace::Namespaces;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::LoadRequest;
-use rdb_redis::acl::Rules;
 use rdb_redis::elements::{EDIT, EDIT_KEY, Edit, KeyEdit};
 use rdb_redis_server::{Redis, kind_of};
-use rdb_request::access::{Authorize, Principal};
+use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
 use rdb_runtime::error::{Error, Outcome};
@@ -120,16 +119,11 @@ impl LoadService {
         };
         let call = || Operation::Scan.on(namespace).prefix(&[]);
         let (caller, sources) = self.gate.run_as(context, call(), work).await?;
-        if let Some((user, rules)) = caller.rules().filter(|_| !sources.is_empty())
-            && !["list", "dump"].iter().any(|it| Rules::of(rules).allows("function", it))
-        {
-            let text = format!(
-                "namespace {} has functions, and user {user} needs +function|list or +function|dump to read them",
-                name_of(namespace)
-            );
-            let error = Error::permission_denied(text);
-            let error = self.access.deny(context, caller.token(), &call(), error);
-            return Err(ApiError::new(error, true));
+        if !sources.is_empty() {
+            let (what, commands) = ("read the functions", ["function|list", "function|dump"]);
+            self.access
+                .require_command(context, (&caller, &call()), what, &commands)
+                .map_err(|error| ApiError::new(error, true))?;
         }
         Ok(sources)
     }

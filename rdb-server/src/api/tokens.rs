@@ -92,13 +92,8 @@ impl TokenService {
                 let text = "auth follows the password and the rules of the user default, which may admit anyone. To require a token, restart a store with --root-token-file";
                 return Err(refused(text.to_owned()));
             }
-            let mut unsecured = self.security_statuses().await;
-            unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
-            if !tables.auth.row.enabled && !unsecured.is_empty() {
-                let stores: Vec<_> = unsecured.keys().collect();
-                return Err(refused(format!(
-                    "auth must reach every member, but stores {stores:?} do not respond over TLS: start or remove them first"
-                )));
+            if !tables.auth.row.enabled {
+                self.require_every_member().await?;
             }
             self.commit_auth(Change::Enable(hash.clone()), deadline).await?;
             let change = self.await_confirmation(ROOT, Some((secret, hash)), deadline, true).await;
@@ -112,6 +107,18 @@ impl TokenService {
             Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown))
         };
         self.gate.run(context, Operation::EnableAuth, work).await
+    }
+
+    /// Fails unless every member responds over TLS. One that missed the start of auth would serve anyone when it returns.
+    async fn require_every_member(&self) -> Result<(), Error> {
+        let mut unsecured = self.security_statuses().await;
+        unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
+        match Vec::from_iter(unsecured.into_keys()).as_slice() {
+            [] => Ok(()),
+            stores => Err(refused(format!(
+                "auth must reach every member, but stores {stores:?} do not respond over TLS: start or remove them first"
+            ))),
+        }
     }
 
     /// Creates a token.

@@ -1,8 +1,10 @@
 //! The ports of a store that is waiting for its id. They answer probes, notice members that dial them, and reject everything else as not ready.
 
 use super::grpc::Reply;
+use super::http::Remote;
 use crate::store::discovery::Progress;
 use axum::Router;
+use axum::extract::ConnectInfo;
 use axum::http::StatusCode;
 use axum::routing::get;
 use rdb_proto::raft::join_server::{Join, JoinServer};
@@ -96,10 +98,14 @@ pub async fn serve_grpc<L: Listen>(
     }
 }
 
-/// The routes of the HTTP port.
-pub(crate) fn http_routes(progress: watch::Receiver<Progress>) -> Router {
-    let readyz = async move || {
-        (StatusCode::SERVICE_UNAVAILABLE, format!("[-] cluster: {}\n", progress.borrow().why))
+/// The routes of the HTTP port. The store knows no tokens yet, so only its own host sees why it waits.
+pub(crate) fn http_routes(progress: watch::Receiver<Progress>, is_insecure: bool) -> Router {
+    let readyz = async move |ConnectInfo(remote): ConnectInfo<Remote>| {
+        let why = match is_insecure || remote.origin.is_loopback() {
+            true => progress.borrow().why.clone(),
+            false => "failed; the log gives details".to_owned(),
+        };
+        (StatusCode::SERVICE_UNAVAILABLE, format!("[-] cluster: {why}\n"))
     };
     Router::new()
         .route("/livez", get(async || "ok\n"))

@@ -46,6 +46,7 @@ mod tokens;
 mod txn;
 mod watch;
 
+pub(super) use listener::Remote;
 pub(crate) use listener::serve;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
 pub(crate) use problem::Problem;

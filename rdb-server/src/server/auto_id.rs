@@ -62,7 +62,7 @@ pub(super) async fn resolve(
         duplicate_port(ports.1)?,
         Arc::new(ArcSwap::from_pointee(config.clone())),
         tls.clone(),
-        candidate::http_routes(progress.subscribe()),
+        candidate::http_routes(progress.subscribe(), config.auth.insecure),
         stop.clone(),
     ));
     if let Some(tls) = tls.clone() {

@@ -169,7 +169,7 @@ pub fn prepare<'a>(
         let listener = listen(config.store.http_addr, "store.http_addr", "http-addr").await?;
         let (live, routes) = (
             Arc::new(ArcSwap::from_pointee(config.clone())),
-            candidate::http_routes(progress.subscribe()),
+            candidate::http_routes(progress.subscribe(), config.auth.insecure),
         );
         let mut salvager = Salvager {
             send: &send,

@@ -2,7 +2,7 @@
 //!
 //! A store applies each one when it differs from what the store last applied, so a restart does not undo a later `ACL SETUSER`.
 
-use super::{Editor, Given, MAX_PASSWORD_BYTES, current, requirepass};
+use super::{Editor, Given, MAX_PASSWORD_BYTES, closes_default, current, requirepass};
 use crate::config::AuthConfig;
 use crate::inputs;
 use bytes::Bytes;
@@ -169,8 +169,7 @@ impl Declarations {
     /// Whether they keep a caller without a password from being `default`.
     pub(crate) fn close_default(&self) -> bool {
         let row = self.users.get(DEFAULT_USER).and_then(|words| preview(DEFAULT_USER, words).ok());
-        !self.password.is_empty()
-            || row.and_then(|it| it.user).is_some_and(|it| it.is_off || !it.takes_any_password)
+        !self.password.is_empty() || row.as_ref().is_some_and(closes_default)
     }
 
     /// Whether `auth.users` or the ACL file leaves `default` with a password.

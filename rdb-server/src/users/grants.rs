@@ -16,7 +16,8 @@ const MAX_GRANT_BYTES: usize = 128;
 /// The part of a user's grants that gives nothing beyond its rules. `databases` has the namespace of each number.
 pub(crate) fn implied_grants(user: &RedisUser, databases: &BTreeMap<u32, String>) -> Vec<String> {
     let rules = Rules::of(&user.rules);
-    // A dangerous command, such as KEYS or FLUSHDB, reaches no key that the others do not.
+    // A dangerous command, such as KEYS or FLUSHDB, reaches no key that the others do not. A delete of every key checks the
+    // rules itself.
     let may = |category| rules.allows_category(category, Some("dangerous"));
     if user.is_off || !may("read") {
         return Vec::new();

@@ -9,7 +9,12 @@ use crate::namespace::databases;
 use crate::users::implied_grants;
 use parking_lot::Mutex;
 use rdb_proto::raft::TokenRow;
+use rdb_redis::acl::Rules;
 use rdb_region::meta::auth::Token;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Call;
+use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -24,6 +29,27 @@ struct Derived {
 }
 
 impl Access {
+    /// Denies a call to a Redis user who may run none of these commands, each of which does the same over Redis.
+    pub(in crate::api) fn require_command(
+        &self,
+        context: &RequestContext,
+        (caller, call): (&Principal, &Call<'_>),
+        what: &str,
+        commands: &[&str],
+    ) -> Result<(), Error> {
+        let Some((user, rules)) = caller.rules() else { return Ok(()) };
+        let rules = Rules::of(rules);
+        let is_allowed = |command: &&str| {
+            let (name, argument) = command.split_once('|').unwrap_or((command, ""));
+            rules.allows(name, argument)
+        };
+        if commands.iter().any(is_allowed) {
+            return Ok(());
+        }
+        let text = format!("to {what}, user {user} needs +{}", commands.join(" or +"));
+        Err(self.deny(context, caller.token(), call, Error::permission_denied(text)))
+    }
+
     /// The token as gRPC and HTTP see it on this store.
     pub(in crate::api) fn beyond_redis(&self, stored: &Arc<Token>) -> Arc<Token> {
         let Some(user) = stored.row.user.as_ref().filter(|_| stored.rules().is_some()) else {

@@ -81,6 +81,8 @@ impl KeyService {
         check_lengths(&request)?;
         self.check_txn(context, caller, &request.namespace, &request)?;
         if request.deletes_all_keys() {
+            let (call, commands) = (Operation::Txn.on(&request.namespace), ["flushdb", "flushall"]);
+            self.access.require_command(context, (caller, &call), "delete every key", &commands)?;
             Box::pin(self.namespaces.check_unprotected(&request.namespace, deadline)).await?;
         }
         if let Some((sharded, (one, other))) = crossing {

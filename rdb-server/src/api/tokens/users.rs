@@ -147,6 +147,14 @@ impl TokenService {
                 let text = "nobody could manage the users afterwards: first create one with `on >PASSWORD ~* +@all`";
                 return Err(refused(text.to_owned()));
             }
+            // A configuration has nobody to tell of a refusal, which would leave every store open.
+            if change.declared.is_none()
+                && has_tls
+                && tables.auth.is_open()
+                && rows.iter().any(users::closes_default)
+            {
+                self.require_every_member().await?;
+            }
             if tables.stores.len() == 1 && rows.iter().any(|it| it.name == DEFAULT_USER) {
                 self.access.shut_out_stores(true);
             }

@@ -79,8 +79,8 @@ pub(crate) async fn serve(
 
 /// The two ends of a request's connection.
 #[derive(Clone, Debug)]
-pub(super) struct Remote {
-    pub(super) origin: Arc<Origin>,
+pub(in crate::frontend) struct Remote {
+    pub(in crate::frontend) origin: Arc<Origin>,
     pub(super) listener: SocketAddr,
     close: CancellationToken,
     account: Arc<OnceLock<Arc<Account>>>,

@@ -113,7 +113,9 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         ("store '--masterauth=x --requirepass=hunter2'", "several flags"),
         (r"store $'--data-dir=data\n--requirepass=hunter2'", "several flags"),
         ("store --supervised good.conf", "no auto systemd"),
-        ("store --maxmemory good.conf --maxmemory 1mb", "must be a memory value"),
+        ("store --maxmemory good --maxmemory 1mb", "must be a memory value"),
+        ("store --logfile good.conf", "is a .conf file"),
+        ("store --masterauth good.conf", "is a .conf file"),
         ("store --bind 127.0.0.1 good.conf", "must be addresses"),
         (
             "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --check-config",

@@ -7,6 +7,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, Resp};
+use rdb_proto::kv::TxnRequest;
+use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_testkit::security::Authority;
 use std::collections::BTreeSet;
 use tonic::Code;
@@ -216,6 +218,37 @@ async fn rules_hold_through_every_store_of_a_cluster_and_when_they_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_password_needs_every_store_and_a_later_one_does_not() {
+    let mut cluster = Cluster::prepare(3, &["--resp-plaintext"]);
+    let ca = Authority::create(cluster.dir().join("certs")).unwrap();
+    let ports = resp::add_ports(&mut cluster);
+    for store in 0..3 {
+        ca.secure(cluster.node_mut(store)).unwrap();
+        cluster.launch(store);
+    }
+    let replies = async |commands: &[&str], expected: &str| {
+        super::eventually(super::START, expected, async || {
+            let socket = tokio::net::TcpStream::connect(ports[0].addr()).await;
+            let (mut client, mut reply) =
+                (Resp::over(socket.map_err(|error| error.to_string())?), String::new());
+            for command in commands {
+                reply = client.run(command).await;
+            }
+            super::ensure(reply.contains(expected), reply)
+        })
+        .await;
+    };
+    replies(&["SET k v"], "+OK").await;
+    cluster.kill(2);
+    replies(&["CONFIG SET requirepass pw"], "stores [3] do not respond").await;
+    replies(&["ACL SETUSER app on >pw"], "+OK").await;
+    cluster.launch(2);
+    replies(&["AUTH pw", "CONFIG SET requirepass pw"], "+OK").await;
+    cluster.kill(2);
+    replies(&["AUTH pw", "CONFIG SET requirepass new"], "+OK").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_cannot_be_avoided_through_grpc_and_survive_a_backup() {
     let mut clusters = [(); 2].map(|()| Cluster::prepare(1, &["--requirepass", "admin"]));
     let ports = clusters.each_mut().map(|it| resp::add_ports(it));
@@ -276,6 +309,30 @@ async fn grpc_shows_the_code_of_functions_only_to_users_who_can_see_it_over_redi
     admin.load_library().await;
     assert_eq!(count_as("reader").await, Err(Code::PermissionDenied));
     assert_eq!((count_as("lister").await, count_as("dumper").await), (Ok(1), Ok(1)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_may_not_flush_cannot_delete_the_whole_key_range() {
+    let mut cluster = Cluster::prepare(1, &["--requirepass", "admin"]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.launch(0);
+    cluster.wait_ready(0).await;
+    let steps = [
+        ("AUTH admin", "+OK"),
+        ("ACL SETUSER careful on >pw ~* +@all -@dangerous", "+OK"),
+        ("ACL SETUSER cleaner on >pw ~* +@all -@dangerous +flushdb", "+OK"),
+    ];
+    Resp::connect(ports[0].addr()).await.expect(&steps).await;
+    for (user, start, code) in [
+        ("careful", "\0", Code::PermissionDenied),
+        ("careful", "m", Code::Ok),
+        ("cleaner", "\0", Code::Ok),
+    ] {
+        let delete = Op::DeleteRange(Range { start: start.into(), ..Default::default() });
+        let client = client_as(&cluster, Some((user, "pw")));
+        let done = client.txn("default", TxnRequest::of([delete.into()]), Default::default()).await;
+        assert_eq!(done.map_or_else(|it| it.code, |_| Code::Ok), code, "{user} {start:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -106,6 +106,27 @@ fn protected_mode_ends_the_subscriptions_of_other_hosts() {
 }
 
 #[test]
+fn a_store_without_an_id_names_its_peers_only_to_its_own_host() {
+    with_another_address(async {
+        let mut cluster = Cluster::prepare(2, &[]);
+        let (own, peer) = (cluster.http_addr(0), cluster.addr(1).to_string());
+        let node = cluster.node_mut(0);
+        node.remove_flag("--peer");
+        node.set_flag("--store-id", "auto");
+        node.set_flag("--join", &peer);
+        listen_everywhere(node, "--http-addr", own);
+        cluster.launch(0);
+        eventually(START, "its own host sees the peer", async || {
+            let body = http::get(own, "/readyz").await?.body;
+            ensure(body.contains(&peer), body)
+        })
+        .await;
+        let seen = http::get(from_outside(own), "/readyz").await.unwrap();
+        assert!(seen.status == 503 && !seen.body.contains(&peer), "{}", seen.body);
+    });
+}
+
+#[test]
 fn another_host_can_neither_join_nor_pose_as_a_member() {
     with_another_address(async {
         let (cluster, _ports) = start_lone(&[]).await;
