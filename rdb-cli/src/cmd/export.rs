@@ -229,7 +229,10 @@ impl Export {
             receipt => source::warn_if_behind(namespace, receipt),
         }
         if self.file.prefix.is_none()
-            && client.libraries(namespace).await.is_ok_and(|it| !it.is_empty())
+            && client.libraries(namespace).await.map_or_else(
+                |it| crate::migration::cluster::hides_functions(&it),
+                |it| !it.is_empty(),
+            )
         {
             exit::note(
                 "flaredb: the namespace has functions, which only a backup or an RDB file holds",

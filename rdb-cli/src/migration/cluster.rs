@@ -72,6 +72,11 @@ fn shift(mut record: Record, by_ms: i64) -> Record {
     record
 }
 
+/// Whether a namespace has functions, which the rules of the Redis user keep it from reading.
+pub(crate) fn hides_functions(error: &ClientError) -> bool {
+    error.metadata.contains_key("commands")
+}
+
 /// The code of a namespace's libraries. Release 0.3.0 has none.
 pub(crate) async fn libraries(client: &Client, namespace: &str) -> Result<Vec<Bytes>, ClientError> {
     or_empty(client.libraries(namespace).await)

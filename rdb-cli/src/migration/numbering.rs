@@ -152,9 +152,10 @@ impl Numbering {
         let (used, empty): (Vec<_>, Vec<_>) =
             numbered.into_iter().partition(|it| in_use.contains_key(&it.0));
         let libraries_of = async |name| {
-            cluster::libraries(client, name)
-                .await
-                .or_else(|it| it.is_denied().then(Vec::new).ok_or(it))
+            // A namespace that the caller cannot read is no part of the copy, but one with hidden functions is.
+            cluster::libraries(client, name).await.or_else(|it| {
+                (it.is_denied() && !cluster::hides_functions(&it)).then(Vec::new).ok_or(it)
+            })
         };
         for (_, name) in &used {
             taken.extend(libraries_of(name).await?);

@@ -45,6 +45,7 @@ use rdb_proto::SLOTS_FORMAT;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::{MetaState, shards};
+use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
@@ -163,6 +164,14 @@ impl BackupService {
         let call = call_on(operations, names);
         for other in names.iter().take(names.len().saturating_sub(1)) {
             self.gate.admit(context, &operations.1.on(other)).map_err(ApiError::idempotent)?;
+        }
+        // Admission reports a caller who is not authenticated.
+        if let Ok(caller) = self.access.authenticate(context, operations.1) {
+            let calls = names.iter().map(|name| operations.1.on(name));
+            calls
+                .filter(|call| caller.may(call))
+                .try_for_each(|call| self.access.check_functions(context, &caller, &call))
+                .map_err(ApiError::idempotent)?;
         }
         let operation = call.operation;
         let (caller, items) = self.gate.run_as(context, call, work).await?;

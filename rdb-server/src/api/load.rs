@@ -101,7 +101,6 @@ impl LoadService {
     }
 
     /// The code of a namespace's libraries. Like an export of all its keys, it needs the grant to read them.
-    /// A Redis user has that grant with `@read`, which shows no code over Redis, so its rules are checked too.
     pub(crate) async fn libraries(
         &self,
         context: &RequestContext,
@@ -119,12 +118,7 @@ impl LoadService {
         };
         let call = || Operation::Scan.on(namespace).prefix(&[]);
         let (caller, sources) = self.gate.run_as(context, call(), work).await?;
-        if !sources.is_empty() {
-            let (what, commands) = ("read the functions", ["function|list", "function|dump"]);
-            self.access
-                .require_command(context, (&caller, &call()), what, &commands)
-                .map_err(|error| ApiError::new(error, true))?;
-        }
+        self.access.check_functions(context, &caller, &call()).map_err(ApiError::idempotent)?;
         Ok(sources)
     }
 

@@ -47,7 +47,23 @@ impl Access {
             return Ok(());
         }
         let text = format!("to {what}, user {user} needs +{}", commands.join(" or +"));
-        Err(self.deny(context, caller.token(), call, Error::permission_denied(text)))
+        let error = Error::permission_denied(text).with("commands", commands.join(" "));
+        Err(self.deny(context, caller.token(), call, error))
+    }
+
+    /// Checks a call that returns the code of its namespace's functions. A Redis user has its grant with `@read`, which
+    /// shows no code over Redis.
+    pub(in crate::api) fn check_functions(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        call: &Call<'_>,
+    ) -> Result<(), Error> {
+        if self.namespaces.tables().libraries_of(call.name()).is_empty() {
+            return Ok(());
+        }
+        let what = format!("read the functions of {}", call.name());
+        self.require_command(context, (caller, call), &what, &["function|list", "function|dump"])
     }
 
     /// The token as gRPC and HTTP see it on this store.
