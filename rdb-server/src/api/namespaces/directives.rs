@@ -14,7 +14,7 @@ use crate::namespace::databases;
 use crate::startup::Step;
 use crate::store::StoreCore;
 use history::{Directives, History, Occasion};
-use rdb_proto::raft::SetQuota;
+use rdb_proto::raft::{Quota, SetQuota};
 use rdb_redis_server::directives::Setting;
 use rdb_region::meta;
 use rdb_request::context::{Caller, RequestContext};
@@ -192,6 +192,14 @@ impl DirectiveService {
                     return set.map(drop).map_err(|it| it.error);
                 }
             }
+        }
+        // A file cannot name a limit on keys, so its policy was not meant for one.
+        let tables = self.handles.namespaces.tables();
+        let old = tables.namespace(name).and_then(|it| it.quota).unwrap_or_default();
+        let new = Quota { evict: quota.evict.unwrap_or(old.evict), ..old };
+        if old.max_keys > 0 && new.widens_eviction(&old) {
+            let text = "it would start to evict down to its --max-keys; if you intend that, use `flaredb ns update`";
+            return Err(meta::members::refused(text.to_owned()));
         }
         self.catalog.set_quota(&context, quota).await.map(drop).map_err(|it| it.error)
     }

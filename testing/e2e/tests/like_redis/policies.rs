@@ -175,6 +175,25 @@ async fn a_file_with_only_a_size_or_a_policy_does_not_borrow_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_neither_evicts_to_a_limit_on_keys_nor_stops_a_protected_cache() {
+    let (cluster, file) = filled_store("").await;
+    let mut redis = file.connect().await;
+    flaredb(&cluster, 0, "ns update default --max-keys 10").await;
+    file.write("maxmemory-policy allkeys-lru");
+    assert_has(&flaredb(&cluster, 0, "-o json reload").await, "--max-keys");
+    redis.expect(&[(GET, UNLIMITED), ("DBSIZE", ":300")]).await;
+
+    file.write("");
+    flaredb(&cluster, 0, "reload").await;
+    let protect =
+        "ns update default --max-keys none --max-bytes 1GiB --evict allkeys-lru --protect";
+    flaredb(&cluster, 0, protect).await;
+    file.write("maxmemory 10kb");
+    assert_has(&flaredb(&cluster, 0, "-o json reload").await, "default is protected");
+    redis.expect(&[("SET new v", "+OK"), ("DBSIZE", ":301")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_maxmemory_starts_although_a_database_was_deleted() {
     let (mut cluster, file) = filled_store("maxmemory 1mb").await;
     flaredb(&cluster, 0, "ns delete db3 --yes").await;

@@ -18,15 +18,17 @@ pub(super) fn groups() -> [&'static [Directive]; 2] {
 /// The values of a group that a database lacks.
 ///
 /// Once the file changes one, those that it omits take their defaults, as in Redis. Until then, they stay as they were set.
+/// They also stay in a protected database, which no combination can make evict more.
 pub(super) fn missing_in(
     row: &NamespaceRow,
     group: &[Directive],
     file: &Directives,
     due: &Directives,
 ) -> Directives {
-    let is_replaced = group.iter().any(|(name, value_in)| {
-        file.contains_key(*name) && due.get(*name).is_some_and(|it| *it != value_in(row))
-    });
+    let is_replaced = !row.is_protected()
+        && group.iter().any(|(name, value_in)| {
+            file.contains_key(*name) && due.get(*name).is_some_and(|it| *it != value_in(row))
+        });
     let missing = group.iter().filter_map(|(name, value_in)| {
         let default = || is_replaced.then(|| value_in(&NamespaceRow::default()));
         let value = due.get(*name).cloned().or_else(default)?;
