@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rdb_proto::raft::change_auth::Change;
 use rdb_proto::raft::{SetUsers, TokenRow};
 use rdb_redis_server::store::UserChange;
-use rdb_region::meta::auth::{AuthState, DEFAULT_USER, is_outdated, revoked};
+use rdb_region::meta::auth::{AuthState, DEFAULT_USER, default_user, is_outdated, revoked};
 use rdb_region::meta::members::refused;
 use rdb_request::access::{Authorize, RECHECK_INTERVAL};
 use rdb_request::context::{Caller, RequestContext, hash};
@@ -24,6 +24,14 @@ use tokio::time::{Instant, sleep};
 type Derive = Arc<dyn Fn(&AuthState, &Editor) -> Result<SetUsers, String> + Send + Sync>;
 
 type Rules = Arc<dyn Fn(&AuthState) -> Vec<Bytes> + Send + Sync>;
+
+/// Who asks for a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asker {
+    Client,
+    /// Nobody could be told of a refusal, which would leave every store open.
+    Configuration,
+}
 
 fn of_rows(rows: Vec<TokenRow>) -> SetUsers {
     SetUsers { rows, ..SetUsers::default() }
@@ -95,7 +103,7 @@ impl TokenService {
                 }
                 None => self.declare(self.read_declarations().await?, Apply::All),
             };
-            let rows = self.commit_users(derive, deadline).await?;
+            let rows = self.commit_users(derive, Asker::Client, deadline).await?;
             let pending = self.await_confirmation("", None, deadline, false).await.pending_stores;
             if !pending.is_empty() {
                 tracing::warn!(stores = ?pending, "these stores use the users that they last knew until they reconnect");
@@ -120,7 +128,7 @@ impl TokenService {
                 .map_err(|error| refused(format!("cannot write the ACL file: {error}")))?;
             let derive = self.declare(self.read_declarations().await?, Apply::Nothing);
             drop(turn);
-            self.commit_users(derive, deadline).await.map(drop)
+            self.commit_users(derive, Asker::Client, deadline).await.map(drop)
         };
         let call = Call::from(Operation::ChangeUsers).detail("save".to_owned());
         self.gate.run(context, call, work).await.map_err(|failed| failed.error)
@@ -130,6 +138,7 @@ impl TokenService {
     async fn commit_users(
         &self,
         derive: Derive,
+        asker: Asker,
         deadline: Instant,
     ) -> Result<Vec<TokenRow>, Error> {
         // Hashing is limited to one thread, and this store's changes do not make each other start again.
@@ -147,12 +156,11 @@ impl TokenService {
                 let text = "nobody could manage the users afterwards: first create one with `on >PASSWORD ~* +@all`";
                 return Err(refused(text.to_owned()));
             }
-            // A configuration has nobody to tell of a refusal, which would leave every store open.
-            if change.declared.is_none()
-                && has_tls
-                && tables.auth.is_open()
-                && rows.iter().any(users::closes_default)
-            {
+            let starts_auth = |row: &TokenRow| match tables.auth.row.enabled {
+                true => tables.auth.is_open() && users::closes_default(row),
+                false => row.name == DEFAULT_USER && row.user != default_user().user,
+            };
+            if asker == Asker::Client && has_tls && rows.iter().any(starts_auth) {
                 self.require_every_member().await?;
             }
             if tables.stores.len() == 1 && rows.iter().any(|it| it.name == DEFAULT_USER) {
@@ -271,7 +279,9 @@ impl TokenService {
         // This also computes the slow hashes before the deadline starts.
         let local = self.derive(self.namespaces.tables().auth.clone(), derive.clone()).await?;
         if local.declared.is_some() {
-            let rows = self.commit_users(derive, self.gate.default_deadline()).await?;
+            let rows = self
+                .commit_users(derive, Asker::Configuration, self.gate.default_deadline())
+                .await?;
             let names = Vec::from_iter(rows.iter().map(|it| &*it.name)).join(",");
             let call = Call::from(Operation::ChangeUsers).detail(format!("declared={names}"));
             let context = RequestContext::new(Caller::Local, None);

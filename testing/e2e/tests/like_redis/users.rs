@@ -241,6 +241,7 @@ async fn the_first_password_needs_every_store_and_a_later_one_does_not() {
     replies(&["SET k v"], "+OK").await;
     cluster.kill(2);
     replies(&["CONFIG SET requirepass pw"], "stores [3] do not respond").await;
+    replies(&["ACL SETUSER default -flushall"], "stores [3] do not respond").await;
     replies(&["ACL SETUSER app on >pw"], "+OK").await;
     cluster.launch(2);
     replies(&["AUTH pw", "CONFIG SET requirepass pw"], "+OK").await;
@@ -309,6 +310,23 @@ async fn grpc_shows_the_code_of_functions_only_to_users_who_can_see_it_over_redi
     admin.load_library().await;
     assert_eq!(count_as("reader").await, Err(Code::PermissionDenied));
     assert_eq!((count_as("lister").await, count_as("dumper").await), (Ok(1), Ok(1)));
+
+    // The functions of an empty database belong in an RDB file too.
+    let steps = [
+        ("DEL k", ":1"),
+        ("SELECT 1", "+OK"),
+        ("SET k v", "+OK"),
+        ("ACL SETUSER reader +select", "+OK"),
+    ];
+    admin.expect(&steps).await;
+    for line in ["backup create reader.backup -n default", "export reader.rdb"] {
+        let mut command = rdb_testkit::process::clean(rdb_e2e::process::cli());
+        command.envs([("FLAREDB_USER", "reader"), ("FLAREDB_PASSWORD", "pw")]);
+        command.env("FLAREDB_ENDPOINTS", cluster.addr(0).to_string()).current_dir(cluster.dir());
+        let output = command.args(line.split(' ')).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("+function|dump"), "{line}: {said}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
