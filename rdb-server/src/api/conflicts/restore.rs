@@ -22,6 +22,7 @@ use crate::region::Receipts;
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
+use rdb_proto::convert;
 use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_redis_server::Redis;
 use rdb_region::eventual::applier::is_lost_increment;
@@ -32,7 +33,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::row_key;
 use rdb_types::element::{Element, user_key};
 use rdb_types::sketch::is_sketch;
-use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
+use rdb_types::{Mode, NamespaceId, Reason, Record, RegionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -55,7 +56,7 @@ impl ConflictLogs {
     /// Writes the selected conflicts again as new writes. Also returns the next step's cursor.
     ///
     /// # Errors
-    /// The id is not listed, or a write was rejected.
+    /// The id is not listed, a replica that accepts writes cannot be asked about later ones, or a write was rejected.
     pub(super) async fn restore(
         &self,
         (router, redis): (&Router, &Arc<Redis>),
@@ -65,6 +66,15 @@ impl ConflictLogs {
         deadline: Instant,
     ) -> Result<(RestoreConflictResponse, Option<String>), Error> {
         let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
+        let is_eventual = convert::mode(self.namespace.mode) == Some(Mode::Eventual);
+        if let Some(store) =
+            missing.first().filter(|_| is_eventual && condition == Condition::Untouched)
+        {
+            let text = format!(
+                "store {store} does not respond, and may have written these keys since: restore once it is back or removed, or with overwrite"
+            );
+            return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
+        }
         let is_conditional = condition != Condition::Always;
         let mut restore = Restore {
             logs: self,

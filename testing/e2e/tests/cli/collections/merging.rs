@@ -135,8 +135,15 @@ async fn a_restore_that_lost_to_a_later_write_is_not_repeated_over_it() {
     listed(&at, &["db1"], &lost).await;
 
     let restore = ["conflicts", "db1", "restore", "--all"];
+    let overwrite = [&restore[..], &["--overwrite"]].concat();
     mesh.isolate(2);
-    assert_eq!(json(&at, &restore)["restored"], "2");
+    let refused = run(&at, &[&restore[..], &["--timeout", "8s"]].concat());
+    assert!(
+        refused.code != 0 && refused.err.contains("store 3 does not respond"),
+        "{}",
+        refused.err
+    );
+    assert_eq!(json(&at, &overwrite)["restored"], "2");
     json(&at, &["ns", "list"]);
     run_all(&mut alone, &["SET k later", "HSET h f later"]).await;
     mesh.heal();
@@ -144,7 +151,7 @@ async fn a_restore_that_lost_to_a_later_write_is_not_repeated_over_it() {
     listed(&at, &["db1"], &lost).await;
     assert_eq!(json(&at, &restore)["skipped"], "2");
     one.expect(&[("GET k", r#""later""#), ("HGET h f", r#""later""#)]).await;
-    assert_eq!(json(&at, &[&restore[..], &["--overwrite"]].concat())["restored"], "2");
+    assert_eq!(json(&at, &overwrite)["restored"], "2");
     one.expect(&[("GET k", r#""lost""#), ("HGET h f", r#""lost""#)]).await;
 }
 
