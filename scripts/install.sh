@@ -190,8 +190,7 @@ want_npm() {
 npm_install() {
   local dir
   dir=$(environment_dir "$@")
-  # ioredis and ESLint need Node.js 20.
-  node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' \
+  node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' \
     && once "$dir" create_node_modules "$dir" "scripts/locks/$1.json" "${@:2}" \
     && launcher "$1" env "NODE_PATH=$dir/node_modules" node && ln -sfn "$dir" "$tools/$1"
 }

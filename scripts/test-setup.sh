@@ -64,11 +64,11 @@ want_unpacked prometheus promtool
 want_valkey_and_redis_py
 have haproxy || want_haproxy
 want_unpacked prometheus-redis-exporter prometheus-redis-exporter
-want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
-  express-session@1.19.0 connect-redis@9.0.0 redis@6.4.0
+want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.14 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
+  express-session@1.19.0 connect-redis@11.0.0 redis@6.4.0
 # The web console. The headless shell needs less CPU time than the full browser.
 have "${CHROMIUM:-chromium-headless-shell}" || want_apt chromium-headless-shell fonts-dejavu-core
-want_npm node-browser playwright-core@1.66.1 axe-core@4.14.1
+want_npm node-browser playwright-core@1.66.1 axe-core@4.14.2
 install_wanted
 
 # node-playwright is node-browser with the browser's path in CHROMIUM.
@@ -86,8 +86,8 @@ have valkey-server && have redis-cli \
 have python-redis || skipped "redis-py, valkey-glide, Django, django-redis, limits, Celery, RQ, the Python examples and failover through redis-py are not tested" \
   "the Python packages are not installed (they need Python 3.10 with venv)"
 have node-ioredis || skipped "ioredis, node-redis, BullMQ, socket.io, connect-redis, the Node example and job queues under failover are not tested" \
-  "the Node.js packages are not installed (they need Node.js 20 and npm)"
+  "the Node.js packages are not installed (they need Node.js 26 and npm)"
 have haproxy || skipped "the HAProxy configuration is not tested" "HAProxy is not installed"
 have prometheus-redis-exporter || skipped "redis_exporter is not tested" "it is not installed"
 have node-playwright || skipped "the web console is not tested in a browser" \
-  "Chromium or Playwright is not installed (Playwright needs Node.js 20 and npm)"
+  "Chromium or Playwright is not installed (Playwright needs Node.js 26 and npm)"

@@ -17,7 +17,7 @@ fail() {
 
 # ---- cargo -------------------------------------------------------------------------------------
 
-# version_at_least HAVE WANT, both like 1.94 or 1.94.0
+# version_at_least HAVE WANT, both like 1.100 or 1.100.1
 version_at_least() {
   local -a have want
   local i

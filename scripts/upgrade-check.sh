@@ -42,8 +42,7 @@ build_release() {
     programs+=(session)
   fi
   # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
-  tar -C "$target/debug" --format=posix --exclude='rdb[-_]*' --exclude='librdb_*' --exclude='deps/[!l]*' \
-    -c .fingerprint build deps | tar -x -C "$work/target/debug"
+  tar -C "$target/debug" --format=posix --exclude='build/rdb-*' -c build | tar -x -C "$work/target/debug"
   # Reusing them requires the same profiles (the last part of Cargo.toml) and this directory's cargo configuration.
   sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"

@@ -18,5 +18,5 @@ want_unpacked prometheus promtool
 want_conda cargo-deny=0.19.0 cargo-deny
 want_conda actionlint=1.7.12 actionlint
 want_pypi python-lint ruff==0.17.8 mypy==2.5.0 "${python_example[@]}"
-want_npm node-lint eslint@10.17.0 @eslint/js@10.0.1 globals@17.15.1 typescript@7.1.2 @types/node@20.19.0 "${node_example[@]}"
+want_npm node-lint eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0 typescript@7.1.2 @types/node@26.6.13 "${node_example[@]}"
 install_wanted

@@ -65,7 +65,7 @@ if have node && [[ -d $modules ]]; then
     cp examples/node/*.js examples/node/package.json "$copy/"
     ln -s "$modules" "$copy/node_modules"
     cd "$copy"
-    node_modules/.bin/tsc --noEmit --allowJs --checkJs --strict --skipLibCheck --module node16 --target es2022 --types node ./*.js
+    node_modules/.bin/tsc --noEmit --allowJs --checkJs --strict --skipLibCheck --module nodenext --target esnext --types node ./*.js
   )
 else
   skipped "the JavaScript programs were not checked" "ESLint and TypeScript are not installed (scripts/verify-setup.sh)"

@@ -22,7 +22,7 @@ jobs:
   ci:
     runs-on: ubuntu-latest
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The checks create namespaces, mounts and containers.
       options: --privileged --init
     timeout-minutes: 90

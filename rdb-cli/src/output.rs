@@ -181,7 +181,7 @@ pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
 /// `terminal_columns` is the reported width, or `None` if there is no terminal. With `None`, lines are not wrapped.
 fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     match terminal_columns {
         // Some container and editor terminals report a width of 0, which would wrap after every character.
         Some(0) => drop(table.set_width(FALLBACK_COLUMNS)),

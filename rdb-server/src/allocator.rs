@@ -1,15 +1,17 @@
-//! The binary's allocator, mimalloc 2, and when it purges: returns free memory to the system.
+//! The binary's allocator, mimalloc, and when it purges: returns free memory to the system.
 //!
 //! A purged page faults on its next use, so a busy store should reuse memory before it is purged. mimalloc purges
 //! only while a thread allocates or frees, so an idle store has to ask for it.
 //!
 //! Invariant: a `MIMALLOC_*` environment variable overrides the option that is set here.
-#![allow(unsafe_code, reason = "the mimalloc crate exposes neither options nor purging")]
+#![allow(
+    unsafe_code,
+    reason = "a global allocator, and the default of a mimalloc option, are unsafe"
+)]
 
-use mimalloc::MiMalloc;
+use mimalloc::{MiMalloc, collect, sys};
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::{Cell, RefCell};
-use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -17,13 +19,8 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: Reclaiming = Reclaiming;
 
-/// `mi_option_purge_delay`: the milliseconds after which free pages within a segment are purged. The default is 10.
-const PURGE_DELAY: c_int = 15;
-/// `mi_option_arena_purge_mult`: the factor on that delay for whole segments and huge blocks. The default is 10.
-const ARENA_PURGE_MULTIPLIER: c_int = 24;
-/// 100 ms spans several write batches. Segments and huge blocks keep their default of 100 ms, so they do not pile up.
-const OPTIONS: [(c_int, c_long); 2] = [(PURGE_DELAY, 100), (ARENA_PURGE_MULTIPLIER, 1)];
-
+/// A store with a smaller memory budget purges sooner.
+const SMALL_STORE_BYTES: usize = 512 << 20;
 /// The period over which a worker's idleness is measured. A purge visits every page of the worker's heap.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 /// How long an idle thread of the blocking pool stays. It keeps the freed memory of its heap until it ends.
@@ -40,14 +37,6 @@ const SURPLUS_BYTES: usize = 16 << 20;
 const MAX_PAGE_BYTES: usize = 64 << 10;
 
 static IS_SMALL_STORE: AtomicBool = AtomicBool::new(false);
-
-unsafe extern "C" {
-    /// Sets an option unless the environment has set it. Not thread-safe.
-    fn mi_option_set_default(option: c_int, value: c_long);
-    /// Reclaims the calling thread's blocks that other threads have freed. With `force`, also purges its heap, the heaps
-    /// of ended threads, and all free segments.
-    safe fn mi_collect(force: bool);
-}
 
 /// mimalloc, with a limit on the large blocks that wait to be reused.
 ///
@@ -75,7 +64,7 @@ impl Reclaiming {
             ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().saturating_add(bytes));
             if ALLOCATED_BYTES.get() >= RECLAIM_BYTES {
                 ALLOCATED_BYTES.set(0);
-                mi_collect(false);
+                collect(false);
             }
         }
     }
@@ -114,23 +103,21 @@ unsafe impl GlobalAlloc for Reclaiming {
         // SAFETY: the caller meets the same contract.
         unsafe { MiMalloc.dealloc(block, layout) };
         if purges || (may_purge && Self::has_surplus(layout.size())) {
-            mi_collect(true);
+            collect(true);
         }
     }
 }
 
-/// The options for a store with this memory budget. The longer delay retains some 30 MiB under load, which is too much
-/// for a small store.
-fn options_for(budget_bytes: usize) -> &'static [(c_int, c_long)] {
-    if budget_bytes < 512 << 20 { &[] } else { &OPTIONS }
-}
-
-/// Sets the purge delays. Call it before any thread starts.
+/// Sets the purge delay, which is four seconds by default. Call it before any thread starts.
 pub(crate) fn configure(budget_bytes: usize) {
-    IS_SMALL_STORE.store(options_for(budget_bytes).is_empty(), Relaxed);
-    for &(option, value) in options_for(budget_bytes) {
-        // SAFETY: mimalloc checks the option's number, and no other thread reads the options yet.
-        unsafe { mi_option_set_default(option, value) };
+    let is_small = budget_bytes < SMALL_STORE_BYTES;
+    IS_SMALL_STORE.store(is_small, Relaxed);
+    // 100 ms spans several write batches, but retains too much under load for a small store.
+    let delay_ms = if is_small { 10 } else { 100 };
+    // SAFETY: no other thread reads the options yet.
+    unsafe {
+        sys::mi_option_set_default(sys::mi_option_purge_delay, delay_ms);
+        sys::mi_option_set_default(sys::mi_option_arena_purge_mult, 1);
     }
 }
 
@@ -139,10 +126,10 @@ pub(crate) fn purge_when_idle(runtime: &mut tokio::runtime::Builder) {
     thread_local! {
         static IDLENESS: RefCell<Idleness> = RefCell::new(Idleness::since(Instant::now()));
     }
-    runtime.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_stop(|| mi_collect(true));
+    runtime.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_stop(|| collect(true));
     runtime.on_thread_park(|| {
         if IDLENESS.with_borrow_mut(|idleness| idleness.park(Instant::now())) {
-            mi_collect(true);
+            collect(true);
         }
     });
     runtime.on_thread_unpark(|| {
@@ -182,29 +169,6 @@ impl Idleness {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    unsafe extern "C" {
-        safe fn mi_version() -> c_int;
-        safe fn mi_option_get(option: c_int) -> c_long;
-    }
-
-    /// The options are numbered by their position in a C enum, which an upgrade can change.
-    #[test]
-    fn option_numbers_match_the_linked_mimalloc() {
-        assert_eq!(mi_version() / 10_000, 2);
-        if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with("MIMALLOC_")) {
-            return rdb_skip::skip(rdb_skip::Missing::Optional("mimalloc's default options"));
-        }
-        assert_eq!([mi_option_get(PURGE_DELAY), mi_option_get(PURGE_DELAY + 1)], [10, 0]);
-        // Between `arena_reserve`, in KiB, and `purge_extend_delay`.
-        let around = [-1, 0, 1].map(|offset| mi_option_get(ARENA_PURGE_MULTIPLIER + offset));
-        assert_eq!(around, [1 << 20, 10, 1]);
-    }
-
-    #[test]
-    fn a_small_store_keeps_the_default_delay() {
-        assert_eq!([256 << 20, 512 << 20].map(options_for), [&[][..], &OPTIONS]);
-    }
 
     #[test]
     fn a_worker_purges_once_per_idle_period_and_never_while_busy() {

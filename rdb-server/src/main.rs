@@ -247,10 +247,14 @@ fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<St
 }
 
 /// Reports why the process cannot start or continue, as a plain line or in JSON if that is the log format.
-fn fail_with(why: &str, is_restartable: bool) -> ExitCode {
+fn report_failure(why: &str) {
     service_manager::failed(why);
     daemon::report_started(why);
     logging::end(Some(why));
+}
+
+fn fail_with(why: &str, is_restartable: bool) -> ExitCode {
+    report_failure(why);
     exit_code(is_restartable)
 }
 
@@ -276,7 +280,7 @@ fn store_options(config: &Config, cli: &Cli, level: &Arc<LogLevel>) -> StoreOpti
         if restart::is_read_error(&why) {
             restart::to_reread(&why, &config);
         }
-        fail(&why);
+        report_failure(&why);
         rdb_storage::exit_immediately(if error.is_corruption() {
             EXIT_PERMANENT
         } else {

@@ -1,6 +1,6 @@
 //! Replaces the process with a new one of the same program: to rebuild the store, or to read its disk again.
 
-use crate::{EXIT_RESTARTABLE, IS_SIGNALLED, fail_with, invocation};
+use crate::{EXIT_RESTARTABLE, IS_SIGNALLED, invocation, report_failure};
 use rdb_server::config::Config;
 use rdb_server::logging;
 use rdb_server::server::rebuild::Cause;
@@ -50,7 +50,7 @@ pub(crate) fn to_rebuild(cause: &Cause, config: &Config) {
         return;
     }
     if IS_SIGNALLED.load(Relaxed) {
-        fail_with(&format!("{}; the next start rebuilds this store", cause.error), true);
+        report_failure(&format!("{}; the next start rebuilds this store", cause.error));
         rdb_storage::exit_immediately(EXIT_RESTARTABLE);
     }
     tracing::error!(error = cause.error, "restarting to rebuild this store");

@@ -36,8 +36,6 @@ const SLOTS: usize = 1024 * SHARDS;
 const MAX_ROW_BYTES: usize = 16 << 10;
 /// The index entry, its share of the eviction history, and their spare capacity.
 const ROW_OVERHEAD_BYTES: usize = 128;
-/// Sizes the eviction history.
-const TYPICAL_ROW_BYTES: usize = 512;
 
 /// Rows by the hash of their key. Of two keys with one hash, only one is cached.
 type Shard = Cache<u64, Row, RowWeight, FixedState>;
@@ -75,14 +73,8 @@ impl RecordCache {
     pub fn new(capacity_bytes: usize) -> RecordCache {
         let bytes = capacity_bytes / SHARDS;
         let shard = |_| {
-            let (rows, hasher) = (bytes / TYPICAL_ROW_BYTES, FixedState::default());
-            Mutex::new(Cache::with(
-                rows,
-                bytes as u64,
-                RowWeight,
-                hasher,
-                DefaultLifecycle::default(),
-            ))
+            let hasher = FixedState::default();
+            Mutex::new(Cache::with(bytes as u64, RowWeight, hasher, DefaultLifecycle::default()))
         };
         RecordCache {
             shards: std::array::from_fn(shard),

@@ -96,7 +96,7 @@ impl Database {
 
     pub(super) fn has_missed_lately(&self) -> bool {
         let count_down = |calls: u64| calls.checked_sub(1);
-        self.miss_memory.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok()
+        self.miss_memory.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok()
     }
 
     /// Records whether the lookup of a prefetched key needed a file.
@@ -105,7 +105,7 @@ impl Database {
             true => (score < MAX_FILE_READ_SCORE).then_some(score + 1),
             false => score.checked_sub(1),
         };
-        let _ = self.file_read_score.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step);
+        let _ = self.file_read_score.try_update(Ordering::Relaxed, Ordering::Relaxed, step);
     }
 
     /// Whether most of the recent lookups needed a file, so that trying RocksDB's caches first would be wasted.

@@ -67,7 +67,7 @@ fn reserve(dir: &Path, name: &str) -> io::Result<PathBuf> {
 
 fn table(lines: &[Line]) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
+    table.load_style(presets::NOTHING).set_header([
         "WORKLOAD",
         "SYSTEM",
         "OPS/S",

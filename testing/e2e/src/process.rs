@@ -12,7 +12,8 @@ use tokio::time::Instant;
 /// A program in the target directory of the running test. Cargo does not rebuild it for a single test binary.
 pub fn program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let program = test.parent().unwrap().with_file_name(name);
+    // Cargo keeps a test in PROFILE/build/PACKAGE/HASH/out.
+    let program = test.ancestors().nth(4).unwrap().with_file_name(name);
     assert!(
         program.is_file(),
         "{} is missing: use scripts/test.sh, or run `cargo build --workspace` first",

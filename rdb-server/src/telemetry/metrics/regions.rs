@@ -130,11 +130,9 @@ fn encode_archives(
     archives.sort_by(|a, b| (&a.archive, b.lag_ms).cmp(&(&b.archive, a.lag_ms)));
     archives.dedup_by(|a, b| a.archive == b.archive);
     let rows = |ms: fn(&Archive) -> u64| {
-        archives.iter().map(move |it| {
-            // The encoder does not escape the value of a label.
-            let location = it.archive.replace('\\', r"\\").replace('"', "\\\"");
-            (vec![("archive", location)], Duration::from_millis(ms(it)))
-        })
+        archives
+            .iter()
+            .map(move |it| (vec![("archive", it.archive.clone())], Duration::from_millis(ms(it))))
     };
     let help =
         "Age of a continuous backup's last complete point, or of its first report if it has none";

@@ -87,7 +87,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), Error> {
         }
     }
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["regions", "stores"].iter().chain(&COLUMNS));
+    table.load_style(presets::NOTHING).set_header(["regions", "stores"].iter().chain(&COLUMNS));
     for ((regions, count), runs) in &results {
         let cells = (0..COLUMNS.len()).map(|column| {
             let (busiest, total) = busiest_and_total(runs, column);
