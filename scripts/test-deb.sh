@@ -264,7 +264,12 @@ check_upgrade_of_open_store() {
   [[ $said == *'insecure = true'* && $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]
   sed -i '/^\[auth\]/a users = ["default on >pw ~* +@all"]' "$config"
   upgrade_from_0_5 >/dev/null
-  sed -i 's/^users = \["default /users = ["app /' "$config"
+  # The last of the rules decides.
+  sed -i 's/^users = .*/users = ["default on nopass >pw ~* +@all"]/' "$config"
+  upgrade_from_0_5 >/dev/null
+  sed -i 's/^users = .*/users = ["default >pw nopass on ~* +@all"] # was "default on >pw"/' "$config"
+  ! upgrade_from_0_5 >/dev/null || fail "a store whose user default has dropped its password was upgraded"
+  sed -i 's/^users = .*/users = ["app on >pw ~* +@all"]/' "$config"
   ! upgrade_from_0_5 >/dev/null || fail "a store whose user default has no password was upgraded"
   sed -i '/^\[auth\]/a insecure = true' "$config"
   upgrade_from_0_5 >/dev/null

@@ -91,11 +91,6 @@ pub fn check(name: &str, treatment: Treatment, values: &[&str]) -> Result<(), St
             (_, Treatment::Needless(default)) if is_number(default) => {
                 expect(is_number(value), "a number")
             }
-            _ if is_among("aclfile cluster-config-file include requirepass", name) => Ok(()),
-            // A directive without its value takes the next argument.
-            _ if value.ends_with(".conf") => {
-                Err("its value is a .conf file: give that as the first argument".to_owned())
-            }
             _ => Ok(()),
         },
     }

@@ -139,7 +139,7 @@ pub(crate) enum Ns {
         /// Let it split by key range, which cannot be undone; a transaction must then stay in one key group
         #[arg(long)]
         sharded: bool,
-        /// Confirm --sharded, which is required without a terminal, and let a new cache evict most of its keys
+        /// Confirm --sharded, which is required without a terminal, and let a new cache evict keys at once
         #[arg(long)]
         yes: bool,
         /// Only show the bytes that --replicas moves, or the recent operations that would fail with --sharded (exit
@@ -273,6 +273,12 @@ impl PolicyArgs {
             evict: self.evict.as_ref().and_then(|it| it.evict).unwrap_or(old.evict),
             ..old
         };
+        // A policy without a limit evicts nothing, so it may have been forgotten.
+        if new.widens_eviction(&old) && self.evict.is_none() {
+            return Err(Error::Usage(format!(
+                "namespace {name} has an eviction policy, so this quota would make it a cache: add --evict POLICY or --evict none"
+            )));
+        }
         Ok(Some((namespace, [old, new])))
     }
 
@@ -290,7 +296,7 @@ impl PolicyArgs {
         }
     }
 
-    /// Fails if this could evict most of the namespace, including keys that were safe.
+    /// Fails if this would at once evict keys that were safe.
     async fn check_eviction(&self, client: &Client, name: &str) -> Result<(), Error> {
         let Some((raft::Namespace { keys, bytes, .. }, [old, new])) =
             self.quota_change(client, name).await?
@@ -298,9 +304,9 @@ impl PolicyArgs {
             return Ok(());
         };
         let [max_keys, max_bytes] = new.size_limits();
-        match new.widens_eviction(&old) && (max_keys < keys / 2 || max_bytes < bytes / 2) {
+        match new.widens_eviction(&old) && (max_keys < keys || max_bytes < bytes) {
             true => Err(Error::Usage(format!(
-                "namespace {name} has {keys} keys and {bytes} bytes, so this quota could evict most of it. If you intend that, add --yes"
+                "namespace {name} has {keys} keys and {bytes} bytes, so this quota would evict some. If you intend that, add --yes"
             ))),
             false => Ok(()),
         }

@@ -45,7 +45,6 @@ use rdb_proto::SLOTS_FORMAT;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::{MetaState, shards};
-use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
@@ -134,6 +133,7 @@ impl BackupService {
             let work = |deadline| async move {
                 let created_at_ms = self.router.unix_ms();
                 let started = self.start_backup(request, None, deadline).await?;
+                self.check_functions(context, names, &started.tables)?;
                 let header = self.header(request, &started, created_at_ms)?;
                 let (blocks, receiver) = mpsc::channel(1);
                 let sender =
@@ -165,17 +165,20 @@ impl BackupService {
         for other in names.iter().take(names.len().saturating_sub(1)) {
             self.gate.admit(context, &operations.1.on(other)).map_err(ApiError::idempotent)?;
         }
-        // Admission reports a caller who is not authenticated.
-        if let Ok(caller) = self.access.authenticate(context, operations.1) {
-            let calls = names.iter().map(|name| operations.1.on(name));
-            calls
-                .filter(|call| caller.may(call))
-                .try_for_each(|call| self.access.check_functions(context, &caller, &call))
-                .map_err(ApiError::idempotent)?;
-        }
         let operation = call.operation;
         let (caller, items) = self.gate.run_as(context, call, work).await?;
         Ok(self.access.guard(context, (operation, caller), items).boxed())
+    }
+
+    /// Checks that the caller may read the functions of the named namespaces. A backup of all needs an administrator anyway.
+    fn check_functions(
+        &self,
+        context: &RequestContext,
+        names: &[String],
+        tables: &MetaState,
+    ) -> Result<(), Error> {
+        let mut calls = names.iter().map(|name| Operation::BackUpNamespace.on(name));
+        calls.try_for_each(|call| self.access.check_functions(context, &call, tables))
     }
 
     /// A namespace's settings, without its revision.

@@ -106,20 +106,15 @@ impl LoadService {
         context: &RequestContext,
         namespace: &str,
     ) -> ApiResult<Vec<Bytes>> {
+        let call = || Operation::Scan.on(namespace).prefix(&[]);
         let work = async |deadline| {
             self.namespaces.find(name_of(namespace), deadline).await?;
-            Ok(self
-                .namespaces
-                .tables()
-                .libraries_of(name_of(namespace))
-                .iter()
-                .map(|it| it.source.clone())
-                .collect::<Vec<_>>())
+            let tables = self.namespaces.tables();
+            self.access.check_functions(context, &call(), &tables)?;
+            let libraries = tables.libraries_of(name_of(namespace));
+            Ok(libraries.iter().map(|library| library.source.clone()).collect())
         };
-        let call = || Operation::Scan.on(namespace).prefix(&[]);
-        let (caller, sources) = self.gate.run_as(context, call(), work).await?;
-        self.access.check_functions(context, &caller, &call()).map_err(ApiError::idempotent)?;
-        Ok(sources)
+        self.gate.run(context, call(), work).await
     }
 
     async fn load_elements(&self, context: &RequestContext, request: LoadRequest) -> ApiResult<()> {

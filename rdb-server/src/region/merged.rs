@@ -81,15 +81,26 @@ impl Region {
         if route.mode == Mode::Strong || route.sealing {
             peer.barrier(now + limit / 2).await.map_err(|_| unknown())?;
         }
-        let (namespace, epoch) = (NamespaceId(row.id), Epoch(route.epoch));
         if route.mode == Mode::Strong {
             return Ok(());
         }
+        let received = self.receive_writes_of_others(row, Epoch(route.epoch), now + limit);
+        received.await.ok_or_else(unknown)?
+    }
+
+    /// Waits for the eventual writes that the other replicas hold now. Returns `None` if one of them does not say which.
+    pub(crate) async fn receive_writes_of_others(
+        &self,
+        row: &NamespaceRow,
+        epoch: Epoch,
+        deadline: Instant,
+    ) -> Option<Result<(), Error>> {
+        let (peer, namespace, now) = (&self.peer, NamespaceId(row.id), Instant::now());
+        let limit = CATCH_UP_TIMEOUT.min(deadline.duration_since(now));
         let since = peer.eventual().state(namespace).last_seal;
-        let writes = peer.eventual().writes_of_others(namespace, epoch, limit / 2).await;
-        let token = SessionToken::new(peer.home(), namespace, epoch);
-        let token = token.with_writes(since, &writes.ok_or_else(unknown)?);
-        self.wait_for_session(row, &token, now + limit).await
+        let writes = peer.eventual().writes_of_others(namespace, epoch, limit / 2).await?;
+        let token = SessionToken::new(peer.home(), namespace, epoch).with_writes(since, &writes);
+        Some(self.wait_for_session(row, &token, now + limit).await)
     }
 }
 

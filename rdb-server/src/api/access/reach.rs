@@ -10,6 +10,7 @@ use crate::users::implied_grants;
 use parking_lot::Mutex;
 use rdb_proto::raft::TokenRow;
 use rdb_redis::acl::Rules;
+use rdb_region::meta::MetaState;
 use rdb_region::meta::auth::Token;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
@@ -52,16 +53,17 @@ impl Access {
     }
 
     /// Checks a call that returns the code of its namespace's functions. A Redis user has its grant with `@read`, which
-    /// shows no code over Redis.
+    /// shows no code over Redis. Pass the tables whose code is returned, since this store's may have been behind at admission.
     pub(in crate::api) fn check_functions(
         &self,
         context: &RequestContext,
-        caller: &Principal,
         call: &Call<'_>,
+        tables: &MetaState,
     ) -> Result<(), Error> {
-        if self.namespaces.tables().libraries_of(call.name()).is_empty() {
+        if tables.libraries_of(call.name()).is_empty() {
             return Ok(());
         }
+        let caller = &self.authenticate(context, call.operation)?;
         let what = format!("read the functions of {}", call.name());
         self.require_command(context, (caller, call), &what, &["function|list", "function|dump"])
     }

@@ -78,6 +78,7 @@ impl BackupService {
             let backup = (Operation::CreateBackup, Operation::BackUpNamespace);
             let work = |deadline| async move {
                 let attempt = self.pin_point(request, deadline).await?;
+                self.check_functions(context, &request.namespaces, &attempt.tables)?;
                 let (point, catalog) = self.describe_point(request, &attempt)?;
                 // The caller can make up `last`, so what is sent decides.
                 let has_tokens = catalog.as_ref().is_some_and(|it| !it.tokens.is_empty());

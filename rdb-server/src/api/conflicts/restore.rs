@@ -17,7 +17,7 @@ use super::id::ConflictId;
 use super::merge::MergedRow;
 use super::remove::{NotRemoved, unreachable};
 use super::selection::Selection;
-use super::step::{PausedRestores, Step};
+use super::step::{PausedRestores, Step, partly_applied};
 use crate::region::Receipts;
 use crate::region::Written;
 use crate::router::Router;
@@ -33,7 +33,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::row_key;
 use rdb_types::element::{Element, user_key};
 use rdb_types::sketch::is_sketch;
-use rdb_types::{Mode, NamespaceId, Reason, Record, RegionId, Timestamp};
+use rdb_types::{Mode, NamespaceId, Reason, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -66,14 +66,8 @@ impl ConflictLogs {
         deadline: Instant,
     ) -> Result<(RestoreConflictResponse, Option<String>), Error> {
         let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
-        let is_eventual = convert::mode(self.namespace.mode) == Some(Mode::Eventual);
-        if let Some(store) =
-            missing.first().filter(|_| is_eventual && condition == Condition::Untouched)
-        {
-            let text = format!(
-                "store {store} does not respond, and may have written these keys since: restore once it is back or removed, or with overwrite"
-            );
-            return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
+        if condition == Condition::Untouched {
+            self.receive_later_writes(&missing, deadline).await?;
         }
         let is_conditional = condition != Condition::Always;
         let mut restore = Restore {
@@ -136,6 +130,31 @@ impl ConflictLogs {
             );
         }
         Ok((response, next.map(|cursor| cursor.to_string())))
+    }
+
+    /// Waits for the writes that the other replicas have acknowledged. A restored write would win over one that it has not seen.
+    async fn receive_later_writes(
+        &self,
+        missing: &BTreeSet<StoreId>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let not_ready = |text| Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied);
+        let is_eventual = convert::mode(self.namespace.mode) == Some(Mode::Eventual);
+        if let Some(store) = missing.first().filter(|_| is_eventual) {
+            return Err(not_ready(format!(
+                "store {store} does not respond, and may have written these keys since: restore once it is back or removed, or with overwrite"
+            )));
+        }
+        for home in &self.homes {
+            let replica = self.replica(*home)?;
+            if let Some((Mode::Eventual, epoch)) = replica.mode_and_epoch(self.id()) {
+                let received = replica.receive_writes_of_others(&self.namespace, epoch, deadline);
+                received.await.and_then(Result::ok).ok_or_else(|| {
+                    not_ready("this store has not received every write of the other replicas, which may have written these keys since: try again, or restore with overwrite".to_owned())
+                })?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -206,17 +225,7 @@ impl Restore<'_> {
         for (region, rows) in std::mem::take(&mut self.restored) {
             self.logs.remove(region, rows, &mut self.not_removed).await;
         }
-        match result {
-            Err(error) if self.response.restored > 0 => {
-                let message = format!(
-                    "{}; {} writes were applied before the error; retry to restore the rest",
-                    error.message, self.response.restored
-                );
-                // The restore was partly applied. An automatic retry would count only the rest.
-                Err(Error { message, ..error }.outcome(Outcome::Unknown))
-            }
-            result => result,
-        }
+        result.map_err(|error| partly_applied(error, self.response.restored, "restored"))
     }
 
     async fn write_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {

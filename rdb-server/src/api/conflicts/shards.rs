@@ -3,7 +3,7 @@
 //! A step's cursor is a shard's id, a dot, and the cursor within that shard.
 
 use super::selection::Selection;
-use super::step::{START, Step};
+use super::step::{START, Step, partly_applied};
 use super::{ConflictService, Rows, list_remotely};
 use crate::router::Router;
 use bytes::Bytes;
@@ -78,8 +78,15 @@ impl ConflictService {
                 self.router.forward(&shard, restore, deadline).await?.only().await?;
             Ok((restored.response.unwrap_or_default(), restored.cursor))
         };
+        let count = |part: &RestoreConflictResponse| part.restored;
         let (parts, cursor) = self
-            .step_in_shards((&request.namespace, &selection), cursor, deadline, restore)
+            .step_in_shards(
+                (&request.namespace, &selection),
+                cursor,
+                deadline,
+                restore,
+                ("restored", count),
+            )
             .await?;
         let response = RestoreConflictResponse {
             restored: parts.iter().map(|it| it.restored).sum(),
@@ -101,20 +108,24 @@ impl ConflictService {
                 .dismiss(selection, &Step::parse(cursor.as_deref(), deadline)?)
                 .await
         };
-        let (parts, cursor) =
-            self.step_in_shards((name, selection), cursor, deadline, dismiss).await?;
+        let count = |part: &DismissConflictsResponse| part.dismissed;
+        let (parts, cursor) = self
+            .step_in_shards((name, selection), cursor, deadline, dismiss, ("dismissed", count))
+            .await?;
         let dismissed = parts.iter().map(|it| it.dismissed).sum();
         let warnings = distinct(parts.into_iter().flat_map(|it| it.warnings));
         Ok((DismissConflictsResponse { dismissed, warnings }, cursor))
     }
 
-    /// Calls `run` for the shards of a selection, until one returns a cursor or the step is over.
+    /// Calls `run` for the shards of a selection, until one returns a cursor or the step is over. An error reports the
+    /// `count` of the earlier shards.
     async fn step_in_shards<T, F: Future<Output = Result<(T, Option<String>), Error>>>(
         &self,
         (name, selection): (&str, &Selection),
         cursor: Option<&str>,
         deadline: Instant,
         run: impl Fn(NamespaceRow, Option<String>) -> F,
+        (verb, count): (&str, impl Fn(&T) -> u64),
     ) -> Result<(Vec<T>, Option<String>), Error> {
         let (root, prefix) =
             (self.catalog.find_namespace(name, deadline).await?, selection.prefix());
@@ -140,8 +151,9 @@ impl ConflictService {
         }
         loop {
             let run = |shard| run(shard, inner.clone());
-            let ((part, next), shard) =
-                self.router.at_shard((&root, Bound::Included(start)), deadline, run).await?;
+            let result = self.router.at_shard((&root, Bound::Included(start)), deadline, run).await;
+            let ((part, next), shard) = result
+                .map_err(|error| partly_applied(error, parts.iter().map(&count).sum(), verb))?;
             parts.push(part);
             if let Some(next) = next {
                 return Ok((parts, Some(format!("{}.{next}", shard.id))));

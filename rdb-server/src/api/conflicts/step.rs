@@ -58,6 +58,16 @@ impl Step {
     }
 }
 
+/// Adds to an error that `count` conflicts were already handled. An automatic retry would count only the rest.
+pub(super) fn partly_applied(error: Error, count: u64, verb: &str) -> Error {
+    if count == 0 {
+        return error;
+    }
+    let message =
+        format!("{}; {count} were {verb} before the error; retry for the rest", error.message);
+    Error { message, ..error }.outcome(Outcome::Unknown)
+}
+
 /// The writes of the conditional restores that are between steps. A step that does not find them takes them for
 /// another client's, and skips further conflicts of those keys.
 #[derive(Default)]

@@ -29,7 +29,7 @@ type Rules = Arc<dyn Fn(&AuthState) -> Vec<Bytes> + Send + Sync>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asker {
     Client,
-    /// Nobody could be told of a refusal, which would leave every store open.
+    /// Nobody could be told of a rejection, which would leave every store open.
     Configuration,
 }
 

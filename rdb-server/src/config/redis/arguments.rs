@@ -23,6 +23,18 @@ const SECRET: [&str; 7] = [
     "user",
 ];
 
+/// The flags whose value may end in `.conf`, like that of a `tls-` flag. A misplaced configuration file is no valid value of most.
+const MAY_BE_CONF: [&str; 8] = [
+    "aclfile",
+    "cluster-config-file",
+    "config",
+    "include",
+    "requirepass",
+    "requirepass-file",
+    "root-token-file",
+    "survivors",
+];
+
 /// The arguments of a start like that of redis-server.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Arguments {
@@ -43,6 +55,17 @@ fn is_server(name: &OsString) -> bool {
 
 fn is_flag(arg: &OsString) -> bool {
     arg.as_encoded_bytes().starts_with(b"--")
+}
+
+/// Finds a flag that lacks its value, and so would take the configuration file that follows it. `--flag=x.conf` is a value.
+fn flag_before_conf_file(args: &[OsString]) -> Option<&str> {
+    args.array_windows().find_map(|[flag, value]| {
+        let name = flag.to_str()?.strip_prefix("--").filter(|name| !name.contains(['=', ' ']))?;
+        let may_be_conf = name.starts_with("tls-")
+            || MAY_BE_CONF.iter().any(|known| known.eq_ignore_ascii_case(name));
+        let is_conf = !is_flag(value) && value.as_encoded_bytes().ends_with(b".conf");
+        (is_conf && !may_be_conf).then_some(name)
+    })
 }
 
 /// A command line with a placeholder for every value that can hold a password.
@@ -81,6 +104,12 @@ impl Cli {
         };
         if hide_values(&args, &["requirepass"]).iter().skip(1).any(has_inner_flag) {
             let text = "one argument holds several flags: give each flag and each value as an argument of its own";
+            return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
+        }
+        if let Some(name) = flag_before_conf_file(&args) {
+            let text = format!(
+                "the argument after --{name} is a .conf file: give that as the first argument, or write --{name}=VALUE"
+            );
             return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
         }
         let mut args = args.into_iter().peekable();

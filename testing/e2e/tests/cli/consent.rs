@@ -80,7 +80,7 @@ async fn neither_a_tiny_cache_nor_an_empty_name_empties_a_namespace() {
         [&["ns", verb, "default", "--max-bytes", "512", "--evict", "allkeys-lru"], rest].concat()
     };
     expect(&at, &cache("create", &[]), 2, "use `flaredb ns update`");
-    expect(&at, &cache("update", &[]), 2, "could evict most of it");
+    expect(&at, &cache("update", &[]), 2, "would evict some");
     expect(&at, &["del", "-n", "", "--prefix", "key:"], 2, "-n is empty");
     store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory", r#"["maxmemory", "0"]"#)]).await;
     expect(&at, &cache("update", &["--yes"]), 0, "allkeys-lru");
@@ -96,9 +96,23 @@ async fn creating_a_namespace_evicts_no_key_and_a_wider_policy_needs_consent() {
     run("ns update default --max-keys 500 --evict volatile-lru", 0, "volatile-lru");
     run("ns create default --max-keys 500 --evict volatile-lru", 0, "volatile-lru");
     run("ns create default --max-keys 120", 2, "already exists");
-    run("ns update default --max-keys 10 --evict allkeys-lru", 2, "could evict most of it");
+    run("ns update default --max-keys 120 --evict allkeys-lru", 2, "would evict some");
     let policy = r#"["maxmemory-policy", "volatile-lru"]"#;
     store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory-policy", policy)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_does_not_make_a_cache_with_a_policy_that_was_set_earlier() {
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let at = endpoints(&cluster);
+    let run = |line: &str, code, text| expect(&at, &Vec::from_iter(line.split(' ')), code, text);
+    store.expect(&[("CONFIG SET maxmemory-policy allkeys-lru", "+OK")]).await;
+    run("ns create default --max-keys 500", 2, "add --evict");
+    repeat(&mut store, 200, "redis.call('SET', 'key:' .. i, i)").await;
+    run("ns update default --protect --max-keys 120", 2, "add --evict");
+    run("ns update default --max-keys 500", 2, "add --evict");
+    run("ns update default --max-keys 120 --evict none", 0, "120");
+    store.expect(&[("DBSIZE", ":200")]).await;
 }
 
 #[test]

@@ -238,7 +238,8 @@ async fn the_first_password_needs_every_store_and_a_later_one_does_not() {
         })
         .await;
     };
-    replies(&["SET k v"], "+OK").await;
+    // This also waits until the cluster has recorded that every store supports users.
+    replies(&["ACL SETUSER app on"], "+OK").await;
     cluster.kill(2);
     replies(&["CONFIG SET requirepass pw"], "stores [3] do not respond").await;
     replies(&["ACL SETUSER default -flushall"], "stores [3] do not respond").await;

@@ -172,6 +172,44 @@ async fn quarantined_writes_follow_a_split_that_their_store_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_of_conflicts_that_fails_in_a_later_shard_reports_its_earlier_writes() {
+    let mut cluster = prepare(4, &[]);
+    cluster.add_mesh(Duration::ZERO).await;
+    cluster.start_all().await.unwrap();
+    let client = enable(&cluster, true).await;
+    create(&client, NAME, Mode::Eventual, 3).await;
+    split(&client, NAME, "m").await;
+    // Stores 1 and 4 share a zone. Each is to hold one of the shards.
+    for (region, to) in regions(&client, NAME, 2).await.into_iter().zip([1, 4]) {
+        if !region.stores.contains(&to) {
+            client.move_replica(region.id, 5 - to, to).await.unwrap();
+        }
+    }
+    eventually(SETTLE, "the shards have moved", async || {
+        let all = regions(&client, NAME, 2).await;
+        ensure(all[0].stores.contains(&1) && all[1].stores.contains(&4), format!("{all:?}"))
+    })
+    .await;
+    cluster.move_leader(META, 1).await;
+    let (client, alone) = (client_of(&cluster, &[1]), client_of(&cluster, &[2]));
+    put(&alone, NAME, "b", "shared").await;
+    cluster.mesh().isolate(2);
+    put(&alone, NAME, "a", "one").await;
+    put(&client, NAME, "a", "other").await;
+    cluster.mesh().heal();
+    eventually(SETTLE, "the conflict is listed", async || {
+        let mut rows = client.list_conflicts(NAME, "a", 0).await.map_err(|it| it.to_string())?;
+        ensure(matches!(rows.next().await, Ok(Some(_))), "no conflict".to_owned())
+    })
+    .await;
+
+    cluster.kill(3);
+    let error = client.restore_conflicts(NAME, "", true).await.unwrap_err();
+    assert!(error.message.contains("1 were restored before the error"), "{error}");
+    assert_eq!(error.outcome, rdb_client::Outcome::Unknown);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eventual_shard_is_not_split_just_after_a_replica_was_unreachable() {
     let (cluster, client) = start(3, &[], true).await;
     create(&client, NAME, Mode::Eventual, 3).await;

@@ -168,6 +168,43 @@ async fn channels_databases_and_the_client_list_are_under_grants() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_through_a_store_that_is_behind_hides_the_code_of_functions() {
+    let mut secure = Secure::prepare(3, &[]);
+    secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.cluster.add_mesh(std::time::Duration::ZERO).await;
+    secure.start(0..3).await;
+    let mut root = connect(&secure, ports[0].addr());
+    root.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("SET k v", "+OK")]).await;
+    eventually(START, "the user is created", async || {
+        let reply = root.run("ACL SETUSER reader on >pw ~* +@read").await;
+        ensure(reply == "+OK", reply)
+    })
+    .await;
+    let reader = secure.client(2, &secure.ca.anonymous().with_password("reader", "pw"));
+    let back_up = async || reader.create_backup(vec!["default".to_owned()]).await.map(drop);
+    eventually(START, "a backup without functions is allowed", async || {
+        back_up().await.map_err(|error| error.to_string())
+    })
+    .await;
+
+    secure.cluster.mesh().isolate(2);
+    eventually(START, "the other stores have the library", async || {
+        let reply = root.load_library().await;
+        ensure(reply == r#""lib""# || reply.contains("already exists"), reply)
+    })
+    .await;
+    let heal = async {
+        // The backup arrives first, and waits for the metadata.
+        assert!(super::get_stale(&reader, "default", "k").await.is_ok());
+        root.expect(&[("PING", "+PONG")]).await;
+        secure.cluster.mesh().heal();
+    };
+    let error = tokio::join!(back_up(), heal).0.unwrap_err();
+    assert!(!error.is_denied() || error.message.contains("+function|dump"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_grants_apply_to_the_conflicts_of_elements() {
     let mut secure = Secure::prepare(3, &["--resp-db", "0=cart"]);
     secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));

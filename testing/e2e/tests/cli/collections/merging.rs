@@ -119,6 +119,31 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_spares_later_writes_that_have_not_arrived_yet() {
+    let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
+    let at = cluster.addr(0).to_string();
+    json(&at, &["verify", "db1"]);
+    mesh.isolate(2);
+    run_all(&mut alone, &["SET k lost"]).await;
+    // This takes long enough for the next write to be newer.
+    json(&at, &["ns", "list"]);
+    run_all(&mut one, &["SET k won"]).await;
+    mesh.heal();
+    json(&at, &["verify", "db1"]);
+    listed(&at, &["db1"], &["k.-=lost"]).await;
+
+    // The store responds, but cannot send its writes.
+    mesh.mute(2);
+    run_all(&mut alone, &["SET k later"]).await;
+    let tried = run(&at, &["conflicts", "db1", "restore", "--all", "--timeout", "3s"]);
+    assert!(tried.code == 0 || tried.err.contains("has not received"), "{}", tried.err);
+    mesh.heal();
+    json(&at, &["verify", "db1"]);
+    one.expect(&[("GET k", r#""later""#)]).await;
+    assert_eq!(json(&at, &["conflicts", "db1", "restore", "--all"])["skipped"], "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_that_lost_to_a_later_write_is_not_repeated_over_it() {
     let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
     let at = cluster.addr(0).to_string();
