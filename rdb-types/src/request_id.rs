@@ -56,8 +56,8 @@ fn parse_text(text: &[u8]) -> Option<[u8; 16]> {
         }
     }
     let mut raw = [0; 16];
-    for (byte, pair) in raw.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = pair[0] << 4 | pair[1];
+    for (byte, [high, low]) in raw.iter_mut().zip(digits.as_chunks().0) {
+        *byte = high << 4 | low;
     }
     Some(raw)
 }

@@ -503,7 +503,7 @@ impl<'a> Applier<'a> {
                         value,
                         ..Record::default()
                     };
-                    self.replace(&global, old, Some(record).filter(|_| !is_deleted));
+                    self.replace(&global, old, (!is_deleted).then_some(record));
                 }
                 Ok(answer)
             }

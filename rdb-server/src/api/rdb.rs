@@ -20,7 +20,7 @@ use std::io;
 use std::path::Path;
 
 fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|it| *it != "").unwrap_or(".".as_ref())
+    path.parent().filter(|it| !it.is_empty()).unwrap_or(".".as_ref())
 }
 
 /// Makes the creation, renaming or removal of a file durable.

@@ -152,7 +152,7 @@ async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
     let mut writers = JoinSet::new();
     for (writer, caller) in callers.iter().cloned().cycle().take(WRITERS).enumerate() {
         writers.spawn(async move {
-            for number in 0u64.. {
+            for number in 0..=u64::MAX {
                 // Failures are expected while its node is down.
                 let _ = caller.put(format!("{writer}/{number}").into(), "x".into()).await;
                 sleep(PAUSE).await;

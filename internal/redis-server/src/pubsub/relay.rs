@@ -53,7 +53,7 @@ impl Hub {
         let Some(wake) = self.with_link(store, |link| link.wake.clone()) else {
             return;
         };
-        for sequence in 1.. {
+        for sequence in 1..=u64::MAX {
             let Some(request) = self.next_request(store) else {
                 wake.notified().await;
                 continue;

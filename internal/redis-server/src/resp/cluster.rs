@@ -114,7 +114,7 @@ impl Session {
             Some(_) => topology
                 .node(self.slots_in(topology)?.owner_of(key)?, Port::Cluster)
                 .filter(|it| it.is_up),
-            None => Some(primary).filter(|_| command.writes || self.is_readonly != Some(true)),
+            None => (command.writes || self.is_readonly != Some(true)).then_some(primary),
         };
         node.filter(|it| it.store != self.shared.redis.store_id)
     }

@@ -113,7 +113,7 @@ impl Versions {
 
     fn with_header(&self, hash: u128) -> Option<&KeySet> {
         let older = || self.older.iter().rfind(|it| it.0 == hash).map(|it| &it.1);
-        Some(&self.newest).filter(|_| self.header == Some(hash)).or_else(older)
+        (self.header == Some(hash)).then_some(&self.newest).or_else(older)
     }
 
     pub(super) fn bytes(&self) -> usize {

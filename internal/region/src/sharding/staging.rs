@@ -210,6 +210,7 @@ impl Locked<'_> {
             committer.commit(batch, Durability::Written).await?;
         }
         let is_complete = stage.is_complete() && stage.expired_through_ms >= expired_through_ms;
-        Ok(Some(self.stage.insert(stage).totals).filter(|_| is_complete))
+        let totals = self.stage.insert(stage).totals;
+        Ok(is_complete.then_some(totals))
     }
 }

@@ -80,7 +80,7 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     }
     let mut marker = dir.components().collect::<PathBuf>().into_os_string();
     marker.push(".loading");
-    let marker = Some(PathBuf::from(marker)).filter(|_| config.store.engine == EngineKind::Rocksdb);
+    let marker = (config.store.engine == EngineKind::Rocksdb).then(|| PathBuf::from(marker));
     let is_new = marker.is_none() || matches!(DataDir::owner(dir), Ok(None));
     let unfinished =
         marker.as_ref().and_then(|it| std::fs::read_to_string(it).ok()).filter(|_| !is_new);

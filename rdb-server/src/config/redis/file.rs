@@ -137,7 +137,7 @@ impl Reader<'_> {
         let name = pattern.file_name().unwrap_or_default().as_encoded_bytes();
         let glob = Glob::new(&name.to_vec().into()).ok().filter(|it| it.prefix() != name);
         let Some(glob) = glob else { return self.read(&pattern) };
-        let directory = pattern.parent().filter(|it| *it != "").unwrap_or(".".as_ref());
+        let directory = pattern.parent().filter(|it| !it.is_empty()).unwrap_or(".".as_ref());
         if directory.to_string_lossy().contains(['*', '?', '[']) {
             return self.read(&pattern);
         }

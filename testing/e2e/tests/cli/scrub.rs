@@ -175,7 +175,7 @@ async fn scrubs_raise_no_false_alarm_during_writes_switches_and_snapshot_install
     let writer = client(&cluster);
     // Overwrites, deletes and expiries. Some fail while a store is down.
     let load = tokio::spawn(async move {
-        for number in 0u64.. {
+        for number in 0..=u64::MAX {
             let options = PutOptions {
                 ttl: (number % 3 == 0).then_some(Duration::from_millis(50)),
                 ..PutOptions::default()

@@ -252,7 +252,7 @@ impl World {
                 let (plan, is_deleted) =
                     (plan(map.at(version)), mine.record == Record::Deleted(version));
                 let row = ReplicaRow { is_deleted, ..replicas::planned(plan, None) };
-                Some(row).filter(|_| plan.id == region.0)
+                (plan.id == region.0).then_some(row)
             }
             _ => None,
         };

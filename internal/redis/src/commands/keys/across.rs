@@ -86,7 +86,7 @@ fn write_copy(db: &mut Db, args: &[Bytes]) -> Outcome {
         0 => Expiry::Never,
         at_ms => Expiry::At(at_ms),
     };
-    let rows = rows.chunks_exact(2).map(|row| (row[0].clone(), row[1].clone())).collect();
+    let rows = rows.as_chunks().0.iter().map(|[key, value]| (key.clone(), value.clone())).collect();
     store(db, to, Value { kind, bytes: bytes.clone(), expiry }, rows)?;
     Ok(true.into())
 }
