@@ -7,7 +7,8 @@ const { once } = require("node:events");
 const { createServer } = require("node:http");
 const { createInterface } = require("node:readline");
 const { isDeepStrictEqual } = require("node:util");
-const { RedisStore } = require("connect-redis");
+// The package exports itself only to `import`, which ignores NODE_PATH.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const session = require("express-session");
 const { createClient } = require("redis");
 const { eventually } = require("./support.js");
