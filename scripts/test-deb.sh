@@ -267,7 +267,7 @@ check_upgrade_of_open_store() {
   # The last of the rules decides.
   sed -i 's/^users = .*/users = ["default on nopass >pw ~* +@all"]/' "$config"
   upgrade_from_0_5 >/dev/null
-  sed -i 's/^users = .*/users = ["default >pw nopass on ~* +@all"] # was "default on >pw"/' "$config"
+  sed -i 's/^users = .*/users = ["default >pw nopass on ~* +@all"] #was "default on >pw"/' "$config"
   ! upgrade_from_0_5 >/dev/null || fail "a store whose user default has dropped its password was upgraded"
   sed -i 's/^users = .*/users = ["app on >pw ~* +@all"]/' "$config"
   ! upgrade_from_0_5 >/dev/null || fail "a store whose user default has no password was upgraded"

@@ -15,6 +15,7 @@ use clap::{Args, Subcommand};
 use rdb_client::{Client, PolicyChange};
 use rdb_proto::policies::POLICIES;
 use rdb_proto::{convert, raft};
+use rdb_region::eviction;
 use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
 use rdb_status::text::mode;
@@ -296,20 +297,25 @@ impl PolicyArgs {
         }
     }
 
-    /// Fails if this would at once evict keys that were safe.
-    async fn check_eviction(&self, client: &Client, name: &str) -> Result<(), Error> {
-        let Some((raft::Namespace { keys, bytes, .. }, [old, new])) =
-            self.quota_change(client, name).await?
+    /// Fails if this may at once evict keys that were safe, unless `yes` consents.
+    async fn check_eviction(&self, client: &Client, name: &str, yes: bool) -> Result<(), Error> {
+        let change = self.quota_change(client, name).await?;
+        let Some((namespace, [_, new])) =
+            change.filter(|(_, [old, new])| !yes && new.widens_eviction(old))
         else {
             return Ok(());
         };
-        let [max_keys, max_bytes] = new.size_limits();
-        match new.widens_eviction(&old) && (max_keys < keys || max_bytes < bytes) {
-            true => Err(Error::Usage(format!(
-                "namespace {name} has {keys} keys and {bytes} bytes, so this quota would evict some. If you intend that, add --yes"
-            ))),
-            false => Ok(()),
-        }
+        let raft::Namespace { keys, bytes, missing_regions, .. } = namespace;
+        let [kept_keys, kept_bytes] = new.size_limits().map(eviction::target);
+        let why = if missing_regions > 0 {
+            "has regions that do not respond, so its size is unknown and this quota may evict keys"
+                .to_owned()
+        } else if kept_keys < keys || kept_bytes < bytes {
+            format!("has {keys} keys and {bytes} bytes, so this quota would evict some")
+        } else {
+            return Ok(());
+        };
+        Err(Error::Usage(format!("namespace {name} {why}. If you intend that, add --yes")))
     }
 
     /// Sets the given notifications and quotas, if any, and returns the namespace as it then is.
@@ -426,9 +432,7 @@ impl Ns {
                 }
             }
             Ns::Update { name, replicas, sharded, yes, policies, .. } => {
-                if !yes {
-                    policies.check_eviction(&client, &name).await?;
-                }
+                policies.check_eviction(&client, &name, yes).await?;
                 if sharded {
                     shards::convert(&client, &name, yes).await?;
                 }

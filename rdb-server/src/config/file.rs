@@ -16,7 +16,7 @@ use super::keys::{self, NAMESPACES, PEERS, SECTIONS, dotted};
 use super::layer::{Layer, NAMESPACES_TABLE, Target, illegal_name, illegal_store_id};
 use super::outline::Outline;
 use super::suggest::nearest;
-use super::value::{Value, quoted};
+use super::value::Value;
 
 /// Parses the text of a file. `path` is used in error messages.
 pub(crate) fn read(path: &Path, text: &str) -> Layer {
@@ -137,7 +137,8 @@ fn syntax_message(error_kind: SyntaxErrorKind, parse_error: &str, value: Option<
                 && !value.starts_with(['"', '\'', '[', '{'])
                 && value.contains(|c: char| c.is_alphabetic() || matches!(c, '.' | ':' | '/')) =>
         {
-            format!("text needs quotes: {}", quoted(value))
+            // The value is not shown, because it may be a password.
+            "text needs quotes".to_owned()
         }
         _ => parse_error.to_owned(),
     }

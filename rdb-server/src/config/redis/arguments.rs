@@ -23,16 +23,18 @@ const SECRET: [&str; 7] = [
     "user",
 ];
 
-/// The flags whose value may end in `.conf`, like that of a `tls-` flag. A misplaced configuration file is no valid value of most.
-const MAY_BE_CONF: [&str; 8] = [
+/// The flags whose value may end in `.conf`. Most of them read the file, and so reject a misplaced configuration.
+const MAY_BE_CONF: [&str; 10] = [
     "aclfile",
     "cluster-config-file",
     "config",
     "include",
-    "requirepass",
     "requirepass-file",
     "root-token-file",
     "survivors",
+    "tls-ca",
+    "tls-cert",
+    "tls-key",
 ];
 
 /// The arguments of a start like that of redis-server.
@@ -60,9 +62,12 @@ fn is_flag(arg: &OsString) -> bool {
 /// Finds a flag that lacks its value, and so would take the configuration file that follows it. `--flag=x.conf` is a value.
 fn flag_before_conf_file(args: &[OsString]) -> Option<&str> {
     args.array_windows().find_map(|[flag, value]| {
-        let name = flag.to_str()?.strip_prefix("--").filter(|name| !name.contains(['=', ' ']))?;
-        let may_be_conf = name.starts_with("tls-")
-            || MAY_BE_CONF.iter().any(|known| known.eq_ignore_ascii_case(name));
+        let name = flag
+            .to_str()?
+            .trim_end()
+            .strip_prefix("--")
+            .filter(|name| !name.contains(['=', ' ']))?;
+        let may_be_conf = MAY_BE_CONF.iter().any(|known| known.eq_ignore_ascii_case(name));
         let is_conf = !is_flag(value) && value.as_encoded_bytes().ends_with(b".conf");
         (is_conf && !may_be_conf).then_some(name)
     })
@@ -102,13 +107,14 @@ impl Cli {
         let has_inner_flag = |arg: &OsString| {
             arg.to_string_lossy().split(char::is_whitespace).skip(1).any(|it| it.starts_with("--"))
         };
-        if hide_values(&args, &["requirepass"]).iter().skip(1).any(has_inner_flag) {
+        let without_password = hide_values(&args, &["requirepass"]);
+        if without_password.iter().skip(1).any(has_inner_flag) {
             let text = "one argument holds several flags: give each flag and each value as an argument of its own";
             return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
         }
-        if let Some(name) = flag_before_conf_file(&args) {
+        if let Some(name) = flag_before_conf_file(&without_password) {
             let text = format!(
-                "the argument after --{name} is a .conf file: give that as the first argument, or write --{name}=VALUE"
+                "the argument after --{name} is a .conf file: give that as the first argument or, if it is the flag's value, join the two with ="
             );
             return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, text));
         }

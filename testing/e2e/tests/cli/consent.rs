@@ -97,6 +97,8 @@ async fn creating_a_namespace_evicts_no_key_and_a_wider_policy_needs_consent() {
     run("ns create default --max-keys 500 --evict volatile-lru", 0, "volatile-lru");
     run("ns create default --max-keys 120", 2, "already exists");
     run("ns update default --max-keys 120 --evict allkeys-lru", 2, "would evict some");
+    // A cache stays below its limit.
+    run("ns update default --max-keys 201 --evict allkeys-lru", 2, "would evict some");
     let policy = r#"["maxmemory-policy", "volatile-lru"]"#;
     store.expect(&[("DBSIZE", ":200"), ("CONFIG GET maxmemory-policy", policy)]).await;
 }
@@ -110,7 +112,7 @@ async fn a_quota_does_not_make_a_cache_with_a_policy_that_was_set_earlier() {
     run("ns create default --max-keys 500", 2, "add --evict");
     repeat(&mut store, 200, "redis.call('SET', 'key:' .. i, i)").await;
     run("ns update default --protect --max-keys 120", 2, "add --evict");
-    run("ns update default --max-keys 500", 2, "add --evict");
+    run("ns update default --max-keys 500 --yes", 2, "add --evict");
     run("ns update default --max-keys 120 --evict none", 0, "120");
     store.expect(&[("DBSIZE", ":200")]).await;
 }

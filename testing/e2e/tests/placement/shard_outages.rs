@@ -72,6 +72,9 @@ async fn a_shard_that_is_down_is_reported_and_does_not_affect_the_others() {
 
     let listed = flaredb(&cluster, &["ns", "list", "-o", "table"]).await.unwrap();
     assert!(listed.contains("2+") && listed.contains("1 of its 2 regions"), "{listed}");
+    let cache = ["ns", "update", NAME, "--max-keys", "50", "--evict", "allkeys-lru"];
+    let rejection = flaredb(&cluster, &cache).await.unwrap_err();
+    assert!(rejection.contains("size is unknown"), "{rejection}");
     let status = flaredb(&cluster, &["status"]).await.unwrap_err();
     assert!(status.contains("2+") && !status.contains("cart, cart"), "{status}");
     for path in ["/v1/namespaces", "/v1/status"] {
