@@ -354,7 +354,7 @@ impl PolicyArgs {
         }
         if quota.evict != 0 && !quota.evicts() {
             exit::note(&format!(
-                "flaredb: {} evicts nothing until it has --max-bytes or --max-keys",
+                "flaredb: {} evicts nothing without a limit: give --evict together with --max-bytes or --max-keys",
                 updated.name
             ));
         }

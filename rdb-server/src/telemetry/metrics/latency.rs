@@ -48,7 +48,8 @@ impl TypedMetric for Latency {
 
 impl EncodeMetric for Latency {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = (0..BOUNDS).map(|at| (FIRST_BOUND_US << at) as f64 / 1e6).chain([f64::MAX]);
+        let bounds =
+            (0..BOUNDS).map(|at| (FIRST_BOUND_US << at) as f64 / 1e6).chain([f64::INFINITY]);
         let buckets = Vec::from_iter(bounds.zip(self.0.buckets.iter().map(|it| it.load(Relaxed))));
         let (sum, count) =
             (self.0.sum_us.load(Relaxed) as f64 / 1e6, buckets.iter().map(|it| it.1).sum());

@@ -16,7 +16,7 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
             .err
             .contains("evicts nothing")
     );
-    json(at, &["ns", "update", "pages", "--max-keys", "100"]);
+    json(at, &["ns", "update", "pages", "--max-keys", "100", "--evict", "allkeys-lru"]);
     put_all(
         &client(&cluster),
         "pages",
