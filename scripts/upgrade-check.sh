@@ -43,11 +43,13 @@ build_release() {
   fi
   # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
   tar -C "$target/debug" --format=posix --exclude='build/rdb-*' -c build | tar -x -C "$work/target/debug"
-  # Reusing them requires the same profiles (the last part of Cargo.toml) and this directory's cargo configuration.
+  # Reusing them requires the same versions, where the release allows them, the same profiles (the last part of Cargo.toml)
+  # and this directory's cargo configuration. A release pins the libraries that decide its formats.
+  cp Cargo.lock "$work/source/"
   sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
   RDB_COMMIT=${1:0:12} CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
-    --workspace "${programs[@]/#/--bin=}" --locked
+    --workspace "${programs[@]/#/--bin=}"
   # Clones share the cache, which may be on another file system, so each program appears by a rename.
   local program
   for program in "${programs[@]}"; do
