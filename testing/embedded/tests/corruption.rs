@@ -6,16 +6,11 @@ use rdb_e2e::http;
 use rdb_e2e::wait::eventually;
 use rdb_storage::JournalEngine;
 use rdb_testkit::corrupt::flip_bit;
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
 use tonic::Code;
 
 /// The corrupted key. Its value is too long for RocksDB to compress away.
 const KEY: &str = "k40";
-
-/// How long the files must stay unchanged. Compacting this little data takes milliseconds.
-const QUIET: Duration = Duration::from_secs(1);
 
 /// Enough files for a compaction to merge, but too few to trigger one.
 const OVERLAPPING_FILES: usize = 3;
@@ -47,35 +42,8 @@ fn flush(data_dir: &Path) {
     engine.flush().unwrap();
 }
 
-fn sst_files(db: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(db).unwrap().map(|entry| entry.unwrap().path());
-    let is_sorted = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "sst");
-    let mut files: Vec<PathBuf> = paths.filter(is_sorted).collect();
-    files.sort();
-    files
-}
-
-/// A store's SST files, once they have stopped changing. Startup compactions remove some, and a compaction that reads a
-/// flipped bit ends the process.
-async fn stable_sst_files(data_dir: &Path) -> Vec<PathBuf> {
-    let db = data_dir.join("db");
-    let (mut files, mut since) = (Vec::new(), Instant::now());
-    eventually(LONG_TIMEOUT, "the sorted files stay as they are", async || {
-        let found = sst_files(&db);
-        if found != files {
-            (files, since) = (found, Instant::now());
-        }
-        if since.elapsed() < QUIET {
-            return Err(format!("they were others {:?} ago", since.elapsed()));
-        }
-        Ok(files.clone())
-    })
-    .await
-}
-
 /// Flips one bit of the value of [`KEY`] in a store's SST files. It does so in place, because the store may be running.
 async fn flip(data_dir: &Path) {
-    stable_sst_files(data_dir).await;
     // Part of the value: compression may begin or end in the middle of it.
     let value = value(KEY);
     flip_bit(data_dir, &value.as_bytes()[300..316]).await.unwrap();

@@ -1,42 +1,59 @@
 //! Corrupts a store's SST files in place. The store may be running.
 
 use crate::Error;
-use crate::wait::eventually;
+use crate::wait::{ensure, eventually};
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// How long the files must stay the same. Compacting a test's data takes milliseconds.
+const QUIET: Duration = Duration::from_secs(1);
 
 /// Waits until an SST file holds `needle`, then flips one bit in every copy of it outside the Raft log.
 ///
 /// Pass a part from the middle of a value that does not compress. A running store flushes its
 /// memtables within seconds once it has written 1 MiB and is idle.
+///
+/// It also waits until the files have stopped changing, because RocksDB compacts right after a flush or a start. A
+/// compaction that has read the byte writes an intact copy, and one that reads the flipped bit ends the process.
 pub async fn flip_bit(data_dir: &Path, needle: &[u8]) -> Result<(), Error> {
-    let probe = async || match flip_now(&data_dir.join("db"), needle) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err("none does".to_owned()),
-        Err(error) => Err(error.to_string()),
+    let (mut known, mut since) = (Vec::new(), Instant::now());
+    let probe = async || {
+        let files = sst_files(&data_dir.join("db")).map_err(|error| error.to_string())?;
+        if files != known {
+            (known, since) = (files, Instant::now());
+        }
+        ensure(since.elapsed() >= QUIET, "the files keep changing")?;
+        ensure(flip_now(&known, needle).map_err(|error| error.to_string())?, "none does")
     };
     eventually(Duration::from_secs(30), "an SST file holds the bytes", probe).await
 }
 
-fn flip_now(db: &Path, needle: &[u8]) -> io::Result<bool> {
+fn sst_files(db: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files =
+        fs::read_dir(db)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    files.sort();
+    Ok(files)
+}
+
+fn flip_now(files: &[PathBuf], needle: &[u8]) -> io::Result<bool> {
     let mut flips = Vec::new();
-    for entry in fs::read_dir(db)? {
-        let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != "sst") {
-            continue;
-        }
-        let bytes = fs::read(&path)?;
+    for path in files {
+        let bytes = fs::read(path)?;
         // The properties name the column family. A file that is still being written has none.
         let holds = |text: &[u8]| bytes.windows(text.len()).rev().any(|it| it == text);
-        if !holds(b"column.family") || holds(b"raft_log") {
+        if !holds(b"column.family") {
+            return Ok(false);
+        }
+        if holds(b"raft_log") {
             continue;
         }
         for (at, window) in bytes.windows(needle.len()).enumerate() {
             if window == needle {
-                let file = fs::OpenOptions::new().write(true).open(&path)?;
+                let file = fs::OpenOptions::new().write(true).open(path)?;
                 flips.push((file, at as u64, bytes[at] ^ 1));
             }
         }
