@@ -129,43 +129,34 @@ impl Shared {
 
     /// Like [`Shared::client`], but batches concurrent requests.
     pub(crate) fn bulk_client(&self) -> Result<Client, Error> {
-        self.connect(ClientOptions { batch: true, ..self.options(self.endpoints.clone()) })
+        self.connect(self.options(self.endpoints.clone()).with_batch(true))
     }
 
     /// Like [`Shared::bulk_client`], but retries until the timeout, so that a long job survives an election.
     pub(crate) fn waiting_client(&self) -> Result<Client, Error> {
-        self.connect(ClientOptions {
-            batch: true,
-            wait_for_ready: true,
-            retry: RetryPolicy::default(),
-            ..self.options(self.endpoints.clone())
-        })
+        self.connect(
+            self.options(self.endpoints.clone())
+                .with_batch(true)
+                .with_wait_for_ready(true)
+                .with_retry(RetryPolicy::default()),
+        )
     }
 
     /// Like [`Shared::bulk_client`], but finds leaders and nearby replicas as an application's client does.
     pub(crate) fn routing_client(&self) -> Result<Client, Error> {
-        self.connect(ClientOptions {
-            batch: true,
-            discover: true,
-            ..self.options(self.endpoints.clone())
-        })
+        self.connect(self.options(self.endpoints.clone()).with_batch(true).with_discover(true))
     }
 
     fn options(&self, endpoints: Vec<String>) -> ClientOptions {
         let attempts = u32::try_from(endpoints.len() * 2).unwrap_or(u32::MAX).max(5);
-        ClientOptions {
-            endpoints,
-            request_timeout: self.timeout,
-            batch: false,
-            wait_for_ready: false,
-            discover: false,
-            retry: RetryPolicy {
-                max_attempts: Some(attempts),
-                outlast_switches: true,
-                ..RetryPolicy::default()
-            },
-            ..ClientOptions::default()
-        }
+        ClientOptions::new(endpoints)
+            .with_request_timeout(self.timeout)
+            .with_batch(false)
+            .with_wait_for_ready(false)
+            .with_discover(false)
+            .with_retry(
+                RetryPolicy::default().with_max_attempts(attempts).with_outlast_switches(true),
+            )
     }
 
     fn connect(&self, options: ClientOptions) -> Result<Client, Error> {

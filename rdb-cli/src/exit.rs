@@ -1,9 +1,8 @@
 //! Exit codes and error messages. Scripts depend on the codes, so they never change.
 
 use crate::escape::escaped;
-use rdb_client::{ClientError, ErrorKind, Outcome};
+use rdb_client::{ClientError, Outcome};
 use rdb_types::Reason;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -57,11 +56,7 @@ impl From<ClientError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Client(error)
-                if error.kind == ErrorKind::Connect
-                    && error.reason.is_none()
-                    && !error.is_tls_failure() =>
-            {
+            Error::Client(error) if error.reason == Some(Reason::Unreachable) => {
                 write!(
                     f,
                     "{error}\n  Start your stores, each with its own flags and data directory (for a \
@@ -72,7 +67,7 @@ impl fmt::Display for Error {
             Error::Client(error) if error.is_denied() && error.outcome != Outcome::Unknown => {
                 error.fmt(f)
             }
-            Error::Client(error) if error.is_not_grpc() => write!(
+            Error::Client(error) if error.reason == Some(Reason::NotGrpc) => write!(
                 f,
                 "{error}\n  The endpoint does not speak gRPC. If it is a store's HTTP port (50061 \
                  by default), use the gRPC port (50051)"
@@ -80,14 +75,15 @@ impl fmt::Display for Error {
             Error::Client(error) => {
                 let said = error.to_string();
                 f.write_str(&said)?;
-                if error.kind == ErrorKind::Deadline && error.outcome != Outcome::Unknown {
+                if error.code == Code::DeadlineExceeded && error.outcome != Outcome::Unknown {
                     write!(
                         f,
                         "\n  or ask another store with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
                     )?;
                 }
-                if let Some(outcome) = outcome_hint(&said, &error.metadata) {
-                    write!(f, "\n  {outcome}")?;
+                // Stores word some messages with the outcome, and some without.
+                if error.outcome == Outcome::NotApplied && !said.contains("applied") {
+                    write!(f, "\n  Nothing was applied.")?;
                 }
                 let id = error.request_id.as_deref().and_then(|id| std::str::from_utf8(id).ok());
                 match id.filter(|_| error.is_repeatable()) {
@@ -103,20 +99,6 @@ impl fmt::Display for Error {
     }
 }
 
-/// Describes the outcome of a write, if the store reported one and `message` does not mention it. The text is
-/// searched only to avoid a repetition: released stores word some messages with the outcome, and some without.
-fn outcome_hint(message: &str, metadata: &BTreeMap<String, String>) -> Option<&'static str> {
-    let outcome = metadata.get("outcome")?;
-    if message.contains("applied") {
-        return None;
-    }
-    match outcome.as_str() {
-        "not_applied" => Some("Nothing was applied."),
-        "unknown" => Some("The change may have been applied: check, or run the command again."),
-        _ => None,
-    }
-}
-
 /// The exit code of a failure.
 pub(crate) fn code(error: &Error) -> u8 {
     match error {
@@ -128,12 +110,10 @@ pub(crate) fn code(error: &Error) -> u8 {
 }
 
 fn client_code(error: &ClientError) -> u8 {
-    match (error.kind, error.code) {
-        (ErrorKind::Usage, _) | (_, Code::InvalidArgument) => USAGE,
-        (_, Code::NotFound) => NOT_FOUND,
-        (ErrorKind::Connect | ErrorKind::Broken | ErrorKind::Deadline, _)
-        | (_, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) => UNAVAILABLE,
-        _ if error.reason == Some(Reason::Overloaded) => UNAVAILABLE,
+    match error.code {
+        Code::InvalidArgument => USAGE,
+        Code::NotFound => NOT_FOUND,
+        _ if error.is_unavailable() || error.reason == Some(Reason::ConnectionLost) => UNAVAILABLE,
         _ => ERROR,
     }
 }
@@ -172,20 +152,31 @@ pub(crate) fn note(line: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", escaped(line));
 }
 
+/// Drops "Nothing was applied" from the error of one request, where it would read as the outcome of the whole command.
+pub(crate) fn of_one_request(error: &mut ClientError) {
+    if error.outcome == Outcome::NotApplied {
+        error.outcome = Outcome::NotAWrite;
+    }
+}
+
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use rdb_client::{Client, ClientOptions};
+
+    pub(crate) fn error(message: &str, outcome: Outcome) -> ClientError {
+        let mut error = Client::new(ClientOptions::new([""; 0])).unwrap_err();
+        (error.message, error.outcome) = (message.to_owned(), outcome);
+        error
+    }
 
     #[test]
     fn write_outcome_is_reported_once() {
-        let said = |message: &str, outcome: &str| {
-            let metadata = [("outcome".to_owned(), outcome.to_owned())];
-            outcome_hint(message, &BTreeMap::from(metadata))
-        };
+        let said = |message, outcome| Error::from(error(message, outcome)).to_string();
         let no_quorum = "region 1 has had no leader with a quorum for 3.0 s";
-        assert_eq!(said(no_quorum, "not_applied"), Some("Nothing was applied."));
-        assert!(said(no_quorum, "unknown").is_some_and(|it| it.contains("may have been applied")));
-        assert_eq!(said("so the write was not applied", "not_applied"), None);
-        assert_eq!(outcome_hint(no_quorum, &BTreeMap::new()), None, "a read");
+        assert!(said(no_quorum, Outcome::NotApplied).ends_with("Nothing was applied."));
+        assert_eq!(said(no_quorum, Outcome::Unknown).matches("may have been applied").count(), 1);
+        assert!(!said("so the write was not applied", Outcome::NotApplied).contains("Nothing"));
+        assert!(said(no_quorum, Outcome::NotAWrite).ends_with(no_quorum), "a read");
     }
 }

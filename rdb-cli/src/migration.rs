@@ -104,7 +104,7 @@ pub(crate) struct Migration {
 }
 
 impl Mode {
-    /// Whether it is more than one copy, which is all that release 0.3.0 does.
+    /// Whether it is more than one copy.
     pub(crate) fn is_beyond_copy(&self) -> bool {
         self.follow || self.verify || self.delete
     }
@@ -209,9 +209,8 @@ pub(crate) async fn supervise(
         #[allow(clippy::exit, reason = "the thread would panic if the runtime shut down under it")]
         Ok(code) => std::process::exit(code.into()),
         Err(mut error) => {
-            // The outcome is that of one request, and would read as that of the command.
             if let Error::Client(error) = &mut error {
-                error.metadata.remove("outcome");
+                crate::exit::of_one_request(error);
             }
             Err(error)
         }

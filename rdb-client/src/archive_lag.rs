@@ -10,9 +10,6 @@ use std::time::Duration;
 impl Client {
     /// Records that the archive at this location is complete through a Unix time, which is 0 while it has no point. An empty
     /// `namespace` means all. The cluster then reports the archive's lag, until [`Client::forget_archive`].
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if any store runs release 0.4.0 or an earlier one.
     pub async fn report_archive(
         &self,
         archive: &str,

@@ -56,26 +56,7 @@ impl Client {
         self.call_service(call, connect, request, send).await.map(PointParts)
     }
 
-    /// Starts a backup of these namespaces, or of all if there are none. The request timeout covers
-    /// only the start. It fails if there are collections: see [`Client::start_backup`].
-    pub async fn create_backup(
-        &self,
-        namespaces: Vec<String>,
-    ) -> Result<BackupBlocks, ClientError> {
-        self.start_backup(backup::CreateRequest { namespaces, ..Default::default() }).await
-    }
-
-    /// Like [`Client::create_backup`], but reads one store's data as it is, and needs no quorum.
-    /// Stores of release 0.2.0 and earlier make an ordinary backup instead.
-    pub async fn create_stale_backup(
-        &self,
-        namespaces: Vec<String>,
-    ) -> Result<BackupBlocks, ClientError> {
-        self.start_backup(backup::CreateRequest { namespaces, stale: true, ..Default::default() })
-            .await
-    }
-
-    /// Starts a backup with any options. Set `max_format` to 2 to back up collections.
+    /// Starts a backup. The default request is for all namespaces. The request timeout covers only the start.
     pub async fn start_backup(
         &self,
         request: backup::CreateRequest,

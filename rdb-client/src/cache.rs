@@ -313,7 +313,7 @@ mod tests {
             "n",
             &Receipt { namespace_id: 3, shard_start, ..receipt(Mode::Eventual, 7, 2) },
         );
-        // An older store reports no id.
+        // A receipt without an id changes nothing.
         cache.record_receipt("n", &receipt(Mode::Eventual, 7, 4));
         assert_eq!(cache.shard_of("n", &"z".into()), Some(Shard { region: 7, is_first: false }));
         cache.record_receipt("n", &Receipt { namespace_id: 5, ..receipt(Mode::Strong, 8, 5) });

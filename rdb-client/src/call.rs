@@ -9,7 +9,7 @@ use crate::cache::Shard;
 use crate::client::Client;
 use crate::credentials::TokenFile;
 use crate::endpoints::Endpoints;
-use crate::error::{ClientError, ErrorKind, MODE, Outcome};
+use crate::error::{ClientError, Outcome, Stage, shown};
 use crate::failure::Failure;
 use crate::node::Node;
 use crate::retry::{self, Idempotency, Next, RetryContext, RetryTarget};
@@ -221,8 +221,8 @@ impl Client {
             };
             // Mark a hanging store as failed, so that other callers do not each wait for it.
             let hangs =
-                failure.kind == ErrorKind::Deadline && now.duration_since(began) >= HANG_THRESHOLD;
-            if failure.kind == ErrorKind::Refused {
+                failure.stage == Stage::Deadline && now.duration_since(began) >= HANG_THRESHOLD;
+            if failure.stage == Stage::Refused {
                 node.record_rejection(now);
             }
             let write_hangs = hangs && call.expects_prompt_response && call.idempotency.is_write();
@@ -269,7 +269,7 @@ impl Client {
             state.exempt_attempts += u32::from(
                 awaits_token || policy.outlast_switches && retry::is_being_switched(&failure),
             );
-            if failure.kind == ErrorKind::Refused {
+            if failure.stage == Stage::Refused {
                 state.last_rejection = Some(failure);
             } else {
                 state.last_transport_failure = Some(failure);
@@ -418,8 +418,9 @@ impl CallState {
 
     /// Builds the caller's error from `failure`, the result of the last attempt.
     fn error(&self, call: &Call<'_>, failure: Failure) -> ClientError {
-        let Failure { kind, code, reason, mut message, mut metadata, .. } =
-            self.most_informative(failure);
+        let failure = self.most_informative(failure);
+        let is_eventual = self.eventual || failure.reports_eventual_mode();
+        let Failure { stage, code, reason, mut message, mut metadata, .. } = failure;
         // An invalid request was also invalid in any earlier call. The exception is a request id under which a
         // different request was applied.
         let is_request_id_error = !metadata.contains_key("limit")
@@ -439,9 +440,6 @@ impl CallState {
             Outcome::Unknown => {
                 message = strip_not_applied(&message);
                 metadata.insert("outcome".into(), "unknown".into());
-                if self.eventual {
-                    metadata.insert(MODE.into(), Mode::Eventual.as_str().into());
-                }
             }
         }
         ClientError {
@@ -451,9 +449,10 @@ impl CallState {
             metadata,
             outcome,
             attempts: self.attempts,
-            kind,
+            stage,
             operation: call.operation,
             request_id: call.request_id.clone(),
+            is_eventual,
         }
     }
 }
@@ -461,22 +460,18 @@ impl CallState {
 impl CallState {
     /// Prefers a store's own error to a later connection failure or timeout.
     fn most_informative(&self, failure: Failure) -> Failure {
-        let describe = |failure: &Failure| match failure.reason {
+        let describe = |failure: &Failure| match shown(failure.reason) {
             Some(reason) => format!("{reason}: {}", failure.message),
             None => failure.message.clone(),
         };
-        match (failure.kind, &self.last_rejection, &self.last_transport_failure) {
-            (ErrorKind::Connect | ErrorKind::Broken | ErrorKind::Deadline, Some(answer), _) => {
-                Failure {
-                    message: format!("{}; and {}", answer.message, failure.message),
-                    ..answer.clone()
-                }
-            }
-            (ErrorKind::Deadline, None, Some(before)) => {
-                let mut metadata = before.metadata.clone();
-                metadata.extend(failure.metadata);
+        match (failure.stage, &self.last_rejection, &self.last_transport_failure) {
+            (Stage::Connect | Stage::Broken | Stage::Deadline, Some(answer), _) => Failure {
+                message: format!("{}; and {}", answer.message, failure.message),
+                ..answer.clone()
+            },
+            (Stage::Deadline, None, Some(before)) => {
                 let message = format!("{}; before that: {}", failure.message, describe(before));
-                Failure { message, metadata, ..failure }
+                Failure { message, ..failure }
             }
             _ => failure,
         }
@@ -484,7 +479,7 @@ impl CallState {
 }
 
 /// Removes the clauses in which a store says that its own attempt was not applied. This only edits the text for
-/// display: released stores put the clause in the message, and the outcome comes from the metadata.
+/// display: stores put the clause in the message, and the outcome comes from the metadata.
 fn strip_not_applied(message: &str) -> String {
     ["; ", " and ", ". "].iter().fold(message.to_owned(), |text, separator| {
         text.replace(&format!("{separator}{NOT_APPLIED}"), "")

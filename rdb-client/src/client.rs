@@ -4,7 +4,7 @@ use crate::address::parse;
 use crate::cache::ModeCache;
 use crate::cluster_id::ClusterPin;
 use crate::credentials::Credentials;
-use crate::dial::{Dial, Tcp};
+use crate::dial::Dial;
 use crate::discovery_schedule::DiscoverySchedule;
 use crate::endpoints::Endpoints;
 use crate::error::ClientError;
@@ -63,21 +63,17 @@ impl fmt::Debug for Client {
 impl Client {
     /// Creates a client and validates the syntax of its endpoints. It connects on the first call.
     pub fn new(options: ClientOptions) -> Result<Client, ClientError> {
-        Client::with_dial(options, Arc::new(Tcp))
+        Client::with_credentials(options, &Credentials::default())
     }
 
-    /// Like [`Client::new`], with a custom way to open connections.
-    pub fn with_dial(options: ClientOptions, dial: Arc<dyn Dial>) -> Result<Client, ClientError> {
-        Client::build(options, dial, &Credentials::default())
-    }
-
-    /// Like [`Client::with_dial`], with a token. `dial` must encrypt its connections.
-    pub fn with_dial_and_token(
+    /// Like [`Client::new`], with a custom way to open connections. With a `token`, `dial` must encrypt them.
+    pub fn with_dial(
         options: ClientOptions,
         dial: Arc<dyn Dial>,
-        secret: &str,
+        token: Option<&str>,
     ) -> Result<Client, ClientError> {
-        Client::build(options, dial, &Credentials::default().with_token(secret))
+        let credentials = token.map(|secret| Credentials::default().with_token(secret));
+        Client::build(options, dial, &credentials.unwrap_or_default())
     }
 
     /// Like [`Client::new`], with TLS and a token. It reads the TLS files now.

@@ -3,8 +3,7 @@
 //! The first response that names a cluster sets the pin. Every later request carries it, and a store
 //! of another cluster rejects the request unread.
 //!
-//! Invariant: no response from another cluster reaches the caller. Stores of release 0.1.0 do not
-//! name their cluster, and are not checked.
+//! Invariant: no response from another cluster reaches the caller.
 
 use crate::credentials::{Token, TokenFile};
 use futures::TryFutureExt;

@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::cluster_id::PinnedChannel;
 use crate::error::ClientError;
 use crate::failure::Failure;
-use crate::options::{ReadOptions, WriteOptions};
+use crate::options::{ReadOptions, WriteOptions, builders};
 use crate::session::Scope;
 use bytes::Bytes;
 use rdb_proto::collections::collections_client::CollectionsClient;
@@ -21,6 +21,7 @@ const EXPORT: &str = "export";
 
 /// Selects a page of a collection. The default is the first 100 elements.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct PageOptions {
     /// The `next_cursor` of the previous page, or empty for the first.
     pub cursor: Bytes,
@@ -29,6 +30,12 @@ pub struct PageOptions {
     /// Consistency, session and timeout.
     pub read: ReadOptions,
 }
+
+builders!(PageOptions {
+    with_cursor(cursor: into [Bytes]),
+    with_limit(limit: [u32]),
+    with_read(read: [ReadOptions]),
+});
 
 /// The pages of an export, which are all from one snapshot.
 #[derive(Debug)]
@@ -62,7 +69,7 @@ impl Client {
     /// Reads a collection's type, its size and a page of its elements. A missing key is not an error: `found` is false.
     ///
     /// # Errors
-    /// [`ClientError::is_wrong_type`] if the key holds a string.
+    /// [`WrongType`](crate::Reason::WrongType) if the key holds a string.
     pub async fn read_collection(
         &self,
         namespace: &str,
@@ -90,9 +97,6 @@ impl Client {
     }
 
     /// Starts to read the strings and collections under a prefix from one snapshot. The timeout applies to each page.
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if the store runs release 0.2.0 or an earlier one.
     pub async fn export(
         &self,
         namespace: &str,
@@ -113,9 +117,6 @@ impl Client {
     }
 
     /// Returns the code of a namespace's libraries of Redis functions.
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if the store runs release 0.3.0 or an earlier one.
     pub async fn libraries(&self, namespace: &str) -> Result<Vec<Bytes>, ClientError> {
         let (call, request) = (
             Call::read("listing libraries", namespace, None),
@@ -131,13 +132,13 @@ impl Client {
     }
 
     /// Writes elements to one key of a strong namespace, atomically and at most once. The arguments replace the
-    /// request's namespace and request id.
+    /// request's namespace and request id. Returns false, with nothing written, if the request's condition does not hold.
     pub async fn load_collection(
         &self,
         namespace: &str,
         request: LoadRequest,
         options: WriteOptions,
-    ) -> Result<(), ClientError> {
+    ) -> Result<bool, ClientError> {
         let call = self.identified("loading a collection", namespace, options);
         let loaded = self.with_usable_id(call, |call| {
             let request = LoadRequest {
@@ -149,6 +150,9 @@ impl Client {
                 client.load(request).await
             })
         });
-        loaded.await.map(drop)
+        match loaded.await {
+            Err(error) if error.metadata.contains_key("condition") => Ok(false),
+            loaded => loaded.map(|_| true),
+        }
     }
 }

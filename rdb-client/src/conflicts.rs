@@ -7,7 +7,7 @@ use crate::error::ClientError;
 use bytes::Bytes;
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Response, Streaming};
+use tonic::{Request, Response, Streaming};
 
 /// The response header that lists the stores whose conflict logs are missing from the listing.
 const MISSING_STORES: &str = "flaredb-missing-stores";
@@ -36,6 +36,61 @@ impl Conflicts {
         let next = self.rows.message().await;
         next.map_err(|status| ClientError::of_stream(LISTING, &status))
     }
+}
+
+/// The conflicts that a call restores or dismisses.
+#[derive(Clone, Debug)]
+pub struct ConflictSelection {
+    id: Option<String>,
+    prefix: Bytes,
+    cursor: Option<AsciiMetadataValue>,
+}
+
+impl ConflictSelection {
+    /// The conflict with this id.
+    pub fn id(id: impl Into<String>) -> ConflictSelection {
+        ConflictSelection { id: Some(id.into()), prefix: Bytes::new(), cursor: None }
+    }
+
+    /// The conflicts of all keys that start with `prefix`. An empty one matches every key.
+    pub fn prefix(prefix: impl Into<Bytes>) -> ConflictSelection {
+        ConflictSelection { id: None, prefix: prefix.into(), cursor: None }
+    }
+
+    /// Makes a call do only a part that fits in the request timeout. Repeat it with [`Resolved::rest`].
+    #[must_use]
+    pub fn in_steps(self) -> ConflictSelection {
+        ConflictSelection { cursor: Some(AsciiMetadataValue::from_static("start")), ..self }
+    }
+
+    fn is_all(&self) -> bool {
+        self.id.is_none() && self.prefix.is_empty()
+    }
+
+    fn with_cursor<T>(&self, mut request: Request<T>) -> Request<T> {
+        if let Some(cursor) = &self.cursor {
+            request.metadata_mut().insert(CURSOR, cursor.clone());
+        }
+        request
+    }
+
+    fn rest_from(self, cursor: Option<AsciiMetadataValue>) -> Option<ConflictSelection> {
+        cursor.is_some().then_some(ConflictSelection { cursor, ..self })
+    }
+}
+
+/// The result of restoring or dismissing conflicts.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Resolved {
+    /// The number of conflicts restored or dismissed.
+    pub count: u64,
+    /// The number of conflicts that a restore left in the log.
+    pub skipped: u64,
+    /// Why conflicts were skipped, and which stores did not respond.
+    pub warnings: Vec<String>,
+    /// What remains of a selection [in steps](ConflictSelection::in_steps).
+    pub rest: Option<ConflictSelection>,
 }
 
 impl Client {
@@ -76,157 +131,56 @@ impl Client {
         .await
     }
 
-    /// Restores a losing value as a new write. With `if_untouched`, skips it if the key may have been written after
+    /// Restores losing values as new writes. With `if_untouched`, skips one if its key may have been written after
     /// the conflict. Passing `false` is the CLI's `--overwrite`: later writes are replaced, and not kept.
-    pub async fn restore_conflict(
-        &self,
-        namespace: &str,
-        id: &str,
-        if_untouched: bool,
-    ) -> Result<raft::RestoreConflictResponse, ClientError> {
-        let request = raft::RestoreConflictRequest {
-            namespace: namespace.to_owned(),
-            id: id.to_owned(),
-            if_untouched,
-            overwrite: !if_untouched,
-            ..Default::default()
-        };
-        self.restore(request).await
-    }
-
-    /// Like [`Client::restore_conflict`], for all keys that start with `prefix`. An empty prefix
-    /// matches every key.
     pub async fn restore_conflicts(
         &self,
         namespace: &str,
-        prefix: impl Into<Bytes>,
+        selection: ConflictSelection,
         if_untouched: bool,
-    ) -> Result<raft::RestoreConflictResponse, ClientError> {
-        let prefix = prefix.into();
+    ) -> Result<Resolved, ClientError> {
         let request = raft::RestoreConflictRequest {
             namespace: namespace.to_owned(),
-            all: prefix.is_empty(),
-            prefix,
+            id: selection.id.clone().unwrap_or_default(),
+            all: selection.is_all(),
+            prefix: selection.prefix.clone(),
             if_untouched,
             overwrite: !if_untouched,
             ..Default::default()
         };
-        self.restore(request).await
+        let call = Call::anonymous("restoring conflicts", namespace);
+        let response = self.raft(call, request, |mut client, request| {
+            let request = selection.with_cursor(request);
+            async move { client.restore_conflict(request).await.map(with_cursor) }
+        });
+        let (raft::RestoreConflictResponse { restored, skipped, warnings }, next) =
+            response.await?;
+        Ok(Resolved { count: restored, skipped, warnings, rest: selection.rest_from(next) })
     }
 
-    /// Removes a conflict from the log. The losing value is gone, and no key changes.
-    pub async fn dismiss_conflict(
-        &self,
-        namespace: &str,
-        id: &str,
-    ) -> Result<raft::DismissConflictsResponse, ClientError> {
-        let request = raft::DismissConflictsRequest {
-            namespace: namespace.to_owned(),
-            id: id.to_owned(),
-            ..Default::default()
-        };
-        self.dismiss(request).await
-    }
-
-    /// Like [`Client::dismiss_conflict`], for all keys that start with `prefix`. An empty prefix
-    /// matches every key.
+    /// Removes conflicts from the log. The losing values are gone, and no key changes.
     pub async fn dismiss_conflicts(
         &self,
         namespace: &str,
-        prefix: impl Into<Bytes>,
-    ) -> Result<raft::DismissConflictsResponse, ClientError> {
-        let prefix = prefix.into();
+        selection: ConflictSelection,
+    ) -> Result<Resolved, ClientError> {
         let request = raft::DismissConflictsRequest {
             namespace: namespace.to_owned(),
-            all: prefix.is_empty(),
-            prefix,
-            ..Default::default()
+            id: selection.id.clone().unwrap_or_default(),
+            all: selection.is_all(),
+            prefix: selection.prefix.clone(),
         };
-        self.dismiss(request).await
-    }
-
-    /// Does a part of [`Client::restore_conflicts`] that fits in the request timeout. Start without a cursor, and repeat
-    /// with the returned one until there is none. A store of release 0.2.0 does everything in the first step.
-    pub async fn restore_conflicts_step(
-        &self,
-        namespace: &str,
-        prefix: impl Into<Bytes>,
-        if_untouched: bool,
-        cursor: Option<&str>,
-    ) -> Result<(raft::RestoreConflictResponse, Option<String>), ClientError> {
-        let (call, prefix) = (Call::anonymous("restoring conflicts", namespace), prefix.into());
-        let cursor = cursor_header(call.operation, cursor)?;
-        let request = raft::RestoreConflictRequest {
-            namespace: namespace.to_owned(),
-            all: prefix.is_empty(),
-            prefix,
-            if_untouched,
-            overwrite: !if_untouched,
-            ..Default::default()
-        };
-        self.raft(call, request, |mut client, mut request| {
-            request.metadata_mut().insert(CURSOR, cursor.clone());
-            async move { client.restore_conflict(request).await.map(with_cursor) }
-        })
-        .await
-    }
-
-    /// Like [`Client::restore_conflicts_step`], for [`Client::dismiss_conflicts`].
-    pub async fn dismiss_conflicts_step(
-        &self,
-        namespace: &str,
-        prefix: impl Into<Bytes>,
-        cursor: Option<&str>,
-    ) -> Result<(raft::DismissConflictsResponse, Option<String>), ClientError> {
-        let (call, prefix) = (Call::anonymous("dismissing conflicts", namespace), prefix.into());
-        let cursor = cursor_header(call.operation, cursor)?;
-        let request = raft::DismissConflictsRequest {
-            namespace: namespace.to_owned(),
-            all: prefix.is_empty(),
-            prefix,
-            ..Default::default()
-        };
-        self.raft(call, request, |mut client, mut request| {
-            request.metadata_mut().insert(CURSOR, cursor.clone());
+        let call = Call::anonymous("dismissing conflicts", namespace);
+        let response = self.raft(call, request, |mut client, request| {
+            let request = selection.with_cursor(request);
             async move { client.dismiss_conflicts(request).await.map(with_cursor) }
-        })
-        .await
-    }
-
-    async fn dismiss(
-        &self,
-        request: raft::DismissConflictsRequest,
-    ) -> Result<raft::DismissConflictsResponse, ClientError> {
-        let namespace = request.namespace.clone();
-        let call = Call::anonymous("dismissing conflicts", &namespace);
-        self.raft(call, request, |mut client, request| async move {
-            client.dismiss_conflicts(request).await
-        })
-        .await
-    }
-
-    async fn restore(
-        &self,
-        request: raft::RestoreConflictRequest,
-    ) -> Result<raft::RestoreConflictResponse, ClientError> {
-        let namespace = request.namespace.clone();
-        let call = Call::anonymous("restoring conflicts", &namespace);
-        self.raft(call, request, |mut client, request| async move {
-            client.restore_conflict(request).await
-        })
-        .await
+        });
+        let (raft::DismissConflictsResponse { dismissed, warnings }, next) = response.await?;
+        Ok(Resolved { count: dismissed, skipped: 0, warnings, rest: selection.rest_from(next) })
     }
 }
 
-fn cursor_header(
-    operation: &'static str,
-    cursor: Option<&str>,
-) -> Result<AsciiMetadataValue, ClientError> {
-    let invalid = |_| ClientError::usage(operation, "the cursor is not one that a step returned");
-    cursor.unwrap_or("start").parse().map_err(invalid)
-}
-
-fn with_cursor<T>(response: Response<T>) -> Response<(T, Option<String>)> {
-    let cursor = response.metadata().get(CURSOR).and_then(|it| it.to_str().ok()).map(str::to_owned);
+fn with_cursor<T>(response: Response<T>) -> Response<(T, Option<AsciiMetadataValue>)> {
+    let cursor = response.metadata().get(CURSOR).cloned();
     response.map(|message| (message, cursor))
 }

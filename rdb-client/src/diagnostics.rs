@@ -9,9 +9,6 @@ use rdb_proto::diagnostics::{StoreReport, StoreReportRequest};
 
 impl Client {
     /// A store's recent history, configuration and metrics. If that store does not answer, the report has an `error`.
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if the endpoint runs release 0.3.0 or an earlier one.
     pub async fn store_report(&self, store_id: u32) -> Result<StoreReport, ClientError> {
         let request = StoreReportRequest { store_id, history_only: false };
         let call = Call::read("reading a store's report", "", None);

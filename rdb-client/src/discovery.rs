@@ -9,7 +9,7 @@ mod follower;
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::shard_route;
 use crate::client::{Client, with_deadline};
-use crate::error::ErrorKind;
+use crate::error::Stage;
 use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::ReadOptions;
@@ -105,7 +105,7 @@ impl Client {
         match probe(node, namespace, deadline).await.map(|answer| answer.receipt) {
             Ok(Some(receipt)) => self.cache().record_receipt(namespace, &receipt),
             Err(failure)
-                if failure.kind != ErrorKind::Refused || failure.code == Code::Unavailable =>
+                if failure.stage != Stage::Refused || failure.code == Code::Unavailable =>
             {
                 return Err(Failure { may_be_applied: false, ..failure });
             }
@@ -125,7 +125,7 @@ impl Client {
         let measured = nodes.iter().map(async |node| {
             let answer = probe(node, namespace, deadline).await;
             // Otherwise its last measured latency would attract calls again.
-            if answer.is_err_and(|failure| failure.kind != ErrorKind::Refused) {
+            if answer.is_err_and(|failure| failure.stage != Stage::Refused) {
                 node.mark_unfit(Instant::now(), Duration::ZERO);
             }
         });
@@ -203,7 +203,7 @@ async fn probe(
     // An error from the store also measures the round trip.
     let answered = match &answer {
         Ok(_) => true,
-        Err(failure) => failure.kind == ErrorKind::Refused,
+        Err(failure) => failure.stage == Stage::Refused,
     };
     if answered {
         node.record_latency(began.elapsed());

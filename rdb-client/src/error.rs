@@ -10,6 +10,7 @@ use tonic::Code;
 
 /// Whether a failed request took effect, considering all its attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Outcome {
     /// No attempt of the write was applied.
     NotApplied,
@@ -19,9 +20,9 @@ pub enum Outcome {
     NotAWrite,
 }
 
-/// The stage at which a call failed.
+/// The stage at which a call failed, which decides about retries and the advice in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorKind {
+pub(crate) enum Stage {
     /// The arguments or options are invalid. Nothing was sent.
     Usage,
     /// No connection could be made.
@@ -36,8 +37,9 @@ pub enum ErrorKind {
 
 /// A failed call. Its `Display` text gives the operation, the cause and the remedy.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub struct ClientError {
-    /// The machine-readable reason, if there is one.
+    /// The cause. `None` if the error came from something other than FlareDB, such as a proxy.
     pub reason: Option<Reason>,
     /// The gRPC code.
     pub code: Code,
@@ -49,21 +51,14 @@ pub struct ClientError {
     pub outcome: Outcome,
     /// The number of attempts made.
     pub attempts: u32,
-    /// The stage at which the call failed.
-    pub kind: ErrorKind,
     /// The operation, such as `put` or `scan`.
     pub operation: &'static str,
     /// The write's request id, to reuse in a retry. See [`ClientError::is_repeatable`].
     pub request_id: Option<Bytes>,
+    pub(crate) stage: Stage,
+    /// The namespace is eventual, so other stores may not know the request id.
+    pub(crate) is_eventual: bool,
 }
-
-/// The metadata key that marks a write of unknown outcome as belonging to an eventual namespace.
-pub(crate) const MODE: &str = "mode";
-
-/// The metadata keys with which the client marks a transport failure. [`ClientError`] is released and cannot gain a
-/// field.
-pub(crate) const TLS_FAILURE: &str = "tls_failure";
-pub(crate) const NOT_GRPC: &str = "not_grpc";
 
 impl ClientError {
     pub(crate) fn usage(operation: &'static str, message: impl Into<String>) -> ClientError {
@@ -74,35 +69,31 @@ impl ClientError {
             metadata: BTreeMap::new(),
             outcome: Outcome::NotAWrite,
             attempts: 0,
-            kind: ErrorKind::Usage,
+            stage: Stage::Usage,
             operation,
             request_id: None,
+            is_eventual: false,
         }
     }
 
-    /// Whether the token is missing or invalid, or lacks a grant. [`ClientError::code`] says which, and there is no `reason`.
+    /// Whether the token is missing or invalid, or lacks a grant.
     pub fn is_denied(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
     }
 
-    /// Whether the namespace's `max_rate` was exceeded. It refills within a second.
+    /// Whether the quota that was exceeded is the namespace's `max_rate`. It refills within a second.
     pub fn is_rate_limited(&self) -> bool {
         self.metadata.get("quota").is_some_and(|quota| quota == "max_rate")
     }
 
-    /// Whether the key holds another type than the operation needs. The metadata `type` names it.
-    pub fn is_wrong_type(&self) -> bool {
-        self.metadata.contains_key("wrong_type")
+    /// Whether the namespace's `protect` policy refused the request.
+    pub fn is_protected(&self) -> bool {
+        self.metadata.contains_key("protected")
     }
 
-    /// Whether TLS failed, which retrying will not change.
-    pub fn is_tls_failure(&self) -> bool {
-        self.kind == ErrorKind::Connect && self.metadata.contains_key(TLS_FAILURE)
-    }
-
-    /// Whether the endpoint's response was not gRPC, as from an HTTP port.
-    pub fn is_not_grpc(&self) -> bool {
-        self.metadata.contains_key(NOT_GRPC)
+    /// The Redis commands that the request stands for, if the caller's rules denied it because of them.
+    pub fn denied_commands(&self) -> impl Iterator<Item = &str> {
+        self.metadata.get("commands").into_iter().flat_map(|it| it.split(' '))
     }
 
     /// Whether the error is transient, so that the same call may succeed later.
@@ -115,12 +106,11 @@ impl ClientError {
     /// id. False for permanent errors, and in an eventual namespace, where other stores may not
     /// know the id.
     pub fn is_repeatable(&self) -> bool {
-        // In an eventual namespace, other stores do not know the id.
-        if self.metadata.contains_key(MODE) {
-            return false;
-        }
-        let is_transient = self.is_unavailable() || matches!(self.kind, ErrorKind::Broken);
-        self.outcome == Outcome::Unknown && self.request_id.is_some() && is_transient
+        let is_transient = self.is_unavailable() || matches!(self.stage, Stage::Broken);
+        self.outcome == Outcome::Unknown
+            && self.request_id.is_some()
+            && is_transient
+            && !self.is_eventual
     }
 
     /// After `SESSION_LOST`, the token to continue with. Only callers that manage their own tokens
@@ -143,36 +133,35 @@ impl ClientError {
                 Some(_) if self.is_repeatable() => {
                     "the write may have been applied; repeat it with the same request id, or read before deciding"
                 }
-                _ if self.metadata.contains_key(MODE) => {
+                _ if self.is_eventual => {
                     "the write may have been applied at that store, and no other knows its request id yet; read before deciding"
                 }
                 _ => "the write may have been applied; read before deciding",
             });
         }
-        // These have a reason that `Reason` cannot name.
-        let is_named = ["access", "wrong_type"].iter().any(|key| self.metadata.contains_key(*key));
-        if is_named || self.is_tls_failure() {
-            return None;
+        if self.reason == Some(Reason::NotGrpc) {
+            return Some(Self::OTHER_PORT);
         }
         if self.code == Code::Unimplemented && self.reason.is_none() {
             return Some(Self::OTHER_PORT);
         }
         // Stores give a reason with every error, so this one came from something else.
-        if self.kind == ErrorKind::Refused && self.reason.is_none() && !self.is_unavailable() {
+        if self.stage == Stage::Refused && self.reason.is_none() && !self.is_unavailable() {
             return Some(
                 "the error has no FlareDB reason, so it may come from a proxy: check its log and the store's",
             );
         }
         // A store's error already includes the remedy.
-        match self.kind {
-            ErrorKind::Connect if self.reason == Some(Reason::Refused) => {
+        match self.stage {
+            Stage::Connect if self.reason == Some(Reason::Refused) => {
                 Some("check the endpoints with `flaredb status`")
             }
-            ErrorKind::Connect => Some("is a store running there?"),
-            ErrorKind::Deadline => Some("try again, or allow a longer timeout"),
+            Stage::Connect if self.reason == Some(Reason::TlsFailed) => None,
+            Stage::Connect => Some("is a store running there?"),
+            Stage::Deadline => Some("try again, or allow a longer timeout"),
             // No attempt got a response. Otherwise the error would be that response.
-            ErrorKind::Broken => Some(Self::OTHER_PORT),
-            ErrorKind::Usage | ErrorKind::Refused => None,
+            Stage::Broken => Some(Self::OTHER_PORT),
+            Stage::Usage | Stage::Refused => None,
         }
     }
 }
@@ -184,12 +173,8 @@ impl fmt::Display for ClientError {
             write!(f, " after {} attempts", self.attempts)?;
         }
         f.write_str(": ")?;
-        match self.reason {
-            Some(reason) if self.kind != ErrorKind::Usage => write!(f, "{reason}: ")?,
-            _ => {}
-        }
-        if let Some(denial) = self.metadata.get("access") {
-            write!(f, "{denial}: ")?;
+        if let Some(reason) = shown(self.reason).filter(|_| self.stage != Stage::Usage) {
+            write!(f, "{reason}: ")?;
         }
         f.write_str(&self.message)?;
         match self.next_step() {
@@ -197,6 +182,12 @@ impl fmt::Display for ClientError {
             None => Ok(()),
         }
     }
+}
+
+/// The reason, unless it is one of the connection, which the message describes.
+pub(crate) fn shown(reason: Option<Reason>) -> Option<Reason> {
+    use Reason::{ConnectionLost, NotGrpc, TlsFailed, Unreachable};
+    reason.filter(|it| !matches!(it, Unreachable | TlsFailed | ConnectionLost | NotGrpc))
 }
 
 #[cfg(test)]
@@ -212,9 +203,10 @@ mod tests {
             metadata: BTreeMap::new(),
             outcome: Outcome::NotApplied,
             attempts: 4,
-            kind: ErrorKind::Refused,
+            stage: Stage::Refused,
             operation: "put",
             request_id: None,
+            is_eventual: false,
         };
         let text = error.to_string();
         assert!(
@@ -228,13 +220,13 @@ mod tests {
     #[test]
     fn wrong_port_errors_get_a_hint() {
         // The errors that tonic reports for an HTTP 404 and for a closed connection.
-        for (code, kind) in
-            [(Code::Unimplemented, ErrorKind::Refused), (Code::Unavailable, ErrorKind::Broken)]
+        for (code, stage) in
+            [(Code::Unimplemented, Stage::Refused), (Code::Unavailable, Stage::Broken)]
         {
             let error = ClientError {
                 reason: None,
                 code,
-                kind,
+                stage,
                 outcome: Outcome::NotAWrite,
                 ..ClientError::usage("get", "mapped from HTTP status code 404")
             };

@@ -4,7 +4,7 @@
 //! Invariants: `may_be_applied` is false only if nothing was sent, the store says so, or the store
 //! rejected the request outright. Only the codes that `retry` treats as transient are retried.
 
-use crate::error::{ClientError, ErrorKind, MODE, NOT_GRPC, Outcome, TLS_FAILURE};
+use crate::error::{ClientError, Outcome, Stage};
 use rdb_proto::kv;
 use rdb_types::{Mode, Reason};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use tonic_types::StatusExt;
 /// A failed attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
-    pub(crate) kind: ErrorKind,
+    pub(crate) stage: Stage,
     pub(crate) code: Code,
     pub(crate) reason: Option<Reason>,
     pub(crate) message: String,
@@ -43,11 +43,16 @@ impl Failure {
         number("region").zip(number("epoch"))
     }
 
-    fn local(kind: ErrorKind, code: Code, message: String, may_be_applied: bool) -> Failure {
+    fn local(stage: Stage, code: Code, message: String, may_be_applied: bool) -> Failure {
         Failure {
-            kind,
+            stage,
             code,
-            reason: None,
+            reason: match stage {
+                Stage::Connect => Some(Reason::Unreachable),
+                Stage::Broken => Some(Reason::ConnectionLost),
+                Stage::Deadline => Some(Reason::DeadlineExceeded),
+                Stage::Usage | Stage::Refused => None,
+            },
             message,
             metadata: BTreeMap::new(),
             retry_after: None,
@@ -59,7 +64,7 @@ impl Failure {
     /// The connection could not be opened, so nothing was sent.
     pub(crate) fn connect(address: &str, why: &dyn std::fmt::Display) -> Failure {
         let message = format!("cannot connect to {address}: {why}");
-        Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
+        Failure::local(Stage::Connect, Code::Unavailable, message, false)
     }
 
     /// Like [`Failure::connect`], and records whether TLS is among the causes of `error`.
@@ -69,26 +74,22 @@ impl Failure {
         error: &(dyn Error + 'static),
     ) -> Failure {
         let failure = Failure::connect(address, &why);
-        if rdb_tls::is_tls_failure(error) { failure.marked(TLS_FAILURE) } else { failure }
+        if rdb_tls::is_tls_failure(error) { failure.because(Reason::TlsFailed) } else { failure }
     }
 
-    fn marked(mut self, key: &str) -> Failure {
-        self.metadata.insert(key.to_owned(), true.to_string());
-        self
+    fn because(self, reason: Reason) -> Failure {
+        Failure { reason: Some(reason), ..self }
     }
 
     /// An endpoint of another cluster is treated like one that is down.
     pub(crate) fn foreign(message: String) -> Failure {
-        Failure {
-            reason: Some(Reason::Refused),
-            ..Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
-        }
+        Failure::local(Stage::Connect, Code::Unavailable, message, false).because(Reason::Refused)
     }
 
     /// The stream ended before this operation was sent on it.
     pub(crate) fn not_sent(address: &str) -> Failure {
         let message = format!("the stream to {address} ended before this was sent");
-        Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
+        Failure::local(Stage::Broken, Code::Unavailable, message, false)
     }
 
     /// A retry was not sent, because this store might apply the write a second time.
@@ -96,7 +97,7 @@ impl Failure {
         let message = format!("the namespace is eventual, so this was not retried at {address}");
         Failure {
             reason: Some(Reason::ModeChanged),
-            ..Failure::local(ErrorKind::Refused, Code::Unavailable, message, false)
+            ..Failure::local(Stage::Refused, Code::Unavailable, message, false)
         }
     }
 
@@ -106,13 +107,13 @@ impl Failure {
             "{address} has not responded to any request for {} ms",
             silence_timeout.as_millis()
         );
-        Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
+        Failure::local(Stage::Broken, Code::Unavailable, message, false)
     }
 
     /// The store ended the stream with operations unanswered.
     pub(crate) fn stream_ended(address: &str) -> Failure {
         let message = format!("{address} ended the stream before it answered");
-        Failure::local(ErrorKind::Broken, Code::Unavailable, message, true)
+        Failure::local(Stage::Broken, Code::Unavailable, message, true)
     }
 
     /// Classifies the status that ended a Batch stream.
@@ -125,7 +126,7 @@ impl Failure {
             Some(oversized) => Failure {
                 oversized: Some(oversized),
                 ..Failure::local(
-                    ErrorKind::Refused,
+                    Stage::Refused,
                     Code::Unavailable,
                     format!("{address} ended the stream: {}", failure.message),
                     true,
@@ -160,7 +161,7 @@ impl Failure {
             reason: Some(Reason::InvalidArgument),
             metadata,
             oversized: Some(Oversized { limit_bytes }),
-            ..Failure::local(ErrorKind::Refused, Code::InvalidArgument, message, false)
+            ..Failure::local(Stage::Refused, Code::InvalidArgument, message, false)
         }
     }
 
@@ -171,14 +172,13 @@ impl Failure {
         } else {
             format!("the deadline passed before the request could be sent to {address}")
         };
-        let failure = Failure::local(ErrorKind::Deadline, Code::DeadlineExceeded, message, sent);
-        Failure { reason: Some(Reason::DeadlineExceeded), ..failure }
+        Failure::local(Stage::Deadline, Code::DeadlineExceeded, message, sent)
     }
 
     /// The store's response does not match the request.
     pub(crate) fn bad_response(address: &str, what: &str) -> Failure {
         let message = format!("{address} answered {what}");
-        Failure::local(ErrorKind::Broken, Code::Internal, message, true)
+        Failure::local(Stage::Broken, Code::Internal, message, true)
     }
 
     /// Classifies a call's status, which comes either from the store or from the local transport.
@@ -190,12 +190,14 @@ impl Failure {
             Some(Transport::Timeout) => Failure::deadline(address, true),
             Some(Transport::Broken) => {
                 let message = format!("the connection to {address} broke: {}", status.message());
-                Failure::local(ErrorKind::Broken, Code::Unavailable, message, true)
+                Failure::local(Stage::Broken, Code::Unavailable, message, true)
             }
             Some(Transport::TooLarge { limit_bytes }) => {
                 Failure::too_large(address, Some(limit_bytes))
             }
-            Some(Transport::NotGrpc) => Failure::from_details(address, status).marked(NOT_GRPC),
+            Some(Transport::NotGrpc) => {
+                Failure::from_details(address, status).because(Reason::NotGrpc)
+            }
             None => Failure::from_details(address, status),
         }
     }
@@ -251,11 +253,7 @@ impl Failure {
             Oversized { limit_bytes: metadata.get("limit").and_then(|limit| limit.parse().ok()) }
         });
         Failure {
-            kind: if code == Code::DeadlineExceeded {
-                ErrorKind::Deadline
-            } else {
-                ErrorKind::Refused
-            },
+            stage: if code == Code::DeadlineExceeded { Stage::Deadline } else { Stage::Refused },
             code,
             reason,
             message,
@@ -275,12 +273,12 @@ impl Failure {
     /// Whether the store marked the error as one of an eventual namespace, in which another store could accept the
     /// request.
     pub(crate) fn reports_eventual_mode(&self) -> bool {
-        self.metadata.get(MODE).is_some_and(|mode| mode == Mode::Eventual.as_str())
+        self.metadata.get("mode").is_some_and(|mode| mode == Mode::Eventual.as_str())
     }
 
     /// Whether the connection is at fault, not the request or the store's state.
     pub(crate) fn is_network(&self) -> bool {
-        matches!(self.kind, ErrorKind::Connect | ErrorKind::Broken)
+        matches!(self.stage, Stage::Connect | Stage::Broken)
     }
 
     /// The leader's address, if the response names one.
@@ -308,9 +306,10 @@ impl ClientError {
             metadata: failure.metadata,
             outcome: Outcome::NotAWrite,
             attempts: 1,
-            kind: failure.kind,
+            stage: failure.stage,
             operation,
             request_id: None,
+            is_eventual: false,
         }
     }
 }
@@ -405,17 +404,25 @@ mod tests {
         assert_eq!(failure.metadata["region"], "2");
         assert_eq!(failure.retry_after, Some(Duration::from_millis(200)));
         assert!(!failure.may_be_applied);
-        assert_eq!(failure.kind, ErrorKind::Refused);
+        assert_eq!(failure.stage, Stage::Refused);
     }
 
     #[test]
-    fn http_response_is_marked_as_not_grpc() {
-        let error = |text: &str| ClientError::of_stream("get", &Status::internal(text));
-        assert!(
-            error("protocol error: received message with invalid compression flag: 123")
-                .is_not_grpc()
-        );
-        assert!(!error("unexpected EOF").is_not_grpc());
+    fn every_failure_of_flaredb_or_the_connection_has_a_reason() {
+        let reason = |status: Status| ClientError::of_stream("get", &status).reason;
+        let http = "protocol error: received message with invalid compression flag: 123";
+        assert_eq!(reason(Status::internal(http)), Some(Reason::NotGrpc));
+        assert_eq!(reason(Status::internal("unexpected EOF")), None);
+        for (code, name, expected) in [
+            (Code::Unauthenticated, "UNAUTHENTICATED", Reason::Unauthenticated),
+            (Code::PermissionDenied, "PERMISSION_DENIED", Reason::PermissionDenied),
+            (Code::FailedPrecondition, "WRONG_TYPE", Reason::WrongType),
+        ] {
+            let details = ErrorDetails::with_error_info(name, "flaredb", []);
+            assert_eq!(reason(Status::with_error_details(code, "x", details)), Some(expected));
+        }
+        assert_eq!(Failure::connect("a:1", &"refused").reason, Some(Reason::Unreachable));
+        assert_eq!(Failure::stream_ended("a:1").reason, Some(Reason::ConnectionLost));
     }
 
     #[test]
@@ -440,10 +447,10 @@ mod tests {
     #[test]
     fn server_side_timeout_is_a_deadline_error() {
         let failure = Failure::from_status("a:1", &Status::cancelled("Timeout expired"));
-        assert_eq!((failure.kind, failure.code), (ErrorKind::Deadline, Code::DeadlineExceeded));
+        assert_eq!((failure.stage, failure.code), (Stage::Deadline, Code::DeadlineExceeded));
         assert!(failure.may_be_applied);
         let other = Failure::from_status("a:1", &Status::cancelled("by the operator"));
-        assert_eq!(other.kind, ErrorKind::Refused);
+        assert_eq!(other.stage, Stage::Refused);
     }
 
     #[test]

@@ -12,6 +12,9 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Options have a builder method for each field, as in `PutOptions::default().with_ttl(ttl)`. Tell errors apart by
+//! [`ClientError::reason`]. Options, errors and enums can gain fields and variants in any release.
+//!
 //! # Guarantees
 //!
 //! 1. A call returns by its deadline. Each attempt sends the remaining time to the store.
@@ -52,6 +55,7 @@ mod namespaces;
 mod node;
 mod options;
 mod placement;
+mod policies;
 mod retry;
 mod scan;
 mod scrub;
@@ -65,21 +69,22 @@ mod watch;
 pub use backup::{BackupBlocks, PointParts};
 pub use client::Client;
 pub use collections::{ExportPages, PageOptions};
-pub use conflicts::Conflicts;
+pub use conflicts::{ConflictSelection, Conflicts, Resolved};
 pub use credentials::Credentials;
 pub use dial::{Dial, Io, Tcp};
-pub use error::{ClientError, ErrorKind, Outcome};
+pub use error::{ClientError, Outcome};
 pub use lock::{Lock, LockOptions};
-pub use namespaces::PolicyChange;
 pub use options::{
     Change, ClientOptions, Consistency, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WatchOptions, WriteOptions,
 };
+pub use policies::{NamespaceOptions, PolicyChange};
 /// The protobuf request and response types.
 pub use rdb_proto as proto;
 pub use rdb_proto::kv::{
     Compare, CompareAndSwapResponse, DeleteResponse, GetResponse, KeyValue, PutResponse, Receipt,
     TxnOp, TxnRequest, TxnResponse, TxnResult, WatchResponse, watch_response::Event as WatchEvent,
 };
+pub use rdb_types::{Atomics, Durability, Mode, Reads, Reason, Sharding};
 pub use scan::Scanner;
 pub use switching::ModeChanges;

@@ -9,13 +9,15 @@
 
 use crate::call::{LONGEST_TIMEOUT, random_fraction};
 use crate::client::Client;
-use crate::error::{ClientError, ErrorKind};
-use crate::options::{ReadOptions, WriteOptions};
+use crate::error::{ClientError, Stage};
+use crate::options::{ReadOptions, WriteOptions, builders};
 use bytes::Bytes;
 use futures::future::select_ok;
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
 use rdb_types::Reason;
+use std::fmt;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -30,16 +32,45 @@ const RATE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Options for [`Client::lock`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct LockOptions {
     /// How long the lock outlives its last renewal: at least 1 s, and 15 s by default.
     pub ttl: Duration,
     /// How long to wait for another holder, or for the cluster. `None`, the default, waits without limit.
     pub wait: Option<Duration>,
+    on_wait: Option<OnWait>,
+}
+
+builders!(LockOptions {
+    with_ttl(ttl: [Duration]),
+    with_wait(wait: into [Option<Duration>]),
+});
+
+impl LockOptions {
+    /// Calls `report` before each retry: with the error, or with `None` if the lock is held.
+    #[must_use]
+    pub fn with_progress(
+        self,
+        report: impl Fn(Option<&ClientError>) + Send + Sync + 'static,
+    ) -> LockOptions {
+        LockOptions { on_wait: Some(OnWait(Arc::new(report))), ..self }
+    }
+}
+
+type Report = dyn Fn(Option<&ClientError>) + Send + Sync;
+
+#[derive(Clone)]
+struct OnWait(Arc<Report>);
+
+impl fmt::Debug for OnWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnWait")
+    }
 }
 
 impl Default for LockOptions {
     fn default() -> LockOptions {
-        LockOptions { ttl: Duration::from_secs(15), wait: None }
+        LockOptions { ttl: Duration::from_secs(15), wait: None, on_wait: None }
     }
 }
 
@@ -74,17 +105,6 @@ impl Client {
         name: impl Into<Bytes>,
         options: LockOptions,
     ) -> Result<Option<Lock>, ClientError> {
-        self.lock_with_progress(namespace, name, options, |_| {}).await
-    }
-
-    /// Like [`Client::lock`], and calls `on_wait` before each retry: with the error, or with `None` if the lock is held.
-    pub async fn lock_with_progress(
-        &self,
-        namespace: &str,
-        name: impl Into<Bytes>,
-        options: LockOptions,
-        mut on_wait: impl FnMut(Option<&ClientError>),
-    ) -> Result<Option<Lock>, ClientError> {
         if !(MIN_TTL..=LONGEST_TIMEOUT).contains(&options.ttl) {
             return Err(ClientError::usage(
                 "lock",
@@ -100,8 +120,8 @@ impl Client {
         };
         let (started, mut was_held) = (Instant::now(), false);
         let mut attempt = match lease.acquire(lease.is_free()).await {
-            Err(error) if error.is_tls_failure() => return Err(error),
-            Err(error) if error.kind == ErrorKind::Connect && options.wait.is_none() => {
+            Err(error) if error.reason == Some(Reason::TlsFailed) => return Err(error),
+            Err(error) if error.stage == Stage::Connect && options.wait.is_none() => {
                 return Err(error);
             }
             attempt => attempt,
@@ -116,7 +136,9 @@ impl Client {
             if options.wait.is_some_and(|wait| started.elapsed() >= wait) {
                 return error.filter(|_| !was_held).map_or(Ok(None), Err);
             }
-            on_wait(error.as_ref());
+            if let Some(OnWait(report)) = &options.on_wait {
+                report(error.as_ref());
+            }
             sleep(POLL_INTERVAL.mul_f64(random_fraction())).await;
             attempt = match error {
                 Some(error) if error.is_rate_limited() => {
@@ -135,7 +157,7 @@ impl Client {
 fn is_transient(error: &ClientError) -> bool {
     error.is_unavailable()
         || error.is_rate_limited()
-        || error.kind == ErrorKind::Broken
+        || error.stage == Stage::Broken
         || matches!(
             error.reason,
             Some(Reason::NoSpace | Reason::ClockSkew | Reason::RequestIdExpired)

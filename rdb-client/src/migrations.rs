@@ -10,9 +10,6 @@ use rdb_proto::migrations::{
 
 impl Client {
     /// Returns the namespace of each Redis database.
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if the store runs release 0.4.0 or an earlier one.
     pub async fn list_databases(&self) -> Result<ListDatabasesResponse, ClientError> {
         let call = Call::read("listing databases", "", None);
         self.call_service(
@@ -25,9 +22,6 @@ impl Client {
     }
 
     /// Starts, renews or ends a migration.
-    ///
-    /// # Errors
-    /// The code is `Unimplemented` if any store runs release 0.4.0 or an earlier one.
     pub async fn record_migration(
         &self,
         request: RecordMigrationRequest,

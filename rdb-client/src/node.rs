@@ -7,7 +7,7 @@ use crate::batch::Session;
 use crate::cluster_id::{ClusterPin, PinnedChannel};
 use crate::credentials::TokenFile;
 use crate::dial::Dial;
-use crate::error::ErrorKind;
+use crate::error::Stage;
 use crate::failure::Failure;
 use crate::options::ClientOptions;
 use futures::FutureExt;
@@ -214,8 +214,8 @@ impl Node {
             match answer.map_err(|status| Failure::from_status(&self.address, &status)) {
                 Err(failure) if failure.is_network() => {
                     self.drop_connection(&connection);
-                    Err(match failure.kind {
-                        ErrorKind::Connect => failure,
+                    Err(match failure.stage {
+                        Stage::Connect => failure,
                         _ => Failure::connect(&self.address, &failure.message),
                     })
                 }

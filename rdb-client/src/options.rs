@@ -1,11 +1,32 @@
 //! Client and per-call options, with their defaults.
+//!
+//! Start from the default, and change a field with the method of its name: `PutOptions::default().with_ttl(ttl)`.
 
 use bytes::Bytes;
 use rdb_proto::kv;
 use std::time::Duration;
 
+/// Gives an options struct a builder method for each listed field. A field after `into` takes anything that converts,
+/// so an optional one takes a plain value too.
+macro_rules! builders {
+    ($options:ident { $($method:ident($field:ident: $($into:ident)? [$type:ty]),)* }) => {
+        impl $options {$(
+            #[doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ").")]
+            #[must_use]
+            pub fn $method(mut self, $field: $crate::options::builders!(@ $($into)? [$type])) -> $options {
+                self.$field = $field.into();
+                self
+            }
+        )*}
+    };
+    (@ into [$type:ty]) => { impl Into<$type> };
+    (@ [$type:ty]) => { $type };
+}
+pub(crate) use builders;
+
 /// The configuration of a [`crate::Client`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ClientOptions {
     /// Store addresses (`host:port` or `http://host:port`) in order of preference. With one
     /// endpoint there is no failover. With several, the client leaves a connected but silent store
@@ -37,6 +58,19 @@ pub struct ClientOptions {
     /// avoid forwarding. Requires more than one endpoint.
     pub discover: bool,
 }
+
+builders!(ClientOptions {
+    with_request_timeout(request_timeout: [Duration]),
+    with_connect_timeout(connect_timeout: [Duration]),
+    with_retry(retry: [RetryPolicy]),
+    with_batch(batch: [bool]),
+    with_max_batch_ops(max_batch_ops: [usize]),
+    with_max_batch_bytes(max_batch_bytes: [usize]),
+    with_streams_per_endpoint(streams_per_endpoint: [usize]),
+    with_max_queued_ops(max_queued_ops: [usize]),
+    with_wait_for_ready(wait_for_ready: [bool]),
+    with_discover(discover: [bool]),
+});
 
 impl ClientOptions {
     /// Returns the default options with these endpoints.
@@ -70,6 +104,7 @@ impl Default for ClientOptions {
 ///
 /// If a store requests a delay (`RetryInfo`), that is the minimum backoff.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct RetryPolicy {
     /// The upper bound of the first delay. It doubles with each attempt.
     pub initial_backoff: Duration,
@@ -85,6 +120,14 @@ pub struct RetryPolicy {
     pub outlast_switches: bool,
 }
 
+builders!(RetryPolicy {
+    with_initial_backoff(initial_backoff: [Duration]),
+    with_max_backoff(max_backoff: [Duration]),
+    with_jitter(jitter: [bool]),
+    with_max_attempts(max_attempts: into [Option<u32>]),
+    with_outlast_switches(outlast_switches: [bool]),
+});
+
 impl Default for RetryPolicy {
     fn default() -> RetryPolicy {
         RetryPolicy {
@@ -99,6 +142,7 @@ impl Default for RetryPolicy {
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Consistency {
     /// The guarantee of the namespace's mode: linearizable if it is strong.
     #[default]
@@ -121,6 +165,7 @@ impl Consistency {
 
 /// Options for a read.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct ReadOptions {
     /// The consistency level.
     pub consistency: Consistency,
@@ -131,6 +176,13 @@ pub struct ReadOptions {
     /// Overrides [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }
+
+builders!(ReadOptions {
+    with_consistency(consistency: [Consistency]),
+    with_session(session: into [Bytes]),
+    with_seen_epoch(seen_epoch: [u64]),
+    with_timeout(timeout: into [Option<Duration>]),
+});
 
 impl ReadOptions {
     /// Options for a [`Consistency::Linearizable`] read.
@@ -154,6 +206,7 @@ impl ReadOptions {
 
 /// Options for a put or a compare-and-swap.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct PutOptions {
     /// The time to live. `None` uses the namespace's default.
     pub ttl: Option<Duration>,
@@ -169,6 +222,14 @@ pub struct PutOptions {
     pub timeout: Option<Duration>,
 }
 
+builders!(PutOptions {
+    with_ttl(ttl: into [Option<Duration>]),
+    with_request_id(request_id: into [Option<Bytes>]),
+    with_request_id_is_new(request_id_is_new: [bool]),
+    with_no_request_id(no_request_id: [bool]),
+    with_timeout(timeout: into [Option<Duration>]),
+});
+
 impl PutOptions {
     /// The options that all writes share: the request id and the timeout.
     pub(crate) fn write_options(&self) -> WriteOptions {
@@ -183,6 +244,7 @@ impl PutOptions {
 
 /// Options for a delete.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct WriteOptions {
     /// As in [`PutOptions::request_id`].
     pub request_id: Option<Bytes>,
@@ -194,8 +256,16 @@ pub struct WriteOptions {
     pub timeout: Option<Duration>,
 }
 
+builders!(WriteOptions {
+    with_request_id(request_id: into [Option<Bytes>]),
+    with_request_id_is_new(request_id_is_new: [bool]),
+    with_no_request_id(no_request_id: [bool]),
+    with_timeout(timeout: into [Option<Duration>]),
+});
+
 /// The change that a successful compare-and-swap makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Change {
     /// Stores this value.
     Put(Bytes),
@@ -205,6 +275,7 @@ pub enum Change {
 
 /// The range and options of a scan.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct ScanOptions {
     /// The inclusive start of the range. Empty means unbounded.
     pub start: Bytes,
@@ -222,8 +293,19 @@ pub struct ScanOptions {
     pub read: ReadOptions,
 }
 
+builders!(ScanOptions {
+    with_start(start: into [Bytes]),
+    with_end(end: into [Bytes]),
+    with_prefix(prefix: into [Bytes]),
+    with_limit(limit: [u32]),
+    with_reverse(reverse: [bool]),
+    with_keys_only(keys_only: [bool]),
+    with_read(read: [ReadOptions]),
+});
+
 /// The keys and starting point of a watch.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct WatchOptions {
     /// Watches only this key, if not empty.
     pub key: Bytes,
@@ -239,3 +321,11 @@ pub struct WatchOptions {
     /// [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }
+
+builders!(WatchOptions {
+    with_key(key: into [Bytes]),
+    with_prefix(prefix: into [Bytes]),
+    with_from_revision(from_revision: [u64]),
+    with_session(session: into [Bytes]),
+    with_timeout(timeout: into [Option<Duration>]),
+});

@@ -20,7 +20,7 @@ fn connect(channel: PinnedChannel) -> PlacementClient<PinnedChannel> {
 }
 
 impl Client {
-    /// Turns placement on, which cannot be undone. Every store must be newer than 0.2.0, and respond.
+    /// Turns placement on, which cannot be undone. Every store must respond.
     pub async fn enable_placement(
         &self,
         request: EnablePlacementRequest,

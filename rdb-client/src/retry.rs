@@ -4,7 +4,7 @@
 //! Invariant: a request that may have been applied is retried only when that is safe: with a
 //! request id and, in an eventual namespace, at the same store.
 
-use crate::error::ErrorKind;
+use crate::error::Stage;
 use crate::failure::Failure;
 use crate::options::RetryPolicy;
 use rdb_types::Reason;
@@ -98,7 +98,7 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
             && context.other_endpoint;
     let has_no_target = match context.retry_target {
         // The only eligible store is down, and waiting for it would leave the outcome unknown anyway.
-        RetryTarget::Current => failure.kind == ErrorKind::Connect,
+        RetryTarget::Current => failure.stage == Stage::Connect,
         RetryTarget::None => true,
         RetryTarget::Any | RetryTarget::Earlier => false,
     };
@@ -117,15 +117,15 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         return Next::Again { wait: Duration::ZERO, elsewhere };
     }
     if !context.wait_for_ready && !context.other_endpoint {
-        let reported = match failure.kind {
-            ErrorKind::Refused => Some(failure),
+        let reported = match failure.stage {
+            Stage::Refused => Some(failure),
             _ => context.last_rejection,
         };
         // A store already waits for a quorum before it reports that there is none, so give up. Any other response means
         // that the cluster may soon be ready.
         let is_futile = match reported {
             Some(reported) => reported.reason == Some(Reason::NoQuorum),
-            None => failure.kind == ErrorKind::Connect,
+            None => failure.stage == Stage::Connect,
         };
         if is_futile {
             return Next::GiveUp;
@@ -187,6 +187,10 @@ fn is_endpoint_specific(failure: &Failure) -> bool {
                 | Reason::NoSpace
                 | Reason::Corruption
                 | Reason::Refused
+                | Reason::Unauthenticated
+                | Reason::Unreachable
+                | Reason::TlsFailed
+                | Reason::ConnectionLost
         ),
     }
 }

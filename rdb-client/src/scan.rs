@@ -34,7 +34,9 @@ impl Client {
         namespace: &str,
         options: ScanOptions,
     ) -> impl Stream<Item = Result<kv::KeyValue, ClientError>> + Send + Unpin + use<> {
-        let pages = self.scan_pages(namespace, options);
+        let pages = stream::unfold(self.scanner(namespace, options), |mut scan| async move {
+            scan.next().await.map(|item| (item, scan))
+        });
         pages
             .map(|page| match page {
                 Ok(page) => stream::iter(page.entries).map(Ok).left_stream(),
@@ -44,20 +46,7 @@ impl Client {
             .boxed()
     }
 
-    /// Like [`Client::scan`], but yields the store's pages, each with its receipt. Pages may be
-    /// empty.
-    pub fn scan_pages(
-        &self,
-        namespace: &str,
-        options: ScanOptions,
-    ) -> impl Stream<Item = Result<kv::ScanResponse, ClientError>> + Send + Unpin + use<> {
-        stream::unfold(self.scanner(namespace, options), |mut scan| async move {
-            scan.next().await.map(|item| (item, scan))
-        })
-        .boxed()
-    }
-
-    /// Like [`Client::scan_pages`], with control over resuming.
+    /// Like [`Client::scan`], but returns the store's pages, each with its receipt, and gives control over resuming.
     pub fn scanner(&self, namespace: &str, options: ScanOptions) -> Scanner {
         Scanner {
             client: self.clone(),

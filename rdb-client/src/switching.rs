@@ -2,8 +2,9 @@
 
 use crate::call::Call;
 use crate::client::Client;
-use crate::error::{ClientError, ErrorKind};
+use crate::error::ClientError;
 use rdb_proto::raft;
+use rdb_types::Reason;
 use tonic::Streaming;
 
 const SWITCHING: &str = "switching a mode";
@@ -20,7 +21,7 @@ impl ModeChanges {
     pub async fn next(&mut self) -> Result<Option<raft::ModeChange>, ClientError> {
         self.0.message().await.map_err(|status| {
             let mut error = ClientError::of_stream(SWITCHING, &status);
-            if error.reason.is_none() || error.kind == ErrorKind::Broken {
+            if matches!(error.reason, None | Some(Reason::ConnectionLost)) {
                 error.message.push_str(
                     "; the switch was requested and continues: `flaredb ns modes` shows its progress",
                 );

@@ -3,7 +3,7 @@
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::{Call, LONGEST_TIMEOUT, random_fraction};
 use crate::client::{Client, with_deadline};
-use crate::error::{ClientError, ErrorKind};
+use crate::error::{ClientError, Stage};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 use crate::session::Scope;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ impl Client {
     /// Runs a transaction. A compare that does not hold is not an error: `succeeded` is false.
     /// The arguments replace the request's namespace and request id.
     ///
-    /// An eventual namespace needs [local atomics](Client::set_atomics). The transaction is then atomic on the store that
+    /// An eventual namespace needs [local atomics](crate::PolicyChange::atomics). The transaction is then atomic on the store that
     /// receives it, and is retried only there.
     ///
     /// ```no_run
@@ -121,7 +121,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`Client::txn`]. If conflicts last for the client's request timeout, the kind is [`ErrorKind::Deadline`].
+    /// Those of [`Client::txn`]. If conflicts last for the client's request timeout, the reason is [`Reason::DeadlineExceeded`].
     pub async fn read_modify_write(
         &self,
         namespace: &str,
@@ -157,7 +157,8 @@ impl Client {
             "other clients changed the keys {conflicts} times until the timeout; nothing was applied"
         );
         Err(ClientError {
-            kind: ErrorKind::Deadline,
+            stage: Stage::Deadline,
+            reason: Some(Reason::DeadlineExceeded),
             code: Code::DeadlineExceeded,
             attempts: conflicts,
             ..ClientError::usage("read-modify-write", text)
@@ -191,10 +192,12 @@ impl Client {
                     sleep(RATE_PAUSE).await;
                     continue;
                 }
-                // The prefix may also span regions, or a store may be too old for transactions.
+                // The prefix may also span regions.
                 Err(error)
-                    if error.reason == Some(Reason::WrongMode)
-                        || matches!(error.code, Code::Unimplemented | Code::InvalidArgument) =>
+                    if matches!(
+                        error.reason,
+                        Some(Reason::WrongMode | Reason::InvalidArgument)
+                    ) =>
                 {
                     break;
                 }

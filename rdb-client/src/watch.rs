@@ -7,7 +7,7 @@
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
 use crate::client::Client;
-use crate::error::{ClientError, ErrorKind, Outcome};
+use crate::error::{ClientError, Stage};
 use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::WatchOptions;
@@ -103,7 +103,7 @@ impl Watch {
                 error = failure.message,
                 "watch interrupted"
             );
-            if failure.is_network() || failure.kind == ErrorKind::Deadline {
+            if failure.is_network() || failure.stage == Stage::Deadline {
                 node.mark_failed(Instant::now());
             }
             self.stream = None;
@@ -192,17 +192,7 @@ fn is_resumable(failure: &Failure) -> bool {
 }
 
 fn error_of(failure: Failure, attempts: u32) -> ClientError {
-    ClientError {
-        reason: failure.reason,
-        code: failure.code,
-        message: failure.message,
-        metadata: failure.metadata,
-        outcome: Outcome::NotAWrite,
-        attempts,
-        kind: failure.kind,
-        operation: "watch",
-        request_id: None,
-    }
+    ClientError { attempts, ..ClientError::of_stream_failure("watch", failure) }
 }
 
 /// The stores that returned `COMPACTED`.

@@ -8,18 +8,22 @@ use std::str::FromStr;
 pub const NOT_APPLIED: &str = "the write was not applied";
 
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// The reason in a `google.rpc.ErrorInfo` of domain `flaredb`.
+    ($($(#[$doc:meta])* $variant:ident = $name:literal,)* ; $($(#[$more_doc:meta])* $more:ident = $more_name:literal,)*) => {
+        /// The reason in a `google.rpc.ErrorInfo` of domain `flaredb`, or the reason that a client got no response.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Reason { $($(#[$doc])* $variant,)* }
+        #[non_exhaustive]
+        pub enum Reason { $($(#[$doc])* $variant,)* $($(#[$more_doc])* $more,)* }
 
         impl Reason {
             /// All reasons.
-            pub const ALL: &'static [Reason] = &[$(Reason::$variant,)*];
+            pub const ALL: &'static [Reason] = &[$(Reason::$variant,)* $(Reason::$more,)*];
+
+            /// The reasons that an error has within and between stores. Only clients see the others.
+            pub const IN_STORES: &'static [Reason] = &[$(Reason::$variant,)*];
 
             /// The name used in responses.
-            pub fn as_str(self) -> &'static str {
-                match self { $(Reason::$variant => $name,)* }
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Reason::$variant => $name,)* $(Reason::$more => $more_name,)* }
             }
         }
     };
@@ -76,6 +80,21 @@ reasons! {
     Unimplemented = "UNIMPLEMENTED",
     /// A store may not take part, because its cluster, disk or version is wrong.
     Refused = "REFUSED",
+    ;
+    /// The token or password is missing or invalid.
+    Unauthenticated = "UNAUTHENTICATED",
+    /// The caller lacks a grant.
+    PermissionDenied = "PERMISSION_DENIED",
+    /// The key holds another type than the operation needs.
+    WrongType = "WRONG_TYPE",
+    /// The client could not connect, and sent nothing.
+    Unreachable = "UNREACHABLE",
+    /// The client could not establish TLS, which a retry will not change.
+    TlsFailed = "TLS_FAILED",
+    /// The connection broke, or fell silent, before a valid response arrived.
+    ConnectionLost = "CONNECTION_LOST",
+    /// The endpoint's response was not gRPC, as from an HTTP port.
+    NotGrpc = "NOT_GRPC",
 }
 
 impl fmt::Display for Reason {

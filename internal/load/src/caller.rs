@@ -57,7 +57,7 @@ impl Caller for Namespace {
     }
 
     async fn scan(&self, start: Bytes, end: Bytes) -> Result<bool, ClientError> {
-        let options = ScanOptions { start, end, ..ScanOptions::default() };
+        let options = ScanOptions::default().with_start(start).with_end(end);
         let entries = self.client.scan(&self.name, options);
         entries.try_fold(false, async |_, _| Ok(true)).await
     }

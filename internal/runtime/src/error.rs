@@ -58,7 +58,7 @@ impl Outcome {
 pub struct Error {
     /// The machine-readable cause.
     pub reason: Reason,
-    /// The specific cause, if the reason is too general. [`Reason`] is a released enum and cannot grow.
+    /// The specific cause, if the reason is too general.
     pub kind: Option<Kind>,
     /// Whether the write may have been applied. `None` for a read.
     pub outcome: Option<Outcome>,
@@ -131,7 +131,7 @@ impl Error {
 
     /// The reason as clients see it.
     pub fn reason_name(&self) -> &str {
-        self.kind.and_then(|kind| kind.form()?.name).unwrap_or(self.reason.as_str())
+        self.kind.and_then(|kind| kind.form()?.name).unwrap_or(self.reason).as_str()
     }
 
     /// The gRPC code.
@@ -335,15 +335,6 @@ impl From<rdb_storage::StorageError> for Error {
 /// Maps a reason to its gRPC code, as specified in specs/003-kvs-consistency/contracts/grpc.md.
 pub fn code(reason: Reason) -> Code {
     match reason {
-        Reason::NoQuorum
-        | Reason::NotLeader
-        | Reason::OutcomeUnknown
-        | Reason::ModeSwitching
-        | Reason::ModeChanged
-        | Reason::StaleReplica
-        | Reason::StaleEpoch
-        | Reason::SessionLost
-        | Reason::NotReady => Code::Unavailable,
         Reason::WrongMode | Reason::RequestIdExpired | Reason::ClockSkew | Reason::Refused => {
             Code::FailedPrecondition
         }
@@ -356,6 +347,8 @@ pub fn code(reason: Reason) -> Code {
         Reason::Corruption => Code::DataLoss,
         Reason::DeadlineExceeded => Code::DeadlineExceeded,
         Reason::Unimplemented => Code::Unimplemented,
+        // The others are transient: no quorum, a mode switch, a replica that is behind or not ready.
+        _ => Code::Unavailable,
     }
 }
 

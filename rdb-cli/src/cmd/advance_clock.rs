@@ -74,7 +74,7 @@ pub(super) fn now_unix_ms() -> u64 {
     u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Each store's id, timestamp and skew. `None` if the store is unreachable or too old to report it.
+/// Each store's id, timestamp and skew. `None` if the store is unreachable.
 fn timestamps(
     status: &ClusterStatusResponse,
 ) -> impl Iterator<Item = (u32, Option<u64>, Option<i64>)> {

@@ -9,10 +9,10 @@ use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use crate::signals::Signals;
 use clap::{Args, ValueEnum, value_parser};
-use rdb_client::{Client, ClientError, ErrorKind, Outcome};
+use rdb_client::{Client, ClientError, NamespaceOptions, Outcome, PolicyChange};
 use rdb_load::{Generator, Load, Measurement, Namespace, Workload};
 use rdb_server::config::{ByteSize, show_duration};
-use rdb_types::{Durability, Mode, Policies};
+use rdb_types::{Durability, Mode};
 use serde_json::json;
 use std::pin::pin;
 use std::process::ExitCode;
@@ -111,12 +111,13 @@ impl Bench {
     ) -> (Result<Measurement, ClientError>, bool) {
         let Namespace { client, name, .. } = scratch;
         let policies =
-            self.durability.map(|durability| Policies { durability, ..Policies::default() });
-        let created = client.create_namespace(name, Some(self.mode), policies);
+            self.durability.map(|durability| PolicyChange::default().with_durability(durability));
+        let created =
+            client.create_namespace(name, NamespaceOptions::new(self.mode).with_policies(policies));
         let measured = match created.await {
             Ok(_) => self.measure(scratch, generator).await,
             Err(error) if error.outcome == Outcome::Unknown => Err(error),
-            Err(error) if error.kind == ErrorKind::Deadline => Err(error),
+            Err(error) if error.code == Code::DeadlineExceeded => Err(error),
             Err(error) => {
                 if error.code == Code::PermissionDenied {
                     exit::note("bench needs the grant admin:* to create its scratch namespace");

@@ -9,6 +9,7 @@ use crate::text;
 use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use rdb_client::ConflictSelection;
 use rdb_proto::raft::{
     Conflict, ConflictElement, DismissConflictsResponse, RestoreConflictResponse,
 };
@@ -16,7 +17,6 @@ use rdb_server::json;
 use rdb_status::text::utc;
 use serde_json::json;
 use std::process::ExitCode;
-use steps::Totals;
 
 /// Arguments of `conflicts`.
 #[derive(Args, Debug)]
@@ -80,27 +80,23 @@ impl Conflicts {
             None => self.list(shared).await?,
             Some(Action::Restore { id, overwrite, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
-                let mut restored = match id {
-                    Some(id) => client.restore_conflict(&self.name, id, !overwrite).await?,
+                let restore = async |it| client.restore_conflicts(&self.name, it, !overwrite).await;
+                let done = match id {
+                    Some(id) => restore(ConflictSelection::id(id)).await?,
                     None => {
-                        let step = async |cursor: Option<String>| {
-                            let step = client.restore_conflicts_step(
-                                &self.name,
-                                prefix.clone(),
-                                !overwrite,
-                                cursor.as_deref(),
-                            );
-                            step.await.map(|(done, next)| (Totals::from(done), next))
-                        };
-                        match steps::run("restored", step).await? {
-                            Ok(Totals { done, skipped, warnings }) => {
-                                RestoreConflictResponse { restored: done, skipped, warnings }
-                            }
+                        match steps::run("restored", ConflictSelection::prefix(prefix), restore)
+                            .await?
+                        {
+                            Ok(done) => done,
                             Err(code) => return Ok(code),
                         }
                     }
                 };
-                restored.warnings.iter_mut().for_each(|it| *it = with_flag_names(it));
+                let restored = RestoreConflictResponse {
+                    restored: done.count,
+                    skipped: done.skipped,
+                    warnings: done.warnings.iter().map(|it| with_flag_names(it)).collect(),
+                };
                 show(shared, RESTORED, restored_item(&restored), &restored.warnings)?;
                 // Skipping a conflict that was named explicitly is an error.
                 if id.is_some() && restored.restored == 0 {
@@ -109,25 +105,20 @@ impl Conflicts {
             }
             Some(Action::Dismiss { id, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
-                let dismissed = match id {
-                    Some(id) => client.dismiss_conflict(&self.name, id).await?,
+                let dismiss = async |it| client.dismiss_conflicts(&self.name, it).await;
+                let done = match id {
+                    Some(id) => dismiss(ConflictSelection::id(id)).await?,
                     None => {
-                        let step = async |cursor: Option<String>| {
-                            let step = client.dismiss_conflicts_step(
-                                &self.name,
-                                prefix.clone(),
-                                cursor.as_deref(),
-                            );
-                            step.await.map(|(done, next)| (Totals::from(done), next))
-                        };
-                        match steps::run("dismissed", step).await? {
-                            Ok(Totals { done, warnings, .. }) => {
-                                DismissConflictsResponse { dismissed: done, warnings }
-                            }
+                        match steps::run("dismissed", ConflictSelection::prefix(prefix), dismiss)
+                            .await?
+                        {
+                            Ok(done) => done,
                             Err(code) => return Ok(code),
                         }
                     }
                 };
+                let dismissed =
+                    DismissConflictsResponse { dismissed: done.count, warnings: done.warnings };
                 show(shared, DISMISSED, dismissed_item(&dismissed), &dismissed.warnings)?;
             }
         }

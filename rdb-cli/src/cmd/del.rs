@@ -38,7 +38,7 @@ impl Del {
         let deleted = deleted.map_err(|mut error| {
             // The command makes several requests, so it cannot be retried by one request's id.
             error.request_id = None;
-            error.metadata.remove("outcome");
+            crate::exit::of_one_request(&mut error);
             error.message =
                 format!("{} (keys deleted before this error stay deleted)", error.message);
             error

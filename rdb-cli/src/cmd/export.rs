@@ -195,7 +195,7 @@ impl Export {
         let (client, namespace) = (shared.client()?, shared.namespace.as_str());
         // A file is replaced only at the end, but what went to stdout cannot be taken back.
         if is_csv && *file == Location::Standard {
-            let keys = ScanOptions { keys_only: true, ..options.clone() };
+            let keys = options.clone().with_keys_only(true);
             let mut keys = client.scanner(namespace, keys).single_snapshot();
             while let Some(page) = keys.next().await {
                 page?.entries.iter().try_for_each(source::require_string)?;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::Args;
 use rdb_client::{Client, PageOptions, Receipt};
 use rdb_server::json::CollectionPage;
+use rdb_types::Reason;
 use serde_json::Map;
 use std::process::ExitCode;
 
@@ -39,7 +40,7 @@ impl Get {
         let client = shared.client()?;
         let answer =
             match client.get(&shared.namespace, key.clone(), self.consistency.options()).await {
-                Err(error) if error.is_wrong_type() => {
+                Err(error) if error.reason == Some(Reason::WrongType) => {
                     return self.collection(shared, &client, key).await;
                 }
                 answer => answer?,
@@ -80,11 +81,10 @@ impl Get {
         client: &Client,
         key: Bytes,
     ) -> Result<ExitCode, Error> {
-        let options = PageOptions {
-            cursor: self.cursor.clone().unwrap_or_default(),
-            limit: self.limit,
-            read: self.consistency.options(),
-        };
+        let options = PageOptions::default()
+            .with_cursor(self.cursor.clone().unwrap_or_default())
+            .with_limit(self.limit)
+            .with_read(self.consistency.options());
         let page = client.read_collection(&shared.namespace, key.clone(), options).await?;
         if !self.report(shared, &key, page.found, page.receipt.as_ref()) {
             return Ok(ExitCode::from(exit::NOT_FOUND));

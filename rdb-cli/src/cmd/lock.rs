@@ -74,9 +74,10 @@ impl Lock {
     }
 
     async fn acquire(&self, shared: &Shared) -> Result<Option<rdb_client::Lock>, Error> {
-        let (name, ttl, wait) = (&self.name, self.ttl, self.wait);
-        let mut was_failing = None;
-        let report = |error: Option<&ClientError>| {
+        let (name, was_failing) = (self.name.clone(), std::sync::Mutex::new(None));
+        let report = move |error: Option<&ClientError>| {
+            let mut was_failing =
+                was_failing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             if was_failing.replace(error.is_some()) == Some(error.is_some()) {
                 return;
             }
@@ -85,8 +86,10 @@ impl Lock {
                 None => format!("flaredb: waiting until the key {name:?} is released or expires"),
             });
         };
-        let (client, options) = (shared.client()?, LockOptions { ttl, wait });
-        let lock = client.lock_with_progress(&shared.namespace, name.clone(), options, report);
+        let options =
+            LockOptions::default().with_ttl(self.ttl).with_wait(self.wait).with_progress(report);
+        let client = shared.client()?;
+        let lock = client.lock(&shared.namespace, self.name.clone(), options);
         lock.await.map_err(|mut error| {
             (error.operation, error.request_id) = ("lock", None);
             error.into()

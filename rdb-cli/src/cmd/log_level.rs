@@ -1,7 +1,7 @@
 //! `flaredb log-level`: shows or changes the log level of running stores.
 //!
-//! The level is local to a store, so the first endpoint relays the call to each. A store that it cannot reach, or
-//! that is too old for this, is contacted directly.
+//! The level is local to a store, so the first endpoint relays the call to each. A store that it cannot reach
+//! is contacted directly.
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
@@ -12,7 +12,6 @@ use rdb_proto::admin::{ClusterStatusResponse, SetLogLevelResponse};
 use rdb_status::view::name as name_of;
 use serde_json::json;
 use std::process::ExitCode;
-use tonic::Code;
 
 const LEVELS: &[&str] = &["STORE", "BEFORE", "LEVEL"];
 
@@ -34,20 +33,18 @@ impl LogLevel {
         let stores = self.stores(&status, &shared.endpoints)?;
         let level = self.level.as_deref().unwrap_or_default();
         let mut out = Output::list(shared.output, LEVELS);
+        let relay = client.on_endpoint(0);
         let mut failed: Option<Error> = None;
         for (id, address) in stores {
-            let relayed = match id {
-                Some(id) => client.set_log_level_of(id, level).await,
-                None => Ok(None),
-            };
             let direct = set(shared, &address, &status.cluster_id, level);
-            let answer = match relayed {
-                Ok(Some(answer)) => Ok(answer),
-                Ok(None) => direct.await,
-                Err(error) if error.is_unavailable() || error.code == Code::Unimplemented => {
-                    direct.await.inspect_err(|_| exit::note(&format!("flaredb: {error}")))
-                }
-                Err(error) => Err(error.into()),
+            let answer = match id {
+                None => direct.await,
+                Some(_) => match relay.set_log_level(id, level).await {
+                    Err(error) if error.is_unavailable() => {
+                        direct.await.inspect_err(|_| exit::note(&format!("flaredb: {error}")))
+                    }
+                    relayed => relayed.map_err(Error::from),
+                },
             };
             match answer {
                 Ok(answer) => out.add(item(&answer))?,
@@ -112,7 +109,7 @@ async fn set(
             "this address reaches a store of another cluster; run the command from the cluster's own network".to_owned(),
         ));
     }
-    Ok(client.set_log_level(level).await?)
+    Ok(client.set_log_level(None, level).await?)
 }
 
 fn item(answer: &SetLogLevelResponse) -> Item {

@@ -12,7 +12,7 @@ use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use rdb_client::{Client, PolicyChange};
+use rdb_client::{Client, NamespaceOptions, PolicyChange, Sharding};
 use rdb_proto::policies::POLICIES;
 use rdb_proto::{convert, raft};
 use rdb_region::eviction;
@@ -21,7 +21,7 @@ use rdb_server::json;
 use rdb_status::text::mode;
 use rdb_types::keyspace::Classes;
 use rdb_types::sharding::SLOT_SHARDS;
-use rdb_types::{Atomics, Durability, Mode, Policies, Reads, Reason};
+use rdb_types::{Atomics, Durability, Mode, Reads, Reason};
 use serde_json::{Value, json};
 use set_mode::SetMode;
 use std::process::ExitCode;
@@ -318,15 +318,12 @@ impl PolicyArgs {
         Err(Error::Usage(format!("namespace {name} {why}. If you intend that, add --yes")))
     }
 
-    /// Sets the given notifications and quotas, if any, and returns the namespace as it then is.
-    async fn set_others(
+    /// Sets the given quotas, if any, and returns the namespace as it then is.
+    async fn set_quota(
         &self,
         client: &Client,
-        mut namespace: raft::Namespace,
+        namespace: raft::Namespace,
     ) -> Result<raft::Namespace, Error> {
-        if let Some(classes) = self.keyspace_events {
-            namespace = client.set_keyspace_events(&namespace.name, &classes.to_string()).await?;
-        }
         let PolicyArgs { max_bytes, max_keys, max_rate, .. } = *self;
         let raft::SetQuota { evict, evict_order, .. } = self.evict.clone().unwrap_or_default();
         if max_bytes.or(max_keys).or(max_rate).is_none() && evict.is_none() {
@@ -348,10 +345,6 @@ impl PolicyArgs {
         };
         let updated = client.set_quota(request).await.inspect_err(note)?;
         let quota = updated.quota.unwrap_or_default();
-        if evict.is_some_and(|it| (it != 0 && quota.evict == 0) || quota.evict_order != evict_order)
-        {
-            return Err(Error::Io("the store has ignored --evict, because it runs an older release: upgrade every store".to_owned()));
-        }
         if quota.evict != 0 && !quota.evicts() {
             exit::note(&format!(
                 "flaredb: {} evicts nothing without a limit: give --evict together with --max-bytes or --max-keys",
@@ -361,19 +354,23 @@ impl PolicyArgs {
         Ok(updated)
     }
 
-    fn protection(&self) -> Option<bool> {
-        (self.protect || self.no_protect).then_some(self.protect)
-    }
-
+    /// The given policies, except protection, which depends on the order of the requests.
     fn change(&self) -> PolicyChange {
-        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let mut change = PolicyChange::default();
-        change.durability = self.durability;
-        change.max_lag_ms = self.max_lag.map(ms);
-        change.ttl_ms = self.ttl.map(ms);
-        change.conflict_log_bytes = self.conflict_log.map(ByteSize::as_bytes);
-        change
+        PolicyChange::default()
+            .with_durability(self.durability)
+            .with_max_lag(self.max_lag)
+            .with_ttl(self.ttl)
+            .with_conflict_log_bytes(self.conflict_log.map(ByteSize::as_bytes))
+            .with_atomics(self.atomics)
+            .with_reads(self.reads)
+            .with_max_staleness(self.max_staleness)
+            .with_max_unreplicated(self.max_unreplicated)
+            .with_keyspace_events(self.keyspace_events.map(|it| it.to_string()))
     }
+}
+
+async fn protect(client: &Client, name: &str) -> Result<raft::Namespace, Error> {
+    Ok(client.change_policies(name, PolicyChange::default().with_protect(true)).await?)
 }
 
 impl Ns {
@@ -383,32 +380,24 @@ impl Ns {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
                 create.policies.check_creation(&client, &create.name).await?;
-                let policies = create.policies.change().apply_to(Policies::default());
-                let atomics = create.policies.atomics.map(|it| it.to_string()).unwrap_or_default();
-                let ms = |bound: Duration| i64::try_from(bound.as_millis()).unwrap_or(i64::MAX);
                 // A protected namespace cannot start to evict, so a cache is protected after its quota, even if that fails.
                 let protects_last = create.policies.protect && create.policies.evict.is_some();
-                let request = raft::CreateNamespaceRequest {
-                    name: create.name,
-                    mode: create.mode.map_or(0, convert::mode_to_wire),
-                    policies: Some(raft::Policies {
-                        atomics,
-                        reads: create.policies.reads.map(|it| it.to_string()).unwrap_or_default(),
-                        max_staleness_ms: create.policies.max_staleness.map(ms),
-                        max_unreplicated_ms: create.policies.max_unreplicated.map(ms),
-                        protect: create.policies.protection().filter(|_| !protects_last),
-                        ..convert::policies_to_wire(&policies)
-                    }),
-                    replicas: create.replicas,
-                    sharded: create.sharded,
-                    slot_shards: create.slot_shards.unwrap_or(0),
-                };
-                let made = client.create_namespace_from(request).await?;
+                let protects = create.policies.protect;
+                let protects = (protects || create.policies.no_protect).then_some(protects);
+                let sharding = create.slot_shards.map(Sharding::of);
+                let options = NamespaceOptions::default()
+                    .with_mode(create.mode)
+                    .with_policies(
+                        create.policies.change().with_protect(protects.filter(|_| !protects_last)),
+                    )
+                    .with_replicas(create.replicas)
+                    .with_sharding(sharding.or(create.sharded.then_some(Sharding::RANGES)));
+                let made = client.create_namespace(&create.name, options).await?;
                 replicas::warn_of_new(&made);
                 let name = made.name.clone();
-                let mut made = create.policies.set_others(&client, made).await;
+                let mut made = create.policies.set_quota(&client, made).await;
                 if protects_last {
-                    made = made.and(client.set_protected(&name, true).await.map_err(Error::from));
+                    made = made.and(protect(&client, &name).await);
                 }
                 show_namespace(shared, &made?)?;
             }
@@ -438,31 +427,22 @@ impl Ns {
                 }
                 // The bound needs a second replica, so it is removed before the replicas change, and set afterwards.
                 if policies.max_unreplicated == Some(Duration::ZERO) {
-                    client.set_max_unreplicated(&name, Duration::ZERO).await?;
+                    client
+                        .change_policies(
+                            &name,
+                            PolicyChange::default().with_max_unreplicated(Duration::ZERO),
+                        )
+                        .await?;
                 }
                 if let Some(count) = replicas {
                     replicas::change(&client, &name, count).await?;
                 }
-                if let Some(bound) = policies.max_unreplicated {
-                    client.set_max_unreplicated(&name, bound).await?;
-                }
-                if let Some(bound) = policies.max_staleness {
-                    client.set_max_staleness(&name, bound).await?;
-                }
-                if let Some(atomics) = policies.atomics {
-                    client.set_atomics(&name, atomics).await?;
-                }
-                if let Some(reads) = policies.reads {
-                    client.set_reads(&name, reads).await?;
-                }
-                if policies.no_protect {
-                    client.set_protected(&name, false).await?;
-                }
-                let updated = client.change_policies(&name, policies.change()).await?;
-                let mut updated = policies.set_others(&client, updated).await?;
+                let change = policies.change().with_protect(policies.no_protect.then_some(false));
+                let updated = client.change_policies(&name, change).await?;
+                let mut updated = policies.set_quota(&client, updated).await?;
                 // Last, because it can fail after taking effect.
                 if policies.protect {
-                    updated = client.set_protected(&name, true).await?;
+                    updated = protect(&client, &name).await?;
                 }
                 show_namespace(shared, &updated)?;
             }

@@ -47,7 +47,10 @@ pub(crate) struct RequestId {
 impl WriteArgs {
     pub(super) fn options(&self) -> PutOptions {
         let WriteOptions { request_id, request_id_is_new, .. } = self.id.options();
-        PutOptions { ttl: self.ttl, request_id, request_id_is_new, ..PutOptions::default() }
+        PutOptions::default()
+            .with_ttl(self.ttl)
+            .with_request_id(request_id)
+            .with_request_id_is_new(request_id_is_new)
     }
 }
 
@@ -55,11 +58,9 @@ impl RequestId {
     /// Uses the caller's id, or a fresh one that can be typed: after an unknown outcome, `exit.rs` prints it.
     pub(super) fn options(&self) -> WriteOptions {
         let id = self.request_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
-        WriteOptions {
-            request_id: Some(id.into()),
-            request_id_is_new: self.request_id.is_none(),
-            ..WriteOptions::default()
-        }
+        WriteOptions::default()
+            .with_request_id(Some(id.into()))
+            .with_request_id_is_new(self.request_id.is_none())
     }
 }
 

@@ -66,7 +66,6 @@ async fn list(shared: &Shared) -> Result<ExitCode, Error> {
     let mut listed =
         shared.client()?.list_regions(ListRegionsRequest { namespace, region_id: 0 }).await?;
     if shared.given_namespace().is_some() {
-        // A store of release 0.3.0 reports no positions.
         listed.regions.sort_by_key(|region| {
             region.shard.as_ref().map(|it| (region.shard_position, it.start.clone()))
         });

@@ -51,15 +51,14 @@ impl Scan {
             Some(text) => text::argument(name, text, self.base64_key),
             None => Ok(Bytes::new()),
         };
-        let options = ScanOptions {
-            prefix: bytes("--prefix", &self.prefix)?,
-            start: bytes("--start", &self.start)?,
-            end: bytes("--end", &self.end)?,
-            limit: self.limit,
-            reverse: self.reverse,
-            keys_only: self.keys_only,
-            read: self.consistency.options(),
-        };
+        let options = ScanOptions::default()
+            .with_prefix(bytes("--prefix", &self.prefix)?)
+            .with_start(bytes("--start", &self.start)?)
+            .with_end(bytes("--end", &self.end)?)
+            .with_limit(self.limit)
+            .with_reverse(self.reverse)
+            .with_keys_only(self.keys_only)
+            .with_read(self.consistency.options());
         let header: &[&str] =
             if self.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
         let mut pages = shared.client()?.scanner(&shared.namespace, options).with_collections();

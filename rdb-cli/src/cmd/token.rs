@@ -205,9 +205,7 @@ async fn create_with_password(
 ) -> Result<(), Error> {
     crate::stdin::claim_if_named(file, "the new secret").map_err(Error::Usage)?;
     let password = rdb_server::config::read_password(file).map_err(Error::Usage)?.into();
-    // An older store ignores the password, and must reject this secret instead of generating one.
-    let secret = "upgrade for --secret-file".to_owned();
-    let change = client.create_token(CreateTokenRequest { password, secret, ..request }).await?;
+    let change = client.create_token(CreateTokenRequest { password, ..request }).await?;
     warn_of_pending(&change);
     let mut out = Output::one(shared.output, COLUMNS);
     out.add(item(&change.token.unwrap_or_default(), None))?;

@@ -18,7 +18,6 @@ use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 /// Arguments of `verify`.
 #[derive(clap::Args, Debug)]
@@ -47,16 +46,7 @@ impl Verify {
         let client = shared.client()?;
         let scrubs = match self.deep {
             false => None,
-            true => match Scrubs::run(&client, name, shared.timeout).await {
-                Err(Error::Client(error)) if error.code == Code::Unimplemented => {
-                    exit::note(
-                        "flaredb: the store that answered runs a release without `verify --deep`; \
-                         upgrade all stores",
-                    );
-                    return Ok(ExitCode::from(exit::UNAVAILABLE));
-                }
-                scrubs => Some(scrubs?),
-            },
+            true => Some(Scrubs::run(&client, name, shared.timeout).await?),
         };
         let comparison = poll(&client, name, shared.timeout).await?;
         let columns = REPLICA.len() - usize::from(!self.deep);

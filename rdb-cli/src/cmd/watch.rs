@@ -61,13 +61,12 @@ impl Watch {
             })?,
             None => Vec::new(),
         };
-        let options = WatchOptions {
-            key: bytes("KEY", &self.key)?,
-            prefix: bytes("--prefix", &self.prefix)?,
-            from_revision: self.from_revision.unwrap_or_default(),
-            session: session.into(),
-            timeout: None,
-        };
+        let options = WatchOptions::default()
+            .with_key(bytes("KEY", &self.key)?)
+            .with_prefix(bytes("--prefix", &self.prefix)?)
+            .with_from_revision(self.from_revision.unwrap_or_default())
+            .with_session(session)
+            .with_timeout(None);
         let mut messages = shared.client()?.watch(&shared.namespace, options);
         let mut out = Output::list(shared.output, HEADER);
         let interrupted = interrupted();

@@ -102,6 +102,6 @@ pub(super) async fn undo_an_accident(
 }
 
 async fn records(client: &Client) -> Result<Vec<(Bytes, Bytes)>, Error> {
-    let options = ScanOptions { read: ReadOptions::linearizable(), ..ScanOptions::default() };
+    let options = ScanOptions::default().with_read(ReadOptions::linearizable());
     Ok(client.scan(NAMESPACE, options).map_ok(|it| (it.key, it.value)).try_collect().await?)
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rdb_testkit::wait::eventually;
 
 use rdb_check::convergence::Replica;
-use rdb_client::{Client, ClientError, PutOptions};
+use rdb_client::{Client, ClientError, NamespaceOptions, PutOptions};
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(super) struct Side {
 
 /// Creates the namespace and makes sure that every store serves it.
 pub(super) async fn open(cluster: &Cluster, client: &Client) -> Result<(), Error> {
-    client.create_namespace(NAMESPACE, Some(Mode::Eventual), None).await?;
+    client.create_namespace(NAMESPACE, NamespaceOptions::new(Mode::Eventual)).await?;
     for store in cluster.ids() {
         // A store that does not know the namespace yet would need the others for its first write.
         let there = cluster.client_of(&[store])?;

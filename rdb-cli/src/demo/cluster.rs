@@ -122,7 +122,7 @@ impl Cluster {
 
     /// A client of the whole cluster, configured like an application's.
     pub(super) fn client(&self) -> Result<Client, ClientError> {
-        Client::new(ClientOptions { discover: true, ..self.options(&self.ids()) })
+        Client::new(self.options(&self.ids()).with_discover(true))
     }
 
     /// A client that uses only these stores, without discovery.
@@ -137,7 +137,7 @@ impl Cluster {
         namespace: &str,
         digest: Result<D, String>,
     ) -> Result<Replica<D, Bytes, Bytes>, ClientError> {
-        let options = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
+        let options = ScanOptions::default().with_read(ReadOptions::stale());
         let mut pages = self.probe(store)?.scanner(namespace, options).with_collections();
         let scan = async {
             let mut found = Vec::new();
@@ -154,25 +154,20 @@ impl Cluster {
     }
 
     fn options(&self, stores: &[StoreId]) -> ClientOptions {
-        ClientOptions {
-            retry: RetryPolicy {
-                max_backoff: Duration::from_millis(100),
-                ..RetryPolicy::default()
-            },
-            discover: false,
-            ..ClientOptions::new(stores.iter().map(|&store| self.addr(store)))
-        }
+        ClientOptions::new(stores.iter().map(|&store| self.addr(store)))
+            .with_retry(RetryPolicy::default().with_max_backoff(Duration::from_millis(100)))
+            .with_discover(false)
     }
 
     /// A client of one store that does not retry, so every result is that store's own response.
     pub(super) fn probe(&self, store: StoreId) -> Result<Client, ClientError> {
-        Client::new(ClientOptions {
-            request_timeout: Duration::from_secs(10),
-            connect_timeout: Duration::from_millis(500),
-            retry: RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() },
-            wait_for_ready: false,
-            discover: false,
-            ..ClientOptions::new([self.addr(store)])
-        })
+        Client::new(
+            ClientOptions::new([self.addr(store)])
+                .with_request_timeout(Duration::from_secs(10))
+                .with_connect_timeout(Duration::from_millis(500))
+                .with_retry(RetryPolicy::default().with_max_attempts(1))
+                .with_wait_for_ready(false)
+                .with_discover(false),
+        )
     }
 }

@@ -8,7 +8,7 @@ use crate::text;
 use rdb_client::proto::collections::element::{Field, Kind};
 use rdb_client::proto::collections::{Element, LoadRequest};
 use rdb_client::proto::raft::ConflictElement;
-use rdb_client::{Client, ClientError, PageOptions, ReadOptions, WriteOptions};
+use rdb_client::{Client, ClientError, ConflictSelection, PageOptions, ReadOptions, WriteOptions};
 use rdb_testkit::wait::{ensure, eventually};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ pub(super) async fn set(
         elements: elements.into(),
         ..LoadRequest::default()
     };
-    client.load_collection(NAMESPACE, request, WriteOptions::default()).await
+    client.load_collection(NAMESPACE, request, WriteOptions::default()).await.map(drop)
 }
 
 /// Reads the hash on every store, then restores `conflicts`, which are given with their ids.
@@ -68,7 +68,7 @@ pub(super) async fn observe(
     let mut listed = Fields::new();
     for (id, element) in conflicts {
         listed.insert(text::cell(&element.name), text::cell(&element.value.unwrap_or_default()));
-        client.restore_conflict(NAMESPACE, &id, true).await?;
+        client.restore_conflicts(NAMESPACE, ConflictSelection::id(&id), true).await?;
     }
     let restored = eventually(TIMEOUT, "the restore changes the hash", async || {
         let now = read(client).await.map_err(|error| error.to_string())?;
@@ -86,7 +86,7 @@ pub(super) async fn observe(
 }
 
 async fn read(client: &Client) -> Result<Fields, ClientError> {
-    let options = PageOptions { read: ReadOptions::stale(), ..PageOptions::default() };
+    let options = PageOptions::default().with_read(ReadOptions::stale());
     let page = client.read_collection(NAMESPACE, KEY, options).await?;
     let fields = page.elements.into_iter().filter_map(|element| match element.kind? {
         Kind::Field(field) => Some((text::cell(&field.name), text::cell(&field.value))),

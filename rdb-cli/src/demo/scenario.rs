@@ -14,7 +14,7 @@ use crate::exit::Error;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use rdb_check::convergence::Replica;
-use rdb_client::{Client, KeyValue, PutOptions, ReadOptions, ScanOptions};
+use rdb_client::{Client, KeyValue, NamespaceOptions, PutOptions, ReadOptions, ScanOptions};
 use rdb_server::config::Config;
 use rdb_testkit::workload::Workload;
 use rdb_types::{Mode, StoreId};
@@ -94,7 +94,7 @@ async fn begin(screen: &Screen, cluster: &mut Cluster) -> Result<Client, Error> 
         spent(began.elapsed())
     ))?;
 
-    client.create_namespace(NAMESPACE, Some(Mode::Strong), None).await?;
+    client.create_namespace(NAMESPACE, NamespaceOptions::new(Mode::Strong)).await?;
 
     cart::open(cluster, &client).await?;
     screen.say(format!(
@@ -287,11 +287,8 @@ async fn replicas(
 
 /// Counts the preloaded records that still have their original value.
 async fn count_records(client: &Client) -> Result<u64, Error> {
-    let options = ScanOptions {
-        prefix: RECORD_PREFIX.into(),
-        read: ReadOptions::linearizable(),
-        ..ScanOptions::default()
-    };
+    let options =
+        ScanOptions::default().with_prefix(RECORD_PREFIX).with_read(ReadOptions::linearizable());
     let found: Vec<KeyValue> = client.scan(NAMESPACE, options).try_collect().await?;
     let intact = (0..).zip(found).filter(|(n, it)| it.value == record(*n));
     Ok(intact.count() as u64)

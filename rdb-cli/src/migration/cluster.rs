@@ -14,7 +14,9 @@ use crate::exit::Error;
 use crate::records::{Part, Record};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use rdb_client::{Client, ClientError, PageOptions, ReadOptions, ScanOptions, WatchOptions};
+use rdb_client::{
+    Client, ClientError, NamespaceOptions, PageOptions, ReadOptions, ScanOptions, WatchOptions,
+};
 use rdb_proto::collections::element::Kind as Contents;
 use rdb_proto::kv::watch_response::event::Type;
 use rdb_proto::kv::{Mode, Receipt};
@@ -74,13 +76,12 @@ fn shift(mut record: Record, by_ms: i64) -> Record {
 
 /// Whether a namespace has functions, which the rules of the Redis user keep it from reading.
 pub(crate) fn hides_functions(error: &ClientError) -> bool {
-    error.metadata.contains_key("commands")
+    error.denied_commands().next().is_some()
 }
 
-/// The code of a namespace's libraries. Release 0.3.0 has none.
+/// The code of a namespace's libraries.
 pub(crate) async fn libraries(client: &Client, namespace: &str) -> Result<Vec<Bytes>, ClientError> {
     or_empty(client.libraries(namespace).await)
-        .or_else(|error| (error.code == tonic::Code::Unimplemented).then(Vec::new).ok_or(error))
 }
 
 impl Cluster {
@@ -145,9 +146,8 @@ impl Cluster {
         if self.read.consistency == ReadOptions::stale().consistency {
             return Ok(());
         }
-        let mut pages = self
-            .client
-            .scanner(&pair.namespace, ScanOptions { keys_only: true, ..ScanOptions::default() });
+        let mut pages =
+            self.client.scanner(&pair.namespace, ScanOptions::default().with_keys_only(true));
         while let Some(receipt) = or_empty(wait(pages.next()).transpose())?
             .and_then(|it| it.receipt)
             .filter(|it| it.mode() == Mode::Eventual)
@@ -198,12 +198,7 @@ impl Cluster {
         let at = Instant::now();
         let seen = |version, receipt: &Option<Receipt>| {
             let is_eventual = receipt.as_ref().is_some_and(|it| it.mode() == Mode::Eventual);
-            Seen {
-                version,
-                at,
-                is_eventual,
-                needs_load: is_eventual && version > 0 && self.numbering.is_known(),
-            }
+            Seen { version, at, is_eventual, needs_load: is_eventual && version > 0 }
         };
         let event = |expires_at_ms: i64, value, part| {
             let record = Record {
@@ -218,17 +213,16 @@ impl Cluster {
             return Ok((Some(Event::Gone(key)), seen(0, &None)));
         }
         match or_empty(self.client.get(namespace, key.clone(), self.read.clone()).await) {
-            Err(error) if error.is_wrong_type() => {}
+            Err(error) if error.reason == Some(Reason::WrongType) => {}
             Err(error) => return Err(error),
             Ok(got) => {
                 let found = got.found.then(|| event(got.expires_at_ms, got.value, None));
                 return Ok((found.or(Some(Event::Gone(key))), seen(got.version, &got.receipt)));
             }
         }
-        let options =
-            PageOptions { limit: PAGE_ELEMENTS, read: self.read.clone(), ..PageOptions::default() };
+        let options = PageOptions::default().with_limit(PAGE_ELEMENTS).with_read(self.read.clone());
         let page = match self.client.read_collection(namespace, key.clone(), options).await {
-            Err(error) if error.is_wrong_type() => Default::default(),
+            Err(error) if error.reason == Some(Reason::WrongType) => Default::default(),
             page => page?,
         };
         let kind = Kind::named(page.r#type.as_bytes()).filter(|_| page.next_cursor.is_empty());
@@ -288,9 +282,8 @@ impl Side for Cluster {
     }
 
     fn list(&mut self, pair: &Pair, visit: &mut dyn FnMut(Bytes, u64)) -> Result<(), Error> {
-        let mut pages = self
-            .client
-            .scanner(&pair.namespace, ScanOptions { keys_only: true, ..ScanOptions::default() });
+        let mut pages =
+            self.client.scanner(&pair.namespace, ScanOptions::default().with_keys_only(true));
         while let Some(page) = or_empty(wait(pages.next()).transpose())? {
             page.entries.into_iter().for_each(|it| visit(it.key, Timestamp(it.version).unix_ms()));
         }
@@ -309,21 +302,13 @@ impl Side for Cluster {
         self.read_keys(pair, keys, true, emit)
     }
 
-    fn check(&self, record: &Record) -> Result<(), &'static str> {
-        match record.part.is_none() && is_loaded(record) && !self.numbering.is_known() {
-            true => Err("an expiry in more than 100 years needs a newer release on every store"),
-            false => Ok(()),
-        }
-    }
-
     fn is_eventual(&self, pair: &Pair) -> bool {
         self.eventual.get(&pair.database) == Some(&true)
     }
 
     fn watch_missing(&mut self, pair: &Pair, keys: &[Bytes]) -> bool {
         let seen = Seen { version: 0, is_eventual: false, needs_load: false, at: Instant::now() };
-        let can_check =
-            self.eventual.get(&pair.database) == Some(&false) && self.numbering.is_known();
+        let can_check = self.eventual.get(&pair.database) == Some(&false);
         self.writer.watched.extend(keys.iter().filter(|_| can_check).map(|it| (it.clone(), seen)));
         can_check
     }
@@ -402,7 +387,7 @@ impl Side for Cluster {
             return Ok(());
         }
         if or_empty(wait(self.client.describe_namespace(&pair.namespace)).map(Some))?.is_none() {
-            wait(self.client.create_namespace(&pair.namespace, None, None))?;
+            wait(self.client.create_namespace(&pair.namespace, NamespaceOptions::default()))?;
         }
         Ok(wait(self.client.restore_libraries(&pair.namespace, all.into_values().collect()))
             .map(drop)?)

@@ -14,9 +14,6 @@ use rdb_types::Reason;
 use rdb_types::collection::{self, Kind};
 use rdb_types::grant::{Grant, Keys, Level};
 
-/// The backup format from which a cluster holds collections.
-const COLLECTIONS_FORMAT: u32 = 2;
-
 #[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) cluster: InspectResponse,
@@ -42,11 +39,9 @@ impl Limits {
     ) -> Result<(Limits, Vec<String>), Error> {
         let limits = match client.inspect_restore(Vec::new()).await {
             Ok(limits) => limits,
-            // A store of release 0.1.0.
-            Err(error) if error.code == tonic::Code::Unimplemented => default_limits(1),
             Err(_) if dry_run => {
                 let note = "no store reported its limits, so this assumes the default ones and a strong namespace";
-                return Ok((Limits::of(default_limits(COLLECTIONS_FORMAT)), vec![note.to_owned()]));
+                return Ok((Limits::of(default_limits()), vec![note.to_owned()]));
             }
             Err(error) => return Err(error.into()),
         };
@@ -79,7 +74,6 @@ impl Limits {
         if quota.max_bytes > 0 {
             notes.push(quota_note(format!("{} bytes", quota.max_bytes)));
         }
-        // A store of release 0.1.0 has no tokens.
         let token = client.auth_status().await.ok().and_then(|status| status.caller);
         notes.extend(token.and_then(|token| missing_grant(&token.grants, namespace)));
         let is_eventual = found.mode == Mode::Eventual as i32;
@@ -140,9 +134,6 @@ impl Limits {
         let why = match Kind::named(name) {
             None => format!("FlareDB does not have the type {}", text::cell(name)),
             Some(Kind::String) => return Ok(Kind::String),
-            Some(kind) if self.cluster.max_format < COLLECTIONS_FORMAT => {
-                format!("a {} needs a newer release on every store", kind.as_str())
-            }
             Some(kind) if self.is_eventual && !kind.merges() => {
                 format!("a {} needs a strong namespace", kind.as_str())
             }
@@ -160,16 +151,13 @@ fn missing_grant(grants: &[String], namespace: &str) -> Option<String> {
     })
 }
 
-fn default_limits(max_format: u32) -> InspectResponse {
+fn default_limits() -> InspectResponse {
     let limits = LimitsConfig::default();
     InspectResponse {
-        lost: Default::default(),
         max_key_bytes: limits.max_key.as_bytes(),
         max_value_bytes: limits.max_value.as_bytes(),
         max_request_bytes: limits.max_request.as_bytes(),
-        max_format,
-        max_replicas: 0,
-        targets: Vec::new(),
+        ..Default::default()
     }
 }
 
@@ -186,11 +174,9 @@ mod tests {
 
     #[test]
     fn a_type_that_the_cluster_lacks_is_named() {
-        let old = Limits::of(default_limits(1));
-        assert_eq!(old.kind_of(b"string"), Ok(Kind::String));
-        for (name, why) in [("ReJSON-RL", "the type ReJSON-RL"), ("hash", "newer release")] {
-            let failure = old.kind_of(name.as_bytes());
-            assert!(matches!(&failure, Err(it) if it.contains(why)), "{failure:?}");
-        }
+        let limits = Limits::of(default_limits());
+        assert_eq!(limits.kind_of(b"hash"), Ok(Kind::Hash));
+        let failure = limits.kind_of(b"ReJSON-RL").unwrap_err();
+        assert!(failure.contains("the type ReJSON-RL"), "{failure}");
     }
 }

@@ -19,7 +19,7 @@ const MIN_CLOCK_OFFSET_MS: u64 = 1000;
 
 #[derive(Clone, Default)]
 pub(crate) struct Numbering {
-    /// Empty if no store has told, as none of release 0.4.0 does.
+    /// Empty in a dry run without a cluster.
     selectable: BTreeMap<u32, String>,
     /// How far the store's clock is ahead of this machine's.
     pub(crate) clock_offset_ms: i64,
@@ -47,8 +47,7 @@ async fn may_have_keys(
     namespace: &str,
     read: &ReadOptions,
 ) -> Result<bool, ClientError> {
-    let first =
-        ScanOptions { limit: 1, keys_only: true, read: read.clone(), ..ScanOptions::default() };
+    let first = ScanOptions::default().with_limit(1).with_keys_only(true).with_read(read.clone());
     let mut pages = client.scanner(namespace, first);
     while let Some(page) = pages.next().await {
         match page {
@@ -68,7 +67,7 @@ impl Numbering {
     pub(crate) async fn fetch(shared: &Shared, dry_run: bool) -> Result<Numbering, Error> {
         let asked_ms = now_ms();
         let listed = match shared.client()?.list_databases().await {
-            Err(error) if dry_run || error.code == tonic::Code::Unimplemented => {
+            Err(_) if dry_run => {
                 return Ok(Numbering::default());
             }
             listed => listed?,
@@ -78,11 +77,6 @@ impl Numbering {
         let clock_offset_ms =
             if offset_ms.unsigned_abs() < MIN_CLOCK_OFFSET_MS { 0 } else { offset_ms };
         Ok(Numbering { selectable: listed.namespaces, clock_offset_ms })
-    }
-
-    /// False for a store of release 0.4.0, which also ignores the conditions of a load.
-    pub(super) fn is_known(&self) -> bool {
-        !self.selectable.is_empty()
     }
 
     pub(crate) fn namespace_of(&self, database: u32) -> Result<String, Error> {
@@ -114,7 +108,7 @@ impl Numbering {
 
     /// Says why `SELECT` does not find a database that is imported to this namespace.
     pub(crate) fn misplacement(&self, database: u32, namespace: &str) -> Option<String> {
-        (self.is_known() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
+        (!self.selectable.is_empty() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
             format!("its keys go to namespace {namespace}, which SELECT {database} finds only once every store has --resp-db {database}={namespace}")
         })
     }

@@ -229,7 +229,7 @@ impl Drop for Ticket<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::error::Stage;
     use futures::{StreamExt, poll};
     use std::pin::pin;
     use std::time::Duration;
@@ -285,8 +285,8 @@ mod tests {
         let mut unsent = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut unsent).is_pending());
         let (sent, unsent) = (sent.await.unwrap_err(), unsent.await.unwrap_err());
-        assert_eq!((sent.kind, sent.may_be_applied), (ErrorKind::Deadline, true));
-        assert_eq!((unsent.kind, unsent.may_be_applied), (ErrorKind::Deadline, false));
+        assert_eq!((sent.stage, sent.may_be_applied), (Stage::Deadline, true));
+        assert_eq!((unsent.stage, unsent.may_be_applied), (Stage::Deadline, false));
         assert_eq!(session.outstanding.len(), 0);
         // The expired operation is never sent.
         let mut last = pin!(session.call(put(b"3"), soon()));

@@ -10,21 +10,18 @@ use rdb_proto::raft::MemberState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 /// The interval between reads of the member list. The store answers from its local table.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The interval while the stores run a release without membership changes.
-const UNSUPPORTED_INTERVAL: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps a client's endpoints up to date until the client is dropped.
 pub(super) async fn follow(client: WeakClient) {
     let mut follower = Follower::default();
     while let Some(client) = client.upgrade() {
-        let pause = follower.update(&client).await;
+        follower.update(&client).await;
         drop(client);
-        sleep(pause).await;
+        sleep(INTERVAL).await;
     }
 }
 
@@ -39,8 +36,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Returns the pause before the next update.
-    async fn update(&mut self, client: &Client) -> Duration {
+    async fn update(&mut self, client: &Client) {
         let mut nodes = client.endpoints().all();
         let unknown =
             self.addresses.iter().filter(|it| client.endpoints().position_of(it).is_none());
@@ -48,22 +44,17 @@ impl Follower {
         nodes.extend(unknown.map(Arc::new));
         for offset in 0..nodes.len() {
             let at = (self.source + offset) % nodes.len();
-            match list(&nodes[at]).await {
-                Ok(list) => {
-                    // A partitioned store lists outdated members, so rotate through the stores.
-                    let is_one_of_several = client.discovery().is_enabled();
-                    self.source = if is_one_of_several { at + 1 } else { 0 };
-                    if at == 0 {
-                        self.first_store = Some(list.answered_by);
-                    }
-                    self.adopt(client, &list).await;
-                    break;
+            if let Some(list) = list(&nodes[at]).await {
+                // A partitioned store lists outdated members, so rotate through the stores.
+                let is_one_of_several = client.discovery().is_enabled();
+                self.source = if is_one_of_several { at + 1 } else { 0 };
+                if at == 0 {
+                    self.first_store = Some(list.answered_by);
                 }
-                Err(Code::Unimplemented) => return UNSUPPORTED_INTERVAL,
-                Err(_) => {}
+                self.adopt(client, &list).await;
+                break;
             }
         }
-        INTERVAL
     }
 
     async fn adopt(&mut self, client: &Client, list: &admin::ListMembersResponse) {
@@ -96,10 +87,10 @@ impl Follower {
     }
 }
 
-async fn list(node: &Arc<Node>) -> Result<admin::ListMembersResponse, Code> {
+async fn list(node: &Arc<Node>) -> Option<admin::ListMembersResponse> {
     let deadline = Instant::now() + TIMEOUT;
     let request = with_deadline(admin::ListMembersRequest { local: true }, deadline);
     let listed =
         node.unary(deadline, async |channel| AdminClient::new(channel).list_members(request).await);
-    listed.await.map_err(|failure| failure.code)
+    listed.await.ok()
 }

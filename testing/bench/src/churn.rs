@@ -10,7 +10,9 @@ use crate::flaredb::{FlareDb, Server};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::Rng;
-use rdb_client::{Client, ClientError, PutOptions, ReadOptions, ScanOptions, WriteOptions};
+use rdb_client::{
+    Client, ClientError, NamespaceOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions,
+};
 use rdb_testkit::Error;
 use rdb_types::Mode;
 use std::time::Duration;
@@ -72,7 +74,7 @@ pub async fn measure(plan: &Plan, print: impl Fn(String)) -> Result<(), Error> {
     let fresh = FlareDb::start(&plan.server).await?;
     for client in [&churned.client, &fresh.client] {
         for (name, mode) in NAMESPACES {
-            client.create_namespace(name, Some(mode), None).await?;
+            client.create_namespace(name, NamespaceOptions::new(mode)).await?;
             put_all(client, name, "live", plan.live_keys, SMALL_BYTES, None).await?;
         }
     }
@@ -113,7 +115,7 @@ async fn run(
     match churn {
         Churn::Drop => {
             let name = "dropped";
-            client.create_namespace(name, Some(mode), None).await?;
+            client.create_namespace(name, NamespaceOptions::new(mode)).await?;
             put_all(client, name, "large", plan.large_values, LARGE_BYTES, None).await?;
             client.delete_namespace(name).await
         }
@@ -125,7 +127,7 @@ async fn run(
         Churn::Delete => {
             put_all(client, name, "deleted", plan.keys, SMALL_BYTES, None).await?;
             for_all(plan.keys, SMALL_BYTES, |number| {
-                let options = WriteOptions { no_request_id: true, ..WriteOptions::default() };
+                let options = WriteOptions::default().with_no_request_id(true);
                 client.delete(name, key("deleted", number), options)
             })
             .await
@@ -155,7 +157,7 @@ async fn put_all(
         // Random, so that it does not compress.
         let mut value = vec![0; value_bytes];
         rand::rng().fill_bytes(&mut value);
-        let options = PutOptions { ttl, no_request_id: true, ..PutOptions::default() };
+        let options = PutOptions::default().with_ttl(ttl).with_no_request_id(true);
         client.put(namespace, key(prefix, number), Bytes::from(value), options)
     })
     .await
@@ -239,7 +241,7 @@ async fn latencies(client: &Client, plan: &Plan, namespace: &str) -> Result<[f64
         let began = Instant::now();
         client.get(namespace, key, ReadOptions::default()).await?;
         gets.push(began.elapsed());
-        let options = ScanOptions { limit: 10, ..ScanOptions::default() };
+        let options = ScanOptions::default().with_limit(10);
         let began = Instant::now();
         let _: Vec<_> = client.scan(namespace, options).try_collect().await?;
         scans.push(began.elapsed());

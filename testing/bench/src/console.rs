@@ -4,7 +4,7 @@ use crate::NODES;
 use crate::flaredb::{NAMESPACE, Server};
 use crate::target::LOADERS;
 use futures::{StreamExt, TryStreamExt};
-use rdb_client::{ClientOptions, PutOptions};
+use rdb_client::{ClientOptions, NamespaceOptions, PutOptions};
 use rdb_load::{Generator, Namespace};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::Cluster;
@@ -85,7 +85,7 @@ async fn fill(cluster: &Cluster, namespaces: u64, keys: u64) -> Result<(), Error
     let create = async |number: u64| {
         let name = format!("tenant-{number}");
         let mode = [Mode::Strong, Mode::Eventual][(number % 2) as usize];
-        client.create_namespace(&name, Some(mode), None).await?;
+        client.create_namespace(&name, NamespaceOptions::new(mode)).await?;
         client.put(&name, "key", "value", PutOptions::default()).await.map(drop)
     };
     let created = futures::stream::iter(1..namespaces).map(create).buffer_unordered(8);

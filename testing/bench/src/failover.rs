@@ -108,10 +108,9 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
     let version = stores.servers("FlareDB").version;
     let cluster = &mut stores.cluster;
     cluster.timeout = CATCH_UP_TIMEOUT;
-    let client = security::client(ClientOptions {
-        request_timeout: WRITE_TIMEOUT,
-        ..ClientOptions::new(cluster.endpoints())
-    })?;
+    let client = security::client(
+        ClientOptions::new(cluster.endpoints()).with_request_timeout(WRITE_TIMEOUT),
+    )?;
     let writer = registers::FlareDb::new(client.clone(), NAMESPACE);
     let options = WorkloadOptions { keys: 0, pace: PAUSE, ..WorkloadOptions::default() };
     let load = Workload::start(vec![writer.clone(); WRITERS], options);

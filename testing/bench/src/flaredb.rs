@@ -2,7 +2,7 @@
 
 use crate::NODES;
 use crate::record::Servers;
-use rdb_client::{Client, ClientOptions, PutOptions};
+use rdb_client::{Client, ClientOptions, NamespaceOptions, PolicyChange, PutOptions};
 use rdb_load::Namespace;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA};
@@ -12,7 +12,7 @@ use rdb_testkit::node::Node;
 use rdb_testkit::ports::Port;
 use rdb_testkit::process::find_server;
 use rdb_testkit::security;
-use rdb_types::{Durability, Mode, Policies};
+use rdb_types::{Durability, Mode};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -112,10 +112,8 @@ impl FlareDb {
         cluster.nodes.iter_mut().try_for_each(Node::launch)?;
         let client = security::client(ClientOptions::new(cluster.endpoints()))?;
         let probe = async || {
-            let options = PutOptions {
-                timeout: Some(Duration::from_secs(1) + 4 * setup.apart),
-                ..PutOptions::default()
-            };
+            let options =
+                PutOptions::default().with_timeout(Duration::from_secs(1) + 4 * setup.apart);
             let put = client.put(NAMESPACE, "ready", "yes", options).await;
             put.map_err(|error| error.to_string())
         };
@@ -139,10 +137,8 @@ impl FlareDb {
 
     /// The default namespace. With `unary`, each operation is its own gRPC call.
     pub(crate) fn strong(&self, unary: bool) -> Result<Namespace, Error> {
-        let client = security::client(ClientOptions {
-            batch: !unary,
-            ..ClientOptions::new(self.cluster.endpoints())
-        })?;
+        let client =
+            security::client(ClientOptions::new(self.cluster.endpoints()).with_batch(!unary))?;
         Ok(Namespace { client, name: NAMESPACE.into(), is_eventual: false })
     }
 
@@ -153,8 +149,9 @@ impl FlareDb {
         durability: Durability,
     ) -> Result<Namespace, Error> {
         let client = self.client.clone();
-        let policies = Policies { durability, ..Policies::default() };
-        let created = client.create_namespace(name, Some(Mode::Eventual), Some(policies));
+        let policies = PolicyChange::default().with_durability(durability);
+        let created = client
+            .create_namespace(name, NamespaceOptions::new(Mode::Eventual).with_policies(policies));
         created.await?;
         let options = PutOptions::default();
         client.put(name, "ready", "yes", options).await?;

@@ -13,7 +13,7 @@ use crate::resp::{Database, Driver};
 use crate::summary::Spread;
 use crate::valkey::VOLATILE_VALKEY;
 use clap::value_parser;
-use rdb_client::{Client, ScanOptions};
+use rdb_client::{Client, NamespaceOptions, ScanOptions};
 use rdb_testkit::Error;
 use rdb_types::Mode;
 use std::time::Instant;
@@ -67,7 +67,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
             Setup { resp: true, database_1: Some(NAMESPACE), ..Setup::default() },
         )
         .await?;
-        stores.client.create_namespace(NAMESPACE, Some(Mode::Strong), None).await?;
+        stores.client.create_namespace(NAMESPACE, NamespaceOptions::new(Mode::Strong)).await?;
         Ok::<_, Error>(stores)
     };
     let fill = async |name: &str, from: Option<&str>, keys: u64| {
@@ -123,8 +123,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
 }
 
 async fn require_keys(client: &Client, namespace: &str, expected: u64) -> Result<(), Error> {
-    let mut pages =
-        client.scanner(namespace, ScanOptions { keys_only: true, ..ScanOptions::default() });
+    let mut pages = client.scanner(namespace, ScanOptions::default().with_keys_only(true));
     let mut found = 0;
     while let Some(page) = pages.next().await {
         found += page?.entries.len() as u64;

@@ -9,8 +9,7 @@ pub(crate) mod valkey;
 use crate::flaredb::Server;
 use crate::{NODES, host};
 use clap::ValueEnum;
-use rdb_client::ClientOptions;
-use rdb_proto::raft::CreateNamespaceRequest;
+use rdb_client::{ClientOptions, NamespaceOptions, Sharding};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA, META, START};
 use rdb_testkit::mesh::Mesh;
@@ -260,12 +259,11 @@ async fn start_flaredb(server: &Server, system: System) -> Result<Deployment, Er
 /// Creates database 0. Returns the store that owns and leads the client's key, and leads the meta region too.
 async fn shard_by_slot(cluster: &Cluster, seed: SocketAddr, ports: &[u16]) -> Result<usize, Error> {
     let client = security::client(ClientOptions::new(cluster.endpoints()))?;
-    let request =
-        CreateNamespaceRequest { name: "app".to_owned(), slot_shards: 16, ..Default::default() };
+    let options = NamespaceOptions::default().with_sharding(Sharding::of(16));
     eventually(START, "the owner leads both regions", async || {
         let prepared = async {
             client.enable_placement(Default::default()).await?;
-            client.create_namespace_from(request.clone()).await?;
+            client.create_namespace("app", options.clone()).await?;
             let receipt = client.put("app", "{b}probe", "", Default::default()).await?.receipt;
             let leader = cluster.leader_of(receipt.unwrap_or_default().region_id).await?;
             client.set_placement_paused(true).await?;

@@ -11,7 +11,7 @@ mod work;
 use crate::flaredb::Server;
 use crate::host;
 use bytes::Bytes;
-use rdb_client::{Client, ClientError, ClientOptions};
+use rdb_client::{Client, ClientError, ClientOptions, NamespaceOptions};
 use rdb_load::{Caller, Generator, Namespace};
 use rdb_proto::placement::{EnablePlacementRequest, ListRegionsRequest, RegionInfo, RegionState};
 use rdb_proto::raft::RegionReport;
@@ -161,7 +161,12 @@ impl Stores {
         let mut namespaces = Vec::new();
         for number in 0..regions {
             let name = format!("region-{number}");
-            self.client.create_namespace_with_replicas(&name, Some(Mode::Strong), REPLICAS).await?;
+            self.client
+                .create_namespace(
+                    &name,
+                    NamespaceOptions::new(Mode::Strong).with_replicas(REPLICAS),
+                )
+                .await?;
             namespaces.push(self.namespace(&name));
         }
         self.wait_settled().await?;

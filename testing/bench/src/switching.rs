@@ -6,7 +6,7 @@
 
 use crate::flaredb::{FlareDb, Server};
 use bytes::Bytes;
-use rdb_client::{Client, ClientError, PutOptions, ReadOptions};
+use rdb_client::{Client, ClientError, NamespaceOptions, PutOptions, ReadOptions};
 use rdb_testkit::Error;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
@@ -127,7 +127,7 @@ pub async fn measure(args: &Args, progress: impl Fn(String)) -> Result<(), Error
     let stores = FlareDb::start(&args.server).await?;
     let client = stores.client.clone();
     client
-        .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
+        .create_namespace(NAMESPACE, NamespaceOptions::new(Mode::Eventual))
         .await
         .map_err(|error| Error::because("no namespace to switch", error))?;
     let (mut loaded, mut found) = (0, Vec::new());
@@ -319,7 +319,7 @@ fn value(number: u64, bytes: usize) -> Bytes {
 }
 
 async fn put(client: &Client, key: String, value: Bytes) -> Result<(), ClientError> {
-    let options = PutOptions { timeout: Some(WRITE_TIMEOUT), ..PutOptions::default() };
+    let options = PutOptions::default().with_timeout(WRITE_TIMEOUT);
     client.put(NAMESPACE, key, value, options).await.map(drop)
 }
 

@@ -11,7 +11,7 @@ use rdb_testkit::cluster::DATA;
 use rdb_testkit::security;
 use rdb_testkit::wait::eventually;
 
-use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions, ScanOptions};
+use rdb_client::{Client, ClientOptions, NamespaceOptions, PutOptions, ReadOptions, ScanOptions};
 use rdb_proto::raft::ReplicaStatus;
 use rdb_types::Mode;
 use std::collections::BTreeMap;
@@ -161,11 +161,8 @@ fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
     let endpoints = cluster.endpoints().into_iter();
     endpoints
         .map(|endpoint| {
-            let options = ClientOptions {
-                request_timeout: TIMEOUT,
-                discover: false,
-                ..ClientOptions::new([endpoint])
-            };
+            let options =
+                ClientOptions::new([endpoint]).with_request_timeout(TIMEOUT).with_discover(false);
             security::client(options).map_err(|error| Error::because("no client", error))
         })
         .collect()
@@ -174,7 +171,10 @@ fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
 /// Creates the namespace and waits until every store serves it.
 async fn serve(clients: &[Client]) -> Result<(), Error> {
     let harness = |error| Error::because("no eventual namespace", error);
-    clients[0].create_namespace(NAMESPACE, Some(Mode::Eventual), None).await.map_err(harness)?;
+    clients[0]
+        .create_namespace(NAMESPACE, NamespaceOptions::new(Mode::Eventual))
+        .await
+        .map_err(harness)?;
     for client in clients {
         let put = client.put(NAMESPACE, "ready", "yes", PutOptions::default());
         put.await.map_err(harness)?;
@@ -342,10 +342,7 @@ async fn read(
     options: &HealOptions,
     sides: &[Arc<Side>; 2],
 ) -> Result<u64, Error> {
-    let scan = ScanOptions {
-        read: ReadOptions { timeout: Some(TIMEOUT), ..ReadOptions::default() },
-        ..ScanOptions::default()
-    };
+    let scan = ScanOptions::default().with_read(ReadOptions::default().with_timeout(TIMEOUT));
     let mut entries = client.scan(NAMESPACE, scan);
     let versions: Vec<_> = sides.iter().map(|side| side.versions.lock().clone()).collect();
     // Expected key order: shared keys, "ready", side 1's keys, side 2's keys.

@@ -6,9 +6,8 @@
 use crate::load::Load;
 use crate::run::eventual_options;
 use crate::testbed::{STORES, Testbed};
-use rdb_proto::convert::mode_to_wire;
+use rdb_client::{NamespaceOptions, Sharding};
 use rdb_proto::placement::{ListRegionsRequest, RegionInfo, RegionState};
-use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
 use rdb_testkit::wait::{ensure, eventually};
 use rdb_testkit::workload::WorkloadOptions;
@@ -42,17 +41,11 @@ impl Placed {
         .await?;
         let has_slots = [2, 0].map(|it| seed % 3 == it);
         let start = async |name: &str, mode, keys, has_slots: bool| {
-            let request = CreateNamespaceRequest {
-                name: name.to_owned(),
-                mode: mode_to_wire(mode),
-                replicas: Some(2),
-                sharded: !has_slots,
-                slot_shards: if has_slots { SLOT_SHARDS } else { 0 },
-                policies: None,
-            };
+            let sharding = if has_slots { Sharding::of(SLOT_SHARDS) } else { Sharding::RANGES };
+            let options = NamespaceOptions::new(mode).with_replicas(2).with_sharding(sharding);
             eventually(cluster.timeout, "a sharded namespace is created", async || {
                 client
-                    .create_namespace_from(request.clone())
+                    .create_namespace(name, options.clone())
                     .await
                     .map_err(|error| error.to_string())
             })

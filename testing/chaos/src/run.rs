@@ -8,6 +8,7 @@ use crate::load::Load;
 use crate::placed::Placed;
 use crate::schedule::Schedule;
 use crate::testbed::{STORES, Testbed, TestbedOptions};
+use rdb_client::NamespaceOptions;
 use rdb_testkit::Error;
 use rdb_testkit::wait::eventually;
 use rdb_testkit::workload::switching::Switching;
@@ -231,7 +232,7 @@ impl Loads {
     async fn eventual(cluster: &Testbed, namespace: &str, seed: u64) -> Result<Load, Error> {
         let options = eventual_options(namespace, seed);
         let client = cluster.client_of(0);
-        let made = client.create_namespace(namespace, Some(Mode::Eventual), None);
+        let made = client.create_namespace(namespace, NamespaceOptions::new(Mode::Eventual));
         made.await.map_err(|error| Error::because("no eventual namespace", error))?;
         Load::on(&cluster.endpoints(), options)
     }

@@ -164,11 +164,11 @@ impl Testbed {
         if let Ok(disks) = &self.disks {
             node.set_data_dir(disks.path(host).join("data"));
         }
-        self.clients.push(security::client(ClientOptions {
-            request_timeout: Duration::from_secs(3),
-            retry: RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() },
-            ..ClientOptions::new([node.addr().to_string()])
-        })?);
+        self.clients.push(security::client(
+            ClientOptions::new([node.addr().to_string()])
+                .with_request_timeout(Duration::from_secs(3))
+                .with_retry(RetryPolicy::default().with_max_attempts(1)),
+        )?);
         Ok(())
     }
 

@@ -143,3 +143,14 @@ pub async fn metric(cluster: &Cluster, store: usize, line: &str) -> Result<(), S
         Err(format!("no {line} in {:#?}", of_modes.collect::<Vec<_>>()))
     }
 }
+
+/// Sends an update that selects no policy. It keeps those that it does not name, such as `protect`.
+pub async fn replace_policies(cluster: &Cluster, name: &str) -> rdb_proto::raft::Namespace {
+    let policies = Some(rdb_proto::raft::Policies { ttl_ms: 3_600_000, ..Default::default() });
+    let request = rdb_proto::raft::UpdateNamespaceRequest {
+        name: name.to_owned(),
+        policies,
+        ..Default::default()
+    };
+    modes(cluster, 0).await.update_namespace(request).await.unwrap().into_inner()
+}

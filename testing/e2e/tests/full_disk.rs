@@ -5,6 +5,7 @@
 
 mod churn;
 
+use rdb_client::NamespaceOptions;
 use rdb_e2e::calls::{CallError, Plain};
 use rdb_e2e::cluster::{Cluster, DATA};
 use rdb_e2e::http;
@@ -297,7 +298,7 @@ fn an_eventual_namespace_accepts_writes_on_stores_with_disk_space() {
         let mut cluster = start_on(&disk, 3, &[2]).await;
         cluster
             .client()
-            .create_namespace("cart", Some(rdb_types::Mode::Eventual), None)
+            .create_namespace("cart", NamespaceOptions::new(rdb_types::Mode::Eventual))
             .await
             .unwrap();
         let full = Plain::on(&cluster, 2).await.namespace("cart");

@@ -82,10 +82,8 @@ impl Secure {
     }
 
     fn client(&self, store: usize, credentials: &Credentials) -> Client {
-        let options = ClientOptions {
-            wait_for_ready: false,
-            ..ClientOptions::new([self.cluster.addr(store).to_string()])
-        };
+        let options =
+            ClientOptions::new([self.cluster.addr(store).to_string()]).with_wait_for_ready(false);
         Client::with_credentials(options, credentials).unwrap()
     }
 

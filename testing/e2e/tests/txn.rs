@@ -67,8 +67,7 @@ async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
 async fn a_retry_is_answered_after_the_namespace_became_eventual() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
-    let named =
-        |id: &'static str| WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() };
+    let named = |id: &'static str| WriteOptions::default().with_request_id(Some(id.into()));
     assert_eq!(client.increment("shop", "n", 1, named("first")).await.unwrap(), 1);
     switch(&client, "shop", Mode::Eventual).await.unwrap();
     assert_eq!(client.increment("shop", "n", 1, named("first")).await.unwrap(), 1);
@@ -83,8 +82,7 @@ async fn a_watch_delivers_a_large_transaction_in_one_message() {
     let puts = || (0..4500).map(|at| TxnOp::put(format!("k{at}"), vec![0; 100], None));
     let first = txn(&client, "default", puts()).await.unwrap().receipt.unwrap().revision;
     txn(&client, "default", [TxnOp::delete_prefix("k", 0)]).await.unwrap();
-    let mut watch =
-        client.watch("default", WatchOptions { from_revision: first, ..WatchOptions::default() });
+    let mut watch = client.watch("default", WatchOptions::default().with_from_revision(first));
     for revision in [first, first + 1] {
         let message = timeout(START, watch.next()).await.unwrap().unwrap().unwrap();
         assert_eq!((message.events.len(), message.revision), (4500, revision));
@@ -147,7 +145,7 @@ async fn a_lock_is_renewed_and_its_loss_is_known_before_the_next_holder_starts()
     let pinned =
         |store| Client::new(ClientOptions::new([cluster.addr(store).to_string()])).unwrap();
     let (holder, rival) = (pinned(follower), pinned(cluster.other_than(&[follower])));
-    let options = |wait| LockOptions { ttl: Duration::from_secs(6), wait };
+    let options = |wait| LockOptions::default().with_ttl(Duration::from_secs(6)).with_wait(wait);
     let lock = holder.lock("default", "job", options(None)).await.unwrap().unwrap();
     let longer_than_ttl = options(Some(Duration::from_secs(7)));
     assert!(rival.lock("default", "job", longer_than_ttl).await.unwrap().is_none());

@@ -10,23 +10,7 @@ mod data_dirs_0_5;
 mod dataset;
 mod fixture;
 #[rustfmt::skip]
-mod frozen_client;
-#[rustfmt::skip]
-mod frozen_client_0_2;
-#[rustfmt::skip]
-mod frozen_client_0_3;
-#[rustfmt::skip]
-mod frozen_client_0_4;
-#[rustfmt::skip]
-mod frozen_client_0_5;
-#[rustfmt::skip]
-pub(crate) mod frozen_embedded;
-#[rustfmt::skip]
-mod frozen_embedded_0_2;
-#[rustfmt::skip]
-mod frozen_embedded_0_3;
-#[rustfmt::skip]
-mod frozen_embedded_0_4;
+mod frozen_0_5;
 mod interrupted_0_5;
 mod migration;
 mod strays;
@@ -85,11 +69,9 @@ async fn mixed_cluster(old: &[usize], args: &[&str]) -> Cluster {
 
 /// A client that talks to one store only.
 fn client_of(addr: SocketAddr) -> Client {
-    Client::new(ClientOptions {
-        discover: false,
-        request_timeout: TIMEOUT,
-        ..ClientOptions::new([addr.to_string()])
-    })
+    Client::new(
+        ClientOptions::new([addr.to_string()]).with_discover(false).with_request_timeout(TIMEOUT),
+    )
     .unwrap()
 }
 

@@ -12,6 +12,3 @@ mod fuzz;
 mod journal;
 mod membership;
 mod operations;
-
-// The frozen sources use this path.
-use compat::frozen_embedded;

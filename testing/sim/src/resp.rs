@@ -35,7 +35,7 @@ pub(crate) fn rejection(reply: &Frame) -> Option<Error> {
         _ if text == "ERR Function not found" => Reason::Refused,
         // A store can pass this on from another, in the moment before it exits.
         _ if text.contains("was removed from the cluster") => Reason::Refused,
-        code => *Reason::ALL.iter().find(|it| it.as_str().replace('_', "") == code)?,
+        code => *Reason::IN_STORES.iter().find(|it| it.as_str().replace('_', "") == code)?,
     };
     let outcome =
         if reason == Reason::OutcomeUnknown { Outcome::Unknown } else { Outcome::NotApplied };

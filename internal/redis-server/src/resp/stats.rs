@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The error codes of a store. A script can make up any other, even from a value, so those count as the first.
 static CODES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let of_redis = "ERR BUSYGROUP CLUSTERDOWN EXECABORT INVALIDOBJ LOADING MOVED NOAUTH NOGROUP NOPERM NOPROTO NOREPLICAS NOSCRIPT NOTBUSY TRYAGAIN UNBLOCKED WRONGPASS WRONGTYPE";
-    let reasons = Reason::ALL.iter().map(|reason| reason.as_str().replace('_', ""));
+    let reasons = Reason::IN_STORES.iter().map(|reason| reason.as_str().replace('_', ""));
     of_redis.split(' ').map(str::to_owned).chain(reasons).collect()
 });
 

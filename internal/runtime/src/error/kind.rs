@@ -1,7 +1,8 @@
-//! Errors that the released [`Reason`](rdb_types::Reason) cannot name, and their released forms.
+//! Causes that a store tells apart within one [`Reason`], and their forms on the wire.
 //!
 //! To add one, add a variant to [`Kind`] and a row to `FORMS`.
 
+use rdb_types::Reason;
 use std::collections::BTreeMap;
 use tonic::Code;
 
@@ -41,8 +42,8 @@ pub(super) struct Form {
     pub(super) marker: (&'static str, &'static str),
     /// Replaces the gRPC code of the reason.
     pub(super) code: Code,
-    /// Replaces the name of the reason for clients.
-    pub(super) name: Option<&'static str>,
+    /// Replaces the reason for clients.
+    pub(super) name: Option<Reason>,
 }
 
 /// A kind without a row leaves this store as its plain reason. If rows share a marker, it decodes as the first.
@@ -68,19 +69,19 @@ static FORMS: &[Form] = &[
         code: Code::Unavailable,
         name: None,
     },
-    denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
-    denial(Kind::NoCredentials, Code::Unauthenticated, "UNAUTHENTICATED"),
-    denial(Kind::PermissionDenied, Code::PermissionDenied, "PERMISSION_DENIED"),
+    denial(Kind::Unauthenticated, Code::Unauthenticated, Reason::Unauthenticated),
+    denial(Kind::NoCredentials, Code::Unauthenticated, Reason::Unauthenticated),
+    denial(Kind::PermissionDenied, Code::PermissionDenied, Reason::PermissionDenied),
     Form {
         kind: Kind::WrongType,
         marker: ("wrong_type", "true"),
         code: Code::FailedPrecondition,
-        name: Some("WRONG_TYPE"),
+        name: Some(Reason::WrongType),
     },
 ];
 
-const fn denial(kind: Kind, code: Code, name: &'static str) -> Form {
-    Form { kind, marker: ("access", name), code, name: Some(name) }
+const fn denial(kind: Kind, code: Code, name: Reason) -> Form {
+    Form { kind, marker: ("access", name.as_str()), code, name: Some(name) }
 }
 
 impl Kind {

@@ -349,12 +349,6 @@ async fn check(client: &Client, jobs: &[Job<'_>], cluster: &InspectResponse) -> 
         )));
     }
     for job in jobs {
-        if job.summary.collections > 0 && cluster.max_format < 2 {
-            return Err(Error::Io(format!(
-                "nothing was restored: namespace {} has collections, which need a newer release on every store",
-                job.summary.namespace.name
-            )));
-        }
         let row_bytes = job.summary.max_row_bytes;
         let request_bytes = if row_bytes == 0 { 0 } else { row_bytes + STEP_OVERHEAD_BYTES };
         for (what, largest, limit) in [

@@ -11,7 +11,7 @@ use crate::cmd::status::fetch::diagnose;
 use crate::exit::Error;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use rdb_client::{Client, ClientError};
+use rdb_client::Client;
 use rdb_diagnostics::events::listing::MAX_LIMIT;
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::diagnostics::StoreReport;
@@ -24,7 +24,6 @@ use rdb_status::view::name;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use tonic::Code;
 
 const TIMED_OUT: &str = "no response in time; try a longer --timeout";
 
@@ -74,7 +73,7 @@ pub(super) async fn collect(shared: &Shared) -> Result<Archive, Error> {
     }
     let events = first_answer(&endpoints, left, async |client| {
         let request = ListEventsRequest { limit: MAX_LIMIT, ..Default::default() };
-        client.list_events(request).await.map_err(describe)
+        client.list_events(request).await.map_err(|error| error.to_string())
     });
     let parts = join_all(stores.iter().map(|store| ask_store(&endpoints, *store, left)));
     let (events, parts) = tokio::join!(events, parts);
@@ -132,11 +131,12 @@ async fn ask_store(endpoints: &[Endpoint], store: u32, limit: Duration) -> Store
     let mut relays = Vec::from_iter(endpoints.iter().filter(|it| it.reaches(store)));
     relays.sort_by_key(|it| it.status.answered_by != store);
     let report = first_answer(relays.clone(), limit, async |client| {
-        let report = client.store_report(store).await.map_err(describe)?;
+        let report = client.store_report(store).await.map_err(|error| error.to_string())?;
         if report.error.is_empty() { Ok(report) } else { Err(report.error) }
     });
     let slow_requests = first_answer(relays, limit, async |client| {
-        let mut logs = client.slow_requests(Some(store)).await.map_err(describe)?;
+        let mut logs =
+            client.slow_requests(Some(store)).await.map_err(|error| error.to_string())?;
         let log = logs.pop().unwrap_or_default();
         if log.error.is_empty() { Ok(log.requests) } else { Err(log.error) }
     });
@@ -160,13 +160,6 @@ async fn first_answer<T>(
         answer
     };
     timeout(limit, attempts).await.unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
-}
-
-fn describe(error: ClientError) -> String {
-    match error.code {
-        Code::Unimplemented => "the endpoint runs an older release".to_owned(),
-        _ => error.to_string(),
-    }
 }
 
 fn add_events(archive: &mut Archive, mut found: ListEventsResponse) {

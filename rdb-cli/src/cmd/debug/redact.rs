@@ -1,4 +1,4 @@
-//! Removes keys from the stores' responses. It runs in the client, so it covers older stores and callers who may read keys.
+//! Removes keys from the stores' responses. It runs in the client, so it covers callers who may read keys.
 //!
 //! A storage error can quote a key in any encoding. A text that may hold such an error is therefore removed, not searched.
 

@@ -12,9 +12,9 @@ use rdb_client::{
 };
 use rdb_proto::collections::{self, ExportResponse};
 use rdb_proto::kv::{Mode, ValueType};
+use rdb_types::Reason;
 use rdb_types::collection::Kind;
 use std::collections::VecDeque;
-use tonic::Code;
 
 const PAGE_ELEMENTS: u32 = 1000;
 const MAX_STALENESS_MS: u64 = 5000;
@@ -91,17 +91,13 @@ impl Source {
             probe.await.ok().and_then(|it| it.receipt).filter(|it| it.shard_start.is_some());
         let is_stale = options.read.consistency == ReadOptions::stale().consistency;
         if shard.map_or(!is_csv, |it| it.mode() != Mode::Eventual && !is_stale) {
-            match client.export(namespace, options.prefix.clone(), options.read.clone()).await {
-                Err(error) if error.code == Code::Unimplemented => {}
-                Err(error) => return Err(error.into()),
-                Ok(mut pages) => {
-                    let first = pages.next().await?.unwrap_or_default();
-                    let receipt = first.receipt.clone();
-                    if receipt.as_ref().is_none_or(|it| it.mode() != Mode::Eventual) {
-                        let reader = Reader::Export(Box::new(pages), Some(first));
-                        return Ok((Source { reader, parts: 0, is_csv }, receipt));
-                    }
-                }
+            let mut pages =
+                client.export(namespace, options.prefix.clone(), options.read.clone()).await?;
+            let first = pages.next().await?.unwrap_or_default();
+            let receipt = first.receipt.clone();
+            if receipt.as_ref().is_none_or(|it| it.mode() != Mode::Eventual) {
+                let reader = Reader::Export(Box::new(pages), Some(first));
+                return Ok((Source { reader, parts: 0, is_csv }, receipt));
             }
         }
         let read = options.read.clone();
@@ -190,7 +186,7 @@ impl Scan {
             let (key, is_first) = (entry.key.clone(), self.position.is_none());
             let part = self.read_page(key.clone()).await;
             let is_string_now =
-                matches!(&part, Err(Error::Client(it)) if it.metadata.contains_key("type"));
+                matches!(&part, Err(Error::Client(it)) if it.reason == Some(Reason::WrongType));
             // Pages fail if the collection changes between them. They serve only where there is no snapshot, as without a quorum.
             if is_first
                 && (self.position.is_some() || is_string_now)
@@ -232,7 +228,10 @@ impl Scan {
     async fn read_page(&mut self, key: Bytes) -> Result<Option<collections::Part>, Error> {
         let (cursor, version) = self.position.take().unzip();
         let cursor = cursor.unwrap_or_default();
-        let options = PageOptions { cursor, limit: PAGE_ELEMENTS, read: self.read.clone() };
+        let options = PageOptions::default()
+            .with_cursor(cursor)
+            .with_limit(PAGE_ELEMENTS)
+            .with_read(self.read.clone());
         let page = self.client.read_collection(&self.namespace, key.clone(), options).await?;
         if version.is_some_and(|version| version != page.version) {
             let key = text::cell(&key);

@@ -154,27 +154,14 @@ pub(crate) fn check_size(
     Ok(())
 }
 
-/// Fails if the cluster or the namespace cannot take collections.
-pub(crate) async fn check_target(
-    client: &Client,
-    namespace: &str,
-    needs_strong: bool,
-) -> Result<(), Error> {
-    let refused =
-        |why| Err(Error::Io(format!("the file has collections, {why}. Nothing was imported")));
+/// Fails if the namespace cannot take lists and streams.
+pub(crate) async fn check_strong(client: &Client, namespace: &str) -> Result<(), Error> {
     match client.describe_namespace(namespace).await {
-        Ok(found) if needs_strong && found.mode == Mode::Eventual as i32 => {
-            return refused(format!(
-                "among them lists or streams, which need a strong namespace, and {namespace} is eventual"
-            ));
-        }
-        Err(error) if error.reason != Some(Reason::NamespaceNotFound) => return Err(error.into()),
-        _ => {}
-    }
-    match client.inspect_restore(Vec::new()).await {
-        Ok(cluster) if cluster.max_format >= 2 => Ok(()),
-        Err(error) if error.code != tonic::Code::Unimplemented => Err(error.into()),
-        _ => refused("which need a newer release on every store".to_owned()),
+        Ok(found) if found.mode == Mode::Eventual as i32 => Err(Error::Io(format!(
+            "the file has collections, among them lists or streams, which need a strong namespace, and {namespace} is eventual. Nothing was imported"
+        ))),
+        Err(error) if error.reason != Some(Reason::NamespaceNotFound) => Err(error.into()),
+        _ => Ok(()),
     }
 }
 

@@ -47,7 +47,6 @@ struct Counts {
     expired_on: HashMap<u128, u64>,
     /// Whether the last key was skipped.
     is_skipping: bool,
-    has_collections: bool,
     /// Whether there is a list or a stream.
     needs_strong: bool,
     written: Written,
@@ -70,7 +69,6 @@ impl Counts {
         let alive = self.expired_on.get(&key).is_none_or(|last| *last < line);
         self.records += u64::from(alive);
         self.is_skipping = !alive;
-        self.has_collections |= alive && record.part.is_some();
         self.needs_strong |= alive && record.part.as_ref().is_some_and(|it| !it.kind.merges());
         if !alive {
             self.expired += 1;
@@ -83,11 +81,11 @@ impl Counts {
 impl FileImport {
     pub(super) async fn run(self, file: &Input, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.bulk_client()?;
-        // A dry run needs no cluster, and a 0.1.0 store does not report its limits.
+        // A dry run needs no cluster.
         let limits = client.inspect_restore(Vec::new()).await.ok();
         let mut counts = self.check(file, limits.as_ref())?;
-        if counts.has_collections && (limits.is_some() || !self.dry_run) {
-            collections::check_target(&client, &shared.namespace, counts.needs_strong).await?;
+        if counts.needs_strong && (limits.is_some() || !self.dry_run) {
+            collections::check_strong(&client, &shared.namespace).await?;
         }
         let target = match limits {
             Some(_) => client.describe_namespace(&shared.namespace).await.unwrap_or_default(),

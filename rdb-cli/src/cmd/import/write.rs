@@ -2,7 +2,6 @@
 
 use super::collections;
 use crate::records::Record;
-use crate::{exit, text};
 use bytes::Bytes;
 use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
 use rdb_types::Reason;
@@ -39,20 +38,7 @@ pub(crate) async fn write(
         }
         return Ok(true);
     }
-    let string = record.part.is_none().then(|| record.clone());
-    match (load(client, namespace, record, max_request_bytes, version, false).await, string) {
-        (Err(error), Some(mut record))
-            if error.metadata.get("field").is_some_and(|it| it == "type") =>
-        {
-            exit::note(&format!(
-                "flaredb: {:.200} expires in 100 years, the most that a store of release 0.4.0 takes",
-                text::cell(&record.key)
-            ));
-            record.expires_at_ms = now_ms() + MAX_TTL_MS.unsigned_abs();
-            replace(client, namespace, &record.key, Some(&record), &mut version).await
-        }
-        (loaded, _) => loaded,
-    }
+    load(client, namespace, record, max_request_bytes, version, false).await
 }
 
 /// Like [`write()`], with `Load`. In an eventual namespace, only a request without an id checks its condition as it is applied.
@@ -71,12 +57,11 @@ pub(crate) async fn load(
             client.load_collection(
                 namespace,
                 request.clone(),
-                WriteOptions { no_request_id, ..WriteOptions::default() },
+                WriteOptions::default().with_no_request_id(no_request_id),
             )
         };
-        match within_rate(false, load).await {
-            Err(error) if error.metadata.contains_key("condition") => return Ok(false),
-            loaded => loaded?,
+        if !within_rate(false, load).await? {
+            return Ok(false);
         }
     }
     Ok(true)
@@ -90,9 +75,9 @@ pub(crate) async fn replace(
     string: Option<&Record>,
     version: &mut Option<u64>,
 ) -> Result<bool, ClientError> {
-    let options = || PutOptions {
-        ttl: string.and_then(ttl_of).map(|ttl| ttl.max(Duration::from_millis(1))),
-        ..PutOptions::default()
+    let options = || {
+        PutOptions::default()
+            .with_ttl(string.and_then(ttl_of).map(|ttl| ttl.max(Duration::from_millis(1))))
     };
     if let Some(expected) = version.take() {
         let change = || string.map_or(Change::Delete, |it| Change::Put(it.value.clone()));

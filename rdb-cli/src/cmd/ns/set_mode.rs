@@ -15,7 +15,7 @@ use crate::output::{self, Item, Output};
 use crate::signals;
 use clap::Args;
 use indicatif::ProgressBar;
-use rdb_client::{Client, ClientError, ErrorKind, ModeChanges, Outcome};
+use rdb_client::{Client, ClientError, ModeChanges, Outcome, Reason};
 use rdb_proto::convert;
 use rdb_proto::raft::{Impact, ModeChange, Plan, UpdateNamespaceModeRequest, Usage};
 use rdb_server::json;
@@ -214,7 +214,8 @@ async fn request_until(
 
 /// Whether the store failed, as opposed to the switch.
 fn is_store_lost(error: &ClientError) -> bool {
-    error.kind == ErrorKind::Broken || matches!(error.code, Code::Unavailable | Code::Cancelled)
+    error.reason == Some(Reason::ConnectionLost)
+        || matches!(error.code, Code::Unavailable | Code::Cancelled)
 }
 
 /// Rewords an unknown outcome in terms of a switch instead of a write.
@@ -236,7 +237,6 @@ fn goes_on(error: ClientError) -> ClientError {
 /// Appends the switch's status to an error, and drops the last request's outcome, which is irrelevant.
 fn with(mut error: ClientError, what: &str) -> ClientError {
     error.outcome = Outcome::NotAWrite;
-    error.metadata.remove("outcome");
     error.message = format!("{}; {what}", error.message);
     error
 }

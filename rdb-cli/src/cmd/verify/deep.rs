@@ -66,7 +66,6 @@ impl Scrubs {
             Some(progress) if progress.corruption.contains_key(&region) => "corrupt",
             Some(progress) if progress.done && progress.error.is_empty() => "ok",
             Some(_) => "failed",
-            None if store.is_some_and(|store| store.unsupported) => "unsupported",
             None => "unreachable",
         }
     }
@@ -122,8 +121,11 @@ impl Scrubs {
         }
         for (region, (found, converted)) in &by_region {
             let remedy = match converted < found {
-                true => "To turn them into conflicts, run this again once every store is upgraded and running".to_owned(),
-                false => format!("They are conflicts now: list them with `flaredb conflicts {namespace}`, and restore them with --overwrite"),
+                true => "To turn them into conflicts, run this again once every store is running"
+                    .to_owned(),
+                false => format!(
+                    "They are conflicts now: list them with `flaredb conflicts {namespace}`, and restore them with --overwrite"
+                ),
             };
             exit::note(&format!(
                 "flaredb: region {region} had stray keys ({found}), which an earlier release stored in the wrong shard. {remedy}"
@@ -143,7 +145,6 @@ impl Scrubs {
             let why = match &store.progress {
                 Some(progress) if progress.done && progress.error.is_empty() => continue,
                 Some(progress) => &progress.error,
-                None if store.unsupported => "its release has no `verify --deep`; upgrade it",
                 None => &store.error,
             };
             incomplete = true;
@@ -168,5 +169,5 @@ impl Scrubs {
 }
 
 fn is_final(store: &StoreScrub) -> bool {
-    store.unsupported || store.progress.as_ref().is_some_and(|it| it.done)
+    store.progress.as_ref().is_some_and(|it| it.done)
 }

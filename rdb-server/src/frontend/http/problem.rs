@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn every_reason_has_a_status_and_unavailable_is_503() {
-        for reason in Reason::ALL {
+        for reason in Reason::IN_STORES {
             let problem = Problem::of(&Error::new(*reason, "x"));
             let expected = match reason {
                 Reason::NoSpace => 507,

@@ -2,7 +2,7 @@
 
 use super::{Args, REPLICAS, Stores, mib, poll};
 use crate::host;
-use rdb_client::PutOptions;
+use rdb_client::{NamespaceOptions, PutOptions};
 use rdb_testkit::Error;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
@@ -29,7 +29,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), Error> {
         for number in 0..count {
             // Only a split gives a store this many regions.
             let name = format!("idle-{number}");
-            stores.client.create_namespace(&name, Some(mode), None).await?;
+            stores.client.create_namespace(&name, NamespaceOptions::new(mode)).await?;
             stores.client.put(&name, "key", "value", PutOptions::default()).await?;
             stores.client.set_replicas(&name, REPLICAS, false).await?;
         }

@@ -1,7 +1,7 @@
 //! The write pause of a split and of a move, and the data that moves when a store joins.
 
 use super::{Args, REPLICAS, Stores, VALUE_BYTES, ZONES, is_settled, mib, poll, zone};
-use rdb_client::PutOptions;
+use rdb_client::{NamespaceOptions, PutOptions};
 use rdb_load::Generator;
 use rdb_proto::placement::RegionInfo;
 use rdb_testkit::Error;
@@ -67,7 +67,7 @@ pub(super) async fn measure_pauses(args: &Args) -> Result<(), Error> {
     let stores = Stores::start(&args.server, REPLICAS as usize).await?;
     for round in 0..args.rounds {
         let name = format!("split-{round}");
-        stores.client.create_namespace(&name, Some(Mode::Strong), None).await?;
+        stores.client.create_namespace(&name, NamespaceOptions::new(Mode::Strong)).await?;
         let callers = vec![stores.namespace(&name); super::CALLERS];
         Generator::new(args.keys, VALUE_BYTES).preload(callers).await?;
         let unchanged_ms = stores.slowest_write_ms(&name, async { Ok(()) }).await?;

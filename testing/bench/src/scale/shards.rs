@@ -2,10 +2,8 @@
 
 use super::{Args, CALLERS, REPLICAS, Stores, VALUE_BYTES, ZONES, idle, mib, poll};
 use futures::{StreamExt, TryStreamExt, stream};
-use rdb_client::{PutOptions, ScanOptions};
+use rdb_client::{NamespaceOptions, PutOptions, ScanOptions, Sharding};
 use rdb_load::Generator;
-use rdb_proto::convert::mode_to_wire;
-use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
 use rdb_testkit::metrics::scrape;
 use rdb_testkit::wait::ensure;
@@ -25,10 +23,9 @@ const FULL_REGIONS: u64 = 12;
 
 impl Stores {
     async fn create_sharded(&self, mode: Mode) -> Result<(), Error> {
-        let (name, mode, replicas) = (NAME.to_owned(), mode_to_wire(mode), Some(REPLICAS));
-        let request =
-            CreateNamespaceRequest { name, mode, replicas, sharded: true, ..Default::default() };
-        self.client.create_namespace_from(request).await?;
+        let options =
+            NamespaceOptions::new(mode).with_replicas(REPLICAS).with_sharding(Sharding::RANGES);
+        self.client.create_namespace(NAME, options).await?;
         self.wait_settled().await.map(drop)
     }
 
@@ -108,7 +105,7 @@ pub(super) async fn measure_load(args: &Args) -> Result<(), Error> {
     let (slowest, slow_writes) = (Cell::new(std::time::Duration::ZERO), Cell::new(0));
     let put = async |number: u64| {
         let sent = Instant::now();
-        let options = PutOptions { timeout: Some(super::TIMEOUT), ..PutOptions::default() };
+        let options = PutOptions::default().with_timeout(super::TIMEOUT);
         client.put(NAME, key_of(number), format!("{number:016}"), options).await.map(|_| {
             slowest.set(slowest.get().max(sent.elapsed()));
             slow_writes.update(|count| count + u64::from(sent.elapsed().as_secs() >= 1));

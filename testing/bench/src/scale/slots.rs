@@ -6,8 +6,8 @@ use super::{Args, CALLERS, REPLICAS, Stores, VALUE_BYTES, poll};
 use crate::host;
 use crate::redis_failover::ask;
 use bytes::Bytes;
+use rdb_client::NamespaceOptions;
 use rdb_load::{Caller, Generator, Load, Workload};
-use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::ports::Port;
@@ -112,13 +112,9 @@ async fn start(args: &Args, count: u16, slot_shards: u32) -> Result<(Stores, Arc
         node.set_flag("--resp-db", &format!("0={NAME}"));
     }
     let stores = Stores::launch(cluster).await?;
-    let request = CreateNamespaceRequest {
-        name: NAME.to_owned(),
-        replicas: Some(REPLICAS),
-        slot_shards,
-        ..Default::default()
-    };
-    stores.client.create_namespace_from(request).await?;
+    let sharding = (slot_shards > 0).then(|| Sharding::of(slot_shards));
+    let options = NamespaceOptions::default().with_replicas(REPLICAS).with_sharding(sharding);
+    stores.client.create_namespace(NAME, options).await?;
     poll("the leaders and their owners stay", async || {
         let map = async || ask::<String>(ports[0].addr(), "CLUSTER NODES").await;
         let before = map().await?;

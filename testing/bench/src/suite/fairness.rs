@@ -10,6 +10,7 @@ use crate::record::{Record, Sample};
 use crate::resp::{Database, Driver};
 use crate::summary::Spread;
 use crate::target::{Access, Target};
+use rdb_client::NamespaceOptions;
 use rdb_load::{Load, Measurement, Workload};
 use rdb_testkit::Error;
 use rdb_types::{Durability, Mode};
@@ -47,7 +48,7 @@ pub(super) async fn measure(suite: &Suite, record: &mut Record) -> Result<(), Er
             if let Some(durability) = durability {
                 stores.eventual(name, durability).await?;
             } else {
-                stores.client.create_namespace(name, Some(Mode::Strong), None).await?;
+                stores.client.create_namespace(name, NamespaceOptions::new(Mode::Strong)).await?;
             }
         }
         let addr = stores.resp_addrs().await?[0];

@@ -58,7 +58,7 @@ impl Clocks {
 /// the store id (10). `None` if the write failed; the workload checks availability.
 async fn timestamp_ms(cluster: &Testbed) -> Option<i64> {
     let client = security::client(ClientOptions::new(cluster.endpoints())).ok()?;
-    let options = PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
+    let options = PutOptions::default().with_timeout(Duration::from_secs(3));
     let put = client.put("default", "probe", "x", options).await.ok()?;
     i64::try_from(put.version >> 22).ok()
 }

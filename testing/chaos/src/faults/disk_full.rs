@@ -88,8 +88,7 @@ impl Fault for DiskFull {
             {
                 // Overwrite a few keys, so that the live data stays small.
                 let key = format!("large/{}", written / VALUE_BYTES % 8);
-                let options =
-                    PutOptions { timeout: Some(Duration::from_secs(2)), ..PutOptions::default() };
+                let options = PutOptions::default().with_timeout(Duration::from_secs(2));
                 let value = self.value();
                 // The workload checks write availability.
                 let _ = writer.put("default", key, value, options).await;

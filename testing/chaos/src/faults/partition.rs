@@ -109,12 +109,12 @@ impl Partition {
 }
 
 async fn read(client: &Client) -> Result<(), ClientError> {
-    let options = ReadOptions { timeout: Some(PROBE_TIMEOUT), ..ReadOptions::linearizable() };
+    let options = ReadOptions::linearizable().with_timeout(PROBE_TIMEOUT);
     client.get("default", "probe", options).await.map(drop)
 }
 
 async fn write(client: &Client) -> Result<(), ClientError> {
-    let options = PutOptions { timeout: Some(PROBE_TIMEOUT), ..PutOptions::default() };
+    let options = PutOptions::default().with_timeout(PROBE_TIMEOUT);
     client.put("default", "probe", "x", options).await.map(drop)
 }
 

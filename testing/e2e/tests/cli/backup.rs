@@ -3,7 +3,7 @@
 use super::real_stores::{TIMEOUT, client, endpoints, json, prepare, put_all, records, start};
 use super::{flaredb, run, run_with_input};
 use futures::StreamExt;
-use rdb_client::{Change, Client, PutOptions, ReadOptions, WatchOptions};
+use rdb_client::{Change, Client, NamespaceOptions, PutOptions, ReadOptions, WatchOptions};
 use rdb_proto::backup::{Begin, Record, Records, RestoreRequest, restore_request::Step};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
@@ -193,7 +193,8 @@ async fn old_versions_and_watch_positions_are_rejected_after_a_restore() {
             new.restart(0).await.unwrap();
         }
         for (from_revision, session) in [(later, Default::default()), (0, token.clone())] {
-            let options = WatchOptions { from_revision, session, ..WatchOptions::default() };
+            let options =
+                WatchOptions::default().with_from_revision(from_revision).with_session(session);
             let first = target.watch("default", options).next().await.unwrap();
             assert_eq!(first.unwrap_err().reason, Some(Reason::Compacted));
         }
@@ -458,7 +459,7 @@ async fn a_restore_keeps_the_number_of_replicas_where_the_cluster_can() {
     };
     enable(&old).await;
     let source = client(&old);
-    source.create_namespace_with_replicas("bank", None, 2).await.unwrap();
+    source.create_namespace("bank", NamespaceOptions::default().with_replicas(2)).await.unwrap();
     put(&source, "bank", "k", "v").await;
     assert_eq!(json(&from, &["backup", "create", &file])["namespaces"][1]["replicas"], 2);
 

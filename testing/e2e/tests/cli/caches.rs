@@ -2,6 +2,7 @@
 
 use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, start};
 use super::run;
+use rdb_client::PolicyChange;
 use rdb_e2e::resp::Resp;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
@@ -36,7 +37,10 @@ async fn a_cache_is_healthy_when_full_refuses_locks_and_keeps_its_policy_only_wi
     assert!(locked.code != 0 && locked.err.contains("is a cache"), "{}", locked.err);
 
     json(at, &["put", "kept", "v"]);
-    client(&cluster).set_keyspace_events("pages", "Ee").await.unwrap();
+    client(&cluster)
+        .change_policies("pages", PolicyChange::default().with_keyspace_events("Ee".to_owned()))
+        .await
+        .unwrap();
     let mut redis = Resp::connect(port.addr()).await;
     redis.expect(&[("SELECT pages", "+OK")]).await;
     redis.load_library().await;

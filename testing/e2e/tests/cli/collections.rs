@@ -197,7 +197,7 @@ async fn tools_that_would_lose_a_collection_refuse() {
     assert_eq!(run(&at, &["export", "--format", "csv", "--prefix", "a"]).code, 0);
 
     // This is the request of a released client.
-    let error = client(&cluster).create_backup(Vec::new()).await.unwrap_err();
+    let error = client(&cluster).start_backup(Default::default()).await.unwrap_err();
     assert!(error.message.contains("upgrade"), "{error}");
 
     let listing = run(&at, &["scan"]).out;
@@ -257,7 +257,7 @@ async fn a_load_is_applied_once_and_whole() {
         ..LoadRequest::default()
     };
     for store in 0..3 {
-        let once = WriteOptions { request_id: Some("once".into()), ..WriteOptions::default() };
+        let once = WriteOptions::default().with_request_id(Some("once".into()));
         let store = client.on_endpoint(store);
         store.load_collection("default", load(vec![Kind::Item("a".into())]), once).await.unwrap();
     }
@@ -269,7 +269,7 @@ async fn a_load_is_applied_once_and_whole() {
     redis.expect(&[("LRANGE list 0 -1", "[\"a\"]"), ("SET string v", "+OK")]).await;
 
     let read = |key| client.read_collection("default", key, PageOptions::default());
-    assert!(read("string").await.unwrap_err().is_wrong_type());
+    assert_eq!(read("string").await.unwrap_err().reason, Some(rdb_client::Reason::WrongType));
     assert!(!read("missing").await.unwrap().found);
 }
 

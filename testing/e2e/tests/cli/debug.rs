@@ -4,7 +4,7 @@ use super::fixtures::{self, Store};
 use super::real_stores::{TIMEOUT, endpoints, prepare, start};
 use super::{flaredb, nowhere, run};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rdb_client::{Client, ClientOptions};
+use rdb_client::{Client, ClientOptions, NamespaceOptions};
 use rdb_e2e::wait::eventually;
 use rdb_proto::auth::CreateTokenRequest;
 use rdb_proto::events::{Event, ListEventsResponse, Severity};
@@ -76,7 +76,7 @@ async fn a_bundle_covers_all_stores_has_no_data_and_needs_no_quorum() {
     let options = ClientOptions::new(cluster.endpoints());
     let root = Client::with_credentials(options, &ca.anonymous().with_token(ROOT_TOKEN)).unwrap();
     root.enable_placement(Default::default()).await.unwrap();
-    root.create_namespace("shop", None, None).await.unwrap();
+    root.create_namespace("shop", NamespaceOptions::default()).await.unwrap();
     root.shard_namespace("shop", false).await.unwrap();
     let grants = vec!["monitor".to_owned(), format!("read:shop/{MARKER}")];
     let token = CreateTokenRequest { name: "app".to_owned(), grants, ..Default::default() };

@@ -329,33 +329,38 @@ async fn holders_and_waiters_ride_out_a_restart() {
 async fn a_waiter_rides_out_a_rate_limit() {
     let cluster = start(1, &[]).await;
     json(&endpoints(&cluster), &["ns", "create", "slow", "--max-rate", "2"]);
-    let (client, mut was_limited) = (client(&cluster), false);
-    let expiring = PutOptions { ttl: Some(Duration::from_secs(2)), ..PutOptions::default() };
+    let (client, (waits, reports)) = (client(&cluster), std::sync::mpsc::sync_channel(1));
+    let expiring = PutOptions::default().with_ttl(Duration::from_secs(2));
     client.put("slow", "job", "another holder", expiring).await.unwrap();
-    let options = LockOptions { wait: Some(TIMEOUT), ..LockOptions::default() };
-    let lock = client.lock_with_progress("slow", "job", options, |error| {
-        was_limited |= error.is_some_and(|error| error.is_rate_limited());
+    let options = LockOptions::default().with_wait(TIMEOUT);
+    let options = options.with_progress(move |error| {
+        if error.is_some_and(|error| error.is_rate_limited()) {
+            let _ = waits.try_send(());
+        }
     });
+    let lock = client.lock("slow", "job", options);
     assert!(lock.await.unwrap().unwrap().release().await.unwrap());
-    assert!(was_limited);
+    assert!(reports.try_recv().is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_recognizes_a_lock_whose_response_was_lost() {
     let cluster = start(1, &[]).await;
-    let options = ClientOptions {
-        request_timeout: Duration::from_secs(1),
-        ..ClientOptions::new(cluster.endpoints())
-    };
+    let options =
+        ClientOptions::new(cluster.endpoints()).with_request_timeout(Duration::from_secs(1));
     let client = Client::new(options).unwrap();
     client.put("default", "warm", "up", PutOptions::default()).await.unwrap();
     // The request waits in the frozen store's socket. If it is applied, its key blocks the lock for an hour.
     cluster.node(0).signal("STOP").unwrap();
-    let options = LockOptions { ttl: Duration::from_secs(3600), wait: Some(TIMEOUT) };
-    let lock = client.lock_with_progress("default", "job", options, |_| {
+    let options = LockOptions::default().with_ttl(Duration::from_secs(3600)).with_wait(TIMEOUT);
+    let (waits, mut reports) = tokio::sync::watch::channel(());
+    let lock =
+        client.lock("default", "job", options.with_progress(move |_| waits.send_replace(())));
+    let thaw = async {
+        reports.changed().await.unwrap();
         cluster.node(0).signal("CONT").unwrap();
-    });
-    assert!(lock.await.unwrap().unwrap().release().await.unwrap());
+    };
+    assert!(tokio::join!(lock, thaw).0.unwrap().unwrap().release().await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -366,9 +371,8 @@ async fn a_holder_renews_through_another_store_when_its_own_is_cut_off() {
     let follower = (cluster.leader_of(DATA).await.unwrap() + 1) % 3;
     let mut stores = cluster.endpoints();
     stores.swap(0, follower);
-    let client =
-        Client::new(ClientOptions { discover: false, ..ClientOptions::new(stores) }).unwrap();
-    let options = LockOptions { ttl: Duration::from_secs(4), wait: None };
+    let client = Client::new(ClientOptions::new(stores).with_discover(false)).unwrap();
+    let options = LockOptions::default().with_ttl(Duration::from_secs(4)).with_wait(None);
     let lock = client.lock("default", "job", options).await.unwrap().unwrap();
     mesh.isolate(follower);
     let beyond = lock.held_until() + Duration::from_secs(2);

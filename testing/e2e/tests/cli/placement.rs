@@ -123,8 +123,8 @@ async fn shard_a_namespace(cluster: &Cluster) {
     let scanned = run(&cli.0, &["scan", "-n", "big", "--receipt"]);
     let session = serde_json::from_str::<Value>(&scanned.err).unwrap()["session"].clone();
     cli.expect("put -n big o later", 0, "");
-    let session = BASE64_STANDARD.decode(session.as_str().unwrap()).unwrap().into();
-    let events = client.watch("big", WatchOptions { session, ..Default::default() });
+    let session = BASE64_STANDARD.decode(session.as_str().unwrap()).unwrap();
+    let events = client.watch("big", WatchOptions::default().with_session(session));
     let first = events.try_filter_map(async |it| Ok(it.events.first().cloned()));
     assert_eq!(std::pin::pin!(first).try_next().await.unwrap().unwrap().kv.unwrap().key, "o");
     cli.expect("export - -n big --format csv", 0, "{n}1");

@@ -28,11 +28,7 @@ pub(super) fn endpoints(cluster: &Cluster) -> String {
 }
 
 pub(super) fn client(cluster: &Cluster) -> Client {
-    Client::new(ClientOptions {
-        request_timeout: TIMEOUT,
-        ..ClientOptions::new(cluster.endpoints())
-    })
-    .unwrap()
+    Client::new(ClientOptions::new(cluster.endpoints()).with_request_timeout(TIMEOUT)).unwrap()
 }
 
 /// Runs a command that must succeed, and returns its JSON output.

@@ -176,10 +176,8 @@ async fn scrubs_raise_no_false_alarm_during_writes_switches_and_snapshot_install
     // Overwrites, deletes and expiries. Some fail while a store is down.
     let load = tokio::spawn(async move {
         for number in 0..=u64::MAX {
-            let options = PutOptions {
-                ttl: (number % 3 == 0).then_some(Duration::from_millis(50)),
-                ..PutOptions::default()
-            };
+            let options = PutOptions::default()
+                .with_ttl((number % 3 == 0).then_some(Duration::from_millis(50)));
             let key = |factor: u64| (number * factor % 101).to_string();
             let _ = tokio::join!(
                 writer.put("cart", key(1), vec![1; 1000], options.clone()),

@@ -1,13 +1,13 @@
 //! Batching of concurrent operations on one stream.
 
-use rdb_client::{ClientOptions, ErrorKind, Outcome, PutOptions, ReadOptions, RetryPolicy};
+use rdb_client::{ClientOptions, Outcome, PutOptions, ReadOptions, Reason, RetryPolicy};
 use rdb_testkit::mock::{Act, Net};
 use std::time::Duration;
 use tonic::Code;
 
 fn once() -> ClientOptions {
-    let retry = RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() };
-    ClientOptions { retry, discover: false, ..ClientOptions::default() }
+    let retry = RetryPolicy::default().with_max_attempts(1);
+    ClientOptions::default().with_retry(retry).with_discover(false)
 }
 
 #[tokio::test(start_paused = true)]
@@ -35,7 +35,7 @@ async fn concurrent_operations_share_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_are_bounded() {
-    let options = ClientOptions { max_batch_ops: 4, ..once() };
+    let options = once().with_max_batch_ops(4);
     let (net, client) = Net::with(&["a"], options);
     let calls = (0..64).map(|_| client.get("n", "k", ReadOptions::default()));
     for answer in futures::future::join_all(calls).await {
@@ -66,7 +66,7 @@ async fn oversized_operation_is_sent_as_a_unary_call() {
 
 /// Options that allow messages above the mock store's 4 MiB limit, which is tonic's default.
 fn beyond_the_limit() -> ClientOptions {
-    ClientOptions { max_batch_bytes: 64 << 20, discover: false, ..ClientOptions::default() }
+    ClientOptions::default().with_max_batch_bytes(64 << 20).with_discover(false)
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ async fn oversized_batch_is_retried_singly_and_the_limit_is_learned() {
 
     // A write without a request id cannot be retried.
     let (_net, client) = Net::with(&["a"], beyond_the_limit());
-    let options = PutOptions { no_request_id: true, ..PutOptions::default() };
+    let options = PutOptions::default().with_no_request_id(true);
     let calls = [1, 2].map(|_| client.put("n", "k", vec![0_u8; 3 << 20], options.clone()));
     for answer in futures::future::join_all(calls).await {
         let error = answer.unwrap_err();
@@ -101,7 +101,7 @@ async fn oversized_batch_is_retried_singly_and_the_limit_is_learned() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_operation_fails_permanently_and_reports_the_limit() {
-    let unary = ClientOptions { batch: false, ..beyond_the_limit() };
+    let unary = beyond_the_limit().with_batch(false);
     for options in [beyond_the_limit(), unary] {
         let (net, client) = Net::with(&["a"], options);
         let error =
@@ -130,7 +130,7 @@ async fn cancelled_stream_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_is_waited_for_until_the_deadline() {
-    let options = ClientOptions { max_queued_ops: 1, max_batch_ops: 1, ..once() };
+    let options = once().with_max_queued_ops(1).with_max_batch_ops(1);
     let (net, client) = Net::with(&["a"], options);
     let calls = (0..50).map(|_| client.put("n", "k", "v", PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
@@ -166,7 +166,7 @@ async fn disconnect_fails_all_in_flight_calls_immediately() {
     let calls = (0..2).map(|_| client.put("n", "k", "v", PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
         let error = answer.unwrap_err();
-        assert_eq!((error.kind, error.outcome), (ErrorKind::Broken, Outcome::Unknown));
+        assert_eq!((error.reason, error.outcome), (Some(Reason::ConnectionLost), Outcome::Unknown));
     }
     assert!(began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());
 }

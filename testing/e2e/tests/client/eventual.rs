@@ -11,11 +11,9 @@ use tokio::time::Instant;
 use tonic::Code;
 
 fn options() -> ClientOptions {
-    ClientOptions {
-        retry: RetryPolicy { jitter: false, ..RetryPolicy::default() },
-        discover: false,
-        ..ClientOptions::default()
-    }
+    ClientOptions::default()
+        .with_retry(RetryPolicy::default().with_jitter(false))
+        .with_discover(false)
 }
 
 fn unknown() -> Act {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rdb_client::proto::{admin, raft};
 use rdb_client::{
-    Change, Client, ClientError, ClientOptions, ErrorKind, Outcome, PutOptions, ReadOptions,
+    Change, Client, ClientError, ClientOptions, NamespaceOptions, Outcome, PutOptions, ReadOptions,
     RetryPolicy, WriteOptions,
 };
 use rdb_testkit::mock::{Act, Net, failure, reject};
@@ -16,8 +16,8 @@ const MS: Duration = Duration::from_millis(1);
 
 /// Options without jitter, so that the delays are exactly 10 ms, 20 ms, 40 ms.
 fn exact() -> ClientOptions {
-    let retry = RetryPolicy { jitter: false, ..RetryPolicy::default() };
-    ClientOptions { retry, discover: false, ..ClientOptions::default() }
+    let retry = RetryPolicy::default().with_jitter(false);
+    ClientOptions::default().with_retry(retry).with_discover(false)
 }
 
 fn unknown() -> Act {
@@ -29,7 +29,7 @@ fn no_quorum() -> Act {
 }
 
 fn both_ways() -> [ClientOptions; 2] {
-    [exact(), ClientOptions { batch: false, ..exact() }]
+    [exact(), exact().with_batch(false)]
 }
 
 async fn put(client: &Client, options: PutOptions) -> Result<u64, ClientError> {
@@ -37,7 +37,7 @@ async fn put(client: &Client, options: PutOptions) -> Result<u64, ClientError> {
 }
 
 fn within(timeout: Duration) -> PutOptions {
-    PutOptions { timeout: Some(timeout), ..PutOptions::default() }
+    PutOptions::default().with_timeout(timeout)
 }
 
 fn is_send<T: Send>(value: T) -> T {
@@ -79,7 +79,7 @@ async fn every_attempt_carries_the_same_request_id_and_the_time_that_is_left() {
 async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_applied() {
     for options in both_ways() {
         let (net, client) = Net::with(&["a"], options);
-        let anonymous = || PutOptions { no_request_id: true, ..PutOptions::default() };
+        let anonymous = || PutOptions::default().with_no_request_id(true);
         net.script("a", [no_quorum(), unknown()]);
         let error = put(&client, anonymous()).await.unwrap_err();
         assert_eq!(
@@ -91,7 +91,7 @@ async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_appl
 
         // A store also treats an empty id as no id.
         net.script("a", [unknown()]);
-        let given = WriteOptions { no_request_id: true, ..WriteOptions::default() };
+        let given = WriteOptions::default().with_no_request_id(true);
         assert_eq!(client.delete("n", "k", given).await.unwrap_err().outcome, Outcome::Unknown);
     }
 }
@@ -99,8 +99,7 @@ async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_appl
 #[tokio::test(start_paused = true)]
 async fn the_callers_own_id_is_used() {
     let (net, client) = Net::with(&["a"], exact());
-    let options =
-        PutOptions { request_id: Some(Bytes::from_static(b"order-4711")), ..PutOptions::default() };
+    let options = PutOptions::default().with_request_id(Some(Bytes::from_static(b"order-4711")));
     net.script("a", [unknown()]);
     client.compare_and_swap("n", "k", 3, Change::Delete, options).await.unwrap();
     assert!(net.seen().iter().all(|seen| &seen.request_id()[..] == b"order-4711"));
@@ -119,11 +118,9 @@ async fn rejected_retry_leaves_the_earlier_outcome_unknown() {
     for (rejection, request_id_is_new, outcome) in rejections {
         let (net, client) = Net::with(&["a"], exact());
         net.script("a", [rejection]);
-        let options = PutOptions {
-            request_id: Some(Bytes::from_static(b"order-4711")),
-            request_id_is_new,
-            ..within(100 * MS)
-        };
+        let options = within(100 * MS)
+            .with_request_id(Some(Bytes::from_static(b"order-4711")))
+            .with_request_id_is_new(request_id_is_new);
         let error = put(&client, options).await.unwrap_err();
         assert_eq!(error.outcome, outcome, "{error}");
         assert_eq!(error.metadata["outcome"] == "unknown", outcome == Outcome::Unknown);
@@ -146,7 +143,7 @@ async fn generated_id_rejected_as_expired_is_replaced() {
 
         // An id that the caller supplied is never replaced.
         net.script("a", [expired()]);
-        let options = PutOptions { request_id: Some(ids[0].clone()), ..PutOptions::default() };
+        let options = PutOptions::default().with_request_id(Some(ids[0].clone()));
         let error = put(&client, options).await.unwrap_err();
         assert_eq!(error.reason, Some(Reason::RequestIdExpired));
         assert_eq!(error.outcome, Outcome::Unknown);
@@ -162,14 +159,17 @@ async fn a_store_that_hangs_costs_the_timeout_and_no_more() {
         let error = put(&client, within(700 * MS)).await.unwrap_err();
         assert!(began.elapsed() >= 700 * MS && began.elapsed() < 705 * MS, "{:?}", began.elapsed());
         assert_eq!(
-            (error.code, error.kind, error.outcome),
-            (Code::DeadlineExceeded, ErrorKind::Deadline, Outcome::Unknown)
+            (error.code, error.reason, error.outcome),
+            (Code::DeadlineExceeded, Some(Reason::DeadlineExceeded), Outcome::Unknown)
         );
         assert!(error.request_id.is_some(), "what it can be repeated under");
 
-        let read = ReadOptions { timeout: Some(300 * MS), ..ReadOptions::default() };
+        let read = ReadOptions::default().with_timeout(300 * MS);
         let error = client.get("n", "k", read).await.unwrap_err();
-        assert_eq!((error.kind, error.outcome), (ErrorKind::Deadline, Outcome::NotAWrite));
+        assert_eq!(
+            (error.reason, error.outcome),
+            (Some(Reason::DeadlineExceeded), Outcome::NotAWrite)
+        );
     }
 }
 
@@ -204,10 +204,7 @@ async fn last_rejection_is_reported_instead_of_the_timeout() {
     let (net, client) = Net::with(&["a"], exact());
     net.script("a", [no_quorum(), Act::Hang]);
     let error = put(&client, within(1000 * MS)).await.unwrap_err();
-    assert_eq!(
-        (error.reason, error.kind, error.outcome),
-        (Some(Reason::NoQuorum), ErrorKind::Refused, Outcome::Unknown)
-    );
+    assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::Unknown));
     assert_eq!(error.metadata["outcome"], "unknown");
     let text = error.to_string();
     assert!(text.contains("did not answer in time"), "{text}");
@@ -242,7 +239,7 @@ async fn frozen_store_fails_over_quickly() {
 #[tokio::test(start_paused = true)]
 async fn without_wait_for_ready_no_quorum_is_reported_after_one_round() {
     let net = Net::default();
-    let fail_fast = ClientOptions { wait_for_ready: false, batch: false, ..exact() };
+    let fail_fast = exact().with_wait_for_ready(false).with_batch(false);
     net.start("a");
     net.start("b");
     net.start("c");
@@ -294,7 +291,7 @@ async fn a_refused_connection_goes_on_to_the_next_endpoint_at_once() {
         let client = net.client(&["a", "b", "c"], options);
         let began = Instant::now();
         // Even a write without an id fails over, because nothing was sent.
-        put(&client, PutOptions { no_request_id: true, ..PutOptions::default() }).await.unwrap();
+        put(&client, PutOptions::default().with_no_request_id(true)).await.unwrap();
         assert!(began.elapsed() < 5 * MS, "{:?}", began.elapsed());
         assert_eq!(net.state().dials, ["a:1", "b:1", "c:1"]);
         put(&client, PutOptions::default()).await.unwrap();
@@ -325,19 +322,19 @@ async fn silent_endpoint_is_skipped_before_a_write_is_sent() {
 #[tokio::test(start_paused = true)]
 async fn unreachable_endpoints_fail_fast_or_are_awaited() {
     let net = Net::default();
-    let client = net.client(&["a", "b"], ClientOptions { wait_for_ready: false, ..exact() });
+    let client = net.client(&["a", "b"], exact().with_wait_for_ready(false));
     let began = Instant::now();
     let error = put(&client, PutOptions::default()).await.unwrap_err();
     assert_eq!(
-        (error.kind, error.code, error.outcome),
-        (ErrorKind::Connect, Code::Unavailable, Outcome::NotApplied)
+        (error.reason, error.code, error.outcome),
+        (Some(Reason::Unreachable), Code::Unavailable, Outcome::NotApplied)
     );
     assert_eq!((error.attempts, began.elapsed() < 5 * MS), (2, true));
     assert!(error.to_string().contains("connection refused"), "{error}");
 
     let client = net.client(&["a", "b"], exact());
     let error = put(&client, within(500 * MS)).await.unwrap_err();
-    assert_eq!((error.kind, error.outcome), (ErrorKind::Connect, Outcome::NotApplied));
+    assert_eq!((error.reason, error.outcome), (Some(Reason::Unreachable), Outcome::NotApplied));
     assert!(error.attempts > 4, "it kept trying: {}", error.attempts);
 
     // A store that starts before the deadline is found.
@@ -363,12 +360,10 @@ async fn a_connection_that_breaks_is_replaced_and_the_write_repeated_under_its_i
 
         let (net, client) = Net::with(&["a", "b"], exact());
         net.script("a", [Act::Disconnect]);
-        let error = put(&client, PutOptions { no_request_id: true, ..PutOptions::default() })
-            .await
-            .unwrap_err();
+        let error = put(&client, PutOptions::default().with_no_request_id(true)).await.unwrap_err();
         assert_eq!(
-            (error.kind, error.outcome, net.asked().len()),
-            (ErrorKind::Broken, Outcome::Unknown, 1)
+            (error.reason, error.outcome, net.asked().len()),
+            (Some(Reason::ConnectionLost), Outcome::Unknown, 1)
         );
     }
 }
@@ -388,8 +383,8 @@ async fn no_quorum_fails_over_to_another_store() {
 async fn store_error_is_reported_instead_of_a_connect_failure() {
     let net = Net::default();
     net.start("a");
-    let retry = RetryPolicy { max_attempts: Some(4), jitter: false, ..RetryPolicy::default() };
-    let client = net.client(&["a", "b"], ClientOptions { wait_for_ready: false, retry, ..exact() });
+    let retry = RetryPolicy::default().with_max_attempts(4).with_jitter(false);
+    let client = net.client(&["a", "b"], exact().with_wait_for_ready(false).with_retry(retry));
     net.script("a", vec![no_quorum(); 50]);
     let error = put(&client, PutOptions::default()).await.unwrap_err();
     assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::NotApplied));
@@ -453,7 +448,7 @@ async fn store_specific_rejection_fails_over() {
 
 #[tokio::test(start_paused = true)]
 async fn the_leader_is_learned_from_the_cluster() {
-    let options = ClientOptions { discover: true, ..exact() };
+    let options = exact().with_discover(true);
     let (net, client) = Net::with(&["a", "b"], options);
     net.start("c");
     let store = |id, name: &str, reachable| admin::StoreSummary {
@@ -492,14 +487,10 @@ async fn the_leader_is_learned_from_the_cluster() {
 async fn invalid_options_fail_before_sending() {
     let net = Net::default();
     let client = net.client(&["a"], exact());
-    let error = put(&client, PutOptions { ttl: Some(Duration::ZERO), ..PutOptions::default() })
-        .await
-        .unwrap_err();
-    assert_eq!((error.kind, error.attempts), (ErrorKind::Usage, 0));
-    let error = put(&client, PutOptions { ttl: Some(Duration::MAX), ..PutOptions::default() })
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind, ErrorKind::Usage);
+    let error = put(&client, PutOptions::default().with_ttl(Duration::ZERO)).await.unwrap_err();
+    assert_eq!((error.reason, error.attempts), (Some(Reason::InvalidArgument), 0));
+    let error = put(&client, PutOptions::default().with_ttl(Duration::MAX)).await.unwrap_err();
+    assert_eq!(error.reason, Some(Reason::InvalidArgument));
     assert!(net.state().dials.is_empty());
     assert!(Client::new(ClientOptions::new(Vec::<String>::new())).is_err());
     assert!(Client::new(ClientOptions::new(["localhost"])).is_err());
@@ -513,7 +504,7 @@ async fn calls_can_be_spawned() {
     let (_net, client) = Net::with(&["a"], exact());
     let namespaces = is_send(async {
         let _ = client.list_namespaces().await;
-        let _ = client.create_namespace("n", None, None).await;
+        let _ = client.create_namespace("n", NamespaceOptions::default()).await;
         let _ = client.cluster_status().await;
     });
     namespaces.await;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use futures::StreamExt;
-use rdb_client::{Client, ClientError, ClientOptions, ErrorKind, ScanOptions};
+use rdb_client::{Client, ClientError, ClientOptions, Reason, ScanOptions};
 use rdb_proto::kv;
 use rdb_testkit::mock::Net;
 
 fn options() -> ClientOptions {
-    ClientOptions { discover: false, ..ClientOptions::default() }
+    ClientOptions::default().with_discover(false)
 }
 
 async fn keys(client: &Client, options: ScanOptions) -> Result<Vec<String>, ClientError> {
@@ -23,11 +23,11 @@ async fn scan_returns_the_range_in_order() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "ca", "cb", "d"]);
     assert_eq!(keys(&client, ScanOptions::default()).await.unwrap().concat(), "abccacbd");
-    let prefix = ScanOptions { prefix: Bytes::from_static(b"c"), ..ScanOptions::default() };
+    let prefix = ScanOptions::default().with_prefix(Bytes::from_static(b"c"));
     assert_eq!(keys(&client, prefix).await.unwrap(), ["c", "ca", "cb"]);
-    let limited = ScanOptions { limit: 3, reverse: true, ..ScanOptions::default() };
+    let limited = ScanOptions::default().with_limit(3).with_reverse(true);
     assert_eq!(keys(&client, limited).await.unwrap(), ["d", "cb", "ca"]);
-    let nothing = ScanOptions { start: Bytes::from_static(b"x"), ..ScanOptions::default() };
+    let nothing = ScanOptions::default().with_start(Bytes::from_static(b"x"));
     assert!(keys(&client, nothing).await.unwrap().is_empty());
 }
 
@@ -41,7 +41,7 @@ async fn interrupted_scan_resumes_after_the_last_key() {
     assert_eq!(starts, ["", "b\0", "f\0"]);
 
     net.state().scan_breaks.extend([1, 1]);
-    let backward = ScanOptions { reverse: true, limit: 6, ..ScanOptions::default() };
+    let backward = ScanOptions::default().with_reverse(true).with_limit(6);
     assert_eq!(keys(&client, backward).await.unwrap().concat(), "gfedcb");
     let last = net.state().scans.clone().pop().unwrap();
     assert_eq!((&last.end[..], last.limit), (&b"d"[..], 2));
@@ -66,14 +66,13 @@ async fn scan_that_cannot_resume_ends_with_its_error() {
     net.state().scan_breaks.extend([1, 0]);
     let entries: Vec<_> = client.scan("n", ScanOptions::default()).collect().await;
     assert_eq!(entries.len(), 3, "two keys and the error");
-    assert_eq!(entries[2].as_ref().unwrap_err().kind, ErrorKind::Deadline);
+    assert_eq!(entries[2].as_ref().unwrap_err().reason, Some(Reason::DeadlineExceeded));
 
     let nobody =
-        Client::new(ClientOptions { wait_for_ready: false, ..ClientOptions::new(["127.0.0.1:1"]) })
-            .unwrap();
+        Client::new(ClientOptions::new(["127.0.0.1:1"]).with_wait_for_ready(false)).unwrap();
     let entries: Vec<_> = nobody.scan("n", ScanOptions::default()).collect().await;
     assert_eq!(entries.len(), 1);
-    assert_eq!(entries[0].as_ref().unwrap_err().kind, ErrorKind::Connect);
+    assert_eq!(entries[0].as_ref().unwrap_err().reason, Some(Reason::Unreachable));
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,11 +22,9 @@ const SEALING: Stage = Stage { state: "sealing", epoch: 3 };
 const STRONG_AGAIN: Stage = Stage { state: "strong", epoch: 4 };
 
 fn options(max_attempts: Option<u32>) -> ClientOptions {
-    ClientOptions {
-        retry: RetryPolicy { jitter: false, max_attempts, ..RetryPolicy::default() },
-        discover: false,
-        ..ClientOptions::default()
-    }
+    ClientOptions::default()
+        .with_retry(RetryPolicy::default().with_jitter(false).with_max_attempts(max_attempts))
+        .with_discover(false)
 }
 
 fn all_at(net: &Net, stage: Stage) {
@@ -83,8 +81,7 @@ async fn retries_hide_a_round_trip_switch_from_callers() {
                         let read = client.get("n", "k", ReadOptions::default());
                         read.await.unwrap().receipt
                     } else {
-                        let options =
-                            PutOptions { no_request_id: anonymous, ..PutOptions::default() };
+                        let options = PutOptions::default().with_no_request_id(anonymous);
                         let written = client.put("n", "k", "v", options);
                         written.await.unwrap().receipt
                     };

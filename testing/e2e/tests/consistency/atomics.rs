@@ -1,8 +1,8 @@
 //! The atomics policy, and conditions, increments and transactions in eventual namespaces.
 
 use rdb_client::{
-    Change, Client, Compare, LockOptions, PageOptions, PutOptions, ReadOptions, TxnOp, TxnRequest,
-    WriteOptions,
+    Change, Client, Compare, LockOptions, NamespaceOptions, PageOptions, PolicyChange, PutOptions,
+    ReadOptions, TxnOp, TxnRequest, WriteOptions,
 };
 use rdb_e2e::calls::{channel, refused};
 use rdb_e2e::cluster::Cluster;
@@ -14,7 +14,7 @@ use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::{convert, raft};
 use rdb_testkit::http;
 use rdb_testkit::workload::switching::switch;
-use rdb_types::{Atomics, Mode, Policies, Reason};
+use rdb_types::{Atomics, Mode, Reason};
 use std::time::Duration;
 use tonic::Code;
 
@@ -23,7 +23,7 @@ async fn add(client: &Client, by: i64) -> i64 {
 }
 
 fn with_id(id: &'static str) -> WriteOptions {
-    WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() }
+    WriteOptions::default().with_request_id(Some(id.into()))
 }
 
 async fn send_json(cluster: &Cluster, method: &str, path: &str, body: &str) {
@@ -75,7 +75,7 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
     send_json(&cluster, "PATCH", path, r#"{"policies":{"atomics":"Local"}}"#).await;
     // Released clients send whole policies without the field.
     send_json(&cluster, "PUT", path, r#"{"policies":{"max_lag_ms":5000}}"#).await;
-    let updated = client.update_namespace(NAME, Policies::default()).await.unwrap();
+    let updated = rdb_e2e::modes::replace_policies(&cluster, NAME).await;
     assert_eq!(convert::atomics(updated.policies.as_ref()), Atomics::Local);
     let policies = Some(raft::Policies { atomics: "global".into(), ..Default::default() });
     let invalid =
@@ -128,9 +128,9 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_increment_sent_for_a_strong_epoch_is_not_applied_in_an_eventual_one() {
     let cluster = Cluster::start(1, &[]).await;
-    let (client, mode) = (cluster.client(), Some(Mode::Strong));
+    let (client, local) = (cluster.client(), PolicyChange::default().with_atomics(Atomics::Local));
     let made =
-        client.create_namespace_with_atomics(NAME, mode, Policies::default(), Atomics::Local);
+        client.create_namespace(NAME, NamespaceOptions::new(Mode::Strong).with_policies(local));
     made.await.unwrap();
     assert_eq!(add(&client, 1).await, 1);
     switch(&cluster.client(), NAME, Mode::Eventual).await.unwrap();
@@ -159,12 +159,15 @@ async fn a_retry_gets_its_response_after_the_policy_has_become_reject() {
     let client = cluster.client();
     let increment = async |id| client.increment(NAME, "n", 10, with_id(id)).await;
     let swap = async |id: &'static str| {
-        let options = PutOptions { request_id: Some(id.into()), ..PutOptions::default() };
+        let options = PutOptions::default().with_request_id(Some(id.into()));
         client.compare_and_swap(NAME, "k", 0, Change::Put("a".into()), options).await
     };
     assert_eq!(increment("add").await.unwrap(), 10);
     let first = swap("swap").await.unwrap();
-    client.set_atomics(NAME, Atomics::Reject).await.unwrap();
+    client
+        .change_policies(NAME, PolicyChange::default().with_atomics(Atomics::Reject))
+        .await
+        .unwrap();
 
     assert_eq!(increment("new").await.unwrap_err().reason, Some(Reason::WrongMode));
     assert_eq!(swap("new").await.unwrap_err().reason, Some(Reason::WrongMode));

@@ -1,6 +1,7 @@
 //! Replication lag, conflicts, policies and metrics of eventual namespaces.
 
 use bytes::Bytes;
+use rdb_client::ConflictSelection;
 use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::http;
@@ -354,22 +355,28 @@ async fn dismissed_conflicts_leave_every_log_and_change_no_key() {
     let id_of = |key: &str| &rows.iter().find(|row| row.key == key).unwrap().id;
 
     let client = cluster.client().on_endpoint(0);
-    let one = client.dismiss_conflict("cart", id_of("a")).await.unwrap();
-    assert_eq!((one.dismissed, one.warnings), (1, vec![]));
-    let again = client.dismiss_conflict("cart", id_of("a")).await;
+    let one = client.dismiss_conflicts("cart", ConflictSelection::id(id_of("a"))).await.unwrap();
+    assert_eq!((one.count, one.warnings), (1, vec![]));
+    let again = client.dismiss_conflicts("cart", ConflictSelection::id(id_of("a"))).await;
     assert_eq!(again.unwrap_err().code, Code::InvalidArgument);
-    assert_eq!(client.dismiss_conflicts("cart", "b/").await.unwrap().dismissed, 2);
+    assert_eq!(
+        client.dismiss_conflicts("cart", ConflictSelection::prefix("b/")).await.unwrap().count,
+        2
+    );
     assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
 
     // A store that is down keeps its rows, and the response says so.
     cluster.kill(2);
-    let partly = client.dismiss_conflict("cart", id_of("c")).await.unwrap();
+    let partly = client.dismiss_conflicts("cart", ConflictSelection::id(id_of("c"))).await.unwrap();
     assert!(partly.warnings[0].contains("store 3"), "{partly:?}");
     cluster.restart(2).await;
     let after = converged(&cluster, 0).await;
     assert!(after.replicas.iter().all(|replica| replica.digest == before));
     converged(&cluster, 1).await;
     assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
-    assert_eq!(client.dismiss_conflicts("cart", "").await.unwrap().dismissed, 2);
+    assert_eq!(
+        client.dismiss_conflicts("cart", ConflictSelection::prefix("")).await.unwrap().count,
+        2
+    );
     assert!(listed_keys(&cluster).await.is_empty());
 }

@@ -2,7 +2,7 @@
 //! gives an empty one.
 
 use super::switches::declared_meshed;
-use rdb_client::{Client, ClientError, ClientOptions, PutOptions};
+use rdb_client::{Client, ClientError, ClientOptions, NamespaceOptions, PutOptions};
 use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, refused, text};
 use rdb_e2e::cluster::{Cluster, DATA};
 use rdb_e2e::http;
@@ -79,7 +79,7 @@ async fn deleted_namespace_is_not_found_until_recreated() {
         };
         refused(ended).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
 
-        let made = client.create_namespace(NAME, Some(after), None).await.unwrap();
+        let made = client.create_namespace(NAME, NamespaceOptions::new(after)).await.unwrap();
         client.put(NAME, "k", "new", PutOptions::default()).await.unwrap();
         // The restarted store never returns `NAMESPACE_NOT_FOUND`, however far behind it is.
         cluster.launch(asleep);
@@ -145,7 +145,11 @@ async fn unreplicated_writes_are_deleted_with_their_namespace() {
     .await;
     cluster.wait_for_log_after(alone, log_before, "installed a snapshot").await;
     refused(plain.namespace(NAME).get("mine").await).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-    let made = cluster.client().create_namespace(NAME, Some(Mode::Eventual), None).await.unwrap();
+    let made = cluster
+        .client()
+        .create_namespace(NAME, NamespaceOptions::new(Mode::Eventual))
+        .await
+        .unwrap();
     holds_only(&cluster, alone, made.id).await;
     let again = Plain::on(&cluster, alone).await.namespace(NAME);
     assert!(!again.get("mine").await.unwrap().found);
@@ -172,7 +176,7 @@ async fn the_health_service_of_a_deleted_namespace_is_unknown() {
     becomes(Ok(ServingStatus::Serving)).await;
     cluster.client().delete_namespace(NAME).await.unwrap();
     becomes(Err(Code::NotFound)).await;
-    let again = cluster.client().create_namespace(NAME, None, None).await;
+    let again = cluster.client().create_namespace(NAME, NamespaceOptions::default()).await;
     again.unwrap();
     becomes(Ok(ServingStatus::Serving)).await;
 }

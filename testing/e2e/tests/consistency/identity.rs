@@ -21,11 +21,11 @@ async fn id_of(cluster: &Cluster) -> String {
 }
 
 fn client_of(clusters: [&Cluster; 2], batch: bool) -> Client {
-    Client::new(ClientOptions {
-        batch,
-        wait_for_ready: false,
-        ..ClientOptions::new(clusters.map(|cluster| cluster.addr(0).to_string()))
-    })
+    Client::new(
+        ClientOptions::new(clusters.map(|cluster| cluster.addr(0).to_string()))
+            .with_batch(batch)
+            .with_wait_for_ready(false),
+    )
     .unwrap()
 }
 
@@ -75,7 +75,7 @@ async fn a_new_client_does_not_choose_among_clusters() {
     let endpoints = [&first, &second, &third].map(|cluster| cluster.addr(0).to_string());
     let new_client = || {
         let options = ClientOptions::new(endpoints.clone());
-        Client::new(ClientOptions { wait_for_ready: false, ..options }).unwrap()
+        Client::new(options.with_wait_for_ready(false)).unwrap()
     };
     first.kill(0);
     let error = lock(&new_client()).await.unwrap_err();
@@ -151,8 +151,8 @@ async fn tokens_of_another_cluster_are_rejected() {
 /// The errors of a get and of a watch that present `token`.
 async fn use_token(cluster: &Cluster, namespace: &str, token: &Bytes) -> [Option<ClientError>; 2] {
     let client = cluster.client();
-    let read = ReadOptions { session: token.clone(), ..ReadOptions::default() };
-    let watch = WatchOptions { session: token.clone(), ..WatchOptions::default() };
+    let read = ReadOptions::default().with_session(token.clone());
+    let watch = WatchOptions::default().with_session(token.clone());
     [
         client.get(namespace, "k", read).await.err(),
         client.watch(namespace, watch).next().await.unwrap().err(),

@@ -20,7 +20,8 @@ async fn concurrent_updates_of_different_policies_lose_nothing() {
     for round in 1..=20u64 {
         let value = round * 100_000;
         let (mut ttl, mut lag) = (PolicyChange::default(), PolicyChange::default());
-        (ttl.ttl_ms, lag.max_lag_ms) = (Some(value), Some(value));
+        let duration = Some(std::time::Duration::from_millis(value));
+        (ttl.ttl, lag.max_lag) = (duration, duration);
         let body = format!(r#"{{"policies":{{"conflict_log_bytes":{value}}}}}"#);
         let json = [("content-type".to_owned(), "application/json".to_owned())];
         let path = "/v1/namespaces/default";

@@ -110,8 +110,7 @@ async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_loa
                     break;
                 }
                 let key = format!("{number}/{}", round % 16);
-                let options =
-                    PutOptions { no_request_id: number % 2 == 0, ..PutOptions::default() };
+                let options = PutOptions::default().with_no_request_id(number % 2 == 0);
                 let written = client.put(NAME, key.clone(), "v", options).await?;
                 client.get(NAME, key, ReadOptions::default()).await?;
                 modes.insert(written.receipt.unwrap_or_default().mode);
@@ -130,10 +129,8 @@ async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_loa
 }
 
 fn with_one_retry(cluster: &Cluster) -> Client {
-    let options = ClientOptions {
-        retry: RetryPolicy { max_attempts: Some(2), ..RetryPolicy::default() },
-        ..ClientOptions::new(cluster.endpoints_from(0))
-    };
+    let options = ClientOptions::new(cluster.endpoints_from(0))
+        .with_retry(RetryPolicy::default().with_max_attempts(2));
     Client::new(options).unwrap()
 }
 

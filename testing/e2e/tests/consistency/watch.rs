@@ -160,8 +160,7 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     options.retry.max_attempts = Some(5);
     let watch_for = |seconds| {
         let watcher = Client::new(options.clone()).unwrap();
-        let options =
-            WatchOptions { timeout: Some(Duration::from_secs(seconds)), ..WatchOptions::default() };
+        let options = WatchOptions::default().with_timeout(Duration::from_secs(seconds));
         watcher.watch("default", options)
     };
     let (mut long_watch, mut short_watch) = (watch_for(60), watch_for(2));
@@ -195,7 +194,7 @@ async fn a_strong_watch_delivers_each_change_once_across_leader_kills() {
     let leader = cluster.leader_of(DATA).await;
     let watcher =
         Client::new(rdb_client::ClientOptions::new(cluster.endpoints_from(leader))).unwrap();
-    let options = WatchOptions { from_revision, ..WatchOptions::default() };
+    let options = WatchOptions::default().with_from_revision(from_revision);
     let early = tokio::spawn(read_until(watcher.watch("default", options.clone()), "end="));
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
@@ -284,7 +283,7 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
         let (events, _) = held.events(40).await;
         assert_eq!((&events[0][..], &events[39][..]), ("c=20", "c=59"));
     }
-    let options = WatchOptions { from_revision: begin.revision, ..WatchOptions::default() };
+    let options = WatchOptions::default().with_from_revision(begin.revision);
     let error = cluster.client().watch("default", options).next().await.unwrap().unwrap_err();
     assert_eq!(error.reason, Some(Reason::Compacted), "{error}");
 
@@ -468,7 +467,7 @@ async fn a_switch_ends_a_watch_and_the_client_resumes() {
     let client = cluster.client();
     let first = client.put(NAME, "first", "", PutOptions::default()).await.unwrap();
     let session = first.receipt.unwrap().session;
-    let options = WatchOptions { session, ..WatchOptions::default() };
+    let options = WatchOptions::default().with_session(session);
     let watch = tokio::spawn(read_until(client.watch(NAME, options), "end="));
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
@@ -530,11 +529,11 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
     let cluster = declared_meshed("strong", &[]).await;
     let (mut direct, _) = Stream::begin(&cluster, 0, NAME).await;
     // Without discovery, the client starts at its first endpoint.
-    let client = Client::new(ClientOptions {
-        discover: false,
-        request_timeout: LONG_TIMEOUT,
-        ..ClientOptions::new(cluster.endpoints_from(0))
-    });
+    let client = Client::new(
+        ClientOptions::new(cluster.endpoints_from(0))
+            .with_discover(false)
+            .with_request_timeout(LONG_TIMEOUT),
+    );
     let mut resumed = client.unwrap().watch(NAME, WatchOptions::default());
     resumed.next().await.unwrap().unwrap();
     assert_eq!(metric(&cluster, 0, "flaredb_watch_streams").await, 2);

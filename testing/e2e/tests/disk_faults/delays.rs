@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::rebuild::obstacles::{corrupt, find_corruption};
-use rdb_client::{Client, ClientOptions};
+use rdb_client::{Client, ClientOptions, NamespaceOptions};
 use rdb_e2e::resp::{DISCOVERY_FLAGS, Resp, add_ports_as};
 use rdb_types::Mode;
 use tokio::io::AsyncReadExt;
@@ -123,7 +123,10 @@ async fn a_store_without_a_replica_forwards_around_a_hung_one() {
             async || admin.enable_placement(Default::default()).await.map_err(|it| it.to_string());
         eventually(START, "placement is enabled", enable).await;
         admin.set_placement_paused(true).await.unwrap();
-        admin.create_namespace_with_replicas("placed", Some(mode), 3).await.unwrap();
+        admin
+            .create_namespace("placed", NamespaceOptions::new(mode).with_replicas(3))
+            .await
+            .unwrap();
         let region = crate::placement::settled(&admin, "placed").await;
         let outsider = crate::placement::outsider(&cluster, &region) as usize - 1;
         let client = Client::new(ClientOptions::new([cluster.addr(outsider).to_string()])).unwrap();
@@ -137,7 +140,9 @@ async fn a_store_without_a_replica_forwards_around_a_hung_one() {
         let mut names = (0..).map(|number| format!("new-{number}"));
         eventually(START, "new namespaces avoid that store", async || {
             for name in Vec::from_iter(names.by_ref().take(4)) {
-                let created = client.create_namespace_with_replicas(&name, Some(mode), 1).await;
+                let created = client
+                    .create_namespace(&name, NamespaceOptions::new(mode).with_replicas(1))
+                    .await;
                 created.map_err(|it| it.to_string())?;
                 let request =
                     rdb_proto::placement::ListRegionsRequest { namespace: name, region_id: 0 };
@@ -215,7 +220,7 @@ async fn watches_and_admin_calls_leave_a_hung_store() {
         .await;
     }
     let admin = Client::new(ClientOptions::new(cluster.endpoints_from(0))).unwrap();
-    admin.create_namespace("new", None, None).await.unwrap();
+    admin.create_namespace("new", NamespaceOptions::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use super::{RECOVERY_TIMEOUT, VALUE_BYTES, value};
 use futures::{StreamExt, stream};
-use rdb_client::{Client, PutOptions, ReadOptions, WriteOptions};
+use rdb_client::{Client, NamespaceOptions, PutOptions, ReadOptions, WriteOptions};
 use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
@@ -15,7 +15,7 @@ const VALUES: u64 = 32;
 const SMALL_BYTES: f64 = (3 << 20) as f64;
 
 async fn put(client: &Client, namespace: &str, key: String, value: Vec<u8>, ttl: Option<Duration>) {
-    let options = PutOptions { ttl, timeout: Some(RECOVERY_TIMEOUT), ..PutOptions::default() };
+    let options = PutOptions::default().with_ttl(ttl).with_timeout(RECOVERY_TIMEOUT);
     client.put(namespace, key, value, options).await.unwrap();
 }
 
@@ -37,7 +37,7 @@ async fn removed_data_leaves_every_disk_in_both_modes() {
     for (name, mode) in kept {
         let dropped = format!("{name}-dropped");
         for name in [name, &dropped] {
-            client.create_namespace(name, Some(mode), None).await.unwrap();
+            client.create_namespace(name, NamespaceOptions::new(mode)).await.unwrap();
         }
         for number in 0..VALUES {
             let key = |kind: &str| format!("{kind}/{number}");
@@ -74,7 +74,7 @@ async fn an_idle_store_stops_visiting_expired_keys_in_both_modes() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
     for (name, mode) in [("strong", Mode::Strong), ("eventual", Mode::Eventual)] {
-        client.create_namespace(name, Some(mode), None).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode)).await.unwrap();
         let ttl = Some(Duration::from_millis(200));
         let expiring = |number: u32| put(&client, name, number.to_string(), Vec::new(), ttl);
         stream::iter(0..KEYS).for_each_concurrent(128, expiring).await;

@@ -1,6 +1,7 @@
 //! Administration of a store whose clients hold every connection.
 
 use crate::network::raw::Connection;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused};
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, Resp};
@@ -25,7 +26,7 @@ async fn administration_works_while_redis_clients_hold_every_connection() {
 
     let client = cluster.client();
     assert_eq!(client.cluster_status().await.unwrap().stores.len(), 1);
-    client.create_namespace("new", None, None).await.unwrap();
+    client.create_namespace("new", NamespaceOptions::default()).await.unwrap();
     refused(Plain::on(&cluster, 0).await.get("key").await)
         .is(Code::ResourceExhausted, "OVERLOADED");
 

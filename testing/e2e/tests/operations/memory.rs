@@ -1,7 +1,7 @@
 //! A store whose data is larger than `storage.memory`.
 
 use futures::{StreamExt, stream};
-use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_client::{Client, ClientOptions, NamespaceOptions, PutOptions, ReadOptions};
 use rdb_e2e::cluster::Cluster;
 use rdb_types::Mode;
 
@@ -12,7 +12,7 @@ const KEYS: usize = 3000;
 async fn the_caches_stay_within_the_budget_and_misses_read_the_latest_values() {
     let cluster = Cluster::start(1, &["--memory", "32MiB"]).await;
     let client = &Client::new(ClientOptions::new(cluster.endpoints())).unwrap();
-    client.create_namespace("cart", Some(Mode::Eventual), None).await.unwrap();
+    client.create_namespace("cart", NamespaceOptions::new(Mode::Eventual)).await.unwrap();
     // 24 MB in each mode.
     let value = |round: usize, key: usize| format!("{round}{key:07}").repeat(1000);
     let keys = || stream::iter((0..KEYS).flat_map(|key| [("default", key), ("cart", key)]));

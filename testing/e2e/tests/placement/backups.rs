@@ -3,7 +3,7 @@
 use super::*;
 use bytes::Bytes;
 use futures::TryStreamExt;
-use rdb_client::{BackupBlocks, PutOptions, ScanOptions};
+use rdb_client::{BackupBlocks, NamespaceOptions, PutOptions, ScanOptions};
 use rdb_proto::backup::{self, CreateRequest, block::Kind, restore_request::Step};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
@@ -45,12 +45,12 @@ impl Backup {
 /// A client of the store with this id, which outwaits a busy machine.
 pub(super) fn through(cluster: &Cluster, id: u32) -> Client {
     let options = ClientOptions::new([cluster.addr(id as usize - 1).to_string()]);
-    Client::new(ClientOptions { request_timeout: Duration::from_secs(60), ..options }).unwrap()
+    Client::new(options.with_request_timeout(Duration::from_secs(60))).unwrap()
 }
 
 /// Creates a namespace whose only replica is on the store with this id.
 pub(super) async fn create_on(client: &Client, name: &str, mode: Mode, id: u32) {
-    client.create_namespace_with_replicas(name, Some(mode), 1).await.unwrap();
+    client.create_namespace(name, NamespaceOptions::new(mode).with_replicas(1)).await.unwrap();
     let now = settled(client, name).await.stores[0];
     if now != id {
         move_replica(client, name, now, id).await;
@@ -111,7 +111,7 @@ async fn a_backup_through_any_store_is_one_point_in_time() {
 
     let backups = async {
         for store in stores.iter().cycle().take(6) {
-            let backup = Backup::read(store.create_backup(Vec::new()).await.unwrap()).await;
+            let backup = Backup::read(store.start_backup(Default::default()).await.unwrap()).await;
             assert_one_time(&backup.pairs("first")[&b"n"[..]], &backup.pairs("second")[&b"n"[..]]);
             assert_eq!(backup.pairs("cart").len(), 1);
             let replicas = backup.namespaces.iter().map(|(name, it)| (&**name, it.0.replicas));
@@ -132,13 +132,19 @@ async fn a_backup_through_any_store_is_one_point_in_time() {
 
     cluster.kill(1);
     eventually(SETTLE, "a backup names the namespace that it cannot read", async || {
-        let error = client_of(&cluster, &[0]).create_backup(Vec::new()).await.unwrap_err();
+        let error = client_of(&cluster, &[0]).start_backup(Default::default()).await.unwrap_err();
         let is_named = error.message.contains("no replica of namespace second responds");
         is_named.then_some(()).ok_or_else(|| error.to_string())
     })
     .await;
     let blocks = eventually(SETTLE, "the other namespaces can be backed up", async || {
-        stores[2].create_backup(vec!["first".to_owned()]).await.map_err(|it| it.to_string())
+        stores[2]
+            .start_backup(CreateRequest {
+                namespaces: vec!["first".to_owned()],
+                ..Default::default()
+            })
+            .await
+            .map_err(|it| it.to_string())
     });
     assert!(Backup::read(blocks.await).await.header.missed_stores.is_empty());
 }
@@ -153,7 +159,10 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
     for number in 0..24 {
         put(&through(&cluster, 1), "large", &format!("{number:02}"), value.clone()).await;
     }
-    let blocks = store.create_backup(vec!["large".to_owned()]).await.unwrap();
+    let blocks = store
+        .start_backup(CreateRequest { namespaces: vec!["large".to_owned()], ..Default::default() })
+        .await
+        .unwrap();
     put(&store, "large", "later", "v").await;
     move_replica(&client, "large", 1, 2).await;
     let backup = Backup::read(blocks).await;
@@ -197,7 +206,7 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
         move_replica(&client, "default", from, if from == 1 { 2 } else { 1 }).await;
         is_done.store(true, SeqCst);
     });
-    let all = Backup::read(store.create_backup(Vec::new()).await.unwrap()).await;
+    let all = Backup::read(store.start_backup(Default::default()).await.unwrap()).await;
     assert_eq!(all.header.skipped_namespaces, ["default"]);
     load(count).await;
     step(Some(Step::Finish(backup::Finish {}))).await;

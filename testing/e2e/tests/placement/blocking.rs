@@ -3,6 +3,7 @@
 use super::forwarding::select;
 use super::shards::{create, split};
 use super::*;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::resp::{self, Resp};
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
@@ -33,7 +34,10 @@ pub(super) async fn block(port: &Port, command: &str) -> Resp {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_keep_their_order_through_sharding_and_a_split() {
     let (_cluster, admin, ports) = start_with_redis().await;
-    admin.create_namespace_with_replicas("jobs", Some(Mode::Strong), 3).await.unwrap();
+    admin
+        .create_namespace("jobs", NamespaceOptions::new(Mode::Strong).with_replicas(3))
+        .await
+        .unwrap();
     let mut waiters = Vec::new();
     for at in 0..12 {
         if at == 6 {

@@ -3,6 +3,7 @@
 use super::forwarding::select;
 use super::shards::{create, regions, split, switch};
 use super::*;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::resp;
 use rdb_proto::raft::{Eviction, SetQuota};
 use rdb_testkit::wait::ensure;
@@ -58,7 +59,7 @@ async fn one_replica_takes_over_the_eviction() {
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
     let admin = client_of(&cluster, &[1]);
-    admin.create_namespace("pages", Some(Mode::Eventual), None).await.unwrap();
+    admin.create_namespace("pages", NamespaceOptions::new(Mode::Eventual)).await.unwrap();
     let mut redis = select(ports[1].addr(), "pages").await;
     let sets = Vec::from_iter((0..4000).map(|at| format!("SET {at} v")));
     redis.pipeline(&Vec::from_iter(sets.iter().map(|it| (it.as_str(), "+OK")))).await;

@@ -3,6 +3,7 @@
 use super::forwarding::select;
 use super::*;
 use futures::future::join_all;
+use rdb_client::{NamespaceOptions, PolicyChange};
 use rdb_e2e::calls::{Plain, text};
 use rdb_e2e::cluster::SLOW_ELECTIONS;
 use rdb_e2e::resp;
@@ -25,9 +26,15 @@ async fn graceful_restarts_give_the_clients_of_other_stores_no_error() {
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, true).await;
     for (namespace, mode) in [("cart", Mode::Eventual), ("shop", Mode::Strong)] {
-        admin.create_namespace_with_replicas(namespace, Some(mode), 3).await.unwrap();
+        admin
+            .create_namespace(namespace, NamespaceOptions::new(mode).with_replicas(3))
+            .await
+            .unwrap();
         let store = outsider(&cluster, &settled(&admin, namespace).await) as usize - 1;
-        client_of(&cluster, &[store]).set_atomics(namespace, Atomics::Local).await.unwrap();
+        client_of(&cluster, &[store])
+            .change_policies(namespace, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let plain = Plain::on(&cluster, store).await.namespace(namespace);
         let (rounds, is_done) = (Cell::new(0), Cell::new(false));
         let write = async |client| {
@@ -61,7 +68,10 @@ async fn graceful_restarts_give_the_clients_of_other_stores_no_error() {
 async fn a_store_leaves_a_corrupt_replica() {
     let (cluster, admin) =
         start(4, &[&SLOW_ELECTIONS[..], &["--rebuild", "off"]].concat(), true).await;
-    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    admin
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
     let plain = Plain::on(&cluster, store).await.namespace("cart");
     // These do not compress, and are enough for an idle store to flush them.

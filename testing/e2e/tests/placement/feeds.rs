@@ -3,6 +3,7 @@
 use super::forwarding::select;
 use super::shards::{create, regions, split, switch};
 use super::*;
+use rdb_client::PolicyChange;
 use rdb_e2e::resp;
 use rdb_types::Mode;
 
@@ -13,7 +14,10 @@ async fn events_and_invalidations_follow_splits_and_both_switches() {
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, true).await;
     create(&admin, "pages", Mode::Strong, 3).await;
-    admin.set_keyspace_events("pages", "Eh").await.unwrap();
+    admin
+        .change_policies("pages", PolicyChange::default().with_keyspace_events("Eh".to_owned()))
+        .await
+        .unwrap();
     let store = outsider(&cluster, &regions(&admin, "pages", 1).await[0]) as usize - 1;
     let mut listener = select(ports[store].addr(), "pages").await;
     let mut writer = select(ports[(store + 1) % 4].addr(), "pages").await;

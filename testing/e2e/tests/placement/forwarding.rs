@@ -2,6 +2,7 @@
 
 use super::*;
 use bytes::Bytes;
+use rdb_client::{ConflictSelection, NamespaceOptions, PolicyChange};
 use rdb_e2e::calls::{Plain, channel, refused, text};
 use rdb_e2e::cluster::SLOW_ELECTIONS;
 use rdb_e2e::http;
@@ -158,12 +159,18 @@ async fn a_store_without_a_replica_serves_every_protocol() {
     let admin = enable(&cluster, true).await;
     let mut last = None;
     for (namespace, mode) in [("shop", Mode::Strong), ("cart", Mode::Eventual)] {
-        admin.create_namespace_with_replicas(namespace, Some(mode), 3).await.unwrap();
+        admin
+            .create_namespace(namespace, NamespaceOptions::new(mode).with_replicas(3))
+            .await
+            .unwrap();
         let region = settled(&admin, namespace).await;
         let store = outsider(&cluster, &region) as usize - 1;
         // A policy is in effect on the store that changed it.
         let local = client_of(&cluster, &[store]);
-        local.set_atomics(namespace, Atomics::Local).await.unwrap();
+        local
+            .change_policies(namespace, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let plain = Plain::on(&cluster, store).await.namespace(namespace);
         check_grpc(&plain, &region).await;
         check_redis(ports[store].addr(), namespace).await;
@@ -210,7 +217,14 @@ async fn a_store_without_a_replica_serves_every_protocol() {
     })
     .await;
     assert!(conflict.id.starts_with(&format!("{}-", region.id)));
-    assert_eq!(local.restore_conflict("cart", &conflict.id, true).await.unwrap().restored, 1);
+    assert_eq!(
+        local
+            .restore_conflicts("cart", ConflictSelection::id(&conflict.id), true)
+            .await
+            .unwrap()
+            .count,
+        1
+    );
     assert_eq!(
         text(&plain.get("both").await.unwrap()).as_deref().map(str::as_bytes),
         Some(&conflict.value[..])
@@ -323,7 +337,10 @@ async fn clients_notice_no_split_or_move() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_restart() {
     let (mut cluster, admin) = start(4, &SLOW_ELECTIONS, true).await;
-    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    admin
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let to = outsider(&cluster, &settled(&admin, "cart").await);
     let store = to as usize - 1;
     Plain::on(&cluster, store).await.namespace("cart").put("forwarded", "v").await.unwrap();
@@ -349,7 +366,10 @@ async fn a_restarted_store_sends_the_retry_of_an_untimed_id_to_the_same_replica(
     cluster.add_mesh(Duration::ZERO).await;
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, true).await;
-    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    admin
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
     let plain = Plain::on(&cluster, store).await.namespace("cart");
     // The store's first choice misses the write.
@@ -376,7 +396,10 @@ async fn a_restarted_store_sends_the_retry_of_an_untimed_id_to_the_same_replica(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_batch_with_two_kinds_of_request_ids_keeps_its_order() {
     let (cluster, admin) = start(4, &[], true).await;
-    admin.create_namespace_with_replicas("shop", Some(Mode::Eventual), 3).await.unwrap();
+    admin
+        .create_namespace("shop", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let region = settled(&admin, "shop").await;
     super::shards::switch(
         &client_of(&cluster, &[region.leader as usize - 1]),

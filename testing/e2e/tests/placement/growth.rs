@@ -2,6 +2,7 @@
 //! so `make scale-test` runs it.
 
 use super::*;
+use rdb_client::NamespaceOptions;
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
@@ -66,11 +67,17 @@ async fn balanced(client: &Client, stores: u32, share: usize) {
 #[ignore = "takes minutes: make scale-test"]
 async fn a_cluster_grows_loses_a_zone_and_shrinks_under_load() {
     let (mut cluster, client) = start(3, &[], false).await;
-    client.create_namespace("cart", Some(Mode::Eventual), None).await.unwrap();
-    client.create_namespace("orders", Some(Mode::Strong), None).await.unwrap();
-    client.create_namespace_with_replicas("likes", Some(Mode::Eventual), 3).await.unwrap();
+    client.create_namespace("cart", NamespaceOptions::new(Mode::Eventual)).await.unwrap();
+    client.create_namespace("orders", NamespaceOptions::new(Mode::Strong)).await.unwrap();
+    client
+        .create_namespace("likes", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     for number in 0..5 {
-        client.create_namespace(&format!("idle-{number}"), Some(Mode::Strong), None).await.unwrap();
+        client
+            .create_namespace(&format!("idle-{number}"), NamespaceOptions::new(Mode::Strong))
+            .await
+            .unwrap();
     }
     let options = NAMESPACES.map(|(namespace, mode)| WorkloadOptions {
         clients: 3,

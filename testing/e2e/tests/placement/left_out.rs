@@ -7,6 +7,7 @@ use super::shards::{create, regions, split, switch};
 use super::*;
 use futures::TryStreamExt;
 use futures::future::join_all;
+use rdb_client::{NamespaceOptions, PolicyChange};
 use rdb_e2e::calls::{Plain, channel, refused};
 use rdb_e2e::cluster::META;
 use rdb_e2e::resp;
@@ -42,13 +43,19 @@ impl Setting {
             create(&admin, NAME, Mode::Eventual, 3).await;
             split(&admin, NAME, "b").await;
         } else {
-            admin.create_namespace_with_replicas(NAME, Some(Mode::Eventual), 3).await.unwrap();
+            admin
+                .create_namespace(NAME, NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+                .await
+                .unwrap();
         }
         let region = regions(&admin, NAME, 1 + usize::from(is_sharded)).await.pop().unwrap();
         let outsider = outsider(&cluster, &region) as usize - 1;
         cluster.move_leader(META, outsider).await;
         let client = client_of(&cluster, &[outsider]);
-        client.set_atomics(NAME, Atomics::Local).await.unwrap();
+        client
+            .change_policies(NAME, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let written = client.put(NAME, "k", "old", Default::default()).await.unwrap();
         let left_out = written.receipt.unwrap().store_id as usize - 1;
         let replicas = region.stores.iter().map(|id| *id as usize - 1);

@@ -2,7 +2,7 @@
 
 use super::forwarding::select;
 use super::*;
-use rdb_client::{PutOptions, ReadOptions};
+use rdb_client::{NamespaceOptions, PolicyChange, PutOptions, ReadOptions};
 use rdb_e2e::cluster::{DATA, META};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
@@ -47,7 +47,10 @@ async fn a_namespace_is_split_off_and_its_replica_leaves_and_returns() {
             to = from;
         }
     }
-    client.create_namespace_with_replicas("new", Some(Mode::Strong), 3).await.unwrap();
+    client
+        .create_namespace("new", NamespaceOptions::new(Mode::Strong).with_replicas(3))
+        .await
+        .unwrap();
     let region = settled(&client, "new").await;
     put(&client_of(&cluster, &[region.stores[0] as usize - 1]), "new", "k").await;
     has_keys(&cluster, region.stores[1], "new", &["k".to_owned()]).await;
@@ -86,7 +89,10 @@ async fn a_dead_store_loses_its_votes_and_hands_its_writes_over_when_it_returns(
     cluster.add_mesh(Duration::ZERO).await;
     cluster.start_all().await.unwrap();
     let client = enable(&cluster, true).await;
-    client.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    client
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let region = settled(&client, "cart").await;
     assert_eq!(region.voters, [1, 2, 3]);
     let (alone, others) = (client_of(&cluster, &[0]), client_of(&cluster, &[1, 2]));
@@ -103,7 +109,10 @@ async fn a_dead_store_loses_its_votes_and_hands_its_writes_over_when_it_returns(
     has_keys(&cluster, 4, "cart", &["before", "alone"].map(String::from)).await;
 
     others.delete_namespace("cart").await.unwrap();
-    others.create_namespace_with_replicas("cart", Some(Mode::Strong), 3).await.unwrap();
+    others
+        .create_namespace("cart", NamespaceOptions::new(Mode::Strong).with_replicas(3))
+        .await
+        .unwrap();
     let found = others.get("cart", "before", ReadOptions::default()).await.unwrap();
     assert!(!found.found);
 }
@@ -111,7 +120,10 @@ async fn a_dead_store_loses_its_votes_and_hands_its_writes_over_when_it_returns(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_store_is_removed_once_the_namespaces_that_need_it_are_deleted() {
     let (mut cluster, client) = start(4, &[], false).await;
-    client.create_namespace_with_replicas("pair", Some(Mode::Strong), 2).await.unwrap();
+    client
+        .create_namespace("pair", NamespaceOptions::new(Mode::Strong).with_replicas(2))
+        .await
+        .unwrap();
     put(&client, "pair", "old").await;
     let region = settled(&client, "pair").await;
     let (store_id, lost) = (region.voters[0], region.voters[0] as usize - 1);
@@ -138,7 +150,10 @@ async fn a_lost_store_is_removed_once_the_namespaces_that_need_it_are_deleted() 
         ensure(is_done, format!("{members:?}, {regions:?}"))
     })
     .await;
-    client.create_namespace_with_replicas("pair", Some(Mode::Strong), 3).await.unwrap();
+    client
+        .create_namespace("pair", NamespaceOptions::new(Mode::Strong).with_replicas(3))
+        .await
+        .unwrap();
     put(&client, "pair", "new").await;
     has_keys(&cluster, others[0] as u32 + 1, "pair", &["new".to_owned()]).await;
 }
@@ -152,7 +167,10 @@ async fn a_move_of_the_replica_waits_for_a_rename() {
     cluster.start_all().await.unwrap();
     let client = enable(&cluster, true).await;
     super::backups::create_on(&client, "cart", Mode::Eventual, 1).await;
-    client.set_atomics("cart", Atomics::Local).await.unwrap();
+    client
+        .change_policies("cart", PolicyChange::default().with_atomics(Atomics::Local))
+        .await
+        .unwrap();
     let mut redis = select(ports[0].addr(), "cart").await;
     for first in (0..FIELDS).step_by(1000) {
         let added = redis.run_with("HSET a", first..first + 1000, |at| format!("{at} {at:02000}"));

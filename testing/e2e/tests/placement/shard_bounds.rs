@@ -6,6 +6,7 @@ use super::forwarding::select;
 use super::shards::{create, split};
 use super::*;
 use futures::future::join_all;
+use rdb_client::{NamespaceOptions, PolicyChange};
 use rdb_e2e::calls::{Plain, refused};
 use rdb_e2e::resp::{self, Resp};
 use rdb_proto::kv::{TxnOp, TxnRequest};
@@ -60,8 +61,11 @@ impl Crossing {
 async fn a_store_that_missed_the_sharding_and_a_split_loses_no_write() {
     let (cluster, ports, admin) = start_with_ports(4, &[]).await;
     for (name, mode) in [("strong", Mode::Strong), ("eventual", Mode::Eventual)] {
-        admin.create_namespace_with_replicas(name, Some(mode), 3).await.unwrap();
-        admin.set_atomics(name, Atomics::Local).await.unwrap();
+        admin.create_namespace(name, NamespaceOptions::new(mode).with_replicas(3)).await.unwrap();
+        admin
+            .change_policies(name, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let frozen = outsider(&cluster, &settled(&admin, name).await) as usize - 1;
         let other = cluster.other_than(&[frozen]);
         cluster.move_leader(rdb_e2e::cluster::META, other).await;
@@ -88,8 +92,11 @@ async fn commands_that_are_in_flight_during_the_sharding_and_a_split_lose_no_wri
     let (_cluster, ports, client) =
         start_with_ports(1, &["--script-timeout", "3s", "--request-timeout", "30s"]).await;
     let in_mode = async |(name, mode)| {
-        client.create_namespace_with_replicas(name, Some(mode), 1).await.unwrap();
-        client.set_atomics(name, Atomics::Local).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode).with_replicas(1)).await.unwrap();
+        client
+            .change_policies(name, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let (mut crossing, mut slow) =
             (Crossing::connect(&ports[0], name).await, select(ports[0].addr(), name).await);
         // The script keeps the other commands waiting until its timeout.

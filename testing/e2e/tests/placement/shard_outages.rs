@@ -4,7 +4,7 @@ use super::backups::put;
 use super::forwarding::select;
 use super::shards::{create, regions, split};
 use super::*;
-use rdb_client::{ClientError, ReadOptions};
+use rdb_client::{ClientError, ConflictSelection, ReadOptions};
 use rdb_e2e::calls::refused;
 use rdb_e2e::cluster::META;
 use rdb_e2e::{http, modes, resp};
@@ -171,7 +171,10 @@ async fn quarantined_writes_follow_a_split_that_their_store_missed() {
         })
         .await;
     }
-    assert_eq!(client.restore_conflicts(NAME, "z", false).await.unwrap().restored, 1);
+    assert_eq!(
+        client.restore_conflicts(NAME, ConflictSelection::prefix("z"), false).await.unwrap().count,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,7 +210,8 @@ async fn a_restore_of_conflicts_that_fails_in_a_later_shard_reports_its_earlier_
     .await;
 
     cluster.kill(3);
-    let error = client.restore_conflicts(NAME, "", true).await.unwrap_err();
+    let error =
+        client.restore_conflicts(NAME, ConflictSelection::prefix(""), true).await.unwrap_err();
     assert!(error.message.contains("1 were restored before the error"), "{error}");
     assert_eq!(error.outcome, rdb_client::Outcome::Unknown);
 }

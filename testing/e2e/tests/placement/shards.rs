@@ -4,13 +4,17 @@ use super::backups::{Backup, assert_one_time, put, through, while_counting};
 use super::forwarding::{identified, select, values_until, watch};
 use super::*;
 use futures::TryStreamExt;
-use rdb_client::{PutOptions, ReadOptions, ScanOptions, WatchOptions};
+use rdb_client::{
+    ConflictSelection, NamespaceOptions, PolicyChange, PutOptions, ReadOptions, ScanOptions,
+    Sharding, WatchOptions,
+};
 use rdb_e2e::calls::{Plain, refused, text};
 use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_e2e::{http, resp};
+use rdb_proto::backup::CreateRequest;
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{self, TxnOp, TxnRequest};
-use rdb_proto::raft::{CreateNamespaceRequest, ModeChange, SetQuota, UpdateNamespaceModeRequest};
+use rdb_proto::raft::{ModeChange, SetQuota, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;
 use rdb_types::{Atomics, Mode, Reason};
 use std::cell::Cell;
@@ -19,10 +23,9 @@ use std::net::SocketAddr;
 use tonic::Code;
 
 pub(super) async fn create(client: &Client, name: &str, mode: Mode, replicas: u32) {
-    let (name, mode, replicas) = (name.to_owned(), mode_to_wire(mode), Some(replicas));
-    let request =
-        CreateNamespaceRequest { name, mode, replicas, sharded: true, ..Default::default() };
-    assert!(client.create_namespace_from(request).await.unwrap().sharded);
+    let options =
+        NamespaceOptions::new(mode).with_replicas(replicas).with_sharding(Sharding::RANGES);
+    assert!(client.create_namespace(name, options).await.unwrap().sharded);
 }
 
 /// Returns the region that begins at the key.
@@ -153,7 +156,10 @@ async fn large_writes_in_a_shard_keep_to_the_quota_and_fail_no_other_write() {
         create(&admin, name, Mode::Strong, 1).await;
         split(&admin, name, "m").await;
         switch(&admin, name, mode).await;
-        admin.set_atomics(name, Atomics::Local).await.unwrap();
+        admin
+            .change_policies(name, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let mut redis = select(ports[0].addr(), name).await;
         for first in [0, 9000] {
             redis.run_with("HSET {x}a", first..first + 9000, |at| format!("{at} {value}")).await;
@@ -179,7 +185,10 @@ async fn a_pipeline_applies_each_command_once_through_splits_and_switches() {
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, true).await;
     create(&admin, "shop", Mode::Strong, 3).await;
-    admin.set_atomics("shop", Atomics::Local).await.unwrap();
+    admin
+        .change_policies("shop", PolicyChange::default().with_atomics(Atomics::Local))
+        .await
+        .unwrap();
     let store = outsider(&cluster, &regions(&admin, "shop", 1).await[0]) as usize - 1;
     let (mut redis, is_done) = (select(ports[store].addr(), "shop").await, Cell::new(false));
     let changes = async {
@@ -224,7 +233,10 @@ async fn every_protocol_works_across_regions_and_through_splits() {
         create(&admin, name, mode, 3).await;
         let store = outsider(&cluster, &regions(&admin, name, 1).await[0]) as usize - 1;
         let (local, addr) = (client_of(&cluster, &[store]), ports[store].addr());
-        local.set_atomics(name, Atomics::Local).await.unwrap();
+        local
+            .change_policies(name, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let plain = Plain::on(&cluster, store).await.namespace(name);
         let (mut watched, retried) = (watch(&plain, "").await, identified("z"));
         let version = plain.put_as(retried.clone()).await.unwrap().version;
@@ -385,14 +397,12 @@ async fn sessions_conflicts_exports_and_backups_span_regions() {
         let winner = at(0).put("cart", key, "winner", PutOptions::default()).await.unwrap();
         assert!(winner.version > loser);
     }
-    let brief = ReadOptions { timeout: Some(Duration::from_millis(500)), ..ReadOptions::default() };
+    let brief = ReadOptions::default().with_timeout(Duration::from_millis(500));
     for key in ["a", "z"] {
         assert!(at(2).get("cart", key, brief.clone()).await.is_err());
     }
-    let scanned: Result<Vec<_>, _> = at(2)
-        .scan("cart", ScanOptions { read: brief, ..ScanOptions::default() })
-        .try_collect()
-        .await;
+    let scanned: Result<Vec<_>, _> =
+        at(2).scan("cart", ScanOptions::default().with_read(brief)).try_collect().await;
     assert!(scanned.is_err(), "{scanned:?}");
     cluster.mesh().heal();
     split(&admin, "cart", "t").await;
@@ -410,7 +420,11 @@ async fn sessions_conflicts_exports_and_backups_span_regions() {
     .await;
     for conflict in conflicts {
         assert_eq!(
-            stores[0].restore_conflict("cart", &conflict.id, true).await.unwrap().restored,
+            stores[0]
+                .restore_conflicts("cart", ConflictSelection::id(&conflict.id), true)
+                .await
+                .unwrap()
+                .count,
             1
         );
         assert_eq!(
@@ -426,7 +440,13 @@ async fn sessions_conflicts_exports_and_backups_span_regions() {
     let snapshots = async {
         for (store, at) in stores.iter().zip(["b", "u", "v"]) {
             let mut pages = store.export("cart", "", ReadOptions::default()).await.unwrap();
-            let blocks = store.create_backup(vec!["cart".to_owned()]).await.unwrap();
+            let blocks = store
+                .start_backup(CreateRequest {
+                    namespaces: vec!["cart".to_owned()],
+                    ..Default::default()
+                })
+                .await
+                .unwrap();
             split(&admin, "cart", at).await;
             let mut parts = Vec::new();
             while let Some(page) = pages.next().await.unwrap() {
@@ -454,8 +474,7 @@ async fn a_watch_merges_its_regions_and_explains_a_compacted_one() {
     for key in keys {
         put(&client, "shop", key, "v").await;
     }
-    let resume =
-        || client.watch("shop", WatchOptions { session: session.clone(), ..Default::default() });
+    let resume = || client.watch("shop", WatchOptions::default().with_session(session.clone()));
     let (mut messages, mut seen, mut largest) = (resume(), Vec::new(), 0);
     while seen.len() < keys.len() {
         let events = messages.try_next().await.unwrap().unwrap().events;

@@ -1,7 +1,7 @@
 //! Tests that idle regions sleep, and still fail over and report a lost quorum.
 
 use super::*;
-use rdb_client::{PutOptions, ReadOptions};
+use rdb_client::{NamespaceOptions, PutOptions, ReadOptions};
 use rdb_proto::raft::RegionReport;
 use rdb_testkit::cluster::META;
 use rdb_testkit::wait::ensure;
@@ -13,7 +13,7 @@ const NAMESPACES: [(&str, Mode); 3] =
 
 async fn create_namespaces(client: &Client) {
     for (name, mode) in NAMESPACES {
-        client.create_namespace_with_replicas(name, Some(mode), 3).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode).with_replicas(3)).await.unwrap();
         settled(client, name).await;
         client.put(name, "key", "old", PutOptions::default()).await.unwrap();
     }

@@ -2,6 +2,7 @@
 
 use super::forwarding::select;
 use super::*;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::resp;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
@@ -14,7 +15,10 @@ async fn a_write_that_only_a_dead_replica_has_is_not_confirmed() {
     cluster.add_mesh(Duration::ZERO).await;
     cluster.start_all().await.unwrap();
     let admin = enable(&cluster, true).await;
-    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    admin
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
     let outsider = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
     let mut writers = Vec::new();
     let written =

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::placement::settled;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::small_disk::{Filler, on_a_small_disk};
 use rdb_types::Mode;
 
@@ -101,7 +102,10 @@ async fn a_region_keeps_its_quorum_if_its_second_corrupt_voter_stops_during_a_re
     let client = cluster.client();
     cluster.wait_for_format(0).await.unwrap();
     client.enable_placement(Default::default()).await.unwrap();
-    client.create_namespace_with_replicas("cart", Some(Mode::Strong), 3).await.unwrap();
+    client
+        .create_namespace("cart", NamespaceOptions::new(Mode::Strong).with_replicas(3))
+        .await
+        .unwrap();
     let voters = settled(&client, "cart").await.voters;
     let [first, second] = [1, 2].map(|at| voters[at] as usize - 1);
     cluster.stop(second).await;

@@ -3,13 +3,13 @@
 use super::Redis;
 use super::leases::flaredb;
 use crate::placement::{settled, shards::split};
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::{self, Resp};
 use rdb_e2e::wait::eventually;
 use rdb_proto::policies::Bounds;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::wait::ensure;
-use rdb_types::Policies;
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -152,7 +152,10 @@ async fn a_distant_connection_reads_its_writes_in_every_shard_and_through_both_s
     client.enable_placement(Default::default()).await.unwrap();
     client.set_placement_paused(true).await.unwrap();
     client.shard_namespace("default", false).await.unwrap();
-    client.set_max_staleness("default", HOUR).await.unwrap();
+    client
+        .change_policies("default", PolicyChange::default().with_max_staleness(HOUR))
+        .await
+        .unwrap();
     let parent = settled(&client, "default").await.id;
     let child = split(&client, "default", "m").await;
 
@@ -243,11 +246,7 @@ async fn the_bounds_are_validated_and_survive_other_updates_both_switches_and_a_
     let created =
         flaredb(&cluster, "-o json ns create shop --max-staleness 1s --max-unreplicated 1h").await;
     assert!(created.replace(' ', "").contains(r#""max_staleness_ms":"1000""#), "{created}");
-    // This is how the clients of earlier releases update a namespace.
-    client
-        .update_namespace("shop", Policies { ttl_ms: 60_000, ..Policies::default() })
-        .await
-        .unwrap();
+    rdb_e2e::modes::replace_policies(&cluster, "shop").await;
     let file = cluster.dir().join("shop.backup").display().to_string();
     for line in [
         "-n shop put k v",
@@ -261,7 +260,13 @@ async fn the_bounds_are_validated_and_survive_other_updates_both_switches_and_a_
     let both = Bounds { max_staleness: Some(Duration::from_secs(1)), max_unreplicated: Some(HOUR) };
     assert_eq!([bounds_of("shop").await, bounds_of("copy").await], [both; 2]);
 
-    let error = client.set_max_staleness("shop", Duration::from_millis(99)).await.unwrap_err();
+    let error = client
+        .change_policies(
+            "shop",
+            PolicyChange::default().with_max_staleness(Duration::from_millis(99)),
+        )
+        .await
+        .unwrap_err();
     assert!(error.message.contains("between 100 ms and 30 days"), "{error}");
     client.enable_placement(Default::default()).await.unwrap();
     let error = client.set_replicas("shop", 1, false).await.unwrap_err();
@@ -269,6 +274,9 @@ async fn the_bounds_are_validated_and_survive_other_updates_both_switches_and_a_
     flaredb(&cluster, "ns update shop --replicas 1 --max-unreplicated off --max-staleness off")
         .await;
     assert_eq!(bounds_of("shop").await, Bounds::default());
-    let error = client.set_max_unreplicated("shop", HOUR).await.unwrap_err();
+    let error = client
+        .change_policies("shop", PolicyChange::default().with_max_unreplicated(HOUR))
+        .await
+        .unwrap_err();
     assert!(error.message.contains("one replica"), "{error}");
 }

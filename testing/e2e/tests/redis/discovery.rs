@@ -2,6 +2,7 @@
 
 mod zones;
 
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::{DISCOVERY_FLAGS, Resp, add_ports_as};
 use rdb_e2e::wait::eventually;
@@ -146,7 +147,12 @@ async fn with_lease_reads_the_primary_and_the_leader_stay_together() {
     let stores = Stores::start(&[]).await;
     let [leader, _] = others(stores.primary(&[0, 1, 2]).await);
     connect(&stores.data[0]).await.expect(&[("SET k v", "+OK")]).await;
-    stores.cluster.client().set_reads("default", rdb_types::Reads::Lease).await.unwrap();
+    stores
+        .cluster
+        .client()
+        .change_policies("default", PolicyChange::default().with_reads(rdb_types::Reads::Lease))
+        .await
+        .unwrap();
     stores.cluster.move_leader(DATA, leader).await;
     replies(&stores.sentinels[0], ASK, &stores.data[leader].addr().port().to_string()).await;
 

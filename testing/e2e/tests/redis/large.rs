@@ -2,6 +2,7 @@
 
 use super::Redis;
 use futures::future::join_all;
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{DATA, START};
 use rdb_e2e::resp::{Resp, encode};
 use rdb_e2e::wait::eventually;
@@ -75,7 +76,12 @@ async fn a_removal_may_change_more_than_a_log_entry_holds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eventual_namespace_applies_a_large_command_in_steps_but_no_large_transaction() {
     let redis = Redis::start(1, &TIMEOUTS).await;
-    redis.cluster.client().set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
+    redis
+        .cluster
+        .client()
+        .change_policies("cart", PolicyChange::default().with_atomics(rdb_types::Atomics::Local))
+        .await
+        .unwrap();
     let mut resp = redis.select(0, "1").await;
     for first in (0..12_000).step_by(2000) {
         resp.run_with("ZADD from", first..first + 2000, |at| format!("{at} {at:01000}")).await;
@@ -151,7 +157,10 @@ async fn many_clients_read_a_large_hash_in_order() {
 async fn a_quota_admits_a_large_write_whole_or_not_at_all_in_both_modes() {
     let (redis, value) = (Redis::start(1, &TIMEOUTS).await, "x".repeat(1000));
     let client = redis.cluster.client();
-    client.set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
+    client
+        .change_policies("cart", PolicyChange::default().with_atomics(rdb_types::Atomics::Local))
+        .await
+        .unwrap();
     for namespace in ["default", "cart"] {
         let mut resp = redis.select(0, namespace).await;
         for first in [0, 10_000] {
@@ -188,7 +197,12 @@ async fn fill(resp: &mut Resp, command: &str, count: usize, element: impl Fn(usi
 /// Runs `commands` on a store with the caches that a limit of 1 GiB gives. Its other budgets are at least as large.
 async fn assert_fits_in_1_gib(database: &str, commands: impl AsyncFnOnce(&Redis, &mut Resp)) {
     let redis = Redis::start(1, &[&TIMEOUTS[..], &["--memory", "256MiB"]].concat()).await;
-    redis.cluster.client().set_atomics("cart", rdb_types::Atomics::Local).await.unwrap();
+    redis
+        .cluster
+        .client()
+        .change_policies("cart", PolicyChange::default().with_atomics(rdb_types::Atomics::Local))
+        .await
+        .unwrap();
     let mut resp = redis.select(0, database).await;
     commands(&redis, &mut resp).await;
     let peak = resp.info("used_memory_peak:").await;

@@ -2,11 +2,12 @@
 
 use super::Redis;
 use crate::placement::{settled, shards::split};
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::wait::eventually;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::wait::ensure;
-use rdb_types::{Policies, Reads};
+use rdb_types::Reads;
 use std::cell::Cell;
 
 /// Runs `flaredb`, and returns its output.
@@ -93,7 +94,10 @@ async fn lease_reads_stay_linearizable_through_a_split() {
     client.enable_placement(Default::default()).await.unwrap();
     client.set_placement_paused(true).await.unwrap();
     client.shard_namespace("default", false).await.unwrap();
-    client.set_reads("default", Reads::Lease).await.unwrap();
+    client
+        .change_policies("default", PolicyChange::default().with_reads(Reads::Lease))
+        .await
+        .unwrap();
     let parent = settled(&client, "default").await.id;
 
     for (key, is_frozen) in [("z", true), ("n", false)] {
@@ -140,11 +144,7 @@ async fn the_policy_survives_other_updates_both_switches_and_a_backup() {
     };
     let created = flaredb(&cluster, "-o json ns create shop --reads lease").await;
     assert!(created.replace(' ', "").contains(r#""reads":"lease""#), "{created}");
-    // This is how the clients of earlier releases update a namespace.
-    client
-        .update_namespace("shop", Policies { ttl_ms: 60_000, ..Policies::default() })
-        .await
-        .unwrap();
+    rdb_e2e::modes::replace_policies(&cluster, "shop").await;
     let file = cluster.dir().join("shop.backup").display().to_string();
     for line in [
         "-n shop put k v",
@@ -157,6 +157,9 @@ async fn the_policy_survives_other_updates_both_switches_and_a_backup() {
     }
     assert_eq!([reads_of("shop").await, reads_of("copy").await], [Reads::Lease; 2]);
     assert_eq!(flaredb(&cluster, "-n copy get k").await.trim(), "v");
-    client.set_reads("shop", Reads::Quorum).await.unwrap();
+    client
+        .change_policies("shop", PolicyChange::default().with_reads(Reads::Quorum))
+        .await
+        .unwrap();
     assert_eq!(reads_of("shop").await, Reads::Quorum);
 }

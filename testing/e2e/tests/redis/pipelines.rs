@@ -1,6 +1,7 @@
 //! Tests pipelines that mix plain commands with others.
 
 use super::Redis;
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::START;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
@@ -27,7 +28,12 @@ async fn each_merged_command_has_its_own_result_in_both_modes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn merged_increments_of_an_eventual_namespace_add_up() {
     let redis = Redis::start(3, &[]).await;
-    redis.cluster.client().set_atomics("cart", Atomics::Local).await.unwrap();
+    redis
+        .cluster
+        .client()
+        .change_policies("cart", PolicyChange::default().with_atomics(Atomics::Local))
+        .await
+        .unwrap();
     let count = async |store| {
         let resp = tokio::sync::Mutex::new(redis.select(store, "1").await);
         eventually(START, "the policy arrives", async || {

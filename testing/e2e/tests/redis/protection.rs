@@ -3,6 +3,7 @@
 use super::Redis;
 use super::leases::flaredb;
 use crate::placement::{outsider, settled, shards::split};
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
@@ -12,7 +13,7 @@ use rdb_proto::kv::{TxnOp, TxnRequest};
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::http;
 use rdb_testkit::wait::ensure;
-use rdb_types::{Policies, Reason};
+use rdb_types::Reason;
 
 const SCRIPT: &str = "redis.call('set','new',1); redis.pcall('flushdb')";
 
@@ -122,8 +123,7 @@ async fn protection_survives_an_older_client_and_a_restore() {
     flaredb(&cluster, "backup restore --abort").await;
     assert_eq!(cluster.client().describe_namespace("empty").await.unwrap().keys, 0);
     flaredb(&cluster, &format!("backup restore {file} -n default --as empty")).await;
-    // This is how the clients of earlier releases update a namespace.
-    cluster.client().update_namespace("shop", Policies::default()).await.unwrap();
+    rdb_e2e::modes::replace_policies(&cluster, "shop").await;
     for name in ["shop", "copy", "empty"] {
         assert!(is_protected(&cluster, name).await, "{name}");
         assert_eq!(flaredb(&cluster, &format!("-n {name} get k")).await.trim(), "v");
@@ -144,14 +144,20 @@ async fn a_store_that_misses_the_change_refuses_a_flush_or_is_named() {
     // A namespace without protection stays available.
     eventual.expect(&[("FLUSHDB", "+OK"), ("SET k v", "+OK")]).await;
 
-    client.set_protected("default", true).await.unwrap();
+    client.change_policies("default", PolicyChange::default().with_protect(true)).await.unwrap();
     assert!(strong.run("FLUSHDB").await.starts_with('-'));
-    let error = client.set_protected("cart", true).await.unwrap_err();
+    let error = client
+        .change_policies("cart", PolicyChange::default().with_protect(true))
+        .await
+        .unwrap_err();
     assert!(error.message.contains("now protected, except on store 3"), "{error}");
 
     cluster.mesh().heal();
     eventually(START, "every store confirms", async || {
-        client.set_protected("cart", true).await.map_err(|error| error.to_string())
+        client
+            .change_policies("cart", PolicyChange::default().with_protect(true))
+            .await
+            .map_err(|error| error.to_string())
     })
     .await;
     cluster.mesh().isolate(2);

@@ -2,7 +2,7 @@
 
 use super::Redis;
 use super::modes::tick;
-use rdb_client::{Client, ClientOptions};
+use rdb_client::{Client, ClientOptions, ConflictSelection};
 use rdb_e2e::cluster::START;
 use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
@@ -17,7 +17,7 @@ const ALONE: usize = 2;
 impl Redis {
     fn first_store(&self) -> Client {
         let options = ClientOptions::new([self.cluster.addr(0).to_string()]);
-        Client::new(ClientOptions { discover: false, ..options }).unwrap()
+        Client::new(options.with_discover(false)).unwrap()
     }
 
     async fn switch_without_the_last_store(&self) {
@@ -50,9 +50,12 @@ impl Redis {
     }
 
     async fn restore(&self, prefix: &'static str, if_untouched: bool) -> (u64, u64) {
-        let done =
-            self.first_store().restore_conflicts("cart", prefix, if_untouched).await.unwrap();
-        (done.restored, done.skipped)
+        let done = self
+            .first_store()
+            .restore_conflicts("cart", ConflictSelection::prefix(prefix), if_untouched)
+            .await
+            .unwrap();
+        (done.count, done.skipped)
     }
 }
 

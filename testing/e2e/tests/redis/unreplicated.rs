@@ -3,6 +3,7 @@
 use super::Redis;
 use super::leases::flaredb;
 use crate::placement::{settled, shards::split};
+use rdb_client::PolicyChange;
 use rdb_e2e::calls::{Plain, refused};
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp;
@@ -44,7 +45,10 @@ impl Redis {
     async fn set_bound(&self, store: usize, bound: Duration) {
         let client = self.cluster.client().on_endpoint(store);
         eventually(START, "the policy is set", async || {
-            client.set_max_unreplicated("cart", bound).await.map_err(|error| error.to_string())
+            client
+                .change_policies("cart", PolicyChange::default().with_max_unreplicated(bound))
+                .await
+                .map_err(|error| error.to_string())
         })
         .await;
     }

@@ -4,6 +4,7 @@
 //! waits for a line: `ready` before the partition, `written` during it, and `merged` after it.
 
 use super::{NODE, PYTHON, Stores, TIMEOUT, Tool};
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::START;
 use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
@@ -43,7 +44,10 @@ async fn caches_sessions_and_rate_limits_work_through_a_partition() {
 async fn allow_local_atomics(stores: &Stores) {
     let client = stores.cluster.client();
     eventually(START, "the cluster accepts the policy", async || {
-        client.set_atomics("cart", Atomics::Local).await.map_err(|error| error.to_string())
+        client
+            .change_policies("cart", PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .map_err(|error| error.to_string())
     })
     .await;
     for port in &stores.ports {

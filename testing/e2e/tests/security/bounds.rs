@@ -98,7 +98,7 @@ async fn routes_lead_only_to_the_keys_of_the_caller() {
 /// The receipt of each kind of request for a key.
 async fn receipts(client: &Client, key: &'static str) -> [Option<Receipt>; 8] {
     let txn = async |op| client.txn("shop", TxnRequest::of([op]), Default::default()).await;
-    let scan = ScanOptions { prefix: key.into(), ..ScanOptions::default() };
+    let scan = ScanOptions::default().with_prefix(key);
     let export = async || client.export("shop", key, ReadOptions::default()).await?.next().await;
     [
         client.put("shop", key, "1", Default::default()).await.unwrap().receipt,

@@ -160,7 +160,7 @@ async fn check(
         writer.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n").await;
         assert!(writer.reply().await.starts_with("-ERR Protocol error"));
     }
-    let stolen = ScanOptions { prefix: "stolen".into(), ..ScanOptions::default() };
+    let stolen = ScanOptions::default().with_prefix("stolen");
     assert_eq!(root.scan("shop", stolen).count().await, 0);
 }
 

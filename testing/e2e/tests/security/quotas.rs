@@ -1,6 +1,7 @@
 //! Quotas on keys, bytes and rate.
 
 use super::*;
+use rdb_client::NamespaceOptions;
 use rdb_proto::raft::SetQuota;
 use rdb_types::Reason;
 
@@ -50,11 +51,9 @@ async fn a_full_namespace_rejects_only_growth() {
 async fn concurrent_requests_to_one_store_fill_a_quota_exactly() {
     let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
     let follower = cluster.other_than(&[cluster.leader_of(rdb_e2e::cluster::DATA).await]);
-    let client = Client::new(ClientOptions {
-        batch: false,
-        ..ClientOptions::new([cluster.addr(follower).to_string()])
-    })
-    .unwrap();
+    let client =
+        Client::new(ClientOptions::new([cluster.addr(follower).to_string()]).with_batch(false))
+            .unwrap();
     for (round, name) in (1..=15).flat_map(|round| [(round, "default"), (round, "cart")]) {
         let max_keys = Some(10 * round);
         client.set_quota(SetQuota { max_keys, ..quota(name) }).await.unwrap();
@@ -136,7 +135,13 @@ async fn recreating_a_namespace_keeps_its_quota() {
     client.set_quota(SetQuota { max_keys: Some(1), ..quota("cart") }).await.unwrap();
     client.delete_namespace("cart").await.unwrap();
     assert_eq!(
-        client.create_namespace("cart", None, None).await.unwrap().quota.unwrap().max_keys,
+        client
+            .create_namespace("cart", NamespaceOptions::default())
+            .await
+            .unwrap()
+            .quota
+            .unwrap()
+            .max_keys,
         1
     );
 }
@@ -222,7 +227,7 @@ async fn a_pipeline_is_admitted_like_its_commands_one_by_one() {
     let client = cluster.client();
     client.enable_placement(Default::default()).await.unwrap();
     for (name, mode) in [("shop", rdb_types::Mode::Strong), ("cart", rdb_types::Mode::Eventual)] {
-        client.create_namespace_with_replicas(name, Some(mode), 1).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode).with_replicas(1)).await.unwrap();
         let forwarder = outsider(&cluster, &settled(&client, name).await) as usize - 1;
         for store in [forwarder, 1 - forwarder] {
             client

@@ -1,8 +1,10 @@
 //! Tests that the Redis port has the TLS, grants and quotas of the others.
 
 use super::{Client, ClientError, START, Secure, ensure, eventually};
+use rdb_client::{ConflictSelection, PolicyChange};
 use rdb_e2e::faulty_disk::{Disks, Io};
 use rdb_e2e::resp::{self, Resp};
+use rdb_proto::backup::CreateRequest;
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::security::ROOT_TOKEN;
 use rdb_tls::Files;
@@ -182,7 +184,15 @@ async fn a_backup_through_a_store_that_is_behind_hides_the_code_of_functions() {
     })
     .await;
     let reader = secure.client(2, &secure.ca.anonymous().with_password("reader", "pw"));
-    let back_up = async || reader.create_backup(vec!["default".to_owned()]).await.map(drop);
+    let back_up = async || {
+        reader
+            .start_backup(CreateRequest {
+                namespaces: vec!["default".to_owned()],
+                ..Default::default()
+            })
+            .await
+            .map(drop)
+    };
     eventually(START, "a backup without functions is allowed", async || {
         back_up().await.map_err(|error| error.to_string())
     })
@@ -243,16 +253,41 @@ async fn prefix_grants_apply_to_the_conflicts_of_elements() {
     assert_eq!(Vec::from_iter(list(&app, "app:").await.unwrap().into_keys()), ["app:1"]);
     for prefix in ["", "secret"] {
         assert!(list(&app, prefix).await.unwrap_err().is_denied());
-        assert!(app.restore_conflicts("cart", prefix, false).await.unwrap_err().is_denied());
+        assert!(
+            app.restore_conflicts("cart", ConflictSelection::prefix(prefix), false)
+                .await
+                .unwrap_err()
+                .is_denied()
+        );
     }
     let (own, foreign) = (&ids[&b"app:1"[..]], &ids[&b"secret"[..]]);
-    assert!(app.restore_conflict("cart", foreign, false).await.unwrap_err().is_denied());
-    assert!(app.dismiss_conflict("cart", foreign).await.unwrap_err().is_denied());
+    assert!(
+        app.restore_conflicts("cart", ConflictSelection::id(foreign), false)
+            .await
+            .unwrap_err()
+            .is_denied()
+    );
+    assert!(
+        app.dismiss_conflicts("cart", ConflictSelection::id(foreign))
+            .await
+            .unwrap_err()
+            .is_denied()
+    );
     // The other conflict's id with the token's own key selects nothing.
     let mut parts: Vec<&str> = foreign.split('-').collect();
     parts[2] = own.split('-').nth(2).unwrap();
-    assert!(app.restore_conflict("cart", &parts.join("-"), false).await.is_err());
-    assert_eq!(app.restore_conflicts("cart", "app:", false).await.unwrap().restored, 1);
+    assert!(
+        app.restore_conflicts("cart", ConflictSelection::id(&parts.join("-")), false)
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        app.restore_conflicts("cart", ConflictSelection::prefix("app:"), false)
+            .await
+            .unwrap()
+            .count,
+        1
+    );
     assert!(list(&root, "").await.unwrap().contains_key(&b"secret"[..]));
 }
 
@@ -501,7 +536,11 @@ async fn a_user_that_cannot_log_in_does_not_replace_the_last_root_token() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flush_is_audited_with_its_result() {
     let (secure, _port, mut redis) = connect_as_root().await;
-    secure.root().set_protected("shop", true).await.unwrap();
+    secure
+        .root()
+        .change_policies("shop", PolicyChange::default().with_protect(true))
+        .await
+        .unwrap();
     redis.expect(&[("FLUSHDB", "-"), ("FLUSHALL", "-")]).await;
     let results = secure.audit(0).into_iter().rev().take(2).map(|it| it["result"].clone());
     assert_eq!(Vec::from_iter(results), ["REFUSED"; 2]);

@@ -2,6 +2,7 @@
 
 use super::Secure;
 use super::redis::connect_with;
+use rdb_client::NamespaceOptions;
 use rdb_e2e::cluster::START;
 use rdb_e2e::resp;
 use rdb_e2e::wait::eventually;
@@ -66,7 +67,7 @@ async fn a_store_without_a_replica_checks_grants_and_audits_denials() {
     })
     .await;
     root.set_placement_paused(true).await.unwrap();
-    root.create_namespace_with_replicas("solo", None, 1).await.unwrap();
+    root.create_namespace("solo", NamespaceOptions::default().with_replicas(1)).await.unwrap();
     let written = root.put("solo", "secret", "v", Default::default()).await.unwrap();
     let store = 2 - written.receipt.unwrap().store_id as usize;
     let secret = secure.token("app", "write:solo/app:").await;

@@ -46,7 +46,7 @@ async fn errors_name_their_cause() {
         (&plain.addr(0).to_string(), secure.ca.anonymous(), "speaks plaintext"),
         (&secure.cluster.http_addr(0).to_string(), secure.ca.anonymous(), "another protocol"),
     ] {
-        let options = ClientOptions { wait_for_ready: false, ..ClientOptions::new([endpoint]) };
+        let options = ClientOptions::new([endpoint]).with_wait_for_ready(false);
         let error = put(&Client::with_credentials(options, &credentials).unwrap(), "shop", "k")
             .await
             .unwrap_err();

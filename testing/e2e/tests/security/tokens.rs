@@ -2,7 +2,7 @@
 
 use super::*;
 use futures::StreamExt;
-use rdb_client::WatchOptions;
+use rdb_client::{ConflictSelection, NamespaceOptions, WatchOptions};
 use rdb_proto::auth::{EnableRequest, RotateTokenRequest};
 use rdb_types::Reason;
 use std::os::unix::fs::PermissionsExt;
@@ -129,7 +129,10 @@ async fn grants_cover_batch_items_forwarded_writes_auto_creation_and_listings() 
     assert_eq!(root.list_namespaces().await.unwrap().len(), 4);
     let conditional = ["--oauth2-bearer", &secret, "-X", "PUT", "-H", "If-Match: *"];
     assert_eq!(secure.curl(0, "/v1/kv/shop/theirs/1", &conditional).await.status, 403);
-    assert_eq!(code(app.dismiss_conflict("cart", "1").await), Code::PermissionDenied);
+    assert_eq!(
+        code(app.dismiss_conflicts("cart", ConflictSelection::id("1")).await),
+        Code::PermissionDenied
+    );
 
     // A client's own discovery and probes need no further grant.
     let before: usize = (0..3).map(|store| secure.audit(store).len()).sum();
@@ -296,12 +299,12 @@ async fn a_revoked_token_changes_nothing_through_a_store_whose_disk_hangs() {
     let disks = Disks::of(&mut secure.cluster);
     secure.start(0..3).await;
     let leaked = secure.with_token(2, &secure.token("leaked", "root").await);
-    leaked.create_namespace("before", None, None).await.unwrap();
+    leaked.create_namespace("before", NamespaceOptions::default()).await.unwrap();
     secure.cluster.wait_for_format(2).await.unwrap();
     [Io::Sync, Io::Write].into_iter().for_each(|io| disks.hang(2, io));
     secure.cluster.says(2, "gives up leadership").await;
     secure.root().revoke_token("leaked").await.unwrap();
-    let error = leaked.create_namespace("after", None, None).await.unwrap_err();
+    let error = leaked.create_namespace("after", NamespaceOptions::default()).await.unwrap_err();
     // The store may have applied the revocation before a write blocked it.
     assert!(["slow or hung", "revoked"].iter().any(|it| error.to_string().contains(it)), "{error}");
 }

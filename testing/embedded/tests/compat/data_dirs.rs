@@ -6,10 +6,13 @@ use crate::compat::fixture::{
 use crate::compat::{client_of, mixed_cluster, switch};
 use futures::future::join_all;
 use rdb_client::proto::kv;
-use rdb_client::{Client, PutOptions, ReadOptions, WriteOptions};
+use rdb_client::{
+    Client, ConflictSelection, NamespaceOptions, PolicyChange, PutOptions, ReadOptions,
+    WriteOptions,
+};
 use rdb_e2e::cluster::Cluster;
 use rdb_server::server::Store;
-use rdb_types::{Durability, Mode, Policies};
+use rdb_types::{Durability, Mode};
 use std::fs;
 use std::time::Duration;
 
@@ -68,8 +71,11 @@ pub(crate) async fn check_contents(name: &str, clients: &[Client]) {
         assert!(version < current.version);
     }
 
-    let restored = client.restore_conflicts("eventual", "contested", true).await.unwrap();
-    assert_eq!(restored.restored, 1);
+    let restored = client
+        .restore_conflicts("eventual", ConflictSelection::prefix("contested"), true)
+        .await
+        .unwrap();
+    assert_eq!(restored.count, 1);
     all_read(clients, "eventual", "contested", Some("loser")).await;
 
     switch(client, "to-strong", kv::Mode::Eventual).await;
@@ -118,13 +124,15 @@ async fn write_fixtures_of_0_1_0() {
 }
 
 async fn populate(client: &Client) {
-    let policies = Policies {
-        durability: Durability::Relaxed,
-        max_lag_ms: 7000,
-        ttl_ms: 86_400_000,
-        conflict_log_bytes: 1 << 20,
-    };
-    client.create_namespace("policies", Some(Mode::Eventual), Some(policies)).await.unwrap();
+    let policies = PolicyChange::default()
+        .with_durability(Durability::Relaxed)
+        .with_max_lag(std::time::Duration::from_secs(7))
+        .with_ttl(std::time::Duration::from_secs(86_400))
+        .with_conflict_log_bytes(1 << 20);
+    client
+        .create_namespace("policies", NamespaceOptions::new(Mode::Eventual).with_policies(policies))
+        .await
+        .unwrap();
     put(client, "dropped", "plain", "x").await;
     client.delete_namespace("dropped").await.unwrap();
     // Enough entries for a Raft snapshot.
@@ -132,12 +140,12 @@ async fn populate(client: &Client) {
         put(client, "default", "overwritten", "x").await;
     }
     for (namespace, mode) in NAMESPACES {
-        client.create_namespace(namespace, Some(mode), None).await.unwrap();
+        client.create_namespace(namespace, NamespaceOptions::new(mode)).await.unwrap();
         for (key, value) in [("plain", "x"), ("empty", ""), ("\0é", "\0é"), ("deleted", "x")] {
             put(client, namespace, key, value).await;
         }
         client.delete(namespace, "deleted", WriteOptions::default()).await.unwrap();
-        let expiring = PutOptions { ttl: Some(TTL), ..PutOptions::default() };
+        let expiring = PutOptions::default().with_ttl(TTL);
         client.put(namespace, "expiring", "x", expiring).await.unwrap();
     }
     switch(client, "to-strong", kv::Mode::Strong).await;

@@ -12,8 +12,8 @@ use rdb_client::proto::auth::{CreateTokenRequest, EnableRequest, RotateTokenRequ
 use rdb_client::proto::backup::{Begin, RestoreRequest, restore_request::Step};
 use rdb_client::proto::raft::{MemberState, SetQuota};
 use rdb_client::{
-    Client, ClientError, ClientOptions, Compare, Credentials, ReadOptions, TxnOp, TxnRequest,
-    TxnResponse, WriteOptions,
+    Client, ClientError, ClientOptions, Compare, Credentials, NamespaceOptions, ReadOptions, TxnOp,
+    TxnRequest, TxnResponse, WriteOptions,
 };
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::wait::eventually;
@@ -115,11 +115,8 @@ fn secure(config: &mut Config, ca: &Authority) {
 }
 
 fn client(addr: SocketAddr, credentials: &Credentials) -> Client {
-    let options = ClientOptions {
-        discover: false,
-        request_timeout: TIMEOUT,
-        ..ClientOptions::new([addr.to_string()])
-    };
+    let options =
+        ClientOptions::new([addr.to_string()]).with_discover(false).with_request_timeout(TIMEOUT);
     Client::with_credentials(options, credentials).unwrap()
 }
 
@@ -145,7 +142,7 @@ async fn transactions(client: &Client) -> Result<Vec<TxnResponse>, ClientError> 
         .or_else([TxnOp::get("balance"), TxnOp::increment("failures", 1)]);
     let mut responses = Vec::new();
     for (id, request) in [("first", TxnRequest::when(absent(), first)), ("second", second)] {
-        let options = WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() };
+        let options = WriteOptions::default().with_request_id(Some(id.into()));
         responses.push(client.txn("shop", request, options).await?);
     }
     Ok(responses)
@@ -250,7 +247,7 @@ async fn populate(client: &Client) {
         ("cart", Mode::Eventual, 0, 1 << 20, 5000),
         ("restoring", Mode::Strong, 0, 0, 0),
     ] {
-        client.create_namespace(name, Some(mode), None).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode)).await.unwrap();
         let quota = SetQuota {
             namespace: name.to_owned(),
             max_keys: Some(max_keys),

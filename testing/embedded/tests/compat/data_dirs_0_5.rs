@@ -22,7 +22,7 @@ const PASSWORD: &str = "password-of-the-fixture";
 
 fn client(addr: SocketAddr, credentials: &Credentials) -> Client {
     let options = ClientOptions::new([addr.to_string()]);
-    let options = ClientOptions { discover: false, request_timeout: TIMEOUT, ..options };
+    let options = options.with_discover(false).with_request_timeout(TIMEOUT);
     Client::with_credentials(options, credentials).unwrap()
 }
 

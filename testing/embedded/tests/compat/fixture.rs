@@ -133,7 +133,7 @@ async fn listing(client: &Client) -> Result<String, ClientError> {
             "{name} id={id} {mode:?} epoch={epoch} {} max_lag={} ttl={} conflict_log={}\n",
             policies.durability, policies.max_lag_ms, policies.ttl_ms, policies.conflict_log_bytes
         );
-        let local = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
+        let local = ScanOptions::default().with_read(ReadOptions::stale());
         let (mut pages, mut records) = (client.scanner(name, local).with_collections(), Vec::new());
         while let Some(page) = pages.next().await {
             records.extend(page?.entries);
@@ -178,13 +178,12 @@ pub(crate) async fn all_read(
 
 /// Writes with a request id that has no timestamp: the client's clock differs from the fixture's.
 pub(crate) async fn put(client: &Client, namespace: &str, key: &'static str, value: &'static str) {
-    let options =
-        PutOptions { request_id_is_new: true, ..with_id(&uuid::Uuid::new_v4().to_string()) };
+    let options = with_id(&uuid::Uuid::new_v4().to_string()).with_request_id_is_new(true);
     client.put(namespace, key, value, options).await.unwrap();
 }
 
 pub(crate) fn with_id(id: &str) -> PutOptions {
-    PutOptions { request_id: Some(id.to_owned().into()), ..PutOptions::default() }
+    PutOptions::default().with_request_id(Some(id.to_owned().into()))
 }
 
 pub(crate) fn path(name: &str, extension: &str) -> PathBuf {

@@ -4,7 +4,7 @@
 use crate::compat::fixture::{self, Fixture, SHORT_DOWNTIME};
 use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
 use futures::future::join_all;
-use rdb_client::Client;
+use rdb_client::{Client, ConflictSelection, NamespaceOptions, PolicyChange};
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, Resp};
 use rdb_e2e::wait::eventually;
@@ -60,8 +60,22 @@ async fn stray_keys_become_conflicts_and_expiry_resumes() {
         assert_eq!(verify(&stores[0], name).await.0, Some(0));
         let mut redis = select(port, name).await;
         redis.expect(&[("DBSIZE", ":1"), ("HSET b newer 1", ":1")]).await;
-        assert_eq!(client.restore_conflicts(name, "", true).await.unwrap().skipped, conflicts);
-        assert_eq!(client.restore_conflicts(name, "", false).await.unwrap().restored, conflicts);
+        assert_eq!(
+            client
+                .restore_conflicts(name, ConflictSelection::prefix(""), true)
+                .await
+                .unwrap()
+                .skipped,
+            conflicts
+        );
+        assert_eq!(
+            client
+                .restore_conflicts(name, ConflictSelection::prefix(""), false)
+                .await
+                .unwrap()
+                .count,
+            conflicts
+        );
         redis.until_within("DBSIZE", keys + 1..=keys + 1).await;
         redis
             .expect(&[
@@ -114,8 +128,11 @@ async fn write_fixtures_of_0_4_0_with_strays() {
     for (name, mode, commands) in
         [("strong", Mode::Strong, &*strong), ("eventual", Mode::Eventual, both)]
     {
-        client.create_namespace_with_replicas(name, Some(mode), 3).await.unwrap();
-        client.set_atomics(name, Atomics::Local).await.unwrap();
+        client.create_namespace(name, NamespaceOptions::new(mode).with_replicas(3)).await.unwrap();
+        client
+            .change_policies(name, PolicyChange::default().with_atomics(Atomics::Local))
+            .await
+            .unwrap();
         let (mut slow, mut redis) = (select(port, name).await, select(port, name).await);
         slow.expect(&[("SET z 1", "+OK")]).await;
         slow.send("EVAL while(1)do\nend 1 z").await;
@@ -126,7 +143,10 @@ async fn write_fixtures_of_0_4_0_with_strays() {
         redis.expect(&[("GET a", "$-1")]).await;
     }
 
-    client.create_namespace_with_replicas("cache", Some(Mode::Eventual), 1).await.unwrap();
+    client
+        .create_namespace("cache", NamespaceOptions::new(Mode::Eventual).with_replicas(1))
+        .await
+        .unwrap();
     let mut redis = select(port, "cache").await;
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
     redis.expect(&[("SET timer 1 PX 5000", "+OK")]).await;

@@ -4,7 +4,7 @@ use crate::compat::{TIMEOUT, client_of, mixed_cluster, released, switch};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_client::proto::{kv, raft};
-use rdb_client::{PutOptions, ReadOptions, ScanOptions};
+use rdb_client::{NamespaceOptions, PolicyChange, PutOptions, ReadOptions, ScanOptions};
 use rdb_e2e::cluster::{Cluster, DATA, META};
 use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_e2e::process::server;
@@ -61,7 +61,7 @@ async fn the_released_cli_works_with_new_stores() {
 async fn a_rolling_upgrade_under_load_loses_nothing() {
     let mut cluster = mixed_cluster(&[0, 1, 2], &[]).await;
     let client = cluster.client();
-    client.create_namespace("logs", Some(Mode::Eventual), None).await.unwrap();
+    client.create_namespace("logs", NamespaceOptions::new(Mode::Eventual)).await.unwrap();
     let strong = Workload::start(
         &cluster,
         WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() },
@@ -72,8 +72,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
         for number in (0..).take_while(|_| !done.get()) {
             pace.tick().await;
             let key = Bytes::from(format!("key-{number}"));
-            let options =
-                PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
+            let options = PutOptions::default().with_timeout(Duration::from_secs(3));
             let store = client.on_endpoint(number % 3);
             if store.put("logs", key.clone(), key.clone(), options).await.is_ok() {
                 acknowledged.borrow_mut().push(key);
@@ -152,7 +151,7 @@ async fn old_and_new_stores_agree_on_a_quota_that_races_with_protection() {
     let [new, old] = [0, 2].map(|store| client_of(cluster.addr(store)));
     for round in 0..10 {
         let name = format!("race-{round}");
-        new.create_namespace(&name, None, None).await.unwrap();
+        new.create_namespace(&name, NamespaceOptions::default()).await.unwrap();
         let (max_keys, is_done) = (Cell::new(1_000_000), Cell::new(false));
         let shrink = async || {
             while !is_done.get() {
@@ -164,7 +163,7 @@ async fn old_and_new_stores_agree_on_a_quota_that_races_with_protection() {
         };
         let protect = async {
             // A release before 0.5.0 rules it out.
-            let _ = new.set_protected(&name, true).await;
+            let _ = new.change_policies(&name, PolicyChange::default().with_protect(true)).await;
             is_done.set(true);
         };
         tokio::join!(protect, futures::future::join_all((0..8).map(|_| shrink())));

@@ -132,6 +132,6 @@ async fn lowered_limits_apply_only_to_new_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_store_takes_a_log_level_in_any_case() {
     let cluster = Cluster::start(1, &["--log-level", "INFO"]).await;
-    let changed = cluster.client().set_log_level("Warning").await.unwrap();
+    let changed = cluster.client().set_log_level(None, "Warning").await.unwrap();
     assert_eq!((changed.before.as_str(), changed.level.as_str()), ("info", "warn"));
 }

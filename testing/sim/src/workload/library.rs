@@ -41,14 +41,12 @@ type Caller = client::Client<Client>;
 
 /// Creates a client of these addresses, the preferred one first.
 pub(crate) fn connect(addresses: Vec<String>, batch: bool, sockets: Sockets) -> Client {
-    let options = ClientOptions {
-        request_timeout: TIMEOUT,
+    let options = ClientOptions::new(addresses)
+        .with_request_timeout(TIMEOUT)
         // Jitter uses the system RNG, which would make runs nondeterministic.
-        retry: RetryPolicy { jitter: false, ..RetryPolicy::default() },
-        batch,
-        ..ClientOptions::new(addresses)
-    };
-    Client::with_dial_and_token(options, Arc::new(sockets), crate::resp::ROOT_SECRET)
+        .with_retry(RetryPolicy::default().with_jitter(false))
+        .with_batch(batch);
+    Client::with_dial(options, Arc::new(sockets), Some(crate::resp::ROOT_SECRET))
         .unwrap_or_else(|error| unreachable!("simulated addresses are valid: {error}"))
 }
 
@@ -146,8 +144,7 @@ impl Library {
 
     async fn read(&mut self, caller: &mut Caller) {
         let register = caller.pick_key();
-        let options =
-            ReadOptions { session: self.registers.session.clone(), ..ReadOptions::linearizable() };
+        let options = ReadOptions::linearizable().with_session(self.registers.session.clone());
         let pending = self.registers.begin(caller.number, register, Op::Read);
         let get = caller.env.net.get(REGISTER_NAMESPACE, key(register), options);
         let result = self.call(caller, "read", get).await;
@@ -156,8 +153,7 @@ impl Library {
 
     async fn read_stale(&mut self, caller: &mut Caller) {
         let (register, began_ms) = (caller.pick_key(), caller.now_ms());
-        let options =
-            ReadOptions { session: self.registers.session.clone(), ..ReadOptions::stale() };
+        let options = ReadOptions::stale().with_session(self.registers.session.clone());
         let get = caller.env.net.get(REGISTER_NAMESPACE, key(register), options);
         if let Ok(response) = self.call(caller, "stale read", get).await {
             self.registers.check_freshness(began_ms, response);
@@ -196,12 +192,11 @@ impl Library {
     async fn delete(&mut self, caller: &mut Caller) {
         let (register, id) = (caller.pick_key(), self.request_id(caller));
         let delete = async |client: &Client| {
-            let options = WriteOptions {
-                no_request_id: id.is_none(),
-                request_id: id.clone(),
-                request_id_is_new: true,
-                timeout: None,
-            };
+            let options = WriteOptions::default()
+                .with_no_request_id(id.is_none())
+                .with_request_id(id.clone())
+                .with_request_id_is_new(true)
+                .with_timeout(None);
             client.delete(REGISTER_NAMESPACE, key(register), options).await
         };
         let pending = self.registers.begin(caller.number, register, Op::Delete);
@@ -219,12 +214,10 @@ impl Library {
     }
 
     async fn scan(&self, caller: &mut Caller) {
-        let options = ScanOptions {
-            start: key(caller.rng.random_range(0..10_000)),
-            limit: 50,
-            reverse: caller.rng.random_bool(0.3),
-            ..ScanOptions::default()
-        };
+        let options = ScanOptions::default()
+            .with_start(key(caller.rng.random_range(0..10_000)))
+            .with_limit(50)
+            .with_reverse(caller.rng.random_bool(0.3));
         // Only each page's deadline is checked. The final reads check the contents.
         let mut pages = caller.env.net.scanner(PUTS_NAMESPACE, options);
         let mut what = "scan";
@@ -237,19 +230,17 @@ impl Library {
 }
 
 fn put_options(id: Option<&Bytes>) -> PutOptions {
-    PutOptions {
-        no_request_id: id.is_none(),
-        request_id: id.cloned(),
+    PutOptions::default()
+        .with_no_request_id(id.is_none())
+        .with_request_id(id.cloned())
         // This module tracks the outcomes of earlier calls with the same id.
-        request_id_is_new: true,
-        ..PutOptions::default()
-    }
+        .with_request_id_is_new(true)
 }
 
-/// Returns the error's reason, or its kind if it has none.
+/// Returns the error's reason, or its code if it has none.
 fn reason_of(error: &ClientError) -> String {
     match error.reason {
         Some(reason) => reason.to_string(),
-        None => format!("{:?}", error.kind),
+        None => format!("{:?}", error.code),
     }
 }

@@ -56,7 +56,7 @@ impl Net {
     /// Returns a client for the named stores, which need not be running.
     pub fn client(&self, names: &[&str], mut options: ClientOptions) -> Client {
         options.endpoints = names.iter().map(|name| format!("{name}:1")).collect();
-        Client::with_dial(options, Arc::new(self.clone())).unwrap()
+        Client::with_dial(options, Arc::new(self.clone()), None).unwrap()
     }
 
     /// Starts a store in memory.

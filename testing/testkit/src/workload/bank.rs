@@ -44,11 +44,9 @@ impl Workload {
 impl History {
     /// Reads all balances. `None` is a value that is not a number.
     pub async fn balances(&self, client: &Client) -> Result<Vec<Option<u64>>, ClientError> {
-        let options = ScanOptions {
-            prefix: self.account_prefix().into(),
-            read: ReadOptions::linearizable(),
-            ..ScanOptions::default()
-        };
+        let options = ScanOptions::default()
+            .with_prefix(self.account_prefix())
+            .with_read(ReadOptions::linearizable());
         let scan = client.scan(&self.options.namespace, options);
         scan.map_ok(|it| number(&it.value).ok()).try_collect().await
     }

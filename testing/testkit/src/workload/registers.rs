@@ -80,10 +80,8 @@ impl FlareDb {
 
     /// A client that uses a single store.
     pub fn pinned(endpoint: &str, options: &WorkloadOptions) -> Result<FlareDb, Error> {
-        let client = security::client(ClientOptions {
-            request_timeout: options.timeout,
-            ..ClientOptions::new([endpoint])
-        })?;
+        let client =
+            security::client(ClientOptions::new([endpoint]).with_request_timeout(options.timeout))?;
         Ok(FlareDb::new(client, &options.namespace))
     }
 
@@ -101,11 +99,9 @@ impl FlareDb {
         for number in 0..options.clients {
             let mut local = endpoints.to_vec();
             local.rotate_left(number % endpoints.len());
-            let client = ClientOptions {
-                request_timeout: options.timeout,
-                discover: number.is_multiple_of(2),
-                ..ClientOptions::new(local)
-            };
+            let client = ClientOptions::new(local)
+                .with_request_timeout(options.timeout)
+                .with_discover(number.is_multiple_of(2));
             clients.push(FlareDb {
                 no_request_id: number % 3 == 2,
                 ..FlareDb::new(security::client(client)?, &options.namespace)
@@ -125,11 +121,11 @@ impl FlareDb {
     }
 
     fn read_options(&self) -> ReadOptions {
-        ReadOptions { consistency: self.reads, ..ReadOptions::default() }
+        ReadOptions::default().with_consistency(self.reads)
     }
 
     fn put_options(&self) -> PutOptions {
-        PutOptions { no_request_id: self.no_request_id, ..PutOptions::default() }
+        PutOptions::default().with_no_request_id(self.no_request_id)
     }
 }
 
@@ -138,7 +134,7 @@ impl From<ClientError> for CallError {
         CallError {
             reason: error
                 .reason
-                .map_or_else(|| format!("{:?}", error.kind), |reason| reason.to_string()),
+                .map_or_else(|| format!("{:?}", error.code), |reason| reason.to_string()),
             text: error.to_string(),
             not_applied: error.outcome == rdb_client::Outcome::NotApplied,
         }
@@ -177,7 +173,7 @@ impl Registers for FlareDb {
     }
 
     async fn delete(&self, key: String) -> Result<(), CallError> {
-        let options = WriteOptions { no_request_id: self.no_request_id, ..WriteOptions::default() };
+        let options = WriteOptions::default().with_no_request_id(self.no_request_id);
         let delete = self.client.delete(&self.namespace, key, options);
         Ok(delete.await.map(drop)?)
     }
@@ -190,11 +186,8 @@ impl Registers for FlareDb {
     }
 
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>, CallError> {
-        let options = ScanOptions {
-            prefix: prefix.to_owned().into(),
-            read: self.read_options(),
-            ..ScanOptions::default()
-        };
+        let options =
+            ScanOptions::default().with_prefix(prefix.to_owned()).with_read(self.read_options());
         let mut entries = self.client.scan(&self.namespace, options);
         let mut keys = BTreeSet::new();
         while let Some(entry) = entries.next().await {

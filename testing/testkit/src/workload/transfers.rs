@@ -49,8 +49,7 @@ impl Transfers {
     ) -> Result<Transfers, Error> {
         let (shared, mut tellers) = (Arc::new(Shared::default()), JoinSet::new());
         for number in 0..TELLERS {
-            let mut options =
-                ClientOptions { discover: number == 0, ..ClientOptions::new(endpoints) };
+            let mut options = ClientOptions::new(endpoints).with_discover(number == 0);
             options.endpoints.rotate_left(number as usize % endpoints.len());
             tellers.spawn(run(
                 Teller::new(number, seed),

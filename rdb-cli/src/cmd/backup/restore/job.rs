@@ -6,7 +6,7 @@ use crate::cmd::backup::format;
 use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
 use crate::output::Item;
-use rdb_client::Client;
+use rdb_client::{Client, NamespaceOptions, PolicyChange};
 use rdb_proto::backup::{self, InspectResponse, block::Kind, restore_request::Step};
 use rdb_proto::{convert, kv, raft};
 use rdb_status::text::mode;
@@ -149,8 +149,13 @@ impl Job<'_> {
         steps: impl Iterator<Item = Result<Step, Error>>,
     ) -> Result<Item, Error> {
         let (namespace, run) = (&self.summary.namespace, &self.run);
-        let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
-        let atomics = convert::atomics(namespace.policies.as_ref());
+        let saved = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
+        let policies = PolicyChange::default()
+            .with_durability(saved.durability)
+            .with_max_lag(Duration::from_millis(saved.max_lag_ms))
+            .with_ttl(Duration::from_millis(saved.ttl_ms))
+            .with_conflict_log_bytes(saved.conflict_log_bytes)
+            .with_atomics(convert::atomics(namespace.policies.as_ref()));
         let replicas = replicas_for(namespace, max_replicas);
         if let Some(wanted) = namespace.replicas.filter(|it| *it > max_replicas) {
             let (name, why) = (
@@ -168,16 +173,11 @@ impl Job<'_> {
         let sharded = self.sharding == Some(Sharding::RANGES);
         let exists = convert::mode(run.target.mode).is_some();
         if !exists {
-            let policies = convert::policies_to_wire(&policies);
-            let request = raft::CreateNamespaceRequest {
-                name: run.name.clone(),
-                mode: convert::mode_to_wire(Mode::Strong),
-                policies: Some(raft::Policies { atomics: atomics.to_string(), ..policies }),
-                replicas,
-                sharded,
-                slot_shards: self.sharding.unwrap_or_default().slot_shards(),
-            };
-            client.create_namespace_from(request).await?;
+            let options = NamespaceOptions::new(Mode::Strong)
+                .with_policies(policies.clone())
+                .with_replicas(replicas)
+                .with_sharding(self.sharding);
+            client.create_namespace(&run.name, options).await?;
         } else if !run.target.restoring {
             let existing = client.describe_namespace(&run.name).await?;
             if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
@@ -193,7 +193,12 @@ impl Job<'_> {
         let replicas = replicas.filter(|_| exists && namespace.replicas.is_some());
         if let Some(replicas) = replicas.filter(|it| *it != run.target.replicas) {
             if replicas == 1 {
-                client.set_max_unreplicated(&run.name, Duration::ZERO).await?;
+                client
+                    .change_policies(
+                        &run.name,
+                        PolicyChange::default().with_max_unreplicated(Duration::ZERO),
+                    )
+                    .await?;
             }
             client.set_replicas(&run.name, replicas, false).await?;
         }
@@ -206,13 +211,18 @@ impl Job<'_> {
 
         let records = std::iter::from_fn(|| steps.next_if(is_records));
         let (expired, _) = run.load(client, records).await?;
-        client.update_namespace(&run.name, policies).await?;
-        client.set_atomics(&run.name, atomics).await?;
-        client.set_reads(&run.name, convert::reads(namespace.policies.as_ref())).await?;
         let bounds = rdb_proto::policies::Bounds::of(namespace.policies.as_ref());
-        client.set_max_staleness(&run.name, bounds.max_staleness.unwrap_or_default()).await?;
+        let policies = policies
+            .with_reads(convert::reads(namespace.policies.as_ref()))
+            .with_max_staleness(bounds.max_staleness.unwrap_or_default())
+            .with_keyspace_events(namespace.keyspace_events.clone());
+        client.change_policies(&run.name, policies).await?;
         match client
-            .set_max_unreplicated(&run.name, bounds.max_unreplicated.unwrap_or_default())
+            .change_policies(
+                &run.name,
+                PolicyChange::default()
+                    .with_max_unreplicated(bounds.max_unreplicated.unwrap_or_default()),
+            )
             .await
         {
             // The namespace has only one replica here.
@@ -224,7 +234,6 @@ impl Job<'_> {
             }
             result => drop(result?),
         }
-        client.set_keyspace_events(&run.name, &namespace.keyspace_events).await?;
         if !namespace.libraries.is_empty() {
             add_libraries(client, &run.name, &namespace.libraries).await?;
         }
@@ -241,12 +250,10 @@ impl Job<'_> {
             let evicts =
                 client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evicts());
             match client.set_quota(request).await {
-                Err(error) if error.metadata.contains_key("protected") && !evicts => {
-                    exit::note(&format!(
-                        "flaredb: {} is restored without the backup's quota: {error}",
-                        run.name
-                    ))
-                }
+                Err(error) if error.is_protected() && !evicts => exit::note(&format!(
+                    "flaredb: {} is restored without the backup's quota: {error}",
+                    run.name
+                )),
                 result => drop(result?),
             }
         } else if let Some(quota) = client.describe_namespace(&run.name).await?.quota {
@@ -264,7 +271,7 @@ impl Job<'_> {
         }
         // A restore never removes protection. It follows the quota, because a protected namespace cannot start to evict.
         if namespace.policies.as_ref().is_some_and(raft::Policies::protect) {
-            client.set_protected(&run.name, true).await?;
+            client.change_policies(&run.name, PolicyChange::default().with_protect(true)).await?;
         }
         run.load(client, steps).await?;
         run.switch_to(client, namespace.mode).await?;

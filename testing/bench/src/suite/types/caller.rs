@@ -9,6 +9,7 @@ use crate::host::SystemCalls;
 use crate::record::Record;
 use crate::resp::Driver;
 use crate::valkey::SYNCED_VALKEY;
+use rdb_client::PolicyChange;
 use rdb_testkit::Error;
 use rdb_types::Reads;
 
@@ -66,7 +67,11 @@ pub(super) async fn measure(testbed: &Testbed<'_>, record: &mut Record) -> Resul
     testbed.repeat(record, "1600 pipelined HINCRBY of different hashes", &lines).await?;
 
     let (System { servers, addrs }, workload) = (&testbed.ours, name("GET with a lease", stores));
-    testbed.stores.client.set_reads(NAMESPACE, Reads::Lease).await?;
+    testbed
+        .stores
+        .client
+        .change_policies(NAMESPACE, PolicyChange::default().with_reads(Reads::Lease))
+        .await?;
     for round in testbed.suite.rounds.each() {
         record
             .sample(round, &workload, &servers.name, servers, driver.timed(addrs[0], GET))

@@ -9,9 +9,9 @@ use crate::record::{Record, SETTLE_AFTER_PRELOAD};
 use crate::resp::Driver;
 use crate::summary::Line;
 use crate::valkey::SINGLE_KVROCKS;
+use rdb_client::{NamespaceOptions, Sharding};
 use rdb_load::Measurement;
 use rdb_proto::placement::EnablePlacementRequest;
-use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_testkit::Error;
 use std::time::Duration;
 
@@ -85,9 +85,8 @@ pub(super) async fn pipelines(testbed: &Testbed<'_>, record: &mut Record) -> Res
         .client
         .enable_placement(EnablePlacementRequest { dry_run: false, default_replicas: None })
         .await?;
-    let request =
-        CreateNamespaceRequest { name: SHARDED.to_owned(), sharded: true, ..Default::default() };
-    stores.client.create_namespace_from(request).await?;
+    let options = NamespaceOptions::default().with_sharding(Sharding::RANGES);
+    stores.client.create_namespace(SHARDED, options).await?;
     for key in ["hash:25", "hash:50", "hash:75"] {
         while !stores.client.split_namespace(SHARDED, key).await?.is_finished {}
     }

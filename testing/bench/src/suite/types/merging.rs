@@ -5,6 +5,7 @@ use super::data::{Loader, TIMEOUT};
 use super::{System, Testbed};
 use crate::floor::{Bound, Floor};
 use crate::record::Record;
+use rdb_client::PolicyChange;
 use rdb_testkit::Error;
 use rdb_testkit::wait::eventually;
 use rdb_types::{Atomics, Durability};
@@ -48,7 +49,7 @@ async fn create_namespace(testbed: &Testbed<'_>) -> Result<(), Error> {
     eventually(TIMEOUT, "the cluster accepts the policy", async || {
         stores
             .client
-            .set_atomics(NAMESPACE, Atomics::Local)
+            .change_policies(NAMESPACE, PolicyChange::default().with_atomics(Atomics::Local))
             .await
             .map_err(|error| error.to_string())
     })

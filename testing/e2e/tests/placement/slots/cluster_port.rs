@@ -1,6 +1,7 @@
 //! Tests what Redis clients see of shards of slots.
 
 use super::*;
+use rdb_client::PolicyChange;
 use rdb_e2e::cluster::SLOW_ELECTIONS;
 use rdb_types::Mode;
 use std::collections::BTreeSet;
@@ -177,7 +178,11 @@ async fn each_owner_serves_and_counts_its_own_shards() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_waiters_and_caches_follow_a_new_owner() {
     let stores = Stores::start(3, &SLOW_ELECTIONS, "--slot-shards 4").await;
-    stores.admin.set_keyspace_events(NAME, "E$").await.unwrap();
+    stores
+        .admin
+        .change_policies(NAME, PolicyChange::default().with_keyspace_events("E$".to_owned()))
+        .await
+        .unwrap();
     let (owners, mut writer) = (stores.owners().await, stores.connect(0).await);
     let (old, new) = (owners[3], (owners[3] + 1) % 3);
     let listen = async |store| {

@@ -96,11 +96,9 @@ async fn scans_and_exports_are_ordered_and_see_one_snapshot_of_each_slot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_read_their_writes_in_every_shard_and_conflicts_are_restored() {
     let stores = Stores::start(3, &[], "--slot-shards 4 --mode eventual").await;
-    let options = ClientOptions {
-        discover: false,
-        request_timeout: Duration::from_secs(5),
-        ..ClientOptions::new(stores.cluster.endpoints())
-    };
+    let options = ClientOptions::new(stores.cluster.endpoints())
+        .with_discover(false)
+        .with_request_timeout(Duration::from_secs(5));
     let session = Client::new(options).unwrap().session();
     let [first, last] = [Plain::on(&stores.cluster, 0).await, Plain::on(&stores.cluster, 2).await]
         .map(|it| it.namespace(NAME));

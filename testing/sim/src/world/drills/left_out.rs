@@ -109,7 +109,7 @@ impl World {
         let restore = async || {
             let restored = operator
                 .cli(store)?
-                .restore_conflicts(NAME, key, false)
+                .restore_conflicts(NAME, rdb_client::ConflictSelection::prefix(key), false)
                 .await
                 .map_err(|it| it.message)?;
             let read = operator
@@ -135,7 +135,11 @@ impl World {
             self.command(async || {
                 operator
                     .cli(store)?
-                    .restore_conflicts(NAME, "y", if_untouched)
+                    .restore_conflicts(
+                        NAME,
+                        rdb_client::ConflictSelection::prefix("y"),
+                        if_untouched,
+                    )
                     .await
                     .map(drop)
                     .map_err(|it| it.message)
