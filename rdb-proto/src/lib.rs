@@ -60,12 +60,12 @@ mod flaredb {
     }
     pub mod placement {
         pub mod v1 {
-            tonic::include_proto!("defaults/flaredb.placement.v1");
+            tonic::include_proto!("flaredb.placement.v1");
         }
     }
     pub mod auth {
         pub mod v1 {
-            tonic::include_proto!("defaults/flaredb.auth.v1");
+            tonic::include_proto!("flaredb.auth.v1");
         }
     }
     pub mod archive {
@@ -80,7 +80,7 @@ mod flaredb {
     }
     pub mod admin {
         pub mod v1 {
-            tonic::include_proto!("defaults/flaredb.admin.v1");
+            tonic::include_proto!("flaredb.admin.v1");
         }
     }
 }
@@ -125,6 +125,9 @@ mod sharding;
 pub use quota::EVICTION_POLICIES;
 mod slow_request;
 mod txn;
+
+/// The paths of the methods that are declared with `NO_SIDE_EFFECTS`. Their timeouts report no outcome.
+pub const READ_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/read_methods.rs"));
 
 /// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -9,7 +9,7 @@ const MAX_PREFIX_BYTES: usize = 1024;
 
 /// Formats random bytes as a token's secret. The prefix lets secret scanners recognize it.
 pub fn secret(random: [u8; 32]) -> String {
-    random.iter().fold("fdb_".to_owned(), |text, byte| text + &format!("{byte:02x}"))
+    format!("fdb_{}", hex::encode(random))
 }
 
 /// A level of access to a namespace. Each includes the ones before it.

@@ -69,14 +69,10 @@ impl From<raft::Checkpoint> for Checkpoint {
             at_ms: it.at_ms.into(),
             vector: parts.map(|part| (part.origin, part.sequence.into())).collect(),
             applied_index: it.applied_index.into(),
-            digest: hexadecimal(&it.digest),
+            digest: hex::encode(&it.digest),
             keys: it.keys.into(),
         }
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// An origin whose writes are held back because their timestamps exceed the allowed clock skew.
@@ -111,7 +107,7 @@ impl From<raft::ReplicaStatus> for Replica {
             lag_ms: it.lag_ms.into(),
             vector: vector.map(|(origin, sequence)| (origin, sequence.into())).collect(),
             applied_index: it.applied_index.into(),
-            digest: hexadecimal(&it.digest),
+            digest: hex::encode(&it.digest),
             checkpoint: it.checkpoint.map(Checkpoint::from),
             epoch: it.epoch.into(),
             keys: it.keys.into(),

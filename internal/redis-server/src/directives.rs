@@ -6,6 +6,7 @@ mod table;
 
 use rdb_proto::raft::SetQuota;
 use rdb_types::keyspace::Classes;
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub enum Treatment {
     /// It takes effect.
     Mapped,
     /// It is accepted and has no effect. `CONFIG GET` shows this value until another is set.
-    Needless(&'static str),
+    Needless(Value),
     /// Only the harmless values are accepted.
     Refused {
         /// The first is what `CONFIG GET` shows.
@@ -32,13 +33,38 @@ pub enum Treatment {
     },
 }
 
+/// The type of a needless directive, with its default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Value {
+    /// `yes` or `no`.
+    Switch(bool),
+    /// A number, a percentage or a size.
+    Number(i64),
+    /// Any one word.
+    Text(&'static str),
+    /// One of these words.
+    Choice(&'static str, &'static [&'static str]),
+    /// Several numbers, or these words.
+    List(&'static str, &'static [&'static str]),
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Value::Switch(is_on) => f.write_str(if is_on { "yes" } else { "no" }),
+            Value::Number(number) => number.fmt(f),
+            Value::Text(text) | Value::Choice(text, _) | Value::List(text, _) => f.write_str(text),
+        }
+    }
+}
+
 /// Every directive.
 pub fn all() -> impl Iterator<Item = (&'static str, Treatment)> {
-    let mapped = table::MAPPED.split(' ').map(|name| (name, Treatment::Mapped));
+    let mapped = table::MAPPED.iter().map(|&name| (name, Treatment::Mapped));
     let refused = table::REFUSED.iter();
     let refused =
         refused.map(|&(name, harmless, remedy)| (name, Treatment::Refused { harmless, remedy }));
-    let needless = table::NEEDLESS.split(';').filter_map(|it| it.split_once('='));
+    let needless = table::NEEDLESS.iter().copied();
     mapped.chain(refused).chain(needless.map(|(name, value)| (name, Treatment::Needless(value))))
 }
 
@@ -51,48 +77,45 @@ pub fn find(name: &str) -> Option<(&'static str, Treatment)> {
 ///
 /// A directive without effect is checked too, because a misplaced word among its values may be a file or a password.
 pub fn check(name: &str, treatment: Treatment, values: &[&str]) -> Result<(), String> {
-    let words_of =
-        |table: &[(&str, &'static str)]| table.iter().find(|it| it.0 == name).map(|it| it.1);
     let is_among =
-        |words: &str, word: &str| words.split(' ').any(|it| it.eq_ignore_ascii_case(word));
+        |words: &[&str], word: &str| words.iter().any(|it| it.eq_ignore_ascii_case(word));
     let is_number =
         |word: &str| word.trim_end_matches('%').parse::<f64>().is_ok() || size(word).is_ok();
     let expect = |is_valid: bool, what: &str| match is_valid {
         true => Ok(()),
         false => Err(format!("argument(s) must be {what}")),
     };
-    match (treatment, words_of(table::LISTS), values) {
-        (Treatment::Refused { harmless, remedy }, ..) => {
+    let choose = |choices: &[&str], word| {
+        expect(is_among(choices, word), &format!("one of these: {}", choices.join(" ")))
+    };
+    match (treatment, values) {
+        (Treatment::Refused { harmless, remedy }, _) => {
             match harmless.iter().any(|it| it.eq_ignore_ascii_case(&values.join(" "))) {
                 true => Ok(()),
                 false => Err(format!("FlareDB does not support this: {remedy}")),
             }
         }
-        (_, Some(keywords), _) => {
+        (Treatment::Needless(Value::List(_, keywords)), _) => {
             let mut words = values.iter().flat_map(|it| it.split_whitespace());
-            let expected = format!("numbers, or among these: {keywords}");
+            let expected = format!("numbers, or among these: {}", keywords.join(" "));
             let expected = if keywords.is_empty() { "numbers" } else { &expected };
             expect(words.all(|it| is_number(it) || is_among(keywords, it)), expected)
         }
         // Only the last `bind` is resolved, so the others could hide a file, or a line that has been joined to them.
         _ if matches!(name, "bind" | "rdma-bind") => {
             let is_misplaced = |word: &&str| {
-                word.ends_with(".conf") || is_among("aclfile include requirepass user", word)
+                word.ends_with(".conf")
+                    || is_among(&["aclfile", "include", "requirepass", "user"], word)
             };
             expect(!values.iter().any(is_misplaced), "addresses")
         }
         _ if name == "user" => Ok(()),
-        (_, _, [] | [_, _, ..]) => Err("it takes one value".to_owned()),
-        (_, _, [value]) => match (words_of(table::CHOICES), treatment) {
-            (Some(choices), _) => {
-                expect(is_among(choices, value), &format!("one of these: {choices}"))
-            }
-            (_, Treatment::Needless(default)) if switch(default).is_ok() => switch(value).map(drop),
-            (_, Treatment::Needless(default)) if is_number(default) => {
-                expect(is_number(value), "a number")
-            }
-            _ => Ok(()),
-        },
+        (_, [] | [_, _, ..]) => Err("it takes one value".to_owned()),
+        (_, [word]) if name == "supervised" => choose(&["no", "auto", "systemd", "upstart"], word),
+        (Treatment::Needless(Value::Choice(_, choices)), [word]) => choose(choices, word),
+        (Treatment::Needless(Value::Switch(_)), [word]) => switch(word).map(drop),
+        (Treatment::Needless(Value::Number(_)), [word]) => expect(is_number(word), "a number"),
+        (_, [_]) => Ok(()),
     }
 }
 
@@ -207,5 +230,13 @@ mod tests {
         let names = std::collections::BTreeSet::from_iter(all().map(|it| it.0));
         assert_eq!(names.len(), all().count());
         assert!(names.iter().all(|it| !it.is_empty() && !it.contains(' ')), "{names:?}");
+    }
+
+    #[test]
+    fn each_needless_directive_accepts_its_default() {
+        for &(name, value) in table::NEEDLESS {
+            let checked = check(name, Treatment::Needless(value), &[&value.to_string()]);
+            assert_eq!(checked, Ok(()), "{name}");
+        }
     }
 }

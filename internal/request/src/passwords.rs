@@ -32,10 +32,6 @@ const REST: u32 = 3;
 const MAX_RIGHT: usize = 50_000;
 const MAX_OTHERS: usize = 1024;
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Reads `N` bytes in lower-case hexadecimal.
 pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     let digit = |it: u8| b"0123456789abcdef".iter().position(|digit| *digit == it);
@@ -46,7 +42,7 @@ pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
 
 /// Formats random bytes as a salt.
 pub fn salt(random: [u8; 16]) -> String {
-    format!("{SCHEME}{}", hex(&random))
+    format!("{SCHEME}{}", hex::encode(&random))
 }
 
 /// Hashes the SHA-256 hash of a password. It takes tens of milliseconds.
@@ -58,7 +54,7 @@ pub fn slow_hash(salt: &str, password: &Hash) -> Hash {
 
 /// The stored form of a password.
 pub fn stored(salt: &str, slow_hash: &Hash) -> String {
-    format!("{salt}${}", hex(slow_hash))
+    format!("{salt}${}", hex::encode(slow_hash))
 }
 
 /// The inverse of [`stored`].

@@ -27,8 +27,7 @@ pub struct Issued {
 pub fn authority(expires: SystemTime) -> Result<Issued, Error> {
     let key = KeyPair::generate()?;
     // CAs in one bundle need different names.
-    let unique: String =
-        key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let unique: String = hex::encode(Vec::from_iter(key.der_bytes().iter().copied().rev().take(4)));
     let mut params = params(&format!("FlareDB CA {unique}"), expires);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -54,7 +54,7 @@ impl Verify {
         for region in &comparison.regions {
             for replica in &region.replicas {
                 let store = replica.store_id;
-                let digest = hexadecimal(&replica.digest);
+                let digest = hex::encode(&replica.digest);
                 let position = region.position_of(replica);
                 let state = region.state_of(replica);
                 let mut item = Item {
@@ -176,8 +176,4 @@ fn report(name: &str, comparison: &Comparison, timeout: Duration) -> ExitCode {
             ExitCode::from(exit::UNAVAILABLE)
         }
     }
-}
-
-pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

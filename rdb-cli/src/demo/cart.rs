@@ -4,7 +4,6 @@ use super::cluster::{Cluster, TIMEOUT};
 use super::hash::{self, Merged};
 use super::screen::{Screen, grouped, spent};
 use crate::cmd::verify::compare::{self, Comparison};
-use crate::cmd::verify::hexadecimal;
 use crate::exit::Error;
 use bytes::Bytes;
 use rdb_testkit::wait::eventually;
@@ -187,7 +186,7 @@ pub(super) async fn gather(
         let digests = comparison.regions.iter().filter_map(|region| {
             let mut replicas = region.replicas.iter();
             let replica = replicas.find(|it| it.store_id == u32::from(store.get()))?;
-            let digest = hexadecimal(&replica.digest);
+            let digest = hex::encode(&replica.digest);
             Some((region.id, region.position_of(replica), digest))
         });
         replicas.push(cluster.replica(store, NAMESPACE, Ok(digests.collect())).await?);

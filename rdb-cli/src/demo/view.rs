@@ -67,7 +67,7 @@ impl View {
             .filter_map(|(_, report)| {
                 let of_namespace = |namespace: &&NamespaceReport| namespace.namespace_id == id;
                 let digest = &report.namespaces.iter().find(of_namespace)?.digest;
-                let hex = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                let hex = hex::encode(digest);
                 Some((report.region_id, report.applied_index, hex))
             })
             .collect();

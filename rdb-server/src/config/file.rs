@@ -1,7 +1,7 @@
 //! Parses the TOML file into settings with line numbers.
 //!
 //! Every error has a line number, and all errors in a well-formed file are reported. Invalid TOML
-//! yields no settings, because guessing would only add misleading errors.
+//! yields the parser's first error and no settings, because guessing would only add misleading errors.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,52 +14,22 @@ use super::domain::{is_namespace_name, parse_store_id};
 use super::error::{Origin, Problem};
 use super::keys::{self, NAMESPACES, PEERS, SECTIONS, dotted};
 use super::layer::{Layer, NAMESPACES_TABLE, Target, illegal_name, illegal_store_id};
-use super::outline::Outline;
 use super::suggest::nearest;
 use super::value::Value;
 
 /// Parses the text of a file. `path` is used in error messages.
 pub(crate) fn read(path: &Path, text: &str) -> Layer {
-    let (root, parse_errors) = DeTable::parse_recoverable(text);
     let mut reader = Reader { path: Arc::new(path.to_owned()), text, layer: Layer::default() };
-    let outline = Outline::of(text);
-    let mut is_toml = true;
-    let mut last_line = 0;
-    let mut duplicate_paths: Vec<String> = Vec::new();
-    for parse_error in &parse_errors {
-        let span = parse_error.span().unwrap_or(0..0);
-        let line = reader.line(&span);
-        let error_kind = SyntaxErrorKind::of(parse_error);
-        let duplicate = error_kind == SyntaxErrorKind::DuplicateKey;
-        // The parser's span is a key only for a duplicate-key error.
-        let token = text.get(span).filter(|_| duplicate).unwrap_or_default();
-        let location = outline.location(line, token);
-        is_toml &= duplicate;
-        // The parser may report one mistake several times, so keep only the first error on a line. Likewise, report a
-        // duplicate section but not its keys.
-        let is_inside = |path: &String| {
-            location.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
-        };
-        if (line == last_line && !duplicate) || duplicate_paths.iter().any(is_inside) {
-            continue;
+    match DeTable::parse(text) {
+        Ok(root) => reader.root(root.get_ref()),
+        Err(error) => {
+            // The error's `Display` quotes the line, which may hold a password.
+            let span = error.span().unwrap_or(0..0);
+            let before = text.get(..span.start).unwrap_or(text);
+            let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+            let problem = Problem::Syntax(format!("{} (column {column})", error.message()));
+            reader.layer.error(reader.at(reader.line(&span)), "", problem);
         }
-        last_line = line;
-        let problem = if duplicate {
-            duplicate_paths.push(location.path.clone());
-            Problem::Duplicate {
-                what: location.noun(),
-                first_line: outline.first_line(&location, line),
-            }
-        } else {
-            let lookalike = text.lines().nth(line - 1).and_then(lookalike);
-            Problem::Syntax(lookalike.unwrap_or_else(|| {
-                syntax_message(error_kind, parse_error.message(), outline.value(line))
-            }))
-        };
-        reader.layer.error(reader.at(line), location.path, problem);
-    }
-    if is_toml {
-        reader.root(root.get_ref());
     }
     reader.layer.settings.sort_by(|a, b| a.origin.cmp(&b.origin));
     reader.layer
@@ -88,60 +58,6 @@ pub(crate) fn not_utf8(path: &Path, bytes: &[u8], invalid_offset: usize) -> Laye
     };
     layer.error(origin, "", problem);
     layer
-}
-
-/// Names a character that copying from a web page or a word processor put in place of TOML syntax.
-fn lookalike(line: &str) -> Option<String> {
-    let syntax = line.split(['"', '\'', '#']).next()?;
-    syntax.chars().find_map(|c| {
-        let (what, remedy) = match c {
-            '\u{2018}'..='\u{201f}' => ("a typographic quote", "replace it with \""),
-            '\u{200b}' => ("an invisible character", "delete it"),
-            _ if c.is_whitespace() && !c.is_ascii() => {
-                ("a special space", "replace it with a plain one")
-            }
-            _ => return None,
-        };
-        Some(format!("this line has {what} (U+{:04X}): {remedy}", u32::from(c)))
-    })
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SyntaxErrorKind {
-    DuplicateKey,
-    BadValue,
-    Other,
-}
-
-impl SyntaxErrorKind {
-    /// Classifies an error by its message, because the `toml` crate has no error kinds.
-    fn of(error: &toml::de::Error) -> SyntaxErrorKind {
-        let starts_with = |prefix: &str| error.message().starts_with(prefix);
-        if starts_with("duplicate key") {
-            SyntaxErrorKind::DuplicateKey
-        } else if starts_with("invalid ") || starts_with("string values must be quoted") {
-            // The parser takes `heartbeat = 50ms` and `addr = 127.0.0.1:50051` for malformed numbers.
-            SyntaxErrorKind::BadValue
-        } else {
-            SyntaxErrorKind::Other
-        }
-    }
-}
-
-/// Returns the parser's message, or a clearer one if the mistake is recognizable.
-fn syntax_message(error_kind: SyntaxErrorKind, parse_error: &str, value: Option<&str>) -> String {
-    match value {
-        Some("") => "the value is missing".to_owned(),
-        Some(value)
-            if error_kind == SyntaxErrorKind::BadValue
-                && !value.starts_with(['"', '\'', '[', '{'])
-                && value.contains(|c: char| c.is_alphabetic() || matches!(c, '.' | ':' | '/')) =>
-        {
-            // The value is not shown, because it may be a password.
-            "text needs quotes".to_owned()
-        }
-        _ => parse_error.to_owned(),
-    }
 }
 
 struct Reader<'a> {

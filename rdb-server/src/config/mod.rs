@@ -4,7 +4,7 @@
 //! [`Host`] as arguments.
 //!
 //! ```text
-//! file.rs (+ outline.rs) ┐
+//! file.rs                ┐
 //! env.rs                 ├─> settings ──> layer.rs ──> host.rs ──> check.rs ──> Config (schema.rs)
 //! flags.rs (+ cli.rs)    ┘   one row each of keys.rs; value.rs and units.rs read the values
 //! ```
@@ -26,7 +26,6 @@ mod flags;
 mod host;
 mod keys;
 mod layer;
-mod outline;
 mod print;
 mod redis;
 mod reload;

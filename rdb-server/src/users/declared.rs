@@ -270,5 +270,5 @@ fn print_of(words: &[Bytes], slow_hash: impl Fn(&Hash) -> Hash) -> String {
         _ => word.to_vec(),
     });
     let sha = hash(&Vec::from_iter(words).join(&b' '));
-    sha[..12].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&sha[..12])
 }

@@ -46,7 +46,7 @@ fn other_protocols_get_only_what_every_command_could_do() {
 fn a_password_is_the_same_in_each_of_its_forms_and_no_error_shows_it() {
     let row = edit(None, ">secret").unwrap();
     let stored = row.user.clone().unwrap().passwords.concat();
-    let sha = hash(b"secret").map(|it| format!("{it:02x}")).concat();
+    let sha = hex::encode(hash(b"secret"));
     assert!(
         !stored.contains(&sha)
             && stored != edit(None, ">secret").unwrap().user.unwrap().passwords[0]

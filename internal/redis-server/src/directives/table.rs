@@ -1,13 +1,43 @@
 //! The table that says of each directive whether it is mapped, needless or refused.
 
+use super::Value::{self, Choice, List, Number, Switch, Text};
+
 /// These set a key of FlareDB's configuration, or decide how the process starts.
-pub(super) const MAPPED: &str = "\
-    aclfile appenddirname appendfilename availability-zone bind busy-reply-threshold \
-    commandlog-execution-slower-than commandlog-slow-execution-max-len daemonize databases \
-    dbfilename dir include latency-monitor-threshold logfile loglevel lua-time-limit maxclients \
-    maxmemory maxmemory-policy notify-keyspace-events pidfile port protected-mode \
-    proto-max-bulk-len requirepass slowlog-log-slower-than slowlog-max-len supervised timeout \
-    unixsocket unixsocketperm user";
+pub(super) const MAPPED: &[&str] = &[
+    "aclfile",
+    "appenddirname",
+    "appendfilename",
+    "availability-zone",
+    "bind",
+    "busy-reply-threshold",
+    "commandlog-execution-slower-than",
+    "commandlog-slow-execution-max-len",
+    "daemonize",
+    "databases",
+    "dbfilename",
+    "dir",
+    "include",
+    "latency-monitor-threshold",
+    "logfile",
+    "loglevel",
+    "lua-time-limit",
+    "maxclients",
+    "maxmemory",
+    "maxmemory-policy",
+    "notify-keyspace-events",
+    "pidfile",
+    "port",
+    "protected-mode",
+    "proto-max-bulk-len",
+    "requirepass",
+    "slowlog-log-slower-than",
+    "slowlog-max-len",
+    "supervised",
+    "timeout",
+    "unixsocket",
+    "unixsocketperm",
+    "user",
+];
 
 /// These are accepted with one of the harmless values, and are otherwise refused for this reason.
 pub(super) const REFUSED: &[(&str, &[&str], &str)] = &[
@@ -59,95 +89,215 @@ pub(super) const REFUSED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// The directives without effect that take one of these words. Any other has the type of its first value in [`NEEDLESS`].
-pub(super) const CHOICES: &[(&str, &str)] = &[
-    ("appendfsync", "always everysec no"),
-    ("enable-debug-command", "yes no local"),
-    ("enable-module-command", "yes no local"),
-    ("enable-protected-configs", "yes no local"),
-    ("oom-score-adj", "yes no relative absolute"),
-    ("sanitize-dump-payload", "yes no clients"),
-    ("supervised", "no auto systemd upstart"),
-    ("tls-auth-clients", "yes no optional"),
+/// These tune something that FlareDB lacks or does by itself, or apply only with a refused directive.
+#[rustfmt::skip]
+pub(super) const NEEDLESS: &[(&str, Value)] = &[
+    ("acllog-max-len", Number(128)),
+    ("active-defrag-cycle-max", Number(25)),
+    ("active-defrag-cycle-min", Number(1)),
+    ("active-defrag-cycle-us", Number(500)),
+    ("active-defrag-ignore-bytes", Number(104857600)),
+    ("active-defrag-max-scan-fields", Number(1000)),
+    ("active-defrag-threshold-lower", Number(10)),
+    ("active-defrag-threshold-upper", Number(100)),
+    ("active-expire-effort", Number(1)),
+    ("activedefrag", Switch(false)),
+    ("activerehashing", Switch(true)),
+    ("always-show-logo", Switch(false)),
+    ("aof-load-corrupt-tail-max-size", Number(0)),
+    ("aof-load-truncated", Switch(true)),
+    ("aof-rewrite-cpulist", Text("")),
+    ("aof-rewrite-incremental-fsync", Switch(true)),
+    ("aof-timestamp-enabled", Switch(false)),
+    ("aof-use-rdb-preamble", Switch(true)),
+    ("aof_rewrite_cpulist", Text("")),
+    ("appendfsync", Choice("always", &["always", "everysec", "no"])),
+    ("appendonly", Switch(true)),
+    ("auto-aof-rewrite-min-size", Number(67108864)),
+    ("auto-aof-rewrite-percentage", Number(100)),
+    ("bgsave-cpulist", Text("")),
+    ("bgsave_cpulist", Text("")),
+    ("bind-source-addr", Text("")),
+    ("bio-cpulist", Text("")),
+    ("bio_cpulist", Text("")),
+    ("client-output-buffer-limit", List("normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60", &["normal", "pubsub", "replica", "slave"])),
+    ("client-query-buffer-limit", Number(1073741824)),
+    ("cluster-allow-pubsubshard-when-down", Switch(true)),
+    ("cluster-allow-reads-when-down", Switch(false)),
+    ("cluster-allow-replica-migration", Switch(true)),
+    ("cluster-announce-bus-port", Number(0)),
+    ("cluster-announce-client-ipv4", Text("")),
+    ("cluster-announce-client-ipv6", Text("")),
+    ("cluster-announce-client-port", Number(0)),
+    ("cluster-announce-client-tls-port", Number(0)),
+    ("cluster-announce-hostname", Text("")),
+    ("cluster-announce-human-nodename", Text("")),
+    ("cluster-announce-ip", Text("")),
+    ("cluster-announce-port", Number(0)),
+    ("cluster-announce-tls-port", Number(0)),
+    ("cluster-blacklist-ttl", Number(60)),
+    ("cluster-compatibility-sample-ratio", Number(0)),
+    ("cluster-config-file", Text("nodes.conf")),
+    ("cluster-config-save-behavior", Text("sync")),
+    ("cluster-databases", Number(1)),
+    ("cluster-link-sendbuf-limit", Number(0)),
+    ("cluster-manual-failover-timeout", Number(5000)),
+    ("cluster-migration-barrier", Number(1)),
+    ("cluster-node-timeout", Number(15000)),
+    ("cluster-port", Number(0)),
+    ("cluster-preferred-endpoint-type", Text("ip")),
+    ("cluster-replica-no-failover", Switch(false)),
+    ("cluster-replica-validity-factor", Number(10)),
+    ("cluster-require-full-coverage", Switch(true)),
+    ("cluster-slave-no-failover", Switch(false)),
+    ("cluster-slave-validity-factor", Number(10)),
+    ("cluster-slot-migration-log-max-len", Number(1000)),
+    ("cluster-slot-stats-enabled", Switch(false)),
+    ("commandlog-large-reply-max-len", Number(128)),
+    ("commandlog-large-request-max-len", Number(128)),
+    ("commandlog-reply-larger-than", Number(1048576)),
+    ("commandlog-request-larger-than", Number(1048576)),
+    ("crash-log-enabled", Switch(true)),
+    ("crash-memcheck-enabled", Switch(true)),
+    ("disable-thp", Switch(true)),
+    ("dual-channel-replication-enabled", Switch(false)),
+    ("dynamic-hz", Switch(true)),
+    ("enable-debug-command", Choice("no", &["yes", "no", "local"])),
+    ("enable-module-command", Choice("no", &["yes", "no", "local"])),
+    ("enable-protected-configs", Choice("no", &["yes", "no", "local"])),
+    ("events-per-io-thread", Number(2)),
+    ("extended-redis-compatibility", Switch(false)),
+    ("gopher-enabled", Switch(false)),
+    ("hash-max-listpack-entries", Number(512)),
+    ("hash-max-listpack-value", Number(64)),
+    ("hash-max-ziplist-entries", Number(512)),
+    ("hash-max-ziplist-value", Number(64)),
+    ("hash-seed", Text("")),
+    ("hide-user-data-from-log", Switch(true)),
+    ("hll-sparse-max-bytes", Number(3000)),
+    ("hz", Number(10)),
+    ("ignore-warnings", Text("")),
+    ("io-threads", Number(1)),
+    ("io-threads-do-reads", Switch(false)),
+    ("jemalloc-bg-thread", Switch(true)),
+    ("key-load-delay", Number(0)),
+    ("latency-tracking", Switch(true)),
+    ("latency-tracking-info-percentiles", List("50 99 99.9", &[])),
+    ("lazyfree-lazy-eviction", Switch(true)),
+    ("lazyfree-lazy-expire", Switch(true)),
+    ("lazyfree-lazy-server-del", Switch(true)),
+    ("lazyfree-lazy-user-del", Switch(true)),
+    ("lazyfree-lazy-user-flush", Switch(true)),
+    ("lfu-decay-time", Number(1)),
+    ("lfu-log-factor", Number(10)),
+    ("list-compress-depth", Number(0)),
+    ("list-max-listpack-size", Number(-2)),
+    ("list-max-ziplist-entries", Number(512)),
+    ("list-max-ziplist-size", Number(-2)),
+    ("list-max-ziplist-value", Number(64)),
+    ("locale-collate", Text("")),
+    ("log-format", Text("legacy")),
+    ("log-timestamp-format", Text("legacy")),
+    ("lookahead", Number(16)),
+    ("masterauth", Text("")),
+    ("masteruser", Text("")),
+    ("max-new-connections-per-cycle", Number(10)),
+    ("max-new-tls-connections-per-cycle", Number(1)),
+    ("maxmemory-clients", Number(0)),
+    ("maxmemory-eviction-tenacity", Number(10)),
+    ("maxmemory-samples", Number(5)),
+    ("min-replicas-max-lag", Number(10)),
+    ("min-slaves-max-lag", Number(10)),
+    ("mptcp", Switch(false)),
+    ("no-appendfsync-on-rewrite", Switch(false)),
+    ("oom-score-adj", Choice("no", &["yes", "no", "relative", "absolute"])),
+    ("oom-score-adj-values", List("0 200 800", &[])),
+    ("prefetch-batch-max-size", Number(16)),
+    ("primaryauth", Text("")),
+    ("primaryuser", Text("")),
+    ("proc-title-template", Text("{title} {listen-addr} {server-mode}")),
+    ("propagation-error-behavior", Text("ignore")),
+    ("rdb-del-sync-files", Switch(false)),
+    ("rdb-key-save-delay", Number(0)),
+    ("rdb-save-incremental-fsync", Switch(true)),
+    ("rdb-version-check", Text("strict")),
+    ("rdbchecksum", Switch(true)),
+    ("rdbcompression", Switch(true)),
+    ("rdma-bind", Text("")),
+    ("rdma-completion-vector", Number(-1)),
+    ("rdma-rx-size", Number(1048576)),
+    ("repl-backlog-size", Number(10485760)),
+    ("repl-backlog-ttl", Number(3600)),
+    ("repl-disable-tcp-nodelay", Switch(false)),
+    ("repl-diskless-load", Text("disabled")),
+    ("repl-diskless-sync", Switch(true)),
+    ("repl-diskless-sync-delay", Number(5)),
+    ("repl-diskless-sync-max-replicas", Number(0)),
+    ("repl-mptcp", Switch(false)),
+    ("repl-ping-replica-period", Number(10)),
+    ("repl-ping-slave-period", Number(10)),
+    ("repl-timeout", Number(60)),
+    ("replica-announce-ip", Text("")),
+    ("replica-announce-port", Number(0)),
+    ("replica-announced", Switch(true)),
+    ("replica-full-sync-buffer-limit", Number(0)),
+    ("replica-ignore-disk-write-errors", Switch(false)),
+    ("replica-ignore-maxmemory", Switch(true)),
+    ("replica-lazy-flush", Switch(true)),
+    ("replica-priority", Number(100)),
+    ("replica-read-only", Switch(true)),
+    ("replica-serve-stale-data", Switch(true)),
+    ("sanitize-dump-payload", Choice("no", &["yes", "no", "clients"])),
+    ("save", List("", &[])),
+    ("server-cpulist", Text("")),
+    ("server_cpulist", Text("")),
+    ("set-max-intset-entries", Number(512)),
+    ("set-max-listpack-entries", Number(128)),
+    ("set-max-listpack-value", Number(64)),
+    ("set-proc-title", Switch(true)),
+    ("shutdown-on-sigint", List("default", &["default", "save", "nosave", "now", "force", "safe", "failover"])),
+    ("shutdown-on-sigterm", List("default", &["default", "save", "nosave", "now", "force", "safe", "failover"])),
+    ("shutdown-timeout", Number(10)),
+    ("slave-announce-ip", Text("")),
+    ("slave-announce-port", Number(0)),
+    ("slave-ignore-maxmemory", Switch(true)),
+    ("slave-lazy-flush", Switch(true)),
+    ("slave-priority", Number(100)),
+    ("slave-read-only", Switch(true)),
+    ("slave-serve-stale-data", Switch(true)),
+    ("slot-migration-max-failover-repl-bytes", Number(0)),
+    ("socket-mark-id", Number(0)),
+    ("stop-writes-on-bgsave-error", Switch(true)),
+    ("stream-node-max-bytes", Number(4096)),
+    ("stream-node-max-entries", Number(100)),
+    ("syslog-facility", Text("local0")),
+    ("syslog-ident", Text("valkey")),
+    ("tcp-backlog", Number(511)),
+    ("tcp-keepalive", Number(300)),
+    ("tls-auth-clients", Choice("yes", &["yes", "no", "optional"])),
+    ("tls-auth-clients-user", Text("off")),
+    ("tls-auto-reload-interval", Number(0)),
+    ("tls-ca-cert-dir", Text("")),
+    ("tls-ca-cert-file", Text("")),
+    ("tls-cert-file", Text("")),
+    ("tls-ciphers", Text("")),
+    ("tls-ciphersuites", Text("")),
+    ("tls-client-cert-file", Text("")),
+    ("tls-client-key-file", Text("")),
+    ("tls-client-key-file-pass", Text("")),
+    ("tls-cluster", Switch(false)),
+    ("tls-dh-params-file", Text("")),
+    ("tls-key-file", Text("")),
+    ("tls-key-file-pass", Text("")),
+    ("tls-prefer-server-ciphers", Switch(false)),
+    ("tls-protocols", Text("")),
+    ("tls-replication", Switch(false)),
+    ("tls-session-cache-size", Number(20480)),
+    ("tls-session-cache-timeout", Number(300)),
+    ("tls-session-caching", Switch(true)),
+    ("tracking-table-max-keys", Number(1000000)),
+    ("zset-max-listpack-entries", Number(128)),
+    ("zset-max-listpack-value", Number(64)),
+    ("zset-max-ziplist-entries", Number(128)),
+    ("zset-max-ziplist-value", Number(64)),
 ];
-
-/// The needless directives that take several values: numbers, or these words.
-pub(super) const LISTS: &[(&str, &str)] = &[
-    ("client-output-buffer-limit", "normal pubsub replica slave"),
-    ("latency-tracking-info-percentiles", ""),
-    ("oom-score-adj-values", ""),
-    ("save", ""),
-    ("shutdown-on-sigint", "default save nosave now force safe failover"),
-    ("shutdown-on-sigterm", "default save nosave now force safe failover"),
-];
-
-/// These tune something that FlareDB lacks or does by itself, or apply only with a refused directive. Each has the value that
-/// `CONFIG GET` shows at first.
-pub(super) const NEEDLESS: &str = "\
-    acllog-max-len=128;active-defrag-cycle-max=25;active-defrag-cycle-min=1;\
-    active-defrag-cycle-us=500;active-defrag-ignore-bytes=104857600;\
-    active-defrag-max-scan-fields=1000;active-defrag-threshold-lower=10;\
-    active-defrag-threshold-upper=100;active-expire-effort=1;activedefrag=no;activerehashing=yes;\
-    always-show-logo=no;aof-load-corrupt-tail-max-size=0;aof-load-truncated=yes;\
-    aof-rewrite-cpulist=;aof-rewrite-incremental-fsync=yes;aof-timestamp-enabled=no;\
-    aof-use-rdb-preamble=yes;aof_rewrite_cpulist=;appendfsync=always;appendonly=yes;\
-    auto-aof-rewrite-min-size=67108864;auto-aof-rewrite-percentage=100;bgsave-cpulist=;\
-    bgsave_cpulist=;bind-source-addr=;bio-cpulist=;bio_cpulist=;\
-    client-output-buffer-limit=normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60;\
-    client-query-buffer-limit=1073741824;cluster-allow-pubsubshard-when-down=yes;\
-    cluster-allow-reads-when-down=no;cluster-allow-replica-migration=yes;\
-    cluster-announce-bus-port=0;cluster-announce-client-ipv4=;cluster-announce-client-ipv6=;\
-    cluster-announce-client-port=0;cluster-announce-client-tls-port=0;cluster-announce-hostname=;\
-    cluster-announce-human-nodename=;cluster-announce-ip=;cluster-announce-port=0;\
-    cluster-announce-tls-port=0;cluster-blacklist-ttl=60;cluster-compatibility-sample-ratio=0;\
-    cluster-config-file=nodes.conf;cluster-config-save-behavior=sync;cluster-databases=1;\
-    cluster-link-sendbuf-limit=0;cluster-manual-failover-timeout=5000;\
-    cluster-migration-barrier=1;cluster-node-timeout=15000;cluster-port=0;\
-    cluster-preferred-endpoint-type=ip;cluster-replica-no-failover=no;\
-    cluster-replica-validity-factor=10;cluster-require-full-coverage=yes;\
-    cluster-slave-no-failover=no;cluster-slave-validity-factor=10;\
-    cluster-slot-migration-log-max-len=1000;cluster-slot-stats-enabled=no;\
-    commandlog-large-reply-max-len=128;commandlog-large-request-max-len=128;\
-    commandlog-reply-larger-than=1048576;commandlog-request-larger-than=1048576;\
-    crash-log-enabled=yes;crash-memcheck-enabled=yes;disable-thp=yes;\
-    dual-channel-replication-enabled=no;dynamic-hz=yes;enable-debug-command=no;\
-    enable-module-command=no;enable-protected-configs=no;events-per-io-thread=2;\
-    extended-redis-compatibility=no;gopher-enabled=no;hash-max-listpack-entries=512;\
-    hash-max-listpack-value=64;hash-max-ziplist-entries=512;hash-max-ziplist-value=64;hash-seed=;\
-    hide-user-data-from-log=yes;hll-sparse-max-bytes=3000;hz=10;ignore-warnings=;io-threads=1;\
-    io-threads-do-reads=no;jemalloc-bg-thread=yes;key-load-delay=0;latency-tracking=yes;\
-    latency-tracking-info-percentiles=50 99 99.9;lazyfree-lazy-eviction=yes;\
-    lazyfree-lazy-expire=yes;lazyfree-lazy-server-del=yes;lazyfree-lazy-user-del=yes;\
-    lazyfree-lazy-user-flush=yes;lfu-decay-time=1;lfu-log-factor=10;list-compress-depth=0;\
-    list-max-listpack-size=-2;list-max-ziplist-entries=512;list-max-ziplist-size=-2;\
-    list-max-ziplist-value=64;locale-collate=;log-format=legacy;log-timestamp-format=legacy;\
-    lookahead=16;masterauth=;masteruser=;max-new-connections-per-cycle=10;\
-    max-new-tls-connections-per-cycle=1;maxmemory-clients=0;maxmemory-eviction-tenacity=10;\
-    maxmemory-samples=5;min-replicas-max-lag=10;min-slaves-max-lag=10;mptcp=no;\
-    no-appendfsync-on-rewrite=no;oom-score-adj=no;oom-score-adj-values=0 200 800;\
-    prefetch-batch-max-size=16;primaryauth=;primaryuser=;\
-    proc-title-template={title} {listen-addr} {server-mode};propagation-error-behavior=ignore;\
-    rdb-del-sync-files=no;rdb-key-save-delay=0;rdb-save-incremental-fsync=yes;\
-    rdb-version-check=strict;rdbchecksum=yes;rdbcompression=yes;rdma-bind=;\
-    rdma-completion-vector=-1;rdma-rx-size=1048576;repl-backlog-size=10485760;\
-    repl-backlog-ttl=3600;repl-disable-tcp-nodelay=no;repl-diskless-load=disabled;\
-    repl-diskless-sync=yes;repl-diskless-sync-delay=5;repl-diskless-sync-max-replicas=0;\
-    repl-mptcp=no;repl-ping-replica-period=10;repl-ping-slave-period=10;repl-timeout=60;\
-    replica-announce-ip=;replica-announce-port=0;replica-announced=yes;\
-    replica-full-sync-buffer-limit=0;replica-ignore-disk-write-errors=no;\
-    replica-ignore-maxmemory=yes;replica-lazy-flush=yes;replica-priority=100;\
-    replica-read-only=yes;replica-serve-stale-data=yes;sanitize-dump-payload=no;save=;\
-    server-cpulist=;server_cpulist=;set-max-intset-entries=512;set-max-listpack-entries=128;\
-    set-max-listpack-value=64;set-proc-title=yes;shutdown-on-sigint=default;\
-    shutdown-on-sigterm=default;shutdown-timeout=10;slave-announce-ip=;slave-announce-port=0;\
-    slave-ignore-maxmemory=yes;slave-lazy-flush=yes;slave-priority=100;slave-read-only=yes;\
-    slave-serve-stale-data=yes;slot-migration-max-failover-repl-bytes=0;socket-mark-id=0;\
-    stop-writes-on-bgsave-error=yes;stream-node-max-bytes=4096;stream-node-max-entries=100;\
-    syslog-facility=local0;syslog-ident=valkey;tcp-backlog=511;tcp-keepalive=300;\
-    tls-auth-clients=yes;tls-auth-clients-user=off;tls-auto-reload-interval=0;tls-ca-cert-dir=;\
-    tls-ca-cert-file=;tls-cert-file=;tls-ciphers=;tls-ciphersuites=;tls-client-cert-file=;\
-    tls-client-key-file=;tls-client-key-file-pass=;tls-cluster=no;tls-dh-params-file=;\
-    tls-key-file=;tls-key-file-pass=;tls-prefer-server-ciphers=no;tls-protocols=;\
-    tls-replication=no;tls-session-cache-size=20480;tls-session-cache-timeout=300;\
-    tls-session-caching=yes;tracking-table-max-keys=1000000;zset-max-listpack-entries=128;\
-    zset-max-listpack-value=64;zset-max-ziplist-entries=128;zset-max-ziplist-value=64";

@@ -80,7 +80,7 @@ async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
     let unmapped = directives::all().filter_map(|(name, treatment)| match treatment {
         Treatment::Mapped => None,
         Treatment::Needless(value) => {
-            Some((name, changed.get(name).map_or(value, |it| it).to_owned()))
+            Some((name, changed.get(name).cloned().unwrap_or_else(|| value.to_string())))
         }
         Treatment::Refused { harmless, .. } => Some((name, (*harmless.first()?).to_owned())),
     });

@@ -57,7 +57,7 @@ pub fn serve(
             kind,
             stop: stop.clone(),
             started: Instant::now(),
-            run_id: rand::random::<[u8; 20]>().map(|byte| format!("{byte:02x}")).concat(),
+            run_id: hex::encode(rand::random::<[u8; 20]>()),
             port: listeners.iter().find_map(Listener::addr).map_or(0, |address| address.port()),
             memory_limit_bytes: rdb_runtime::host::memory_limit_bytes(),
         });

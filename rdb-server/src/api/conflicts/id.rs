@@ -54,7 +54,7 @@ impl ConflictId {
             let mut parts = text.splitn(4, '-');
             let region = RegionId(parts.next()?.parse().ok()?);
             let timestamp = Timestamp(decode_number(parts.next()?)?);
-            let key = decode_hex(parts.next()?)?;
+            let key = hex::decode(parts.next()?).ok()?.into();
             let element = match parts.next() {
                 Some(element) => Some(decode_number(element)?),
                 None => None,
@@ -75,20 +75,9 @@ fn decode_number(hexadecimal: &str) -> Option<u64> {
     u64::from_str_radix(hexadecimal, 16).ok().filter(|_| hexadecimal.len() == 16)
 }
 
-fn decode_hex(hexadecimal: &str) -> Option<Bytes> {
-    if !hexadecimal.is_ascii() || !hexadecimal.len().is_multiple_of(2) {
-        return None;
-    }
-    (0..hexadecimal.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(hexadecimal.get(at..at + 2)?, 16).ok())
-        .collect()
-}
-
 impl fmt::Display for ConflictId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:016x}-", self.region.0, self.timestamp.0)?;
-        self.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        write!(f, "{}-{:016x}-{}", self.region.0, self.timestamp.0, hex::encode(&self.key))?;
         self.element.map_or(Ok(()), |element| write!(f, "-{element:016x}"))
     }
 }

@@ -73,35 +73,6 @@ const SERVICES: [&str; 16] = [
     admin_server::SERVICE_NAME,
 ];
 
-/// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 25] = [
-    "ListDatabases",
-    "ListLibraries",
-    "GetStoreReport",
-    "ListRegions",
-    "Read",
-    "Export",
-    "Status",
-    "ListTokens",
-    "ListMembers",
-    "ListEvents",
-    "Poll",
-    "ListSlowRequests",
-    "Create",
-    "TakePoint",
-    "Inspect",
-    "Get",
-    "Scan",
-    "Watch",
-    "GetMode",
-    "ListNamespaceModes",
-    "DescribeNamespace",
-    "ListNamespaces",
-    "ReplicationStatus",
-    "ListConflicts",
-    "ClusterStatus",
-];
-
 /// Reads whose responses can be large, and are rejected when buffers are short. The API admits
 /// the responses of scans, batches and transactions itself.
 const LARGE_READS: [&str; 3] = ["Get", "Watch", "ListConflicts"];
@@ -249,7 +220,7 @@ where
         &mut self,
         mut request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Body>, S::Error>> {
-        let Some(method) = client_method(request.uri().path()) else {
+        if client_method(request.uri().path()).is_none() {
             let (call, limit) = (self.inner.call(request), self.max_request_bytes);
             // For an unknown service, tonic returns only a bare `UNIMPLEMENTED`.
             return Box::pin(async move {
@@ -259,8 +230,8 @@ where
                     .and_then(|status| convert_decode_error(&status, limit));
                 Ok(unknown.map_or(response, |error| error.to_status(false).into_http()))
             });
-        };
-        let is_read = READS.contains(&method);
+        }
+        let is_read = rdb_proto::READ_METHODS.contains(&request.uri().path());
         let started = Instant::now();
         let timeout = timeout_of(request.headers());
         let accepted = Arc::new(AtomicBool::new(false));
@@ -414,6 +385,15 @@ fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_methods_that_cannot_write_are_reads() {
+        let is_read = |method| {
+            rdb_proto::READ_METHODS.contains(&&*format!("/{}/{method}", kv_server::SERVICE_NAME))
+        };
+        assert_eq!(["Get", "Scan", "Watch"].map(is_read), [true; 3]);
+        assert_eq!(["Put", "Delete", "CompareAndSwap", "Batch", "Txn"].map(is_read), [false; 5]);
+    }
 
     #[test]
     fn client_method_matches_only_client_services() {
