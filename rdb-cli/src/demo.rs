@@ -247,8 +247,8 @@ fn start_log(path: &Path) -> Result<(), Error> {
     log.try_init().map_err(|error| failed(format!("cannot start the log: {error}")))
 }
 
-impl From<rdb_testkit::Error> for Error {
-    fn from(error: rdb_testkit::Error) -> Error {
+impl From<rdb_workload::Error> for Error {
+    fn from(error: rdb_workload::Error) -> Error {
         failed(error)
     }
 }

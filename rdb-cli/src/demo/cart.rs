@@ -6,7 +6,7 @@ use super::screen::{Screen, grouped, spent};
 use crate::cmd::verify::compare::{self, Comparison};
 use crate::exit::Error;
 use bytes::Bytes;
-use rdb_testkit::wait::eventually;
+use rdb_workload::wait::eventually;
 
 use rdb_check::convergence::Replica;
 use rdb_client::{Client, ClientError, NamespaceOptions, PutOptions};

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use rdb_check::bank::Ledger;
 use rdb_check::convergence::{self, Replica};
 use rdb_check::{Call, set, summarize, verify_linearizable};
-use rdb_testkit::workload::bank::{ACCOUNTS, OPENING};
+use rdb_workload::workload::bank::{ACCOUNTS, OPENING};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -9,9 +9,8 @@ use futures::future::try_join_all;
 use rdb_check::convergence::Replica;
 use rdb_client::{Client, ClientError, ClientOptions, ReadOptions, RetryPolicy, ScanOptions};
 use rdb_server::transport::faults::Faults;
-use rdb_testkit::cluster::START;
-use rdb_testkit::wait::{ensure, eventually};
 use rdb_types::StoreId;
+use rdb_workload::wait::{ensure, eventually};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,6 +18,8 @@ use std::time::Duration;
 
 pub(super) const STORES: u16 = 3;
 
+/// The timeout for starting, electing and catching up. It allows for a busy machine.
+const START: Duration = Duration::from_secs(30);
 /// The timeout for anything that the cluster does on its own, such as an election.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -9,8 +9,8 @@ use rdb_client::proto::collections::element::{Field, Kind};
 use rdb_client::proto::collections::{Element, LoadRequest};
 use rdb_client::proto::raft::ConflictElement;
 use rdb_client::{Client, ClientError, ConflictSelection, PageOptions, ReadOptions, WriteOptions};
-use rdb_testkit::wait::{ensure, eventually};
 use rdb_types::StoreId;
+use rdb_workload::wait::{ensure, eventually};
 use std::collections::BTreeMap;
 
 pub(super) const KEY: &str = "alice";

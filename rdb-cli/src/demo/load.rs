@@ -3,8 +3,8 @@
 use super::cluster::{Cluster, STORES};
 use crate::exit::Error;
 use rdb_client::{Client, Consistency};
-use rdb_testkit::workload::registers::FlareDb;
-use rdb_testkit::workload::{Workload, WorkloadOptions};
+use rdb_workload::workload::registers::FlareDb;
+use rdb_workload::workload::{Workload, WorkloadOptions};
 use std::time::Duration;
 
 /// The strong namespace.

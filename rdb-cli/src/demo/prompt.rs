@@ -9,8 +9,8 @@ use crate::exit::Error;
 use crate::output;
 use crate::text;
 use rdb_client::{Client, PutOptions, ReadOptions};
-use rdb_testkit::workload::switching;
 use rdb_types::{Mode, StoreId};
+use rdb_workload::switch;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::time::Instant;
 use tokio::sync::mpsc;
@@ -150,7 +150,7 @@ async fn execute(
         }
         Command::Status => status::screen_of(&client.cluster_status().await?),
         Command::Switch(name, mode) => {
-            let rejected = switching::switch(client, name, mode).await?;
+            let rejected = switch(client, name, mode).await?;
             format!(
                 "{name} is {mode} after {}; writes paused for {}",
                 spent(began.elapsed()),

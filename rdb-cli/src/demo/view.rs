@@ -4,8 +4,8 @@ use super::cluster::{Cluster, TIMEOUT};
 use rdb_client::Client;
 use rdb_client::proto::admin::ClusterStatusResponse;
 use rdb_client::proto::raft::{NamespaceReport, RegionReport};
-use rdb_testkit::wait::eventually;
 use rdb_types::{RegionId, StoreId};
+use rdb_workload::wait::eventually;
 use std::collections::BTreeMap;
 
 /// One store's view of the cluster.
@@ -17,7 +17,7 @@ impl View {
         client: &Client,
         what: &str,
         find: impl Fn(&View) -> Option<T>,
-    ) -> Result<T, rdb_testkit::Error> {
+    ) -> Result<T, rdb_workload::Error> {
         eventually(TIMEOUT, what, async || {
             let status = client.cluster_status().await.map_err(|it| it.to_string())?;
             find(&View(status)).ok_or_else(|| "not yet".to_owned())

@@ -12,9 +12,8 @@ use rdb_client::{Consistency, TxnRequest};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::process::find_on_path;
-use rdb_testkit::workload::registers::FlareDb;
 use rdb_testkit::workload::transfers::{Rewrite, Transfers};
-use rdb_testkit::workload::{Workload, WorkloadOptions};
+use rdb_testkit::workload::{self, Workload, WorkloadOptions};
 use std::time::Duration;
 
 /// The minimum number of writes in a control run.
@@ -57,7 +56,7 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
         timeout: Duration::from_secs(2),
         ..options(seed)
     };
-    let clients = FlareDb::clients(&cluster.endpoints(), &options)?;
+    let clients = workload::clients(&cluster.endpoints(), &options)?;
     let broken = clients.into_iter().map(|client| client.with_reads(Consistency::Stale));
     // The pinned clients come last, one per store.
     let roaming = options.clients as u64;

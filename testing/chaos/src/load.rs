@@ -4,7 +4,7 @@ use crate::redis::Redis;
 use crate::testbed::{STORES, Testbed};
 use rdb_testkit::Error;
 use rdb_testkit::workload::registers::{CallError, FlareDb, Registers};
-use rdb_testkit::workload::{History, Workload, WorkloadOptions};
+use rdb_testkit::workload::{self, History, Workload, WorkloadOptions};
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ impl Deref for Load {
 impl Load {
     /// Like [`Workload::on`].
     pub fn on(endpoints: &[String], options: WorkloadOptions) -> Result<Load, Error> {
-        let clients = FlareDb::clients(endpoints, &options)?.into_iter();
+        let clients = workload::clients(endpoints, &options)?.into_iter();
         Ok(Load::start(clients.map(|grpc| Slot::new(grpc, None)).collect(), options))
     }
 
     /// Pins a gRPC client and a Redis client to each store.
     pub fn with_redis(cluster: &Testbed, options: WorkloadOptions) -> Result<Load, Error> {
-        let grpc = FlareDb::readers(&cluster.endpoints(), &options)?;
+        let grpc = workload::readers(&cluster.endpoints(), &options)?;
         let slots = (0..2 * STORES).map(|at| {
             let redis =
                 (at >= STORES).then(|| Redis::new(cluster.resp_addr(at % STORES), &options));
@@ -59,7 +59,7 @@ impl Load {
     /// Points the pinned clients of a store that has left at its successor.
     pub async fn pin(&self, store: usize, cluster: &Testbed) -> Result<(), Error> {
         for mut client in self.pause(store).await {
-            client.grpc = FlareDb::pinned(&cluster.addr(store).to_string(), &self.options)?;
+            client.grpc = workload::pinned(&cluster.addr(store).to_string(), &self.options)?;
             if let Some(redis) = &mut client.redis {
                 *redis = Redis::new(cluster.resp_addr(store), &self.options);
             }

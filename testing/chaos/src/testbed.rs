@@ -17,6 +17,7 @@ use rdb_testkit::mesh::Mesh;
 use rdb_testkit::node::Node;
 use rdb_testkit::ports::Port;
 use rdb_testkit::security;
+use rdb_testkit::workload;
 use rdb_testkit::workload::History;
 use rdb_testkit::workload::registers::FlareDb;
 use std::net::SocketAddr;
@@ -290,7 +291,7 @@ impl Testbed {
 
     /// Returns one reader of a workload's namespace for each store.
     pub(crate) fn readers(&self, history: &History) -> Result<Vec<FlareDb>, Error> {
-        FlareDb::readers(&self.endpoints(), &history.options)
+        workload::readers(&self.endpoints(), &history.options)
     }
 
     /// Waits until every store has a workload's acknowledged unique keys.

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use rdb_check::{Verdict, check_linearizable, jepsen};
+use rdb_check::{Verdict, check_linearizable};
+use rdb_jepsen as jepsen;
 
 /// Checks recorded client histories.
 #[derive(Parser)]

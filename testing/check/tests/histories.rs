@@ -7,7 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::Random;
-use rdb_check::{Verdict, check_linearizable, jepsen};
+use rdb_check::{Verdict, check_linearizable};
+use rdb_jepsen as jepsen;
 
 #[test]
 fn recorded_histories_get_their_known_verdicts() {

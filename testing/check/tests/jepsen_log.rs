@@ -1,7 +1,7 @@
 //! Tests the Jepsen log parser: accepted input, and errors with file, line and reason.
 
-use rdb_check::jepsen::{Error, parse, read_file};
 use rdb_check::{Call, Op, Outcome};
+use rdb_jepsen::{Error, parse, read_file};
 
 fn good(text: &str) -> Vec<Call> {
     parse("x.log", text).expect("a good log")

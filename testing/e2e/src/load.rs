@@ -2,7 +2,6 @@
 
 use crate::cluster::Cluster;
 use rdb_testkit::workload;
-use rdb_testkit::workload::registers::FlareDb;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ pub struct History(Arc<workload::History>);
 
 impl Workload {
     pub fn start(cluster: &Cluster, options: WorkloadOptions) -> Workload {
-        Workload(workload::Workload::on(&cluster.endpoints(), options).unwrap())
+        Workload(workload::start(&cluster.endpoints(), options).unwrap())
     }
 
     pub async fn more(&self, count: usize) {
@@ -39,7 +38,7 @@ impl History {
     }
 
     pub async fn check_at(self, endpoints: &[String]) {
-        let readers = FlareDb::readers(endpoints, &self.0.options).unwrap();
+        let readers = workload::readers(endpoints, &self.0.options).unwrap();
         match self.0.check(&readers).await {
             Ok(summary) => println!("{summary}"),
             Err(error) => panic!("{error}"),

@@ -21,7 +21,7 @@ fn metadata() -> Value {
 }
 
 #[test]
-fn shipped_crates_have_no_simulator_dependency_and_no_features() {
+fn shipped_crates_have_no_test_dependency_and_no_features() {
     let metadata = metadata();
     let packages: BTreeMap<&str, &Value> = metadata["packages"]
         .as_array()
@@ -42,13 +42,15 @@ fn shipped_crates_have_no_simulator_dependency_and_no_features() {
                     .filter(|dependency| dependency["kind"] != "dev")
                     .map(|dependency| dependency["name"].as_str().unwrap()),
             );
+            let manifest = package["manifest_path"].as_str().unwrap();
+            let path = manifest.strip_prefix(metadata["workspace_root"].as_str().unwrap()).unwrap();
+            assert!(!path.starts_with("/testing/"), "{shipped} depends on {name}");
             if name.starts_with("rdb-") {
                 let features = package["features"].as_object().unwrap();
                 assert!(features.is_empty(), "{name} has features: {features:?}");
             }
         }
         assert!(seen.len() > 2, "{shipped}: {seen:?}");
-        assert!(!seen.contains("rdb-sim"), "{shipped} depends on rdb-sim");
     }
 }
 

@@ -3,20 +3,9 @@
 use crate::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A command with empty stdin and without inherited `FLAREDB_*` variables.
-pub fn clean(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    let configured =
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FLAREDB_"));
-    for (name, _) in configured {
-        command.env_remove(name);
-    }
-    command.stdin(Stdio::null());
-    command
-}
+pub use rdb_workload::clean;
 
 /// Locates `rdb-server`: the given path, or else next to the current executable.
 pub fn find_server(given: Option<&Path>) -> Result<PathBuf, Error> {

@@ -8,8 +8,8 @@ use super::{Context, Fault, Injected, Step, clean_exit, millis};
 use crate::testbed::STORES;
 use rdb_testkit::Error;
 use rdb_testkit::rng::Rng;
+use rdb_testkit::workload;
 use rdb_testkit::workload::WorkloadOptions;
-use rdb_testkit::workload::registers::FlareDb;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -158,7 +158,7 @@ impl Fault for FlippedBit {
             let only = ctx.cluster.node(self.store).addr().to_string();
             let options =
                 WorkloadOptions { timeout: Duration::from_secs(2), ..WorkloadOptions::default() };
-            let reader = FlareDb::pinned(&only, &options)?;
+            let reader = workload::pinned(&only, &options)?;
             let until = Instant::now() + OUTCOME_TIMEOUT;
             loop {
                 if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {

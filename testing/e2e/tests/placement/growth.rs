@@ -6,8 +6,7 @@ use rdb_client::NamespaceOptions;
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
-use rdb_testkit::workload::registers::FlareDb;
-use rdb_testkit::workload::{Workload, WorkloadOptions};
+use rdb_testkit::workload::{self, WorkloadOptions};
 use rdb_types::Mode;
 use std::process::Command;
 use std::time::Instant;
@@ -87,7 +86,7 @@ async fn a_cluster_grows_loses_a_zone_and_shrinks_under_load() {
         ..WorkloadOptions::default()
     });
     let endpoints = cluster.endpoints();
-    let workloads = options.clone().map(|options| Workload::on(&endpoints, options).unwrap());
+    let workloads = options.clone().map(|options| workload::start(&endpoints, options).unwrap());
     let started = Instant::now();
     let check_in = async |cluster: &Cluster, phase: &str, is_healthy| {
         for workload in &workloads {
@@ -134,7 +133,7 @@ async fn a_cluster_grows_loses_a_zone_and_shrinks_under_load() {
 
     for (workload, options) in workloads.into_iter().zip(options) {
         let (history, readers) =
-            (workload.stop().await.unwrap(), FlareDb::readers(&endpoints, &options).unwrap());
+            (workload.stop().await.unwrap(), workload::readers(&endpoints, &options).unwrap());
         history.converged(&readers).await.unwrap();
         println!("{}: {}", options.namespace, history.check(&readers).await.unwrap());
     }

@@ -9,7 +9,7 @@ use rdb_e2e::load::{Workload, WorkloadOptions, background};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::kv::PutRequest;
 use rdb_testkit::ports::Port;
-use rdb_testkit::workload::registers::FlareDb;
+use rdb_testkit::workload;
 use rdb_testkit::workload::switching::{Switching, switch};
 use rdb_types::Mode;
 use std::time::Duration;
@@ -28,7 +28,7 @@ async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
             clients: 2,
             ..background()
         };
-        rdb_testkit::workload::Workload::on(&cluster.endpoints(), options).unwrap()
+        rdb_testkit::workload::start(&cluster.endpoints(), options).unwrap()
     };
     let eventual = [puts("cart"), puts("both")];
     let switching = Switching::start(cluster.endpoints(), "both").unwrap();
@@ -60,7 +60,7 @@ async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
     let endpoints = cluster.endpoints().split_off(3);
     for workload in eventual {
         let history = workload.stop().await.unwrap();
-        let readers = FlareDb::readers(&endpoints, &history.options).unwrap();
+        let readers = workload::readers(&endpoints, &history.options).unwrap();
         history.converged(&readers).await.unwrap();
         println!("{}", history.check_unique(&readers).await.unwrap());
     }

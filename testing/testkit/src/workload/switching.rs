@@ -4,8 +4,6 @@ use crate::Error;
 use crate::security;
 use crate::wait::eventually;
 use rdb_client::{Client, ClientOptions};
-use rdb_proto::convert;
-use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_types::Mode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,10 +12,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+pub use rdb_workload::switch;
+
 /// Pause between switches.
 const PAUSE: Duration = Duration::from_millis(300);
-/// A store reports progress more often than this, unless it is frozen or down.
-const SILENCE: Duration = Duration::from_secs(5);
 /// Timeout for switches after healing. An interrupted switch has to finish first.
 const MORE: Duration = Duration::from_secs(60);
 
@@ -111,24 +109,4 @@ async fn alternate(
         }
         sleep(PAUSE).await;
     }
-}
-
-/// Switches a namespace and waits for completion. Returns how long the stores paused writes.
-pub async fn switch(client: &Client, namespace: &str, to: Mode) -> Result<Duration, Error> {
-    let request = UpdateNamespaceModeRequest {
-        namespace: namespace.to_owned(),
-        mode: convert::mode_to_wire(to),
-        wait: true,
-        ..Default::default()
-    };
-    let mut changes = client.update_mode(request).await?;
-    let (mut step, mut pause_us) = ("start".to_owned(), 0);
-    while let Ok(change) = timeout(SILENCE, changes.next()).await {
-        match change? {
-            Some(change) => (step, pause_us) = (change.step, change.write_pause_us),
-            None if step == "done" => return Ok(Duration::from_micros(pause_us)),
-            None => break,
-        }
-    }
-    Err(Error::because("the store stopped reporting after step", step))
 }

@@ -1,7 +1,7 @@
 //! Runs [`Teller`]s against real stores.
 
+use super::ERROR_BACKOFF;
 use super::teller::Teller;
-use super::worker::ERROR_BACKOFF;
 use crate::wait::eventually;
 use crate::{Error, security};
 use rdb_client::{Client, ClientOptions, Outcome, TxnRequest, WriteOptions};

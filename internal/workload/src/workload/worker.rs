@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Keeps a client from spinning on a store that fails fast.
-pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
+pub const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Makes random calls until the workload stops.
 pub(super) async fn run(number: u64, client: impl Registers, history: Arc<History>) {

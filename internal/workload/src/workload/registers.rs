@@ -2,14 +2,10 @@
 //!
 //! Version 0 means that the key is absent. Any other version identifies one value.
 
-use super::WorkloadOptions;
-use crate::Error;
-use crate::security;
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_client::{
-    Change, Client, ClientError, ClientOptions, Consistency, PutOptions, ReadOptions, ScanOptions,
-    WriteOptions,
+    Change, Client, ClientError, Consistency, PutOptions, ReadOptions, ScanOptions, WriteOptions,
 };
 use std::collections::BTreeSet;
 
@@ -78,40 +74,10 @@ impl FlareDb {
         }
     }
 
-    /// A client that uses a single store.
-    pub fn pinned(endpoint: &str, options: &WorkloadOptions) -> Result<FlareDb, Error> {
-        let client =
-            security::client(ClientOptions::new([endpoint]).with_request_timeout(options.timeout))?;
-        Ok(FlareDb::new(client, &options.namespace))
-    }
-
-    /// One pinned client for each store.
-    pub fn readers(endpoints: &[String], options: &WorkloadOptions) -> Result<Vec<FlareDb>, Error> {
-        let readers = endpoints.iter().map(|it| FlareDb::pinned(it, options));
-        readers.collect()
-    }
-
-    /// The clients of a workload, with the pinned ones last. The others each prefer a different
-    /// store. Half of them skip leader discovery to exercise forwarding, and every third one sends
-    /// no request ids.
-    pub fn clients(endpoints: &[String], options: &WorkloadOptions) -> Result<Vec<FlareDb>, Error> {
-        let mut clients = Vec::new();
-        for number in 0..options.clients {
-            let mut local = endpoints.to_vec();
-            local.rotate_left(number % endpoints.len());
-            let client = ClientOptions::new(local)
-                .with_request_timeout(options.timeout)
-                .with_discover(number.is_multiple_of(2));
-            clients.push(FlareDb {
-                no_request_id: number % 3 == 2,
-                ..FlareDb::new(security::client(client)?, &options.namespace)
-            });
-        }
-        for number in 0..options.pinned {
-            let only = &endpoints[number % endpoints.len()];
-            clients.push(FlareDb::pinned(only, options)?);
-        }
-        Ok(clients)
+    /// Sets whether writes go without a request id.
+    #[must_use]
+    pub fn with_no_request_id(self, no_request_id: bool) -> FlareDb {
+        FlareDb { no_request_id, ..self }
     }
 
     /// Sets the consistency of reads and scans.
