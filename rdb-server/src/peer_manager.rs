@@ -364,15 +364,6 @@ impl PeerManager {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
-    /// Rejects new large eventual commands, and waits up to `limit` for the running ones.
-    pub(crate) async fn finish_large_commands(&self, limit: Duration) {
-        let peers = self.peers();
-        let running = Vec::from_iter(peers.iter().map(|peer| peer.eventual().steps().close()));
-        if tokio::time::timeout(limit, futures::future::join_all(running)).await.is_err() {
-            tracing::warn!("a large command has not finished, and may stay applied in part");
-        }
-    }
-
     /// Stops all peers.
     pub async fn shutdown(&self) {
         self.watches.close();

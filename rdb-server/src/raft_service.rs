@@ -11,6 +11,7 @@ use crate::store::StoreCore;
 use futures::TryStreamExt;
 use rdb_proto::raft::{self, raft_service_server::RaftService};
 use rdb_raft::transport::grpc::{GrpcOptions, PeerService};
+use rdb_region::eventual::applier::MAX_ENTRY_BYTES;
 use rdb_types::StoreId;
 use std::sync::Arc;
 use tonic::metadata::MetadataValue;
@@ -36,10 +37,11 @@ fn with_cursor<T>((message, cursor): (T, Option<String>)) -> Response<T> {
 /// The options for both ends of the peer stream.
 pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
     let mut options = GrpcOptions::default();
-    // A peer message must fit at least one log entry, which can hold a whole client request.
+    // A peer message must fit at least one entry. That of a Raft log can hold a whole client request, and that of an origin
+    // log may follow 1 MiB of others.
     let max_request = usize::try_from(config.limits.max_request.as_bytes()).unwrap_or(usize::MAX);
-    let needed = max_request.saturating_mul(2).saturating_add(1 << 20);
-    options.max_message_bytes = options.max_message_bytes.max(needed);
+    options.max_message_bytes =
+        max_request.saturating_mul(2).max(MAX_ENTRY_BYTES).saturating_add(2 << 20);
     options.require_certificate = config.tls.cert.is_some();
     options.is_insecure = config.auth.insecure;
     options

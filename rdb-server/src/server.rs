@@ -402,9 +402,6 @@ pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         core.announce_stop();
         api.probes.health().begin_shutdown();
-        // With the default timeout, the whole shutdown fits into the 30 s that Kubernetes allows.
-        let limit = 2 * core.config().load().consistency.request_timeout;
-        core.manager().finish_large_commands(limit).await;
         // The store may have been re-elected since an earlier transfer.
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
         api.primary.await_successor().await;

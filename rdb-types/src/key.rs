@@ -13,6 +13,12 @@ pub const PREFIX_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GlobalKey(Bytes);
 
+impl std::borrow::Borrow<Bytes> for GlobalKey {
+    fn borrow(&self) -> &Bytes {
+        &self.0
+    }
+}
+
 impl GlobalKey {
     /// The key of `user_key` in `namespace`.
     pub fn new(namespace: NamespaceId, user_key: &[u8]) -> GlobalKey {

@@ -7,7 +7,7 @@
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
-//! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
+//! | [`local`] | the client's store | runs a job by itself: reads, and writes that cannot travel |
 //! | [`holds`] | the client's store, and the leader | protects such a job after conflicts |
 //! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
 //! | [`groups`] | the client's store | the rules of a sharded namespace |
@@ -55,7 +55,7 @@ pub use load::kind_of;
 pub(crate) use local::is_contended;
 pub(crate) use overlap::{MAX_BATCHES, PAUSE, spacing};
 pub use reservation::Reservation;
-pub use storage::{from_abort, to_abort, write_of};
+pub use storage::{from_abort, to_abort};
 
 use crate::Redis;
 use crate::store::Pending;

@@ -27,7 +27,7 @@ pub mod store;
 mod tests;
 pub mod topology;
 
-pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
+pub use jobs::{Reservation, from_abort, kind_of, to_abort};
 pub use resp::{Listener, Port, library_of, serve};
 
 use clients::Clients;

@@ -266,17 +266,6 @@ pub trait Replica {
         epoch_and_id: (u64, Bytes),
     ) -> Pending<'a, TxnResponse>;
 
-    /// Commits one collection of an eventual namespace in several steps. A failure after the first has an unknown outcome.
-    /// The fence is held only for the first.
-    fn commit_in_steps<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        shard: &'a ShardRef,
-        write: Write,
-        epoch: u64,
-        fence: Option<Claim>,
-    ) -> Pending<'a, TxnResponse>;
-
     /// Waits for a write that follows the queued ones, and advances a strong region's time. It may fail unnoticed.
     fn flush_writes<'a>(
         &'a self,

@@ -115,8 +115,6 @@ pub struct Changes {
     pub edits: BTreeMap<Bytes, Edit>,
     /// Whether a transaction has run `FLUSHDB`, even one that was rolled back. A protected namespace must not commit that.
     pub has_flushed: bool,
-    /// Whether an eventual namespace may commit the writes in several steps.
-    pub may_divide: bool,
     /// The highest level that the latest transaction has asked for, in either mode.
     pub needs: Needs,
     /// A key that was read although its expiry time has passed on this store's clock.

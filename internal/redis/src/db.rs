@@ -108,10 +108,7 @@ impl<'a> Db<'a> {
     /// Checks the limits and reserves the memory, with `bytes` more in use.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
         let written = self.changes.written_bytes();
-        // Otherwise each key can be written by itself.
-        let is_one_commit =
-            || self.changes.needs > Needs::Nothing || self.storage.require(Needs::Atomics).is_ok();
-        if written > MAX_COMMIT_BYTES && is_one_commit() {
+        if written > MAX_COMMIT_BYTES {
             self.check_commit(written)?;
         }
         let written = written.saturating_sub(self.inherited_bytes);
@@ -119,12 +116,12 @@ impl<'a> Db<'a> {
         let Changes { reads, counts, listings, writes, .. } = &*self.changes;
         if writes.len().max(reads.len() + counts.len() + listings.len()) > MAX_KEYS {
             return Err(Abort::Rejected(format!(
-                "the command or transaction uses more than {MAX_KEYS} keys, which is a fixed limit"
+                "the command or transaction uses more than {MAX_KEYS} keys, which is a fixed limit: divide the work among several commands"
             )));
         }
         if bytes > MAX_BYTES {
             return Err(Abort::Rejected(format!(
-                "the command or transaction reads, moves or returns more than {} MiB, which is a fixed limit",
+                "the command or transaction reads, moves or returns more than {} MiB, which is a fixed limit: divide the work among several commands",
                 MAX_BYTES >> 20
             )));
         }
@@ -138,16 +135,14 @@ impl<'a> Db<'a> {
 
     /// The most bytes that one commit can write.
     pub(crate) fn max_commit_bytes(&self) -> usize {
-        let is_large =
-            if self.merges() { self.changes.may_divide } else { self.has_large_commits() };
-        if is_large { MAX_BYTES } else { MAX_COMMIT_BYTES }
+        if self.merges() || self.has_large_commits() { MAX_BYTES } else { MAX_COMMIT_BYTES }
     }
 
     pub(crate) fn check_commit(&self, bytes: usize) -> Result<(), Abort> {
         match self.max_commit_bytes() {
             limit if bytes <= limit => Ok(()),
             limit => Err(Abort::Rejected(format!(
-                "the command or transaction writes more than {} MiB: split it, or send a large RENAME, COPY or ZREMRANGEBY* by itself",
+                "the command or transaction writes more than {} MiB: divide the work among several commands",
                 limit >> 20
             ))),
         }

@@ -18,7 +18,7 @@ pub const MAX_BYTES: usize = 64 << 20;
 /// The most keys that a command or transaction reads, and the most that it writes.
 pub const MAX_KEYS: usize = 1 << 18;
 
-/// The most bytes of keys, values and rows that a transaction writes without [`Storage::has_large_commits`].
+/// The most bytes of keys, values and rows that a strong transaction writes without [`Storage::has_large_commits`].
 pub const MAX_COMMIT_BYTES: usize = 15 << 20;
 
 /// Records in key order.

@@ -16,7 +16,7 @@
 
 mod upload;
 
-pub use upload::{Split, rows_per_chunk, runs, split};
+pub use upload::{Split, rows_per_chunk, split};
 
 use crate::layout;
 use crate::state::NamespaceState;

@@ -33,6 +33,10 @@ pub const MAX_RESULT_BYTES: usize = 4 << 20;
 const MAX_WRITTEN_BYTES: usize = 16 << 20;
 /// Maximum bytes of keys and values that the compares and operations read.
 const MAX_READ_BYTES: usize = 64 << 20;
+/// The read limit of Redis jobs.
+pub(crate) const MAX_JOB_READ_BYTES: usize = 512 << 20;
+/// Replaced values beyond this size are read again instead of being kept in memory.
+pub(crate) const KEPT_BYTES: usize = 16 << 20;
 /// Transactions of more than this size may have thousands of operations or rows, and are not applied on an async worker.
 pub const COSTLY_BYTES: usize = 128 << 10;
 

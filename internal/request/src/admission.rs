@@ -256,6 +256,8 @@ impl AdmissionLimiter {
             true => self.max_ops / 2,
             false => ops,
         };
+        // The largest writes are as large as the queue, and would otherwise wait for a moment without any other.
+        let bytes = bytes.min(QUEUE_BYTES / 2);
         if ops_before > 0 && (ops_before + ops > self.max_ops || bytes_before + bytes > QUEUE_BYTES)
         {
             return Err((ops_before, bytes_before));

@@ -104,13 +104,6 @@ impl Claims {
         self.0.lock().exclusive.values().any(|entry| namespaces.contains(&entry.namespace))
     }
 
-    /// The single keys of a namespace's exclusive claims.
-    pub fn exclusive_keys(&self, namespace: u32) -> Vec<Bytes> {
-        let table = self.0.lock();
-        let entries = table.exclusive.values().filter(|entry| entry.namespace == namespace);
-        entries.flat_map(|entry| entry.keys.keys.iter().cloned()).collect()
-    }
-
     /// Waits for the exclusive claims that exist now and whose namespace and keys `overlaps` accepts.
     pub async fn pass(&self, overlaps: impl Fn(u32, &Scope) -> bool) {
         let earlier: Vec<_> = {

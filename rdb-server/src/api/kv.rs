@@ -20,7 +20,6 @@ mod large;
 mod quota;
 mod retrying;
 mod snapshot;
-mod steps;
 mod txn;
 mod validate;
 

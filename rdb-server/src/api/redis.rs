@@ -148,7 +148,6 @@ impl Environment for RedisStore {
             is_protected: config.protects_redis_ports(),
             allows_stale_reads: config.resp.stale_reads,
             idle_timeout: config.resp.timeout,
-            divides_eagerly: self.keys.is_eager(),
         }
     }
 
@@ -372,21 +371,6 @@ impl Replica for RedisStore {
         epoch_and_id: (u64, Bytes),
     ) -> Pending<'a, TxnResponse> {
         Box::pin(self.keys.commit_jobs(context, shard, write, jobs, epoch_and_id))
-    }
-
-    fn commit_in_steps<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        shard: &'a ShardRef,
-        write: Write,
-        epoch: u64,
-        fence: Option<Claim>,
-    ) -> Pending<'a, TxnResponse> {
-        Box::pin(async move {
-            self.keys
-                .commit_in_steps(context, (shard, &self.job_region(shard)?), write, epoch, fence)
-                .await
-        })
     }
 
     fn flush_writes<'a>(

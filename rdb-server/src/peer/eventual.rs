@@ -27,7 +27,6 @@ mod past_responses;
 mod reporting;
 mod requests;
 mod sealing;
-mod steps;
 mod unreplicated;
 mod writer;
 
@@ -200,7 +199,8 @@ struct Shared {
     /// times out and is resent is still queued here.
     push_limiter: AdmissionLimiter,
     pushes: fenced_pushes::FencedPushes,
-    steps: steps::Steps,
+    /// When a leader that prepares a seal last asked about each namespace.
+    seal_asked_at: Mutex<BTreeMap<NamespaceId, Instant>>,
     /// Allows one range comparison at a time for each other replica.
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
@@ -278,7 +278,7 @@ impl Eventual {
             write_limiter,
             push_limiter,
             pushes: Default::default(),
-            steps: Default::default(),
+            seal_asked_at: Mutex::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
             started: Instant::now(),
@@ -323,10 +323,6 @@ impl Eventual {
         }
     }
 
-    pub(crate) fn steps(&self) -> &steps::Steps {
-        &self.0.steps
-    }
-
     /// The fences of Redis jobs, which pushes wait for.
     pub(super) fn fences(&self) -> &rdb_request::claims::Claims {
         &self.0.pushes.fences
@@ -341,7 +337,7 @@ impl Eventual {
         };
         let (namespace, now) = (NamespaceId(op.namespace_id), Instant::now());
         let until = now + deadline.saturating_duration_since(now) / 2;
-        while self.steps().is_asked(namespace)
+        while sealing::is_being_prepared(&self.0, namespace)
             && self.state(namespace).unswept_rows > super::switch::DRAINED_WRITES
             && Instant::now() < until
         {

@@ -1,5 +1,4 @@
-//! Holds back writes to keys that a batch of Redis jobs is reading, so that they cannot starve it. Also holds back writes
-//! to the source of a `RENAME` that is applied in steps.
+//! Holds back writes to keys that a batch of Redis jobs is reading, so that they cannot starve it.
 
 use super::Peer;
 use bytes::Bytes;
@@ -18,8 +17,7 @@ impl Peer {
     }
 
     pub(super) async fn pass_fences(&self, ops: &[WriteOp], deadline: Instant) {
-        let sources = &self.eventual.steps().sources;
-        if !self.fences.has_exclusive() && !sources.has_exclusive() {
+        if !self.fences.has_exclusive() {
             return;
         }
         let direct = ops.iter().filter(|op| op.jobs.is_empty() && op.kind() != Kind::Upload);
@@ -31,11 +29,7 @@ impl Peer {
         let now = Instant::now();
         let until = now + deadline.saturating_duration_since(now) / 2;
         // After that, the write goes ahead and the batch conflicts again.
-        let passed = async {
-            self.fences.pass(overlaps).await;
-            sources.pass(overlaps).await;
-        };
-        let _ = timeout_at(until, passed).during(Phase::Queue).await;
+        let _ = timeout_at(until, self.fences.pass(overlaps)).during(Phase::Queue).await;
     }
 }
 

@@ -167,11 +167,7 @@ impl Peer {
     pub(crate) fn may_shrink(&self, namespace: NamespaceId) -> bool {
         match self.namespace(namespace) {
             Some((Mode::Strong, _)) => self.has_due_work(namespace),
-            _ => {
-                let state = self.eventual.state(namespace);
-                state.unswept_rows > 0
-                    || state.surplus_until_ms > self.eventual.read_timestamp().unix_ms()
-            }
+            _ => self.eventual.state(namespace).unswept_rows > 0,
         }
     }
 

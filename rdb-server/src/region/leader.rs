@@ -12,7 +12,7 @@ use rdb_request::claims::{Claim, Scope};
 use rdb_request::retry::no_answer;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::watch;
-use rdb_types::{Mode, NamespaceId, Reason, StoreId, VersionVector};
+use rdb_types::{Mode, NamespaceId, Reason, StoreId};
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -104,31 +104,6 @@ impl Region {
     /// See [`crate::peer::Peer::fence`].
     pub(crate) fn fence(&self, namespace: u32, keys: Scope) -> Claim {
         self.peer.fence(namespace, keys)
-    }
-
-    /// Announces an eventual command that is applied in steps, until the claims are dropped. Also returns the writes that
-    /// any earlier snapshot can have shown.
-    pub(crate) async fn begin_steps(
-        &self,
-        namespace: NamespaceId,
-        target: Bytes,
-        source: Option<Bytes>,
-    ) -> Result<([Claim; 2], VersionVector), Error> {
-        self.peer.eventual().steps().give_way(namespace).await;
-        // It counts as running while it waits, so that no later report can start a seal.
-        let Some(claims) = self.peer.eventual().steps().begin(namespace, target, source) else {
-            let error = Error::new(rdb_types::Reason::NotReady, "this store is shutting down");
-            return Err(error.outcome(Outcome::NotApplied).of_this_store());
-        };
-        if let Some(due) = self.peer.eventual().steps().seal_due_by(namespace) {
-            tokio::time::sleep_until(due).await;
-        }
-        let mut state = self
-            .peer
-            .stored_eventual_state(namespace)
-            .map_err(|it| it.outcome(Outcome::NotApplied))?;
-        state.vector.join(&state.partial);
-        Ok((claims, state.vector))
     }
 
     /// Returns a receiver that is notified after this replica has applied entries.

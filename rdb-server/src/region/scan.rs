@@ -117,7 +117,6 @@ impl Part {
             range,
             is_whole: false,
             bounds: Bounds::default(),
-            busy_keys: route.peer.eventual().steps().keys(namespace),
             installs,
             revision: 0,
             now: expiry_time(&route, namespace),
@@ -147,7 +146,6 @@ impl Part {
     pub(super) fn bind(&mut self, view: &dyn View) -> Result<(), Error> {
         self.peer.check_holds(self.namespace).map_err(Error::without_outcome)?;
         self.peer.end_read(self.installs)?;
-        self.busy_keys.extend(self.peer.eventual().steps().keys(self.namespace));
         self.bounds = self.peer.cell().bounds(self.namespace);
         if !self.bounds.start.is_empty() {
             let start = GlobalKey::new(self.namespace, &self.bounds.start).into_bytes();
@@ -184,8 +182,6 @@ pub(crate) struct Part {
     pub(crate) is_whole: bool,
     /// Those of the shard in the snapshot.
     pub(super) bounds: Bounds,
-    /// The keys that a command was writing in steps, just before or just after the snapshot.
-    pub(super) busy_keys: Vec<Bytes>,
     /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
     pub(super) installs: u64,
     /// The region's time. Records that have expired by then are hidden.

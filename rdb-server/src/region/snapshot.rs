@@ -84,11 +84,6 @@ impl Snapshot {
         &self.parts[0].bounds
     }
 
-    /// Whether a key may show only some steps of a large command.
-    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
-        self.parts.iter().flat_map(|it| &it.busy_keys).any(|it| it == key)
-    }
-
     /// Makes the keys before the shard's start readable, and returns their range.
     pub(crate) fn reveal_strays(&mut self) -> KeyRange {
         KeyRange::new(Bytes::new(), std::mem::take(&mut self.parts[0].bounds.start))

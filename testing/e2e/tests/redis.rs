@@ -31,11 +31,11 @@ mod scripts;
 mod server;
 mod sketches;
 mod slow_log;
-mod steps;
 mod storage;
 mod tracking;
 mod transactions;
 mod unreplicated;
+mod whole;
 
 use rdb_e2e::cluster::Cluster;
 use rdb_e2e::resp::{self, Resp};

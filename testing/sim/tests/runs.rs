@@ -93,12 +93,12 @@ fn every_command_is_checked_with_tokens_in_both_modes() {
 }
 
 #[test]
-fn the_drills_of_expiry_and_of_renames_reach_their_cases() {
+fn the_drills_of_expiry_and_of_commands_reach_their_cases() {
     let drills: [(&[Feature], _); 4] = [
         (&[Caches, Crashes], "caches in outages"),
         (&[Fields, Weather], "writes among expiring fields"),
         (&[Clocks], "starts with a wrong clock"),
-        (&[Commands, Thresholds], "renames of half-written keys"),
+        (&[Commands, Thresholds, Crashes], "crashes during eventual commands"),
     ];
     for (features, event) in drills {
         let reports = (1..=20).map(|seed| {

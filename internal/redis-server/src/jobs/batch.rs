@@ -18,7 +18,7 @@ use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
 use super::layers::{Layer, LayerSlot, Layers};
-use super::limits::{DIVISIBLE, JOB_TIME};
+use super::limits::JOB_TIME;
 use super::local::{panicked, too_contended};
 use super::{Host, Job, Reservation};
 use crate::Redis;
@@ -245,10 +245,6 @@ impl Batch {
             false => None,
         };
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
-        let is_eager = self.jobs.len() == 1 && self.redis.store.settings().divides_eagerly;
-        let may_divide = (is_alone || is_eager)
-            && self.mode == Mode::Eventual
-            && self.jobs.iter().all(|it| it.work.job.only(DIVISIBLE).is_some());
         let horizon_ms = self.is_starving.then(|| {
             let left = deadline.saturating_duration_since(Instant::now());
             self.redis.store.unix_ms().unsigned_abs() + left.as_millis() as u64
@@ -260,7 +256,7 @@ impl Batch {
         let (has_conflicted, snapshot) = (self.conflicts > 0, layers.over(snapshot));
         let evaluate = move |snapshot: &mut Box<dyn Snapshot>| {
             let mut changes = Changes::default();
-            (changes.may_divide, changes.horizon_ms) = (may_divide, horizon_ms.unwrap_or(0));
+            changes.horizon_ms = horizon_ms.unwrap_or(0);
             let (host, snapshot, reservation) = (&host, &mut **snapshot, &*reservation);
             let layers = &*layers;
             Evaluation { host, snapshot, layers, reservation, changes, is_alone, has_conflicted }

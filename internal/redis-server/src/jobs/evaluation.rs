@@ -62,7 +62,7 @@ impl Evaluation<'_> {
                 _ if error.is_unknown()
                     || matches!(
                         error.kind,
-                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup | ErrorKind::Busy)
+                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup)
                     ) =>
                 {
                     Verdict::Final(failed(&error))

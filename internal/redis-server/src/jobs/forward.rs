@@ -23,7 +23,7 @@ use rdb_request::operation::Operation;
 use rdb_request::retry::{Attempt, Backoff, Earlier, Effect, Policy, Source, Step, next_step};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::{Atomics, Reason};
+use rdb_types::Reason;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -57,15 +57,6 @@ fn is_portable(command: &Command) -> bool {
         }
         _ => matches!(command.name, "echo" | "ping" | "time" | "unwatch"),
     }
-}
-
-/// Whether the command can be no more than puts and deletes in an eventual namespace that rejects atomics.
-fn is_blind(command: &Command) -> bool {
-    !command.writes
-        || matches!(
-            command.name,
-            "set" | "setex" | "psetex" | "mset" | "msetex" | "del" | "unlink" | "flushdb"
-        )
 }
 
 /// Attributes the wait for a failed attempt to its cause, and returns the phase of the pause that follows.
@@ -194,12 +185,8 @@ impl Redis {
         if !(job.may_write() || job.is_linked) || !commands().all(is_portable) {
             return None;
         }
-        let row = self.store.namespace(&client.shard)?;
-        let is_batched = !commands().all(is_blind)
-            || row.atomics == Atomics::Local
-            || !self.store.is_eventual(&client.shard);
-        (is_batched && self.store.support() >= Support::Batches)
-            .then(|| LeaderForm::of(client, job))?
+        self.store.namespace(&client.shard)?;
+        (self.store.support() >= Support::Batches).then(|| LeaderForm::of(client, job))?
     }
 
     pub(super) async fn forward(

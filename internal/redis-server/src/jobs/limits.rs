@@ -1,7 +1,6 @@
 //! Decides how many jobs share a message or a commit, and which jobs may not.
 
 use rdb_proto::raft::job::Placement;
-use rdb_redis::changes::Changes;
 use rdb_redis::storage::MAX_COMMIT_BYTES;
 use rdb_runtime::tasks::threshold;
 use std::time::Duration;
@@ -38,19 +37,6 @@ const FENCE_DELAY: Duration = Duration::from_millis(250);
 
 /// A job with more keys than this is [starving](is_starving) once a fence has not helped.
 const MANY_KEYS: usize = 1024;
-
-/// The commands that an eventual namespace may apply in steps. They write one collection, and lose nothing if they stop halfway.
-pub(super) const DIVISIBLE: &[&str] =
-    &["copy", "rename", "renamenx", "zremrangebylex", "zremrangebyrank", "zremrangebyscore"];
-/// Merging one removed row takes about 2 kB of memory.
-const MAX_REMOVED_ROWS: usize = 1 << 16;
-
-/// Whether a [`DIVISIBLE`] command is applied in steps. `RENAME` and `COPY` publish a collection, so they stay atomic if they can.
-pub(super) fn is_divided(changes: &Changes) -> bool {
-    let rows = changes.rows.values().filter(|it| !it.is_new).flat_map(|it| it.writes.values());
-    changes.written_bytes() > MAX_COMMIT_BYTES
-        || rows.filter(|it| it.is_none()).count() > MAX_REMOVED_ROWS
-}
 
 /// Whether a job that runs alone needs a fence for as long as it takes, and must not conflict with the expiry of its keys.
 pub(super) fn is_starving(conflicts: u32, keys: usize) -> bool {

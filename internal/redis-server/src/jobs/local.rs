@@ -7,7 +7,7 @@
 use super::holds::Hold;
 use super::job::{self, Setting};
 use super::limits::{JOB_TIME, protection};
-use super::storage::{Form, JobBudget, writes_of};
+use super::storage::{Form, JobBudget, commit_of};
 use super::{Client, Done, Job};
 use crate::Redis;
 use crate::store::{Snapshot, Support};
@@ -21,10 +21,9 @@ use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_request::locate::is_cross_group;
 use rdb_request::read_budget::evaluate_within_budget;
-use rdb_request::retry::Backoff;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
-use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_runtime::tasks::threshold;
 use rdb_types::{Mode, Reason};
@@ -132,7 +131,6 @@ impl Redis {
             .map_err(|_| too_contended())?;
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
-        let mut backoff = Backoff::until(self.last_start(deadline));
         let mut hold: Option<Hold> = None;
         let mut last_attempt = Duration::ZERO;
         loop {
@@ -156,11 +154,6 @@ impl Redis {
             }
             let (snapshot, evaluated) = self.evaluate(client, job, snapshot, deadline).await?;
             let (mut done, mut changes) = match evaluated {
-                Err(error) if error.kind == Some(Kind::Busy) && backoff.may_retry(&error) => {
-                    drop(snapshot);
-                    backoff.wait_as(Phase::Queue).await;
-                    continue;
-                }
                 // The router can tell an eventual namespace from one that is about to be strong.
                 Err(error) if error.reason == Reason::WrongMode && rejection.is_none() => {
                     rejection = Some(error);
@@ -209,49 +202,35 @@ impl Redis {
             if request_id.is_some() {
                 changes.reads.clear();
             }
-            let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
-            let form =
-                Form::of(job, &changes, &*snapshot, self.store.support() >= Support::Batches);
+            let Some(epoch) = changes.writes.keys().next().map(|key| snapshot.epoch(key)) else {
+                self.set_arrival(&mut done);
+                return Ok(done);
+            };
             self.pin_fields(&mut changes, is_strong, conflicts, last_attempt);
-            let needs_hold =
-                !changes.writes.is_empty() && (conflicts > 0 || began.elapsed() > JOB_TIME);
+            let needs_hold = conflicts > 0 || began.elapsed() > JOB_TIME;
             let read_keys =
                 Vec::from_iter(changes.reads.keys().take_while(|_| needs_hold).cloned());
-            let mut writes = writes_of(changes, form);
+            let write = commit_of(changes, Form::of(&*snapshot), Vec::new());
             // Only the commit of a job passes the fence of its hold.
-            let held_as = hold
-                .as_ref()
-                .filter(|_| form != Form::Separate && snapshot.exists())
-                .map(|it| &it.id);
+            let held_as = hold.as_ref().filter(|_| snapshot.exists()).map(|it| &it.id);
             let id = sent_as.as_ref().filter(|_| is_strong || request_id.is_some()).or(held_as);
-            let results = match (id, writes.pop_if(|_| id.is_some())) {
-                (Some(id), Some(write)) => {
-                    drop(snapshot);
+            drop(snapshot);
+            // After a mode switch, the write gets `MODE_CHANGED`.
+            let committed = match id {
+                Some(id) => {
                     let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
                     let commit = (epoch, request_id.unwrap_or_else(|| self.store.new_request_id()));
-                    vec![
-                        self.store
-                            .commit_jobs(
-                                &context.for_commit(deadline),
-                                shard,
-                                write,
-                                records,
-                                commit,
-                            )
-                            .await,
-                    ]
+                    let context = context.for_commit(deadline);
+                    self.store.commit_jobs(&context, shard, write, records, commit).await
                 }
-                _ if writes.is_empty() => Vec::new(),
-                _ => {
-                    let writes =
-                        writes.into_iter().map(|write| in_epoch_of(&*snapshot, write)).collect();
-                    drop(snapshot);
-                    self.store.write_in_epochs(&context, shard, writes).await
-                }
+                None => self
+                    .store
+                    .write_in_epochs(&context, shard, vec![(write, epoch)])
+                    .await
+                    .remove(0),
             };
-            let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-            let was_outdated = errors.any(is_outdated);
-            if results.is_empty() || commit_succeeded(results)? {
+            let was_outdated = committed.as_ref().is_err_and(is_outdated);
+            if commit_succeeded(committed)? {
                 self.set_arrival(&mut done);
                 return Ok(done);
             }
@@ -330,35 +309,16 @@ impl Redis {
     }
 }
 
-/// Ties a write to the epoch that it was computed in. After a mode switch, it gets `MODE_CHANGED`.
-fn in_epoch_of(snapshot: &dyn Snapshot, write: Write) -> (Write, u64) {
-    let epoch = match &write {
-        Write::Put(key, ..) | Write::Delete(key) => snapshot.epoch(key),
-        Write::Txn(request) | Write::Collections(request, _) => snapshot.epoch(&request.bounds().0),
-    };
-    (write, epoch)
-}
-
 /// Whether a commit failed because the mode has changed since its snapshot, or a split has divided its keys.
 pub(super) fn is_outdated(error: &Error) -> bool {
     error.reason == Reason::ModeChanged || is_cross_group(error)
 }
 
 /// Returns false if the job must run again.
-pub(super) fn commit_succeeded(results: Vec<Result<TxnResponse, Error>>) -> Result<bool, Error> {
-    let is_stale = |result: &Result<TxnResponse, Error>| match result {
-        Ok(response) => !response.succeeded,
-        Err(error) => {
-            !error.is_unknown() && (error.reason == Reason::WrongMode || is_outdated(error))
-        }
-    };
-    if results.iter().all(is_stale) {
-        return Ok(false);
-    }
-    let is_partial = results.iter().any(Result::is_ok);
-    match results.into_iter().find_map(Result::err) {
-        Some(error) if is_partial => Err(error.outcome(Outcome::Unknown)),
-        Some(error) => Err(error),
-        None => Ok(true),
+pub(super) fn commit_succeeded(committed: Result<TxnResponse, Error>) -> Result<bool, Error> {
+    let is_stale = |error: &Error| error.reason == Reason::WrongMode || is_outdated(error);
+    match committed {
+        Err(error) if !error.is_unknown() && is_stale(&error) => Ok(false),
+        committed => committed.map(|response| response.succeeded),
     }
 }

@@ -1,6 +1,5 @@
 //! Gives the commands their budget and channels, and turns their changes into writes.
 
-use super::Job;
 use super::reservation::Reservation;
 use crate::channels::Channels;
 use crate::store::Snapshot;
@@ -10,10 +9,10 @@ use rdb_proto::kv::{Compare, Notice, TxnOp, TxnRequest};
 use rdb_proto::raft::{
     CollectionWrite, CollectionWrites, Edit, Listing, Predecessor, collection_write,
 };
-use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
+use rdb_redis::changes::{Changes, Message, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Value};
+use rdb_redis::storage::{Budget, Value};
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
@@ -100,39 +99,16 @@ pub(super) enum Form {
     Merging,
     /// Like `Merging`, in a namespace that does not exist. Someone may still create it as strong.
     EitherMode,
-    /// As a put or delete for each key, which every release can replicate.
-    Separate,
 }
 
 impl Form {
-    /// The form for one job. `has_transactions` says whether the cluster can commit one in an eventual namespace.
-    pub(super) fn of(
-        job: &Job,
-        changes: &Changes,
-        snapshot: &dyn Snapshot,
-        has_transactions: bool,
-    ) -> Form {
-        // If some writes of a merged pipeline failed, none of its commands would know its outcome.
-        let prefers_one = (!changes.edits.is_empty()
-            || ((job.is_optional || changes.notices.are_needed()) && snapshot.exists()))
-            && changes.written_bytes() <= MAX_COMMIT_BYTES;
-        let is_atomic = changes.needs > Needs::Nothing
-            || (has_transactions && (prefers_one || snapshot.offers(Needs::Atomics)));
-        match is_atomic {
+    pub(super) fn of(snapshot: &dyn Snapshot) -> Form {
+        match snapshot.exists() {
             _ if snapshot.is_strong() => Form::Strong,
-            true if snapshot.exists() => Form::Merging,
-            true => Form::EitherMode,
-            false => Form::Separate,
+            true => Form::Merging,
+            false => Form::EitherMode,
         }
     }
-}
-
-/// The writes to make. There is at most one, unless the form is `Separate`.
-pub(super) fn writes_of(changes: Changes, form: Form) -> Vec<Write> {
-    if form == Form::Separate || changes.writes.is_empty() {
-        return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
-    }
-    vec![commit_of(changes, form, Vec::new())]
 }
 
 /// One transaction with all reads and writes.
@@ -177,7 +153,6 @@ fn build_commit(mut changes: Changes, form: Form, predecessors: Vec<Predecessor>
         valid_before_ms,
         pin_ms: changes.pin_ms,
         timed_keys: changes.timed_keys.into_iter().take_while(|_| changes.pin_ms > 0).collect(),
-        later_step: None,
         predecessors,
     };
     match collections == CollectionWrites::default() && form == Form::Strong {
@@ -231,14 +206,6 @@ fn collection_write(key: &Bytes, kind: Option<Kind>, mut rows: Rows) -> Option<C
             .collect(),
         ..CollectionWrite::default()
     })
-}
-
-/// A put of the value, or a delete.
-pub fn write_of(key: Bytes, value: Option<Value>) -> Write {
-    match value {
-        Some(value) => Write::Put(key, value.bytes, value.expiry),
-        None => Write::Delete(key),
-    }
 }
 
 fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {

@@ -35,8 +35,6 @@ pub struct Settings {
     pub allows_stale_reads: bool,
     /// `resp.timeout`. Zero means none.
     pub idle_timeout: Duration,
-    /// Whether small commands are applied in steps too. For the simulator.
-    pub divides_eagerly: bool,
 }
 
 /// The RDB files that this store has saved.

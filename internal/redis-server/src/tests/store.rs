@@ -89,7 +89,6 @@ impl Environment for MapStore {
             is_protected: true,
             allows_stale_reads: false,
             idle_timeout: Duration::ZERO,
-            divides_eagerly: false,
         }
     }
     fn databases(&self) -> Databases {
@@ -280,16 +279,6 @@ impl Replica for MapStore {
             }
             Ok(response)
         })
-    }
-    fn commit_in_steps<'a>(
-        &'a self,
-        _: &'a RequestContext,
-        _: &'a ShardRef,
-        _: Write,
-        _: u64,
-        _: Option<Claim>,
-    ) -> Pending<'a, TxnResponse> {
-        unreachable!()
     }
     fn flush_writes<'a>(
         &'a self,

@@ -64,7 +64,7 @@ fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Byte
     let check = |bytes: usize| match bytes <= db.max_commit_bytes() {
         true => db.check_size(bytes),
         false => Err(Abort::Rejected(format!(
-            "the {} is too large to copy or rename: the limit is {} MiB, and no setting raises it",
+            "the {} is too large to copy or rename: the limit is {} MiB, so write its elements to the new key in several commands",
             of.kind.as_str(),
             db.max_commit_bytes() >> 20
         ))),

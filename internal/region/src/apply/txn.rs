@@ -7,7 +7,7 @@ use super::{Applier, ChangeKind, unknown_to_this_build};
 use crate::deferred::is_committed;
 use crate::layout;
 use crate::notices::{self, Before};
-use crate::txn::{self, Commit, Entries, Failure, Records, Writes};
+use crate::txn::{self, Commit, Entries, Failure, KEPT_BYTES, MAX_JOB_READ_BYTES, Records, Writes};
 use prost::Message;
 use rdb_proto::kv::{TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, Listing, WriteOp, write_result::Applied};
@@ -19,10 +19,6 @@ use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
 /// The results of a log entry travel in one message between stores, so its large ones share this budget.
 const ENTRY_RESULT_BYTES: usize = 8 << 20;
 const SMALL_RESULT_BYTES: usize = 64;
-/// The read limit with `WriteOp.reads_more`.
-const MAX_JOB_READ_BYTES: usize = 512 << 20;
-/// Replaced values beyond this size are read again instead of being kept in memory.
-const KEPT_BYTES: usize = 16 << 20;
 
 /// A namespace's records, including the changes of earlier entries in the batch.
 struct Current<'a> {

@@ -69,7 +69,7 @@ fn take_rows(op: &WriteOp, written: &mut CollectionWrite) -> Vec<WriteOp> {
 }
 
 /// Groups neighbours within both limits. A larger item is alone.
-pub fn runs<T: Message>(
+fn runs<T: Message>(
     items: impl Iterator<Item = T>,
     max_items: usize,
     max_bytes: usize,

@@ -6,7 +6,6 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`accepting`], [`transactions`] | turn a client's request into entries of this store's origin log |
-//! | [`steps`] | does so for the later steps of a large command |
 //! | [`origin_log`] | applies the entries of every origin in order |
 //! | [`joining`], [`sweeps`] | merge counters and collections, and remove hidden rows |
 //! | [`causality`], [`losers`] | detect conflicts |
@@ -30,13 +29,12 @@ mod gc;
 mod joining;
 mod losers;
 mod origin_log;
-mod steps;
 mod sweeps;
 mod transactions;
 
 pub(crate) use sweeps::MANY_ROWS;
 pub use sweeps::expired_collections;
-pub use transactions::max_entries;
+pub use transactions::{MAX_ENTRY_BYTES, max_entries};
 
 use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
@@ -64,7 +62,6 @@ use rdb_types::{
     Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 /// Local sequence numbers reserved at a time. Readers, and clients of relaxed namespaces, see them before the sync.
 pub const RESERVED_NUMBERS: u64 = 1 << 16;
@@ -127,8 +124,8 @@ pub struct EventualApplier<'a> {
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
-    /// Those of them that are rows of collections, in order.
-    fresh_rows: BTreeMap<Bytes, Option<Record>>,
+    /// The keys of those that are rows of collections, in order.
+    fresh_rows: BTreeSet<GlobalKey>,
     /// Whether the batch has left work for a sweep.
     has_new_sweeps: bool,
     fresh_ids: FreshIds,
@@ -192,7 +189,7 @@ impl<'a> EventualApplier<'a> {
             rejection: None,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
-            fresh_rows: BTreeMap::new(),
+            fresh_rows: BTreeSet::new(),
             has_new_sweeps: false,
             fresh_ids: FreshIds::default(),
             rewritten: Rewritten::default(),
@@ -280,16 +277,22 @@ impl<'a> EventualApplier<'a> {
     /// The records in a range of global keys that is not empty, by user key, with the changes of this batch.
     fn scan(&self, range: &KeyRange) -> Entries<'_, StorageError> {
         let stored = Box::new(sweep::stored(self.view, range));
-        let is_row = |key: &Bytes| rows::is_row(key);
-        if let Some(end) = range.end.clone().filter(|end| is_row(&range.start) && is_row(end)) {
-            let fresh =
-                self.fresh_rows.range((Bound::Included(range.start.clone()), Bound::Excluded(end)));
-            let fresh = fresh.map(|(key, row)| (key.slice(PREFIX_BYTES..), row.clone()));
+        if rows::is_row(&range.start) && range.end.as_ref().is_some_and(|end| rows::is_row(end)) {
+            let fresh = self.fresh_rows_in(range).map(|(key, row)| (key.user_key(), row.clone()));
             return txn::overlay(stored, fresh);
         }
         let fresh = self.fresh.iter().filter(|(key, _)| range.contains(key.as_bytes()));
         let fresh: BTreeMap<_, _> = fresh.map(|(key, it)| (key.user_key(), it.clone())).collect();
         txn::overlay(stored, fresh.into_iter())
+    }
+
+    /// The rows that this batch has changed in a range of rows.
+    fn fresh_rows_in(
+        &self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&GlobalKey, &Option<Record>)> + use<'_> {
+        let bounds = range.start.clone()..range.end.clone().unwrap_or_default();
+        self.fresh_rows.range::<Bytes, _>(bounds).map(|key| (key, &self.fresh[key]))
     }
 
     /// Marks a namespace's state as changed and returns it. `None` unless [`EventualApplier::with`] loaded it.
@@ -390,7 +393,7 @@ impl<'a> EventualApplier<'a> {
             None => self.batch.delete(Family::Data, global.as_bytes()),
         }
         if rows::is_row(global.as_bytes()) {
-            self.fresh_rows.insert(global.as_bytes().clone(), new.clone());
+            self.fresh_rows.insert(global.clone());
         }
         self.fresh.insert(global, new);
     }

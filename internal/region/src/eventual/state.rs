@@ -44,8 +44,6 @@ pub struct EventualState {
     pub collected_through: Timestamp,
     /// An estimate of the hidden rows that await a sweep. Unless it is 0, the digest cannot be compared.
     pub unswept_rows: u64,
-    /// Until this Unix time, `bytes` may include both keys of a `RENAME` in steps.
-    pub surplus_until_ms: u64,
     /// The expiry watermark: records that expire by this Unix time are dead. It never decreases, so a clock change
     /// cannot revive a record.
     pub expired_through_ms: u64,
@@ -186,7 +184,6 @@ impl EventualState {
             has_merged: row.has_merged,
             collected_through: Timestamp(row.collected_through),
             unswept_rows: row.unswept_rows,
-            surplus_until_ms: row.surplus_until_ms,
             expired_through_ms: row.expired_through_ms,
             gc_watermark: read(&row.gc_watermark)?,
             partial: read(&row.partial)?,
@@ -249,7 +246,6 @@ impl EventualState {
             has_merged: self.has_merged,
             collected_through: self.collected_through.0,
             unswept_rows: self.unswept_rows,
-            surplus_until_ms: self.surplus_until_ms,
             expired_through_ms: self.expired_through_ms,
             gc_watermark: vector_to_wire(&self.gc_watermark),
             partial: vector_to_wire(&self.partial),
@@ -317,7 +313,6 @@ mod tests {
             has_merged: true,
             collected_through: Timestamp(99),
             unswept_rows: 7,
-            surplus_until_ms: 8,
             expired_through_ms: 5,
             gc_watermark: at(3),
             partial: at(12),

@@ -27,8 +27,6 @@ pub enum Kind {
     OutOfRange,
     /// An atomic operation in a sharded namespace has keys of several groups.
     CrossGroup,
-    /// A large command of this store has yet to finish its steps on the key.
-    Busy,
     /// The write did not fit in its batch. The router sends it again.
     Postponed,
     /// The replica holds a write that has stayed unreplicated for longer than `max_unreplicated`.

@@ -39,7 +39,7 @@ impl KeyService {
     }
 
     /// See [`KeyService::defer_rows_eagerly`].
-    pub(in crate::api) fn is_eager(&self) -> bool {
+    pub(super) fn is_eager(&self) -> bool {
         self.defers_eagerly.load(Relaxed)
     }
 

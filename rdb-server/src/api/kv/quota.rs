@@ -80,7 +80,7 @@ struct Usage {
 }
 
 /// Counts admitted puts as in flight until it is dropped.
-pub(super) struct Reservation<'a> {
+struct Reservation<'a> {
     quotas: &'a Quotas,
     namespace: u32,
     size: Size,
@@ -312,7 +312,7 @@ impl KeyService {
     }
 
     /// Sets an error for each put that does not fit.
-    pub(super) async fn reserve(
+    async fn reserve(
         &self,
         row: &NamespaceRow,
         ops: &[(WriteOp, u64)],

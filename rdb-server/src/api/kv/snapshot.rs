@@ -22,7 +22,7 @@ use rdb_request::read_budget::ReadBudget;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
-use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
 
 use rdb_types::key::prefix_end;
@@ -232,12 +232,6 @@ impl Snapshot {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
         let records = self.check(Operation::Get, key)?;
-        if records.is_some_and(|it| it.is_busy(key)) {
-            let text = "a large command is still writing this key; try again";
-            return Err(Error::new(Reason::NotReady, text)
-                .kind(Kind::Busy)
-                .outcome(Outcome::NotApplied));
-        }
         let found = records.map_or(Ok(None), |records| records.get(key))?;
         Ok(found.inspect(|_| self.service.note_reads(self.shard.name(), [key])))
     }

@@ -209,7 +209,7 @@ fn differences(target: Mode, atomics: Atomics) -> (Vec<String>, Vec<String>) {
             "compare-and-swap, and HTTP writes with a precondition",
             "transactions, and the atomicity of prefix deletes",
             "counters and appends",
-            "Redis scripts (EVAL) and WATCH, and the atomicity of MULTI, MSET and DEL",
+            "Redis scripts (EVAL) and WATCH, and the atomicity across stores of MULTI, MSET and DEL",
             "Redis commands that depend on the old value, such as SET NX, EXPIRE NX, GETSET, INCR and RENAME",
         ],
         Atomics::Local => &[

@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use rdb_proto::convert::vector;
 use rdb_proto::raft::{self, OriginRun, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_region::eventual::applier::MAX_ENTRY_BYTES;
 use rdb_region::eventual::outbox::{Held, Outbox, Run};
 use rdb_region::eventual::shares::{PushSize, Shares};
 use rdb_region::eventual::window::Window;
@@ -39,6 +40,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a push. A push lost in a partition occupies the window for this long after the partition heals.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A push has [`PUSH_TIMEOUT`] once more for each of these, because sending a large entry twice would delay it further.
+const TIMED_BYTES: usize = 4 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Long enough for a full response on a slow link.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -323,6 +326,10 @@ impl Link {
                 else {
                     continue;
                 };
+                // A run gives at least one entry, and two of the largest do not fit in a message.
+                if bytes > 0 && bytes + size > MAX_ENTRY_BYTES {
+                    continue;
+                }
                 bytes += size;
                 push_size.runs.push((namespace, size));
                 count += entries.len();
@@ -352,7 +359,7 @@ impl Link {
             runs: wire,
             accepting_data: shared.core.disk_levels.local() == Level::Normal,
         });
-        let reply = self.call(Lane::Origins, push, PUSH_TIMEOUT);
+        let reply = self.call(Lane::Origins, push, PUSH_TIMEOUT * (1 + bytes / TIMED_BYTES) as u32);
         Some(Box::pin(
             async move { Completion::Pushed { runs, size: push_size, reply: reply.await } },
         ))

@@ -148,8 +148,6 @@ impl MaintenanceWorker {
         // Collecting a tombstone would make the records in flight from the sync source too old.
         let causally_stable = causally_stable
             .filter(|_| self.sync_task.as_ref().is_none_or(|(id, _)| *id != namespace));
-        // The later steps of a large command must lose to the tombstones that are newer than its first.
-        let causally_stable = causally_stable.filter(|_| shared.steps.keys(namespace).is_empty());
         // A store with a skewed clock expires nothing on its own, and follows the other replicas.
         let clock = &shared.core.clock;
         let (own_ms, is_skewed) = (clock.next_timestamp_ms(), clock.excess_skew().is_some());

@@ -33,6 +33,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const FETCH_BYTES: usize = 1 << 20;
 /// The timeout for fetching entries from another replica.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after its last question a leader is taken to be preparing a seal.
+const PREPARED_FOR: Duration = Duration::from_secs(1);
+
+/// Whether a leader is waiting for the namespace to drain.
+pub(super) fn is_being_prepared(shared: &Shared, namespace: NamespaceId) -> bool {
+    shared.seal_asked_at.lock().get(&namespace).is_some_and(|at| at.elapsed() < PREPARED_FOR)
+}
 
 /// Handles a sealing request from the region's leader.
 pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
@@ -59,13 +66,13 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
             }
         }
         let durable = durable.ok_or_else(|| stale_epoch_error(namespace, epoch))?;
-        let mut reply = reply_of(epoch, &durable);
         // Only a session asks for a sync.
-        if !ask.syncs_first && shared.steps.report_running(namespace) {
-            // Leaders of every release wait for this.
-            reply.unswept_rows = u32::MAX.into();
+        if !ask.syncs_first {
+            let mut asked_at = shared.seal_asked_at.lock();
+            asked_at.retain(|_, at| at.elapsed() < PREPARED_FOR);
+            asked_at.insert(namespace, Instant::now());
         }
-        return Ok(reply);
+        return Ok(reply_of(epoch, &durable));
     }
     if ask.promise {
         fetch_up_to_fence(shared, namespace, epoch, &fence, &ask).await?;

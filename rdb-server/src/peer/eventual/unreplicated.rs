@@ -3,7 +3,6 @@
 //! Arrivals are recorded while the policy is off too, so that turning it on finds their true ages.
 
 use super::Shared;
-use rdb_proto::raft::WriteOp;
 use rdb_region::eventual::EventualState;
 use rdb_region::eventual::unreplicated::{Arrivals, witnesses};
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -14,11 +13,6 @@ use tokio::time::Instant;
 /// For this long after its start, a replica may only be waiting for the first reports of the others.
 const FIRST_REPORTS: Duration = Duration::from_secs(2);
 const REPORTED_FOR: Duration = Duration::from_secs(60);
-
-/// Whether the bound applies to a write. An eviction loses nothing, and a large command must not stop between its steps.
-pub(super) fn is_bounded(op: &WriteOp) -> bool {
-    !op.is_eviction && op.collection_writes().is_none_or(|writes| writes.later_step.is_none())
-}
 
 impl Shared {
     /// Runs `visit` on a namespace's arrivals, and on the state before the current batch. Only the writer calls it.

@@ -74,7 +74,7 @@ async fn a_removal_may_change_more_than_a_log_entry_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_eventual_namespace_applies_a_large_command_in_steps_but_no_large_transaction() {
+async fn an_eventual_namespace_applies_large_commands_and_transactions() {
     let redis = Redis::start(1, &TIMEOUTS).await;
     redis
         .cluster
@@ -91,9 +91,7 @@ async fn an_eventual_namespace_applies_a_large_command_in_steps_but_no_large_tra
         ("ZADD to 1 replaced", ":1"),
         ("MULTI", "+OK"),
         ("RENAME from to", "+QUEUED"),
-        ("EXEC", "-"),
-        ("ZCARD to", ":1"),
-        ("RENAME from to", "+OK"),
+        ("EXEC", "[+OK]"),
         ("EXISTS from", ":0"),
         ("ZCARD to", ":12000"),
         ("TTL to", ":5"),
@@ -187,7 +185,12 @@ async fn a_quota_admits_a_large_write_whole_or_not_at_all_in_both_modes() {
     }
 }
 
-async fn fill(resp: &mut Resp, command: &str, count: usize, element: impl Fn(usize) -> String) {
+pub(super) async fn fill(
+    resp: &mut Resp,
+    command: &str,
+    count: usize,
+    element: impl Fn(usize) -> String,
+) {
     for first in (0..count).step_by(10_000) {
         let reply = resp.run_with(command, first..first + 10_000, &element).await;
         assert!(reply.starts_with(':'), "{reply}");
@@ -210,10 +213,21 @@ async fn assert_fits_in_1_gib(database: &str, commands: impl AsyncFnOnce(&Redis,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_eventual_removal_of_250_000_short_members_fits_in_1_gib() {
+async fn the_largest_eventual_removal_of_short_members_fits_in_1_gib() {
     assert_fits_in_1_gib("1", async |_, resp| {
-        fill(resp, "ZADD z", 260_000, |at| format!("{at} {at}")).await;
-        resp.expect(&[("ZREMRANGEBYSCORE z 1 250000", ":250000"), ("ZCARD z", ":10000")]).await;
+        fill(resp, "ZADD z", 310_000, |at| format!("{at} {at}")).await;
+        let reply = resp.run("ZREMRANGEBYSCORE z 1 300001").await;
+        assert!(reply.contains("600000 elements") && reply.contains("several commands"), "{reply}");
+        resp.expect(&[("ZREMRANGEBYSCORE z 1 300000", ":300000"), ("ZCARD z", ":10000")]).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_eventual_rename_fits_in_1_gib() {
+    assert_fits_in_1_gib("1", async |_, resp| {
+        fill(resp, "HSET a", 60_000, |at| format!("{at} {at:01080}")).await;
+        resp.expect(&[("RENAME a b", "+OK"), ("HLEN b", ":60000")]).await;
     })
     .await;
 }

@@ -5,7 +5,7 @@
 //! | counters in strings, hashes and sorted sets | `INCRBY`, `HINCRBY` with `HEXPIRE`, `ZINCRBY` | the history |
 //! | hashes, sets and sorted sets of unique elements | additions, removals, and `DEL` of every second key | the history |
 //! | leases | one `SADD` with `PEXPIRE` | their deadline |
-//! | contended keys | writes of every type to a few elements, `DEL`, `PEXPIRE`, and commands in steps | the other replicas |
+//! | contended keys | writes of every type to a few elements, `DEL`, `PEXPIRE`, and commands that write many | the other replicas |
 
 mod history;
 
@@ -227,7 +227,7 @@ impl Merging {
             16 => format!("EXPIRE {key} 1"),
             17 => format!("PEXPIRE {key} {number}"),
             18 => format!("HPEXPIRE {key} {number} FIELDS 1 {element}"),
-            // Most stores apply these in steps. Their keys are in different groups, and the namespace may become sharded.
+            // These keys are in different groups, and the namespace may become sharded.
             19..21 => format!("ZREMRANGEBYSCORE {KEY_PREFIX}ranking:{} 0 {number}", element % 2),
             21 => format!("COPY {KEY_PREFIX}ranking:0 {key} REPLACE"),
             22..24 => format!("RENAME {KEY_PREFIX}ranking:1 {key}"),

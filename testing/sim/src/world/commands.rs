@@ -62,7 +62,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn conflicts_of(&self, name: &str) -> Listed {
+    fn conflicts_of(&self, name: &str) -> Listed {
         let mut all = Listed::new();
         for (row, store, peer) in self.replicas_of(name) {
             let rows = listing::listed(

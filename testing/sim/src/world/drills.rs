@@ -13,7 +13,7 @@ mod merge;
 mod primary;
 mod rebuild;
 mod recovery;
-mod steps;
+mod whole;
 
 use super::World;
 use crate::client::CALL_TIMEOUT;
@@ -96,9 +96,10 @@ impl World {
             self.evict_without_lowest_replica().await?;
         }
         if is_timely && self.has(Commands) {
-            self.write_between_steps().await?;
             self.switch_among_renames().await?;
-            self.rename_twice().await?;
+        }
+        if is_timely && self.has(Commands) && self.has(Crashes) {
+            self.crash_during_commands().await?;
         }
         if is_timely && self.has(Fields) && self.has(Weather) {
             self.write_among_expiring_fields().await?;

@@ -1,7 +1,8 @@
-//! Tests Redis commands that take several commits.
+//! Tests Redis commands that are large or slow.
 
 use super::*;
 use rdb_redis::reply::Reply;
+use rdb_sim::disk::Point;
 
 const FIELDS: usize = 20;
 
@@ -39,122 +40,20 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rename_that_crashes_between_its_steps_keeps_its_source_and_can_run_again() {
-    let mut cluster = Cluster::with_large_hash().await;
-    cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
-    let is_halfway = async {
-        while !matches!(cluster.redis(1, "HLEN to").await, Ok(Reply::Integer(5..))) {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        reply = cluster.redis(0, "RENAME from to") => panic!("it was not divided: {reply:?}"),
-        () = is_halfway => {}
-    }
-    cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
-    cluster.launch(0);
-    until("the store has restarted", || cluster.all_in_mode(Mode::Eventual)).await;
-    cluster.until_lengths("from", FIELDS).await;
-    assert_ne!(cluster.redis(0, "HLEN to").await, Ok(FIELDS.into()));
-
-    assert_eq!(cluster.redis(2, "RENAME from to").await, Ok(Reply::ok()));
-    cluster.until_lengths("to", FIELDS).await;
-    cluster.until_lengths("from", 0).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_rename_of_a_half_written_target_lists_the_other_half_as_conflicts() {
-    for last in ["next", "from"] {
-        let cluster = Cluster::with_large_hash().await;
-        cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
-        let again = async {
-            while !matches!(cluster.redis(1, "HLEN to").await, Ok(Reply::Integer(3..))) {
-                sleep(Duration::from_millis(1)).await;
-            }
-            cluster.redis(1, &format!("RENAME to {last}")).await
-        };
-        let replies = tokio::join!(biased; cluster.redis(0, "RENAME from to"), again);
-        assert_eq!(replies, (Ok(Reply::ok()), Ok(Reply::ok())));
-        let Ok(Reply::Integer(moved)) = cluster.redis(1, &format!("HLEN {last}")).await else {
-            panic!("{last} has no length")
-        };
-        assert!((3..FIELDS as i64 / 2).contains(&moved), "{moved}");
-        cluster.until_lengths(last, moved as usize).await;
-        cluster.until_lengths("to", 0).await;
-        let left = FIELDS as u64 - moved as u64;
-        until("the rest is listed", || (0..2).all(|it| cluster.state(it).conflicts == left)).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_field_that_another_store_writes_before_its_step_makes_a_conflict() {
-    let cluster = Cluster::with_large_hash().await;
-    cluster.stores[0].disk.configure(|settings| settings.sync_us = 20_000);
-    let write = async {
-        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
-            sleep(Duration::from_millis(1)).await;
-        }
-        cluster.redis(1, "HSET to 9 other").await
-    };
-    let replies = tokio::join!(biased; cluster.redis(0, "RENAME from to"), write);
-    assert_eq!(replies, (Ok(Reply::ok()), Ok(Reply::Integer(1))));
-    cluster.until_lengths("to", FIELDS).await;
-    until("the loser is listed", || (0..2).all(|it| cluster.state(it).conflicts == 1)).await;
-    assert_eq!(cluster.redis(0, "HSTRLEN to 9").await, Ok(Reply::Integer(5)));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_field_that_another_store_removes_before_its_step_stays_removed_after_garbage_collection()
-{
-    let cluster = Cluster::with_large_hash().await;
-    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
-    let remove = async {
-        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
-            sleep(Duration::from_millis(10)).await;
-        }
-        cluster.redis(1, "HDEL to 9").await.unwrap();
-    };
-    let (reply, ()) = tokio::join!(biased; cluster.redis(0, "RENAME from to"), remove);
-    assert_eq!(reply, Ok(Reply::ok()));
-    cluster.until_lengths("from", 0).await;
-    cluster.until_lengths("to", FIELDS - 1).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_field_that_is_removed_and_then_incremented_before_its_step_has_only_the_increment() {
-    let cluster = Cluster::with_large_hash().await;
-    // Rows are written in the order of their hashes, so some of these are in the last step.
-    let counters = Vec::from_iter((0..100).map(|it| format!("n{it}")));
-    cluster.redis(0, &format!("HSET from {} 1000", counters.join(" 1000 "))).await.unwrap();
-    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
-    let increment = async {
-        while cluster.redis(1, "EXISTS to").await != Ok(Reply::Integer(1)) {
-            sleep(Duration::from_millis(10)).await;
-        }
-        cluster.redis(1, &format!("HDEL to {}", counters.join(" "))).await.unwrap();
-        for counter in &counters {
-            // Some follow the garbage collection of the removal, and precede their step.
-            sleep(Duration::from_millis(40)).await;
-            let sum = cluster.redis(1, &format!("HINCRBY to {counter} 1")).await;
-            assert_eq!(sum, Ok(Reply::Integer(1)));
-        }
-    };
-    let read = format!("HMGET to {}", counters.join(" "));
-    let watch = async {
-        while cluster.redis(1, "EXISTS from").await != Ok(Reply::Integer(0)) {
-            let values = cluster.redis(1, &read).await;
-            assert!(!format!("{values:?}").contains("1001"), "{values:?}");
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let (reply, (), ()) =
-        tokio::join!(biased; cluster.redis(0, "RENAME from to"), increment, watch);
-    assert_eq!(reply, Ok(Reply::ok()));
-    cluster.until_lengths("to", FIELDS + counters.len()).await;
-    for store in 0..3 {
-        let ones = Reply::Array(vec![Reply::text("1"); counters.len()]);
-        assert_eq!(cluster.redis(store, &read).await, Ok(ones));
+async fn a_large_rename_is_whole_after_a_crash_at_any_point() {
+    for stop_at in Point::ALL.into_iter().flat_map(|point| [(point, 0), (point, 2)]) {
+        let mut cluster = Cluster::with_large_hash().await;
+        cluster.redis(0, "HSET to old value").await.unwrap();
+        cluster.stores[0].disk.configure(|settings| settings.stop_at = Some(stop_at));
+        let rename = cluster.redis(0, "RENAME from to");
+        let reply = tokio::time::timeout(Duration::from_secs(1), rename).await;
+        cluster.stores[0].crash(&cluster.network, &Trace::new(false), None).await;
+        cluster.launch(0);
+        until("the store has restarted", || cluster.all_in_mode(Mode::Eventual)).await;
+        let is_applied = reply == Ok(Ok(Reply::ok()))
+            || cluster.redis(0, "EXISTS from").await == Ok(false.into());
+        cluster.until_lengths("from", if is_applied { 0 } else { FIELDS }).await;
+        cluster.until_lengths("to", if is_applied { FIELDS } else { 1 }).await;
     }
 }
 
@@ -174,7 +73,6 @@ async fn a_put_lists_each_of_many_elements_that_it_has_not_seen() {
 #[tokio::test(start_paused = true)]
 async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
     let cluster = Cluster::with_large_hash().await;
-    cluster.stores.iter().for_each(|it| it.disk.configure(|disk| disk.sync_us = 110_000));
     for (mode, key) in [(Mode::Eventual, "a"), (Mode::Strong, "b")] {
         let process = cluster.stores[0].process().unwrap();
         let target =
@@ -183,21 +81,19 @@ async fn a_large_write_may_outlast_the_request_timeout_in_both_modes() {
             process.core.namespaces().set_target(target, Instant::now() + Duration::from_secs(5));
         process.tasks.enter(set).await.unwrap();
         until("the mode is set", || cluster.all_in_mode(mode)).await;
+        // An eventual write needs one sync, and a strong one needs many.
+        cluster.stores.iter().for_each(|it| {
+            it.disk.configure(|disk| match mode {
+                Mode::Eventual => disk.sync_stall = Duration::from_millis(1100),
+                Mode::Strong => disk.sync_us = 110_000,
+            })
+        });
         let start = Instant::now();
         assert_eq!(cluster.redis(0, &format!("COPY from {key}")).await, Ok(Reply::Integer(1)));
         assert!(start.elapsed() > Duration::from_secs(1), "{mode}: {:?}", start.elapsed());
+        cluster.stores.iter().for_each(|it| it.disk.configure(|it| it.sync_stall = Duration::ZERO));
         cluster.until_lengths(key, FIELDS).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_steps_of_a_rename_finish_without_its_client() {
-    let cluster = Cluster::with_large_hash().await;
-    cluster.stores[0].disk.configure(|settings| settings.sync_us = 400_000);
-    let rename = tokio::time::timeout(Duration::from_secs(2), cluster.redis(0, "RENAME from to"));
-    assert!(rename.await.is_err());
-    cluster.until_lengths("to", FIELDS).await;
-    cluster.until_lengths("from", 0).await;
 }
 
 impl Cluster {
@@ -268,7 +164,7 @@ async fn a_write_saves_fields_that_expire_faster_than_it_commits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rename_in_steps_evicts_nothing() {
+async fn a_large_rename_evicts_nothing() {
     use rdb_proto::raft::{Eviction, SetQuota};
     let cluster = Cluster::with_large_hash().await;
     cluster.redis(1, "SET volatile v EX 99999").await.unwrap();

@@ -5,7 +5,7 @@ use crate::jobs::executor::Queued;
 use crate::jobs::from_abort;
 use crate::jobs::job::too_late;
 use crate::jobs::layers::{Layer, LayerSlot};
-use crate::jobs::limits::{BATCH_CONFLICTS, is_divided, is_starving, protection};
+use crate::jobs::limits::{BATCH_CONFLICTS, is_starving, protection};
 use crate::jobs::local::{commit_succeeded, is_outdated, too_contended};
 use crate::jobs::storage::{Form, commit_of};
 use crate::store::Snapshot;
@@ -17,7 +17,6 @@ use rdb_proto::raft::{JobRecord, JobResult, Predecessor};
 use rdb_redis::changes::{Changes, Read};
 use rdb_request::claims::Scope;
 use rdb_request::context::RequestContext;
-use rdb_request::retry::timed_out;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Mode;
@@ -110,7 +109,7 @@ impl Batch {
         let committed = self.send(shard, commit, &context).await;
         self.fence = None;
         let was_outdated = committed.as_ref().is_err_and(is_outdated);
-        if commit_succeeded(vec![committed])? {
+        if commit_succeeded(committed)? {
             results
                 .iter_mut()
                 .filter(|it| it.has_written)
@@ -132,24 +131,14 @@ impl Batch {
     }
 
     async fn send(
-        &mut self,
+        &self,
         shard: &ShardRef,
         commit: Commit,
         context: &RequestContext,
     ) -> Result<TxnResponse, Error> {
         let Commit { changes, records, predecessors, id, layer } = commit;
-        let is_divided = changes.may_divide
-            && (is_divided(&changes) || self.redis.store.settings().divides_eagerly);
         let form = if self.mode == Mode::Strong { Form::Strong } else { Form::Merging };
         let write = commit_of(changes, form, predecessors);
-        if is_divided {
-            // The task finishes the steps even if the client has gone or timed out.
-            let (store, shard, epoch) = (self.redis.store.clone(), shard.clone(), self.epoch);
-            let (context, fence) = (context.clone(), self.fence.take());
-            let steps =
-                async move { store.commit_in_steps(&context, &shard, write, epoch, fence).await };
-            return self.redis.tasks.spawn(steps).await.unwrap_or_else(|_| Err(timed_out()));
-        }
         let committing = self.redis.store.commit_jobs(context, shard, write, records, id);
         match layer {
             Some((slot, layer)) => layer.offer(&slot, committing).await,

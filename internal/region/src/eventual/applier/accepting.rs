@@ -11,7 +11,7 @@ use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::txn::Failure;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::convert::{vector, vector_to_wire};
+use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{OriginEntry, WriteOp};
@@ -24,8 +24,8 @@ use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RequestId, T
 /// A larger response is remembered only by the store that gave it.
 const MAX_REPLICATED_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The entry for a key, and the record that the key holds now.
-pub(super) type KeyWrite = (GlobalKey, Option<Record>, OriginEntry);
+/// The entry for a key, and the record that the key holds now, unless that must be read again.
+pub(super) type KeyWrite = (GlobalKey, Option<Option<Record>>, OriginEntry);
 
 /// The time at which a request is accepted.
 #[derive(Clone, Copy)]
@@ -149,6 +149,7 @@ impl EventualApplier<'_> {
             }
         }
         for (global, current, entry) in writes {
+            let current = current.map_or_else(|| self.record(&global), Ok)?;
             self.rewritten.add(op, current.as_ref().map_or(0, |it| it.value.len()));
             self.append(global, current, entry)?;
         }
@@ -207,7 +208,7 @@ impl EventualApplier<'_> {
             ..entry(op.key.clone(), write, moment.epoch)
         };
         let applied = Applied { version: entry.timestamp, swapped: compares, ..applied };
-        Ok((applied, vec![(global, current, entry)]))
+        Ok((applied, vec![(global, Some(current), entry)]))
     }
 
     pub(super) fn state_before(
@@ -249,11 +250,7 @@ impl EventualApplier<'_> {
                 seen.join(&self.seen_by(namespace, dot)?.unwrap_or_default());
             }
         }
-        match entry.seen.is_empty() {
-            true => entry.seen = vector_to_wire(&seen),
-            // A later step of a command has seen less than its store.
-            false => seen = vector(&entry.seen).unwrap_or_default(),
-        }
+        entry.seen = vector_to_wire(&seen);
         let dot = Dot { origin: self.me, sequence: entry.sequence };
         let (encoded, source) = (entry.encode_to_vec().into(), Source::Entry { seen: &seen });
         self.apply_entry((global, current), dot, (&entry, encoded), &source)?;

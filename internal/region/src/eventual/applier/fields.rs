@@ -46,15 +46,14 @@ impl EventualApplier<'_> {
         above: Timestamp,
     ) -> Result<Option<Bytes>, StorageError> {
         let range = layout::subkey_range(hash, subkeys);
-        let mut fresh =
-            self.fresh_rows.range(range.start.clone()..range.end.clone().unwrap_or_default());
-        let mut last = fresh
+        let mut last = self
+            .fresh_rows_in(&range)
             .rfind(|(_, row)| row.as_ref().is_some_and(|it| it.timestamp > above))
-            .map(|(key, _)| key.clone());
+            .map(|(key, _)| key.as_bytes().clone());
         for row in self.view.scan(Family::Data, &range, true) {
             let (key, stored) = row?;
             if Some(&key) <= last.as_ref()
-                || (!self.fresh_rows.contains_key(&key) && self.decode(stored)?.timestamp > above)
+                || (!self.fresh_rows.contains(&key) && self.decode(stored)?.timestamp > above)
             {
                 last = last.max(Some(key));
                 break;
@@ -119,7 +118,10 @@ impl EventualApplier<'_> {
         {
             let Some((at_ms, subkey)) = parse_subkey(&found?) else { continue };
             let Some(row) = self.record(&row_of(&hash, &subkey))? else { continue };
-            let (mut removal, just_after) = (MergeState::default(), self.just_after(row.timestamp));
+            let (mut removal, just_after) = (
+                MergeState::default(),
+                Timestamp(self.me.get().into()).at_least_after(row.timestamp),
+            );
             removal.assign(WriteId { timestamp: just_after, ..write }, None, at_ms);
             bytes += subkey.len() + row.value.len();
             elements.push(Element {

@@ -18,43 +18,17 @@ use rdb_types::collection::{Kind, index_of, parse_row_key, row_key};
 use rdb_types::deadlines::Deadlines;
 use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
+use std::iter::{empty, once};
 
 /// The memory that a conflict takes until its batch is written, beyond its key and value.
 const HIDDEN_OVERHEAD_BYTES: usize = 1400;
 
 /// The states that a write or a sync brings for one key.
-pub(super) struct Incoming {
+struct Incoming<'a> {
     state: MergeState,
-    /// By subkey.
-    elements: Vec<(Bytes, MergeState)>,
+    /// By subkey. Each is decoded in its turn, because a state is much larger than a short member.
+    elements: &'a mut dyn ExactSizeIterator<Item = Result<(Bytes, MergeState), StorageError>>,
     epoch: Epoch,
-}
-
-impl Incoming {
-    /// Returns `None` if the entry is malformed.
-    pub(super) fn of_entry(entry: &OriginEntry) -> Option<Incoming> {
-        let write = WriteId { timestamp: Timestamp(entry.timestamp), sequence: entry.sequence };
-        let state_of = |encoded: &Bytes, value: Option<Bytes>, expires_at_ms| {
-            if !encoded.is_empty() {
-                return MergeState::decode(encoded.clone(), &Bytes::new());
-            }
-            let mut state = MergeState::default();
-            state.assign(write, value, expires_at_ms);
-            Some(state)
-        };
-        let elements = entry.elements.iter().map(|element| {
-            Kind::of_member(&element.subkey)?;
-            let state =
-                state_of(&element.merge_state, element.value.clone(), element.expires_at_ms)?;
-            Some((element.subkey.clone(), state))
-        });
-        let value = (!entry.deletion).then(|| entry.value.clone());
-        Some(Incoming {
-            state: state_of(&entry.merge_state, value, entry.expires_at_ms)?,
-            elements: elements.collect::<Option<_>>()?,
-            epoch: Epoch(entry.epoch),
-        })
-    }
 }
 
 /// Whether a record is a last-writer-wins register and nothing more.
@@ -82,6 +56,36 @@ impl EventualApplier<'_> {
         state.ok_or_else(|| corrupt(self.region, "a record", "its merge state is malformed"))
     }
 
+    /// Merges an entry of an origin log.
+    pub(super) fn join_entry(
+        &mut self,
+        global: GlobalKey,
+        current: Option<Record>,
+        entry: &OriginEntry,
+        source: &Source<'_>,
+    ) -> Result<(), StorageError> {
+        let region = self.region;
+        let malformed = || corrupt(region, "an entry", "its merge state is malformed");
+        let write = WriteId { timestamp: Timestamp(entry.timestamp), sequence: entry.sequence };
+        let state_of = |encoded: &Bytes, value: Option<Bytes>, expires_at_ms| {
+            if !encoded.is_empty() {
+                return MergeState::decode(encoded.clone(), &Bytes::new()).ok_or_else(malformed);
+            }
+            let mut state = MergeState::default();
+            state.assign(write, value, expires_at_ms);
+            Ok(state)
+        };
+        let elements = &mut entry.elements.iter().map(|element| {
+            Kind::of_member(&element.subkey).ok_or_else(malformed)?;
+            let state =
+                state_of(&element.merge_state, element.value.clone(), element.expires_at_ms)?;
+            Ok((element.subkey.clone(), state))
+        });
+        let value = (!entry.deletion).then(|| entry.value.clone());
+        let state = state_of(&entry.merge_state, value, entry.expires_at_ms)?;
+        self.join(global, current, Incoming { state, elements, epoch: Epoch(entry.epoch) }, source)
+    }
+
     /// Merges a key's record from a sync.
     pub(super) fn join_synced_key(
         &mut self,
@@ -91,7 +95,7 @@ impl EventualApplier<'_> {
         source: &Source<'_>,
     ) -> Result<(), StorageError> {
         let state = self.merge_state_of(global.namespace(), Some(record))?;
-        let incoming = Incoming { state, elements: Vec::new(), epoch: record.epoch };
+        let incoming = Incoming { state, elements: &mut empty(), epoch: record.epoch };
         self.join(global, current, incoming, source)
     }
 
@@ -130,16 +134,16 @@ impl EventualApplier<'_> {
         for write in element.increments.iter().map(|it| it.write).chain(put) {
             state.add(write, kind);
         }
-        let incoming = Incoming { state, elements: vec![(subkey, element)], epoch: row.epoch };
-        self.join(owner, current, incoming, source)
+        let elements = &mut once(Ok((subkey, element)));
+        self.join(owner, current, Incoming { state, elements, epoch: row.epoch }, source)
     }
 
     /// Joins `incoming` with the key's `current` record and its rows.
-    pub(super) fn join(
+    fn join(
         &mut self,
         global: GlobalKey,
         current: Option<Record>,
-        incoming: Incoming,
+        incoming: Incoming<'_>,
         source: &Source<'_>,
     ) -> Result<(), StorageError> {
         let namespace = global.namespace();
@@ -149,7 +153,7 @@ impl EventualApplier<'_> {
         let header = current.as_ref().and_then(Record::header);
         // The rows of a list or a stream are not replicated, so its header is of no use without them.
         let is_unusable = header.is_none() && new.collection().is_some_and(|kind| !kind.merges());
-        if is_unusable || (new == old && incoming.elements.is_empty()) {
+        if is_unusable || (new == old && incoming.elements.len() == 0) {
             return Ok(());
         }
         if let Some(state) = self.change(namespace) {
@@ -170,7 +174,8 @@ impl EventualApplier<'_> {
             Some(current) if old.visible_above() == visible_above => current.deadlines(),
             _ => self.count_deadlines(&global, visible_above)?,
         };
-        for (subkey, element) in &incoming.elements {
+        for element in &mut *incoming.elements {
+            let (subkey, element) = &element?;
             let [before, after] =
                 self.join_element(&global, hider, (subkey, element), incoming.epoch, source)?;
             count = (count + u64::from(after.is_some())).saturating_sub(before.is_some().into());

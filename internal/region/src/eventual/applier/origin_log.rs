@@ -1,7 +1,7 @@
 //! Extends the origin logs: applies their entries in order, and reserves and skips sequence numbers.
 
-use super::joining::{Incoming, is_plain};
-use super::{EventualApplier, Merged, RESERVED_NUMBERS, Source, corrupt, record_of, response_to};
+use super::joining::is_plain;
+use super::{EventualApplier, Merged, RESERVED_NUMBERS, Source, record_of, response_to};
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::eventual::conflicts;
 use crate::eventual::tail::OwnEntry;
@@ -105,9 +105,6 @@ impl EventualApplier<'_> {
         self.largest = self.largest.max(record.timestamp);
         if let Some(state) = self.change(namespace) {
             state.epoch = state.epoch.max(record.epoch);
-            if entry.surplus_until_ms != 0 {
-                state.surplus_until_ms = entry.surplus_until_ms;
-            }
             state.last_timestamp = state.last_timestamp.max(record.timestamp);
         }
         let next_change = self.changes.len();
@@ -116,9 +113,7 @@ impl EventualApplier<'_> {
             self.describe_change(next_change, (namespace, dot), entry);
             return Ok(());
         }
-        let incoming = Incoming::of_entry(entry)
-            .ok_or_else(|| corrupt(self.region, "an entry", "its merge state is malformed"))?;
-        self.join(global.clone(), current, incoming, source)?;
+        self.join_entry(global.clone(), current, entry, source)?;
         self.describe_change(next_change, (namespace, dot), entry);
         if let Some((late, state)) = late.zip(self.states.get(&namespace)) {
             let joined = self.fresh.get(&global).and_then(Option::as_ref);

@@ -2,6 +2,9 @@
 //!
 //! A put or a delete becomes a plain entry. An increment, a change of expiry, or a write of elements carries the key's
 //! [`MergeState`]. All entries of a transaction share one timestamp.
+//!
+//! Invariant: a transaction is one batch here, and each of its entries is merged in one batch on the other replicas. One
+//! that is too large for that is rejected.
 
 use super::EventualApplier;
 use super::accepting::{KeyWrite, Moment, entry};
@@ -9,12 +12,13 @@ use super::joining::number_in;
 use crate::apply::prefix_in_use;
 use crate::eventual::conflicts::restored_by;
 use crate::layout::row_of;
-use crate::txn::{self, Commit, Entries, Failure, Records};
+use crate::txn::{self, Commit, Entries, Failure, KEPT_BYTES, MAX_JOB_READ_BYTES, Records};
 use crate::{layout, notices};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::TxnOp;
 use rdb_proto::kv::txn_op::Op;
+use rdb_proto::raft::collection_write::Row;
 use rdb_proto::raft::origin_entry::Element;
 use rdb_proto::raft::write_op::Kind as OpKind;
 use rdb_proto::raft::write_result::Applied;
@@ -27,10 +31,10 @@ use rdb_types::merge::{MergeState, Number, WriteId};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An entry must fit in a message between stores.
-const MAX_ENTRY_BYTES: usize = 15 << 20;
-/// The read limit with `WriteOp.reads_more`. The replaced records are all in memory at once.
-const MAX_JOB_READ_BYTES: usize = 128 << 20;
+/// The largest origin log entry. A message between stores has space for it.
+pub const MAX_ENTRY_BYTES: usize = 64 << 20;
+/// The most rows of collections in a transaction. Each takes memory and time in its batch, however short it is.
+const MAX_ROWS: usize = 600_000;
 
 /// The most origin log entries that a write appends.
 pub fn max_entries(op: &WriteOp) -> u64 {
@@ -135,6 +139,24 @@ fn check_type(records: &Current<'_>, write: &CollectionWrite) -> Result<(), Fail
     }
 }
 
+fn check_rows(collections: &[CollectionWrite]) -> Result<(), Failure> {
+    let elements = collections.iter().flat_map(|it| &it.rows).filter(|it| !is_index(&it.subkey));
+    let has_index_row =
+        |row: &Row| row.expires_at_ms != 0 || Kind::of_member(&row.subkey) == Some(Kind::SortedSet);
+    if elements.map(|row| 1 + usize::from(has_index_row(row))).sum::<usize>() <= MAX_ROWS {
+        return Ok(());
+    }
+    let what = "elements, where a sorted set's member and a field with an expiry count twice";
+    Err(too_large(MAX_ROWS, what))
+}
+
+fn too_large(limit: usize, what: &str) -> Failure {
+    let text = format!(
+        "a write to an eventual namespace may change {limit} {what}: divide the work among several commands"
+    );
+    Error::invalid("write", text).with("limit", limit).into()
+}
+
 fn needs_strong() -> Failure {
     let hint = "switch the namespace to strong";
     let text = format!("lists and streams are read-only in an eventual namespace: {hint}");
@@ -158,7 +180,7 @@ impl EventualApplier<'_> {
             epoch,
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
-            max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
+            max_read_bytes: is_job.then_some(MAX_JOB_READ_BYTES),
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
         let CollectionWrites {
@@ -167,10 +189,10 @@ impl EventualApplier<'_> {
             listings,
             notices,
             valid_before_ms,
-            later_step,
             pin_ms,
             ..
         } = op.collection_writes().ok_or_else(malformed)?;
+        check_rows(&collections)?;
         // A restored element gives its expiry only to a collection that it creates.
         if restored_by(&op.request_id).is_some()
             && !collections.is_empty()
@@ -195,7 +217,7 @@ impl EventualApplier<'_> {
         let mut edits: BTreeMap<_, _> = edits.into_iter().map(|it| (it.key.clone(), it)).collect();
 
         let mut notices = notices::of_txn(op, &request, response.succeeded, notices);
-        let mut planned = Vec::with_capacity(writes.len());
+        let (mut planned, mut old_bytes) = (Vec::with_capacity(writes.len()), 0);
         for (sequence, (key, new)) in (self.next_sequence(namespace)..).zip(writes) {
             let (global, write) =
                 (GlobalKey::new(namespace, &key), WriteId { timestamp, sequence });
@@ -207,14 +229,7 @@ impl EventualApplier<'_> {
             let (current, mut entry) = (self.record(&global)?, entry(key, write, epoch));
             let before = self.state_before(&global, current.as_ref(), moment);
             entry.notice = notices::take(&mut notices, &entry.key, before, new.is_some());
-            if let Some(step) = &later_step {
-                self.plan_later_step(
-                    (&global, current.as_ref()),
-                    (step, written),
-                    moment,
-                    &mut entry,
-                )?;
-            } else if is_update {
+            if is_update {
                 let (edit, written) = (edit.unwrap_or_default(), written.unwrap_or_default());
                 let update = Update { new, edit, written, valid_before_ms };
                 self.plan_update((&global, current.as_ref()), update, moment, &mut entry)?;
@@ -223,7 +238,8 @@ impl EventualApplier<'_> {
             } else {
                 entry.deletion = true;
             }
-            planned.push((global, current, entry));
+            old_bytes += current.as_ref().map_or(0, |it| it.value.len());
+            planned.push((global, (old_bytes <= KEPT_BYTES).then_some(current), entry));
         }
         if planned.iter().any(|(.., entry)| !entry.merge_state.is_empty()) {
             records.check_prefix()?;
@@ -261,7 +277,7 @@ impl EventualApplier<'_> {
             ..entry(op.key.clone(), write, moment.epoch)
         };
         let applied = Applied { version: entry.timestamp, existed: true, swapped: true, ..applied };
-        Ok((applied, vec![(global, current, entry)]))
+        Ok((applied, vec![(global, Some(current), entry)]))
     }
 
     /// Fills in the entry's merge state and elements.
@@ -338,7 +354,7 @@ impl EventualApplier<'_> {
         entry.merge_state = state.encode(None);
         match entry.encoded_len() {
             ..=MAX_ENTRY_BYTES => Ok(()),
-            bytes => Err(Error::over_limit("write", MAX_ENTRY_BYTES as u64, bytes as u64).into()),
+            _ => Err(too_large(MAX_ENTRY_BYTES, "bytes of one key")),
         }
     }
 

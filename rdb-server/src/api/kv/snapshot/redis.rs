@@ -6,10 +6,11 @@ use bytes::Bytes;
 use rdb_redis::changes::Needs;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Records, RowVisitor, Storage, Value};
-use rdb_redis_server::{store, to_abort, write_of};
+use rdb_redis_server::{store, to_abort};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
+use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::key_set::KeySet;
 use rdb_types::keyspace::Classes;
@@ -175,6 +176,10 @@ impl Storage for Snapshot {
     }
 
     fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
-        self.check_write(write_of(key.clone(), value.cloned())).map_err(to_abort)
+        let write = match value {
+            Some(value) => Write::Put(key.clone(), value.bytes.clone(), value.expiry),
+            None => Write::Delete(key.clone()),
+        };
+        self.check_write(write).map_err(to_abort)
     }
 }

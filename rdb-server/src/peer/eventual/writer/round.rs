@@ -8,7 +8,6 @@
 //! - A rejected job adds nothing to the batch, except for the entries before the rejected one.
 //! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
-use super::super::unreplicated::is_bounded;
 use super::super::{Hold, ServingState, Shared, shutting_down};
 use super::job::{Job, JobOutcome, SealWork, SyncPiece, timestamps_of};
 use bytes::Bytes;
@@ -176,15 +175,10 @@ impl Round<'_, '_> {
         // This check must follow `enter`. If `enter` sees an eventual period that began after this store was
         // retired, the check sees the retirement too.
         let me = self.shared.core.me;
-        // A later step names the epoch of its first, so the fence that the retirement made due is still to come, and waits for it.
-        let is_later_step =
-            |op: &WriteOp| op.collection_writes().is_some_and(|it| it.later_step.is_some());
-        let rejection = self.shared.core.cell.with(|summary| {
-            match summary.retired.contains(&me) && !ops.iter().all(is_later_step) {
-                true => Some(Error::leaving(me).kind(rdb_runtime::error::Kind::Moved)),
-                false => {
-                    summary.splits.contains_key(&namespace).then(|| Error::moved(self.shared.home))
-                }
+        let rejection = self.shared.core.cell.with(|summary| match summary.retired.contains(&me) {
+            true => Some(Error::leaving(me).kind(rdb_runtime::error::Kind::Moved)),
+            false => {
+                summary.splits.contains_key(&namespace).then(|| Error::moved(self.shared.home))
             }
         });
         if let Some(rejection) = rejection {
@@ -202,7 +196,8 @@ impl Round<'_, '_> {
             (Vec::with_capacity(ops.len()), self.shared.core.cell.bounds(namespace));
         let unreplicated = served.and_then(|_| self.shared.unreplicated_error(namespace));
         for op in ops {
-            self.applier.reject_with(unreplicated.clone().filter(|_| is_bounded(op)));
+            // An eviction loses nothing.
+            self.applier.reject_with(unreplicated.clone().filter(|_| !op.is_eviction));
             let outcome =
                 match bounds.check_write(op).and_then(|()| self.admit(op, namespace, served)) {
                     Err(error) => Err(error),

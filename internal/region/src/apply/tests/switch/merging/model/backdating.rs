@@ -1,11 +1,10 @@
-//! Adds the deadlines of fields and the steps of large commands to the schedules. The specification has neither, so this
+//! Adds the deadlines of fields to the schedules. The specification has none, so this
 //! checks only that replicas converge, have consistent rows and keep no garbage.
 
-use super::super::commands::{subkey_of, txn_of};
+use super::super::commands::subkey_of;
 use super::*;
 use prost::Message;
-use rdb_proto::kv::TxnOp;
-use rdb_proto::raft::{CollectionWrites, LaterStep};
+use rdb_proto::raft::CollectionWrites;
 use rdb_types::collection::row_key;
 
 #[derive(Clone, Debug)]
@@ -18,10 +17,6 @@ enum Action {
         by: u64,
         ttl_ms: Option<u64>,
     },
-    /// The next step of a store's large command.
-    Step {
-        at: usize,
-    },
 }
 
 fn action() -> impl Strategy<Value = Action> {
@@ -29,7 +24,6 @@ fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
         6 => event().prop_map(Action::Other),
         2 => (0..3usize, 0..2u16, 0..2u64, ttl_ms).prop_map(|(at, field, by, ttl_ms)| Action::Edit { at, field, by, ttl_ms }),
-        2 => (0..3usize).prop_map(|at| Action::Step { at }),
     ]
 }
 
@@ -55,44 +49,23 @@ impl Cluster {
         });
         Some(self.accept(at, &op))
     }
-
-    /// Takes a first step, and returns the later ones in reverse.
-    fn begin_steps(&mut self, at: usize) -> Option<Vec<WriteOp>> {
-        let mut seen = self.stores[at].local.vector.clone();
-        seen.join(&self.stores[at].local.partial);
-        let timestamp = self.write(at, 0, Command::Hset(2), 1)?.0;
-        let step = LaterStep { has_source: false, timestamp, seen: convert::vector_to_wire(&seen) };
-        let later = [(2, Command::Zrem(0)), (0, Command::Hset(0)), (0, Command::Hset(1))];
-        let later = later.map(|(key, command)| command.to_op(KEYS[key], 1, None).unwrap());
-        let later = [txn_of([TxnOp::delete(KEYS[2])])].into_iter().chain(later);
-        Some(later.map(|op| amended(op, |it| it.later_step = Some(step.clone()))).collect())
-    }
 }
 
 proptest! {
     #![proptest_config(config(200))]
 
     #[test]
-    fn replicas_converge_with_deadlines_and_steps(
+    fn replicas_converge_with_deadlines(
         skews_ms in prop::array::uniform3(prop::sample::select(vec![0u64, 0, 250, 900])),
         actions in prop::collection::vec(action(), 1..100),
     ) {
-        let (mut model, mut steps) = (Model::new(skews_ms, &[]), <[Vec<WriteOp>; 3]>::default());
+        let mut model = Model::new(skews_ms, &[]);
         for action in actions {
             let cluster = &mut model.cluster;
             match action {
-                // A later step of an earlier period is rejected, like one that garbage collection has passed.
                 Action::Other(Event::SealAndReopen | Event::StrongPeriod(_)) => cluster.seal(true),
                 Action::Other(event) => model.step(&event),
                 Action::Edit { at, field, by, ttl_ms } => _ = cluster.edit(at, field, by, ttl_ms),
-                Action::Step { at } => match steps[at].pop() {
-                    None => steps[at] = cluster.begin_steps(at).unwrap_or_default(),
-                    Some(op) => {
-                        let epoch = cluster.stores[at].replica.namespace().epoch;
-                        let now = (cluster.next_timestamp(at), 0);
-                        _ = cluster.batch(at, |it| it.accept(&op, epoch, now, RETENTION_MS).unwrap());
-                    }
-                },
             }
         }
         model.cluster.settle();
