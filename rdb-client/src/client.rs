@@ -14,7 +14,7 @@ use crate::options::{ClientOptions, ReadOptions};
 use crate::session::{Scope, SessionState};
 use rdb_proto::kv;
 use std::fmt;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 use tonic::Request;
@@ -37,8 +37,8 @@ struct Inner {
     cluster: ClusterPin,
     discovery: DiscoverySchedule,
     cache: ModeCache,
-    /// Set once the cluster rejects a new request id as expired. Later ids carry no timestamp.
-    untimestamped_ids: AtomicBool,
+    /// Added to the time in request ids, once a store has rejected a new one for its time.
+    id_offset_ms: AtomicI64,
 }
 
 /// A handle that does not keep the client alive.
@@ -119,7 +119,7 @@ impl Client {
             cluster,
             discovery,
             cache: ModeCache::default(),
-            untimestamped_ids: AtomicBool::new(false),
+            id_offset_ms: AtomicI64::new(0),
         };
         Ok(Client { inner: Arc::new(inner), pinned: None, session: None })
     }
@@ -267,8 +267,8 @@ impl Client {
         &self.inner.cache
     }
 
-    pub(crate) fn untimestamped_ids(&self) -> &AtomicBool {
-        &self.inner.untimestamped_ids
+    pub(crate) fn id_offset_ms(&self) -> &AtomicI64 {
+        &self.inner.id_offset_ms
     }
 
     pub(crate) fn is_pinned(&self) -> bool {

@@ -16,12 +16,13 @@ use futures::future::BoxFuture;
 use rdb_proto::kv::{
     self, batch_request::Op, batch_response::Result as Answer, kv_client::KvClient,
 };
-use rdb_types::{Reason, SessionToken};
+use rdb_types::SessionToken;
+use rdb_types::request_id::STORE_TIME_MS;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
-use uuid::Uuid;
+use uuid::{NoContext, Timestamp, Uuid};
 
 impl Client {
     /// Reads a key. A missing key is not an error: `found` is false.
@@ -169,9 +170,9 @@ impl Client {
     ) -> Call<'a> {
         let given = options.request_id.filter(|id| !id.is_empty());
         let may_be_repeat = given.is_some() && !options.request_id_is_new;
-        let timestamped = !self.untimestamped_ids().load(Ordering::Relaxed);
+        let offset_ms = self.id_offset_ms().load(Ordering::Relaxed);
         let request_id =
-            (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(timestamped, false)));
+            (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(offset_ms, false)));
         Call {
             idempotency: match request_id {
                 Some(_) => Idempotency::Identified,
@@ -204,7 +205,7 @@ impl Client {
         .await
     }
 
-    /// Makes a call, and retries it with an untimestamped id if the cluster rejects its new id as expired.
+    /// Makes a call, and retries it with an id of the store's time if the store rejects the time of its new id.
     pub(crate) async fn with_usable_id<'a, T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         mut call: Call<'a>,
@@ -215,16 +216,15 @@ impl Client {
         let (Err(error), Some(id)) = (&answer, &call.request_id) else {
             return answer;
         };
-        // A new id can be expired only if the client's or the store's clock is wrong. After a single attempt, the write
-        // is known not to be applied.
-        if call.may_be_repeat
-            || error.attempts > 1
-            || error.reason != Some(Reason::RequestIdExpired)
-        {
+        let store_ms = error.metadata.get(STORE_TIME_MS).and_then(|ms| ms.parse::<i64>().ok());
+        // After a single attempt, the write is known not to be applied.
+        let Some(store_ms) = store_ms.filter(|_| !call.may_be_repeat && error.attempts == 1) else {
             return answer;
-        }
-        self.untimestamped_ids().store(true, Ordering::Relaxed);
-        call.request_id = Some(fresh_id(false, id.len() != 16));
+        };
+        // The store may reject all ids through its current millisecond.
+        let offset_ms = store_ms.saturating_add(1) - unix_ms();
+        self.id_offset_ms().store(offset_ms, Ordering::Relaxed);
+        call.request_id = Some(fresh_id(offset_ms, id.len() != 16));
         let timeout = call.timeout.unwrap_or(self.options().request_timeout);
         call.timeout = Some(timeout.saturating_sub(began.elapsed()));
         make(call).await
@@ -305,9 +305,15 @@ impl Client {
     }
 }
 
-/// Generates a request id, as raw bytes or as text. With `timestamped`, it contains its creation time.
-fn fresh_id(timestamped: bool, as_text: bool) -> Bytes {
-    let id = if timestamped { Uuid::now_v7() } else { Uuid::new_v4() };
+fn unix_ms() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as i64)
+}
+
+/// Generates a UUIDv7, as raw bytes or as text.
+fn fresh_id(offset_ms: i64, as_text: bool) -> Bytes {
+    let ms = unix_ms().saturating_add(offset_ms).unsigned_abs();
+    let id =
+        Uuid::new_v7(Timestamp::from_unix(NoContext, ms / 1000, (ms % 1000) as u32 * 1_000_000));
     match as_text {
         true => id.to_string().into(),
         false => Bytes::copy_from_slice(id.as_bytes()),

@@ -8,6 +8,10 @@ use bytes::Bytes;
 /// The longest id that is accepted.
 pub const MAX_BYTES: usize = 64;
 
+/// The metadata key of an error that rejects an id for its time, and has the store's Unix time. The store has sent the write
+/// nowhere else, so a client that has not either may send it again with an id of that time.
+pub const STORE_TIME_MS: &str = "store_time_ms";
+
 /// The start of 2022, in Unix milliseconds. No UUIDv7 is older.
 const FIRST_UUID_V7_MS: u64 = 1_640_995_200_000;
 

@@ -309,8 +309,9 @@ impl ForwardedService {
         doubt_ms: u64,
         deadline: Instant,
     ) -> Result<forward::Results, Error> {
-        let errors =
-            Vec::from_iter(writes.ops.iter().map(|op| region.check_seen(row, op, doubt_ms).err()));
+        let (bounds, now_ms) = ((doubt_ms, writes.latest_id_ms), self.router.request_id_ms());
+        let check = |op| region.check_seen(row, op, bounds, now_ms).err();
+        let errors = Vec::from_iter(writes.ops.iter().map(check));
         let with_epoch = |op: rdb_proto::raft::WriteOp| {
             let seen_epoch = op.seen_epoch;
             (op, seen_epoch)

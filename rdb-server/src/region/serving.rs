@@ -3,11 +3,14 @@
 use super::route::{capture_visibility, resolve_route};
 use super::{Region, Regions};
 use bytes::Bytes;
+use rdb_proto::raft::write_op::Kind::Collections;
 use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_region::eventual::conflicts::restored_by;
 use rdb_region::meta::shards;
 use rdb_region::replicas;
 use rdb_region::sharding::check_range_end;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::request_id::STORE_TIME_MS;
 use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
 
 impl Regions {
@@ -99,25 +102,42 @@ impl Region {
         self.peer.eventual().state(NamespaceId(row.id)).unanswered_through_ms
     }
 
-    /// Rejects an eventual write that this replica has not seen, if another may have applied it. That is so if its
-    /// request id is no newer than `doubt_ms`, or than a resync. An id without a time counts as the newest possible.
+    /// Rejects a forwarded eventual write that this replica has not seen, if another may have applied it. That is so if its
+    /// request id is no newer than `doubt_ms`, or than a resync. Nothing can be ruled out for an id without a time up to
+    /// `latest_id_ms`, because the sender keeps no record of those.
     pub(crate) fn check_seen(
         &self,
         row: &NamespaceRow,
         op: &WriteOp,
-        doubt_ms: u64,
+        (doubt_ms, latest_id_ms): (u64, Option<u64>),
+        now_ms: u64,
     ) -> Result<(), Error> {
-        let is_old = |id: RequestId| {
-            id.made_at_ms().unwrap_or(u64::MAX) <= doubt_ms.max(self.unanswered_through_ms(row))
+        let Some(id) = RequestId::new(op.request_id.clone()).filter(|_| !self.is_strong(row))
+        else {
+            return Ok(());
         };
-        if self.is_strong(row) || !RequestId::new(op.request_id.clone()).is_some_and(is_old) {
-            return Ok(());
-        }
+        let invalid = |why| {
+            let text = format!(
+                "this store forwards the writes of eventual namespace {:?}, and can apply one only once if its request id is a UUIDv7 of the current time: {why}, or write to a store with a replica",
+                row.name
+            );
+            Error::invalid("request_id", text).outcome(Outcome::NotApplied)
+        };
+        // A store derives the id of an import's commit and of a restored conflict from their contents.
+        let is_of_client = op.kind() != Collections && restored_by(&op.request_id).is_none();
+        let rejection = match (id.made_at_ms(), latest_id_ms) {
+            (None, Some(_)) if is_of_client => invalid("use a UUIDv7"),
+            (Some(ms), Some(latest_ms)) if ms > latest_ms => {
+                invalid("correct the client's clock, which is ahead").with(STORE_TIME_MS, now_ms)
+            }
+            (ms, _) if ms.unwrap_or(u64::MAX) <= doubt_ms.max(self.unanswered_through_ms(row)) => {
+                let text = "an earlier attempt of this write may have gone to another replica, before this store restarted or lost contact with it: the outcome is not known here; read the key, then write with a fresh id";
+                let error = Error::new(Reason::RequestIdExpired, text).outcome(Outcome::Unknown);
+                error.with(STORE_TIME_MS, now_ms)
+            }
+            _ => return Ok(()),
+        };
         let applied = self.applied_at(NamespaceId(row.id), &op.request_id);
-        if applied.map_err(|error| error.outcome(Outcome::Unknown))?.is_some() {
-            return Ok(());
-        }
-        let text = "an earlier attempt of this write may have gone to another replica, before this store restarted or lost contact with it: the outcome is not known here; read the key, then write with a fresh id";
-        Err(Error::new(Reason::RequestIdExpired, text).outcome(Outcome::Unknown))
+        applied.map_err(|error| error.outcome(Outcome::Unknown))?.map(drop).ok_or(rejection)
     }
 }

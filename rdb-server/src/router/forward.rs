@@ -9,14 +9,13 @@
 mod affinity;
 mod answer;
 mod leaders;
-mod untimed;
 
 pub(super) use affinity::Affinities;
 pub(crate) use answer::Answer;
 
 use super::Router;
 use crate::region::Search;
-use affinity::{Affinity, Sent, State};
+use affinity::{Affinity, Sent};
 use prost::Message;
 use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
@@ -33,7 +32,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The longest that a handover waits for the old replica to open, for its position, and for the new one to catch up.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A request id that is further in the future counts as having no time, so that one client's clock cannot put all writes in doubt.
+/// A request id that is further in the future is rejected, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
 /// The time in a write's request id, if it has one.
@@ -119,8 +118,7 @@ impl Router {
         let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
-        let sent_ms = |op| self.affinities.untimed.lock().get(row.id, op).or(id_time_ms(op));
-        doubt_ms > 0 && ops.iter().any(|op| sent_ms(op).is_some_and(|ms| ms <= doubt_ms))
+        doubt_ms > 0 && ops.iter().any(|op| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
@@ -156,11 +154,10 @@ impl Router {
         let corrupt = affinity.state.lock().corrupt.take();
         search.avoided = corrupt.or_else(|| self.affinities.stopping());
         let is_strong = self.is_strong(row);
-        let State { store: current, stored_replica, .. } = *affinity.state.lock();
+        let current = affinity.state.lock().store;
         let preferred = match self.regions.serving(row) {
             Ok(_) => Some(self.me),
             Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
-            Err(_) if current == self.me && !is_strong => stored_replica.or(Some(current)),
             Err(_) => Some(current),
         };
         let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
@@ -183,23 +180,21 @@ impl Router {
         }
         let ops = if let Request::Writes(writes) = &request { &writes.ops[..] } else { &[] };
         let now_ms = self.request_id_ms();
-        let (id_ms, mut untimed) = untimed::classify(row.id, ops, now_ms + MAX_ID_LEAD_MS);
-        let is_doubted = |op| {
-            self.affinities.untimed.lock().get(row.id, op).is_some_and(|ms| ms <= state.doubt_ms)
-        };
-        let is_retry = unanswered.iter().any(|other| *other != store) || ops.iter().any(is_doubted);
-        let doubt_ms = match is_retry {
+        let latest_id_ms = now_ms + MAX_ID_LEAD_MS;
+        let id_ms = ops.iter().filter_map(id_time_ms).filter(|ms| *ms <= latest_id_ms).max();
+        let id_ms = id_ms.unwrap_or(0);
+        let doubt_ms = match unanswered.iter().any(|other| *other != store) {
             true => u64::MAX,
             false => state.doubt_ms,
         };
         if is_sticky && store != self.me {
-            let committer = &self.regions.context().committer;
-            let untimed_to = (!untimed.is_empty()).then_some(store);
-            let stored = affinity.store_bound(committer, row, id_ms, now_ms, untimed_to);
+            let stored =
+                affinity.store_bound(&self.regions.context().committer, row, id_ms, now_ms);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
         }
-        let id_ms = if untimed.is_empty() { id_ms } else { id_ms.max(now_ms) };
-        untimed.retain(|key| self.affinities.untimed.lock().insert(key.clone(), now_ms));
+        if let Request::Writes(writes) = &mut request {
+            writes.latest_id_ms = (store != self.me).then_some(latest_id_ms);
+        }
         let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
         // No bound is stored for a strong write, so a switch must not turn it into an eventual one. All writes of the
         // message name the epoch, or the others would overtake those that are rejected.
@@ -207,7 +202,7 @@ impl Router {
             && is_strong
             && store != self.me
             && !state.hides_epoch
-            && writes.ops.iter().any(|op| id_time_ms(op).is_some())
+            && writes.ops.iter().any(|op| !op.request_id.is_empty())
         {
             let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0);
             ops.for_each(|op| op.epoch = state.strong_epoch(row));
@@ -243,9 +238,6 @@ impl Router {
                         sent.id_ms = 0;
                     }
                     _ => {}
-                }
-                if sent.id_ms == 0 {
-                    untimed.iter().for_each(|key| self.affinities.untimed.lock().remove(key));
                 }
                 let is_kept = is_sticky && matches!(failure, TransportError::Refused(_));
                 let source = if is_kept { Source::KeptReplica } else { Source::Replica };

@@ -14,7 +14,8 @@ use rdb_proto::{WIRE_MINOR_DEFAULT_TTL, WIRE_MINOR_REWRITE_BUDGET, WIRE_MINOR_SH
 use rdb_request::retry::{Effect, Policy, no_answer};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_types::{GlobalKey, NamespaceId};
+use rdb_types::request_id::STORE_TIME_MS;
+use rdb_types::{GlobalKey, NamespaceId, Reason};
 use std::collections::BTreeMap;
 
 /// A forwarded message holds this many bytes of writes, or a single write.
@@ -48,17 +49,6 @@ impl Router {
             }
             Err(error) => vec![Err(error.outcome(Outcome::NotApplied)); ops.len()],
         }
-    }
-
-    /// Makes one attempt at a replica that serves no new requests.
-    pub(crate) async fn write_leaving(
-        &self,
-        (region, row): (&Region, &NamespaceRow),
-        op: WriteOp,
-        deadline: tokio::time::Instant,
-    ) -> Result<Written, Error> {
-        let ops = self.prepare(row, vec![(op, 0)]);
-        region.write(row, &[&ops[0]], Receipts::Omit, deadline).await.0.swap_remove(0)
     }
 
     /// Sets the fields that depend on the namespace and on the stores' versions.
@@ -144,6 +134,9 @@ impl Operation for Writes<'_> {
             };
             for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
                 error.kind.take_if(|kind| *kind == Kind::Moved && self.must_stay());
+                if error.reason == Reason::RequestIdExpired {
+                    *error = error.clone().with(STORE_TIME_MS, self.router.request_id_ms());
+                }
             }
             (results, paused)
         }))
@@ -167,7 +160,12 @@ impl Operation for Writes<'_> {
             ops.push(WriteOp { skips_id_row: false, ..op.clone() });
         }
         let (count, omits_receipts) = (ops.len(), self.receipts == Receipts::Omit);
-        let writes = forward::Writes { ops, omits_receipts, is_within_quota: self.is_within_quota };
+        let writes = forward::Writes {
+            ops,
+            omits_receipts,
+            is_within_quota: self.is_within_quota,
+            latest_id_ms: None,
+        };
         Ok((Request::Writes(writes), count))
     }
 

@@ -48,7 +48,7 @@ pub(crate) fn legacy_restore_id(row: &ConflictRow) -> String {
 }
 
 /// The timestamp of the write that a request restores, or `None` if it is not a restore.
-pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
+pub fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     let timestamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
     let timestamp = u64::from_str_radix(std::str::from_utf8(timestamp).ok()?, 16);
     timestamp.ok().map(Timestamp)

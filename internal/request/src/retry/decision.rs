@@ -205,7 +205,12 @@ impl Earlier {
             // `WRONG_MODE` comes only after a search for the earlier attempt.
             Earlier::Unanswered => error.reason != Reason::WrongMode,
         };
-        if is_unknown { error.outcome(Outcome::Unknown) } else { error }
+        if !is_unknown {
+            return error;
+        }
+        // With a new id, the write could be applied twice.
+        error.metadata.remove(rdb_types::request_id::STORE_TIME_MS);
+        error.outcome(Outcome::Unknown)
     }
 }
 

@@ -24,8 +24,6 @@ use tokio::time::Instant;
 const BOUND_ROW: &str = "forwarded/";
 /// The same for [`State::ahead_ms`].
 const AHEAD_ROW: &str = "forwarded-ahead/";
-/// The same for [`State::stored_replica`].
-const REPLICA_ROW: &str = "forwarded-to/";
 /// A request id that is at most this far in the future is in the past after a restart.
 const MIN_RESTART_MS: u64 = 100;
 /// The most that [`State::ahead_ms`] exceeds the newest request id. More would save syncs, but prolong the doubt after a restart.
@@ -45,7 +43,6 @@ pub(in crate::router) struct Affinities {
     pub(in crate::router) first_id_ms: u64,
     /// The last store that announced its shutdown, and when.
     stopping: Mutex<Option<(StoreId, Instant)>>,
-    pub(super) untimed: Mutex<super::untimed::UntimedIds>,
 }
 
 pub(super) struct Affinity {
@@ -57,7 +54,7 @@ pub(super) struct Affinity {
     pub(super) announced: Notify,
 }
 
-/// The times are those in UUIDv7 request ids, or those of [`super::untimed`].
+/// The times are those in UUIDv7 request ids.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State {
     pub(super) store: StoreId,
@@ -79,8 +76,6 @@ pub(super) struct State {
     pub(super) stored_ms: u64,
     /// A tighter durable bound on those that came from a fast clock.
     ahead_ms: u64,
-    /// The replica that was last sent an eventual write with an untimed id. Only it can recognize a retry after a restart.
-    pub(super) stored_replica: Option<StoreId>,
     /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
     pub(super) corrupt: Option<StoreId>,
     /// The leader that has announced itself last.
@@ -98,21 +93,18 @@ impl Affinity {
     }
 
     /// Makes it durable that an eventual write may go to another store. After a restart, this store's own replica could
-    /// otherwise take a retry for a new write. `untimed_to` is the replica, if some id has no time.
+    /// otherwise take a retry for a new write.
     pub(super) async fn store_bound(
         &self,
         committer: &Committer,
         row: &NamespaceRow,
         id_ms: u64,
         now_ms: u64,
-        untimed_to: Option<StoreId>,
     ) -> Result<(), StorageError> {
         let lead_ms = Some(id_ms.saturating_sub(now_ms)).filter(|ms| *ms > MIN_RESTART_MS);
         let is_covered = || {
             let state = self.state.lock();
-            id_ms <= state.stored_ms
-                && (lead_ms.is_none() || id_ms <= state.ahead_ms)
-                && (untimed_to.is_none() || untimed_to == state.stored_replica)
+            id_ms <= state.stored_ms && (lead_ms.is_none() || id_ms <= state.ahead_ms)
         };
         if is_covered() {
             return Ok(());
@@ -122,17 +114,13 @@ impl Affinity {
             let (mut batch, old) = (WriteBatch::new(), *self.state.lock());
             let bound_ms = old.stored_ms.max(id_ms + BOUND_LEAD_MS);
             let ahead_ms = old.ahead_ms.max(lead_ms.map_or(0, |ms| id_ms + ms.min(AHEAD_SLACK_MS)));
-            let replica = untimed_to.or(old.stored_replica);
-            let replica_id = replica.map_or(0, |it| it.get().into());
-            for (prefix, value) in
-                [(BOUND_ROW, bound_ms), (AHEAD_ROW, ahead_ms), (REPLICA_ROW, replica_id)]
-            {
+            for (prefix, value) in [(BOUND_ROW, bound_ms), (AHEAD_ROW, ahead_ms)] {
                 let key = store_keys::row(&format!("{prefix}{}", row.id));
                 batch.put(Family::Region, key, value.to_be_bytes());
             }
             committer.commit(batch, Durability::Synced).await?;
             let state = &mut *self.state.lock();
-            (state.stored_ms, state.ahead_ms, state.stored_replica) = (bound_ms, ahead_ms, replica);
+            (state.stored_ms, state.ahead_ms) = (bound_ms, ahead_ms);
         }
         Ok(())
     }
@@ -152,7 +140,6 @@ impl State {
             unanswered_ms,
             stored_ms: 0,
             ahead_ms: 0,
-            stored_replica: None,
             corrupt: None,
             announced: None,
         }
@@ -215,15 +202,11 @@ impl Affinities {
             let bound = row.ok().and_then(|(key, value)| {
                 let id = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
                 let decode = |value: &[u8]| value.try_into().ok().map(u64::from_be_bytes);
-                let read = |prefix| {
-                    let row = context
-                        .engine
-                        .get(Family::Region, &store_keys::row(&format!("{prefix}{id}")));
-                    row.ok()?.map_or(Some(0), |it| decode(&it))
-                };
-                Some((NamespaceId(id), decode(&value)?, read(AHEAD_ROW)?, read(REPLICA_ROW)?))
+                let ahead_key = store_keys::row(&format!("{AHEAD_ROW}{id}"));
+                let ahead = context.engine.get(Family::Region, &ahead_key).ok()?;
+                Some((NamespaceId(id), decode(&value)?, ahead.map_or(Some(0), |it| decode(&it))?))
             });
-            let Some((namespace, stored_ms, ahead_ms, replica)) = bound else {
+            let Some((namespace, stored_ms, ahead_ms)) = bound else {
                 initial.doubt_ms = started_ms;
                 break;
             };
@@ -233,8 +216,7 @@ impl Affinities {
                 first_id_ms = first_id_ms.max(ahead_ms + 1);
             }
             let doubt_ms = stored_ms.min(started_ms.max(ahead_ms));
-            let stored_replica = StoreId::new(replica);
-            let state = State { doubt_ms, stored_ms, ahead_ms, stored_replica, ..initial };
+            let state = State { doubt_ms, stored_ms, ahead_ms, ..initial };
             by_namespace.insert(namespace, Affinity::new(state));
         }
         let is_used = AtomicBool::new(!by_namespace.is_empty());
@@ -244,7 +226,6 @@ impl Affinities {
             initial,
             first_id_ms,
             stopping: Mutex::default(),
-            untimed: Mutex::default(),
         }
     }
 

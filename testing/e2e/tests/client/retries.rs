@@ -130,16 +130,30 @@ async fn rejected_retry_leaves_the_earlier_outcome_unknown() {
 /// Regression: if the cluster's clock was ahead, every write was rejected until the client's clock caught up.
 #[tokio::test(start_paused = true)]
 async fn generated_id_rejected_as_expired_is_replaced() {
-    let version = |id: &Bytes| id[6] >> 4;
-    let expired = || reject(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", "unknown", 0);
+    const STORE_MS: u64 = 4_000_000_000_000;
+    let expired_with = |metadata: &[_]| {
+        let metadata = [metadata, &[("outcome", "unknown")]].concat();
+        Act::Reject(failure(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &metadata, 0))
+    };
+    let store_ms = STORE_MS.to_string();
+    let expired = || expired_with(&[("store_time_ms", store_ms.as_str())]);
+    let time_of = |id: &Bytes| rdb_types::RequestId::new(id.clone()).unwrap().made_at_ms().unwrap();
     for options in both_ways() {
         let (net, client) = Net::with(&["a"], options);
         net.script("a", [expired()]);
         put(&client, PutOptions::default()).await.unwrap();
         put(&client, PutOptions::default()).await.unwrap();
         let ids: Vec<Bytes> = net.seen().iter().map(|seen| seen.request_id()).collect();
-        // The second write uses an untimestamped id from the start.
-        assert_eq!(ids.iter().map(version).collect::<Vec<_>>(), [7, 4, 4]);
+        // The second write uses the store's time from the start.
+        assert_eq!(
+            Vec::from_iter(ids.iter().map(|id| time_of(id) > STORE_MS)),
+            [false, true, true]
+        );
+
+        // A store that has sent the write to another replica before names no time.
+        net.script("a", [expired_with(&[])]);
+        let error = put(&client, PutOptions::default()).await.unwrap_err();
+        assert_eq!(error.outcome, Outcome::Unknown);
 
         // An id that the caller supplied is never replaced.
         net.script("a", [expired()]);

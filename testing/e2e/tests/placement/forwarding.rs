@@ -361,35 +361,30 @@ async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_resta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_store_sends_the_retry_of_an_untimed_id_to_the_same_replica() {
-    let mut cluster = prepare(4, &SLOW_ELECTIONS);
-    cluster.add_mesh(Duration::ZERO).await;
-    cluster.start_all().await.unwrap();
-    let admin = enable(&cluster, true).await;
+async fn a_forwarded_eventual_write_needs_the_current_time_in_its_request_id() {
+    let (cluster, admin) = start(4, &[], true).await;
     admin
         .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
         .await
         .unwrap();
-    let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
+    let region = settled(&admin, "cart").await;
+    let store = outsider(&cluster, &region) as usize - 1;
     let plain = Plain::on(&cluster, store).await.namespace("cart");
-    // The store's first choice misses the write.
-    let first = plain.get("k").await.unwrap().receipt.unwrap().store_id as usize - 1;
-    cluster.kill(first);
-    let others = (0..4).filter(|it| ![store, first].contains(it));
-    others.for_each(|it| cluster.mesh().partition(first, it));
-    eventually(SETTLE, "another replica serves", async || {
-        plain.get("k").await.map_err(|it| format!("{it:?}"))
-    })
-    .await;
-    let put = kv::PutRequest { request_id: "order-7".into(), ..identified("k") };
-    let written = plain.put_as(put.clone()).await.unwrap();
-    // Without a quorum it serves the namespace, but is not ready.
-    cluster.launch(first);
-    cluster.cli_says(first, &["get", "k", "-n", "cart", "--stale"], "does not exist").await;
-    cluster.kill(store);
-    cluster.restart(store).await;
-    let plain = Plain::on(&cluster, store).await.namespace("cart");
-    assert_eq!(plain.put_as(put).await.unwrap().version, written.version);
+    let in_2096 = uuid::Builder::from_unix_timestamp_millis(4_000_000_000_000, &[7; 10]);
+    let ids = ["order-7".to_owned(), in_2096.as_uuid().to_string()];
+    for (id, key) in ids.into_iter().zip(["untimed", "early"]) {
+        let put = kv::PutRequest { request_id: id.into(), ..identified(key) };
+        refused(plain.put_as(put.clone()).await)
+            .is(Code::InvalidArgument, "INVALID_ARGUMENT")
+            .outcome("not_applied");
+        assert_eq!(text(&plain.get(key).await.unwrap()), None);
+
+        // A store with a replica takes any id, and a retry of that write may be forwarded.
+        let replica = plain.get(key).await.unwrap().receipt.unwrap().store_id as usize - 1;
+        let replica = Plain::on(&cluster, replica).await.namespace("cart");
+        let written = replica.put_as(put.clone()).await.unwrap();
+        assert_eq!(plain.put_as(put).await.unwrap().version, written.version);
+    }
 }
 
 /// The store forwards its first write for an epoch that has ended, and must send it again.

@@ -182,31 +182,6 @@ async fn a_store_leaves_while_a_shard_splits() {
     );
 }
 
-/// A client retried a write with an id of its own making, and the store sent that to another replica as a new write.
-#[tokio::test(start_paused = true)]
-async fn a_forwarded_retry_is_applied_once_whatever_its_id() {
-    let (mut cluster, holders, other) = Cluster::with_placed(Mode::Eventual).await;
-    let process = cluster.stores[other].process().unwrap().clone();
-    let put = async |id: &'static str| {
-        let put = PutRequest {
-            namespace: PLACED.to_owned(),
-            key: "k".into(),
-            request_id: id.into(),
-            ..Default::default()
-        };
-        let context = RequestContext::new(Caller::Local, None);
-        process.tasks.enter(process.api.keys.put(&context, put)).await.map_err(|it| it.error.reason)
-    };
-    holders.iter().for_each(|it| {
-        cluster.network.clog(cluster.stores[*it].id, Lane::Origins, Duration::from_secs(60))
-    });
-    let first = put("old").await.unwrap().receipt.unwrap().store_id;
-    cluster.stores[first as usize - 1].crash(&cluster.network, &Trace::new(false), None).await;
-    sleep(Duration::from_secs(3)).await;
-    assert_ne!(put("new").await.unwrap().receipt.unwrap().store_id, first);
-    assert_eq!(put("old").await.map(drop), Err(Reason::RequestIdExpired));
-}
-
 /// The leader answered its own job only at the deadline of a later job in its batch.
 #[tokio::test(start_paused = true)]
 async fn a_batched_job_keeps_its_own_deadline() {

@@ -135,7 +135,7 @@ async fn a_write_that_timed_out_on_its_replica_stays_in_doubt_after_a_handover()
 /// The time in an id from a fast clock was newer than any doubt, so another replica took the retry for a new write.
 #[tokio::test(start_paused = true)]
 async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
-    for (lead_ms, restarts) in [(4_500, false), (6_000, false), (3_600_000, false), (4_500, true)] {
+    for (lead_ms, restarts) in [(4_500, false), (4_500, true)] {
         let began = Instant::now();
         let (mut cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
         for holder in &holders {
@@ -162,14 +162,48 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
         let retry = cluster.put_once(sender, "k", &id).await.map_err(|it| it.error.reason);
         assert_eq!(retry, Err(Reason::RequestIdExpired), "{lead_ms} ms, restarts: {restarts}");
         // After a failed handover, all new writes are in doubt until the newest id has passed, for up to 5 s.
-        let is_serving = restarts || lead_ms > 5_000;
         let api = cluster.stores[sender].process().unwrap().api.clone();
         let fresh = rdb_sim::resp::run_job(&api, PLACED, "SET fresh 1").await;
-        assert!(fresh.is_ok() || !is_serving, "{lead_ms} ms, restarts: {restarts}: {fresh:?}");
+        assert!(fresh.is_ok() || !restarts, "{lead_ms} ms, restarts: {restarts}: {fresh:?}");
         sleep(Duration::from_secs(3)).await;
         cluster.put_once(sender, "k", &request_id(began, 0)).await.unwrap();
         for store in &mut cluster.stores {
             store.crash(&cluster.network, &trace, None).await;
         }
+    }
+}
+
+/// The store sent a write to a second replica, whose rejection made `rdb-client` repeat it under a new id.
+#[tokio::test(start_paused = true)]
+async fn a_write_that_a_store_has_sent_twice_is_not_offered_a_new_id() {
+    let began = Instant::now();
+    let (mut cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
+    for holder in &holders {
+        cluster.network.clog(cluster.stores[*holder].id, Lane::Origins, Duration::from_secs(60));
+    }
+    let (old, id) = (request_id(began, 0), request_id(began, 1));
+    let used = cluster.put_once(sender, "old", &old).await.unwrap().receipt.unwrap().store_id;
+    let used = used as usize - 1;
+    cluster.stall_syncs(&[used], Duration::MAX);
+    let process = cluster.stores[sender].process().unwrap().clone();
+    let put = PutRequest {
+        namespace: PLACED.to_owned(),
+        key: "k".into(),
+        request_id: id,
+        ..Default::default()
+    };
+    let context = RequestContext::new(Caller::Local, None);
+    let crash = async {
+        sleep(Duration::from_millis(100)).await;
+        cluster.stores[used].crash(&cluster.network, &Trace::new(false), None).await;
+    };
+    let put = process.tasks.enter(process.api.keys.put(&context, put));
+    let (resent, _) = tokio::join!(biased; put, crash);
+    let retried = cluster.put_once(sender, "old", &old).await;
+    for (error, has_time) in
+        [(resent.unwrap_err().error, false), (retried.unwrap_err().error, true)]
+    {
+        assert_eq!(error.reason, Reason::RequestIdExpired);
+        assert_eq!(error.metadata.contains_key("store_time_ms"), has_time, "{error:?}");
     }
 }
