@@ -63,7 +63,7 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::StoreNode;
-use rdb_raft::transport::grpc::Prober;
+use rdb_raft::transport::tcp::Prober;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use state::State;

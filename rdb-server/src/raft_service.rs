@@ -10,7 +10,7 @@ use crate::frontend::grpc::{Reply, ReplyStream, accept, reply, reply_stream};
 use crate::store::StoreCore;
 use futures::TryStreamExt;
 use rdb_proto::raft::{self, raft_service_server::RaftService};
-use rdb_raft::transport::grpc::{GrpcOptions, PeerService};
+use rdb_raft::transport::tcp::{PeerService, TcpOptions};
 use rdb_region::eventual::applier::MAX_ENTRY_BYTES;
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ fn with_cursor<T>((message, cursor): (T, Option<String>)) -> Response<T> {
 }
 
 /// The options for both ends of the peer stream.
-pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
-    let mut options = GrpcOptions::default();
+pub(crate) fn peer_options(config: &Config) -> TcpOptions {
+    let mut options = TcpOptions::default();
     // A peer message must fit at least one entry. That of a Raft log can hold a whole client request, and that of an origin
     // log may follow 1 MiB of others.
     let max_request = usize::try_from(config.limits.max_request.as_bytes()).unwrap_or(usize::MAX);
@@ -49,7 +49,7 @@ pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
 
 /// The server end of the peer stream. The cluster checks each handshake, and the peer manager
 /// dispatches each message to its region.
-pub(crate) fn peer_service(core: &StoreCore, options: &GrpcOptions) -> Arc<PeerService> {
+pub(crate) fn peer_service(core: &StoreCore, options: &TcpOptions) -> Arc<PeerService> {
     PeerService::new(core.manager().clone(), core.cluster().clone(), options)
 }
 

@@ -46,7 +46,7 @@ use disk::{open_disk, start_journal};
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use rdb_raft::transport::grpc::Tcp;
+use rdb_raft::transport::tcp::Tcp;
 use rdb_redis_server::Port;
 use rdb_runtime::clock::{PhysicalClock, SystemClock};
 use rdb_runtime::error::{Ending, Error};

@@ -1,7 +1,7 @@
-//! The traits for communication between stores, implemented by gRPC and by simulated networks.
+//! The traits for communication between stores, implemented over TCP and by simulated networks.
 
 pub mod faults;
-pub mod grpc;
+pub mod tcp;
 
 use futures::future::BoxFuture;
 use rdb_proto::raft::{peer_request, peer_response};

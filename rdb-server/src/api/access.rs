@@ -24,7 +24,7 @@ use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
-use rdb_raft::transport::grpc::check_plaintext_store;
+use rdb_raft::transport::tcp::check_plaintext_store;
 use rdb_region::meta::auth::{AuthState, DEFAULT_USER, Token};
 use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
 use rdb_request::context::{Caller, Credentials, RequestContext};

@@ -7,7 +7,7 @@ use super::handshake::refused;
 use super::{Cluster, HandshakeInfo, MembershipUpdate, copies, incarnations, recoveries, roster};
 use futures::future::join_all;
 use rdb_proto::raft::Member;
-use rdb_raft::transport::grpc::Prober;
+use rdb_raft::transport::tcp::Prober;
 use rdb_runtime::error::Error;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -7,14 +7,18 @@ use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::http::StatusCode;
 use axum::routing::get;
+use futures::future::BoxFuture;
 use rdb_proto::raft::join_server::{Join, JoinServer};
-use rdb_proto::raft::{JoinReply, JoinRequest, peer_server};
-use rdb_raft::transport::grpc::{Incoming, Listen, PROBE_HEADER, check_plaintext_store};
+use rdb_proto::raft::{Hello, HelloReply, JoinReply, JoinRequest, peer_request, peer_response};
+use rdb_raft::transport::tcp::{Incoming, Listen, PeerService, TcpOptions, check_plaintext_store};
+use rdb_raft::transport::{Greeting, Handshake, PeerHandler};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::{Permit, Permits};
+use rdb_runtime::tasks::Tasks;
 use rdb_tls::{Identity, Origin, Tls};
-use rdb_types::Reason;
+use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -67,6 +71,44 @@ impl Join for Probes {
     }
 }
 
+/// Rejects every store that dials this one.
+struct Stranger(watch::Receiver<Progress>);
+
+impl Handshake for Stranger {
+    fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
+        // A probe does not count on a member at this address.
+        if hello.to_store != 0 {
+            *self.0.borrow().dialled_at.lock() = Some(Instant::now());
+        }
+        // After a transient error, the caller would not try the member's other addresses.
+        Err(Error { reason: Reason::Refused, ..not_ready() })
+    }
+
+    fn hello(&self, _: StoreId) -> Hello {
+        unreachable!("it dials nobody")
+    }
+
+    fn check_reply(&self, _: StoreId, _: &HelloReply) -> Result<(), Error> {
+        unreachable!("it dials nobody")
+    }
+
+    fn address_of(&self, _: StoreId) -> Option<String> {
+        None
+    }
+}
+
+impl PeerHandler for Stranger {
+    fn handle(
+        &self,
+        _: StoreId,
+        _: RegionId,
+        _: peer_request::Body,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        unreachable!("it accepts nobody")
+    }
+}
+
 /// Serves the gRPC port until `stop` is cancelled, which also closes its connections.
 pub async fn serve_grpc<L: Listen>(
     listener: L,
@@ -76,26 +118,24 @@ pub async fn serve_grpc<L: Listen>(
     stop: CancellationToken,
 ) {
     let trust = Trust { has_tls: tls.is_some(), is_insecure };
-    let dialled_at = progress.borrow().dialled_at.clone();
+    let options =
+        TcpOptions { require_certificate: trust.has_tls, is_insecure, ..TcpOptions::default() };
+    let stranger = Arc::new(Stranger(progress.clone()));
+    let peers = PeerService::new(stranger.clone(), stranger, &options);
     let probes = JoinServer::new(Probes { progress, trust });
     let routes =
         Routes::new(probes.max_decoding_message_size(MAX_REQUEST_BYTES)).into_axum_router();
-    let routes = routes.fallback(async move |request: axum::extract::Request| {
-        let service = request.uri().path().split('/').nth(1);
-        if service == Some(peer_server::SERVICE_NAME)
-            && !request.headers().contains_key(PROBE_HEADER)
-            && trust.check(request.extensions().get()).is_ok()
-        {
-            *dialled_at.lock() = Some(Instant::now());
-        }
-        not_ready().to_status(true).into_http::<tonic::body::Body>()
-    });
-    let incoming = Incoming::new(listener, Permits::new(MAX_CONNECTIONS)).with_tls(tls);
+    let routes =
+        routes.fallback(async || not_ready().to_status(true).into_http::<tonic::body::Body>());
+    let incoming = Incoming::new(listener, Permits::new(MAX_CONNECTIONS))
+        .with_tls(tls)
+        .with_frames(&peers, &Tasks::system());
     let server = Server::builder().add_routes(routes.into());
     if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await
     {
         tracing::error!(%error, "the gRPC port is closed");
     }
+    peers.close();
 }
 
 /// The routes of the HTTP port. The store knows no tokens yet, so only its own host sees why it waits.

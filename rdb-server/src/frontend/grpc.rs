@@ -20,6 +20,7 @@ mod migrations;
 mod placement;
 mod request_body;
 mod scrub;
+mod server;
 pub(crate) mod services;
 mod slow_log;
 
@@ -28,6 +29,7 @@ pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use health::{health_service, report_health};
 pub use join::join_client;
 pub(crate) use middleware::{ClientLayer, accept};
+pub(crate) use server::server;
 
 use crate::api::{ApiError, ApiResult, ApiStream};
 use futures::TryStreamExt;

@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use futures::FutureExt;
 use prost::Message;
 use rdb_proto::raft::Candidacy;
-use rdb_raft::transport::grpc::{Dial, Tcp, TcpWithTls};
+use rdb_raft::transport::tcp::{Dial, Tcp, TcpWithTls};
 use rdb_storage::{CandidateDir, DataDir};
 use std::sync::Arc;
 use std::time::Duration;

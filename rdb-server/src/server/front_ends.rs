@@ -17,8 +17,8 @@ use crate::raft_service;
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
 use rdb_raft::transport::SharedTransport;
-use rdb_raft::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Prober, TcpWithTls,
+use rdb_raft::transport::tcp::{
+    Dial, Incoming, Listen, PeerService, Prober, TcpTransport, TcpWithTls,
 };
 use rdb_runtime::permits::Permits;
 use rdb_types::StoreId;
@@ -32,8 +32,7 @@ pub type WrapTransport = Box<dyn FnOnce(StoreId, SharedTransport) -> SharedTrans
 /// A store with its front ends and peer transport.
 pub struct FrontEnds {
     core: Arc<StoreCore>,
-    grpc: Arc<GrpcTransport>,
-    options: GrpcOptions,
+    transport: Arc<TcpTransport>,
     peer_service: Arc<PeerService>,
     permits: Arc<Permits>,
     api: Arc<Api>,
@@ -55,14 +54,14 @@ impl FrontEnds {
         let (mut dialler, address) = (None, setup.address.clone());
         let core = StoreCore::open(setup, join_client(dial.clone()), |me, cluster| {
             cluster.probe_with(Prober::new(dial.clone(), &options), &address);
-            let grpc = GrpcTransport::with_dial(me, cluster.clone(), options.clone(), dial);
-            dialler = Some(grpc.clone());
+            let transport = TcpTransport::with_dial(me, cluster.clone(), options.clone(), dial);
+            dialler = Some(transport.clone());
             match wrap {
-                Some(wrap) => wrap(me, grpc),
-                None => grpc,
+                Some(wrap) => wrap(me, transport),
+                None => transport,
             }
         })?;
-        let Some(grpc) = dialler else {
+        let Some(transport) = dialler else {
             return Err(StartError::Disk("the store was not given a network".into()));
         };
         core.secure_with(tls)?;
@@ -70,7 +69,7 @@ impl FrontEnds {
         let permits = Permits::new(core.config().load().limits.max_connections as usize);
         core.metrics().attach(core.manager(), permits.clone());
         let api = Api::new(&core);
-        Ok(Arc::new(FrontEnds { core, grpc, options, peer_service, permits, api }))
+        Ok(Arc::new(FrontEnds { core, transport, peer_service, permits, api }))
     }
 
     /// The store's core.
@@ -129,7 +128,7 @@ impl FrontEnds {
 
     /// Ends the connections to other stores.
     pub fn hang_up(&self) {
-        self.grpc.shutdown();
+        self.transport.shutdown();
     }
 
     /// Serves gRPC on `listener` in `tasks` until `stop` is cancelled.
@@ -149,17 +148,13 @@ impl FrontEnds {
             let clients = clients.clone();
             move |connection| clients.meter(connection)
         });
-        let server = self
-            .options
-            .server()
-            .max_concurrent_streams(Some(1024))
+        let server = crate::frontend::grpc::server()
             .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(clients)
             .layer(AdmissionLayer::new(self.api.clone()))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_routes(services::routes(self.api.clone(), max_request))
             .add_service(health)
-            .add_service(self.peer_service.server())
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = server.await {

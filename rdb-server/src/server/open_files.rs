@@ -12,8 +12,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// A generous allowance for logs and snapshots, and for the connections of stores that the configuration does not name.
 const OTHER_FILES: u64 = 128;
 
-/// One gRPC connection and two framed ones, in each direction.
-const FILES_PER_STORE: u64 = 6;
+/// One connection for each lane, in each direction.
+const FILES_PER_STORE: u64 = 2 * rdb_raft::transport::Lane::ALL.len() as u64;
 
 /// Client connections that are allowed however low the file limit is.
 const MIN_CONNECTIONS: u64 = 16;
@@ -81,12 +81,12 @@ mod tests {
             change(&mut config.cluster);
             reserved_files(&config) - alone
         };
-        assert_eq!(added_by(|it| it.peers.extend((1..=50).map(|id| (id, String::new())))), 49 * 6);
-        assert_eq!(added_by(|it| it.peers.extend((2..=50).map(|id| (id, String::new())))), 49 * 6);
-        assert_eq!(added_by(|it| it.join = vec![String::new(); 3]), 3 * 6);
+        assert_eq!(added_by(|it| it.peers.extend((1..=50).map(|id| (id, String::new())))), 49 * 10);
+        assert_eq!(added_by(|it| it.peers.extend((2..=50).map(|id| (id, String::new())))), 49 * 10);
+        assert_eq!(added_by(|it| it.join = vec![String::new(); 3]), 3 * 10);
         assert_eq!(
             added_by(|it| (it.join, it.bootstrap_expect) = (vec![String::new()], Some(9))),
-            8 * 6
+            8 * 10
         );
     }
 }

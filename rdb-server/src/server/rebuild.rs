@@ -22,7 +22,7 @@ use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use rdb_proto::raft::salvage::Stage;
 use rdb_proto::raft::{Inventory, Member, Rebuilt};
-use rdb_raft::transport::grpc::{Dial, Tcp, TcpWithTls};
+use rdb_raft::transport::tcp::{Dial, Tcp, TcpWithTls};
 use rdb_region::inventory::{self, Remains, store_of};
 use rdb_runtime::disk_space::{held_bytes, kept_bytes};
 use rdb_runtime::tasks::in_place;

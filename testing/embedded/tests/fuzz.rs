@@ -35,7 +35,7 @@ fn fuzz_frames_between_stores() {
     use futures::FutureExt;
     use prost::Message;
     use rdb_proto::raft::{AppendRequest, Entry, Hello, PeerRequest, peer_request::Body};
-    use rdb_raft::transport::grpc::frames::{Frames, PREFACE};
+    use rdb_raft::transport::tcp::frames::{Frames, PREFACE};
 
     let read = |buffered: &[u8], rest: &[u8]| {
         let io = tokio::io::join(std::io::Cursor::new(rest.to_vec()), tokio::io::sink());

@@ -200,7 +200,7 @@ impl Network {
         Arc::new(SimTransport { me, network: self.clone() })
     }
 
-    /// Shows the taps a request that travels over gRPC. They cannot answer it.
+    /// Shows the taps a request that travels over sockets. They cannot answer it.
     pub(crate) fn show(&self, envelope: &mut Envelope) {
         for tap in &self.0.taps {
             tap.leaves(envelope);

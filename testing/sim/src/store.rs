@@ -3,7 +3,7 @@
 //! This module starts the real `rdb-server` store in the simulated environment, and crashes it on request.
 
 use crate::bugs::Bugs;
-use crate::bugs::grpc::ObservedTransport;
+use crate::bugs::tcp::ObservedTransport;
 use crate::clock::MachineClock;
 use crate::disk::{Disk, SimDiskSpace};
 use crate::network::sockets::{self, Owner};
@@ -51,7 +51,7 @@ pub struct SimStore {
     pub(crate) has_small_thresholds: bool,
     /// Whether it notices a slow disk.
     pub watches_disk: bool,
-    /// Whether it calls other stores over gRPC. It always serves gRPC.
+    /// Whether it calls other stores over sockets. It always listens on one.
     pub(crate) uses_grpc: bool,
     /// Its identity in partitions. It differs from the id only for candidates and copies.
     pub(crate) node: StoreId,
@@ -283,7 +283,7 @@ impl SimStore {
         Ok(self.process.insert(process).clone())
     }
 
-    /// Starts the process over gRPC, without a journal, observers or bugs.
+    /// Starts the process over sockets, without a journal, observers or bugs.
     pub(crate) fn start_unobserved(
         &mut self,
         network: &Network,

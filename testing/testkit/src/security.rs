@@ -4,7 +4,9 @@
 
 use crate::Error;
 use hyper_util::rt::TokioIo;
+use prost::Message;
 use rdb_client::{Client, ClientError, ClientOptions, Credentials};
+use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request::Body};
 use rdb_tls::issue::{self, Issued};
 use rdb_tls::{Files, Identity, Stream, Tls};
 use std::net::SocketAddr;
@@ -12,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::{Channel, Endpoint};
 
 /// The secret in the root token file.
@@ -55,6 +58,23 @@ pub fn channel(addr: SocketAddr, files: Files) -> Result<Channel, String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
     Ok(endpoint.connect_timeout(Duration::from_secs(5)).connect_with_connector_lazy(connector))
+}
+
+/// Sends `hello` as a store does, over TLS, and returns the response.
+pub async fn greet(addr: SocketAddr, files: Files, hello: Hello) -> std::io::Result<PeerResponse> {
+    const PREFACE: &[u8] = b"\xf1FlareDB frames 1\r\n\r\n";
+    let tls = Tls::for_client(files).map_err(std::io::Error::other)?;
+    let socket = tokio::net::TcpStream::connect(addr).await?;
+    let (mut stream, _) =
+        Stream::connect_with_preface(socket, &addr.to_string(), &tls, PREFACE).await?;
+    let request = PeerRequest { body: Some(Body::Hello(hello)), ..PeerRequest::default() };
+    let length = (request.encoded_len() as u32).to_be_bytes();
+    stream.write_all(&[PREFACE, &length, &request.encode_to_vec()].concat()).await?;
+    stream.flush().await?;
+    stream.read_exact(&mut [0; PREFACE.len()]).await?;
+    let mut response = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut response).await?;
+    Ok(PeerResponse::decode(&response[..])?)
 }
 
 /// A directory like the one that `flaredb cert` fills.

@@ -2,23 +2,21 @@
 //! store.
 
 use crate::transport::harness::*;
-use bytes::{Buf, BufMut, Bytes};
-use futures::stream::StreamExt;
-use rdb_proto::raft::peer_client::PeerClient;
+use bytes::BytesMut;
+use prost::Message;
 use rdb_proto::raft::{
     Hello, Member, PeerRequest, PeerResponse, ReadIndexRequest, peer_request, peer_response,
 };
-use rdb_raft::transport::grpc::{GrpcOptions, HANDSHAKE_TIMEOUT, Incoming, PeerService};
+use rdb_raft::transport::tcp::frames::{Frames, PREFACE};
+use rdb_raft::transport::tcp::{HANDSHAKE_TIMEOUT, PeerService, TcpOptions};
 use rdb_raft::transport::{Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::permits::{PROBATION, Permits};
 use rdb_types::RegionId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 
 pub(super) fn hello(from: u32, to: u32) -> PeerRequest {
     let hello = Hello {
@@ -29,16 +27,30 @@ pub(super) fn hello(from: u32, to: u32) -> PeerRequest {
     PeerRequest { body: Some(peer_request::Body::Hello(hello)), ..PeerRequest::default() }
 }
 
-/// Opens a raw peer stream, bypassing the transport.
-async fn connect(
-    address: &str,
-) -> (
-    mpsc::Sender<PeerRequest>,
-    impl Future<Output = Result<tonic::Streaming<PeerResponse>, tonic::Status>>,
-) {
-    let mut client = PeerClient::connect(format!("http://{address}")).await.unwrap();
-    let (sender, receiver) = mpsc::channel(16);
-    (sender, async move { Ok(client.exchange(ReceiverStream::new(receiver)).await?.into_inner()) })
+/// A store's connection that bypasses the transport.
+struct Raw {
+    output: OwnedWriteHalf,
+    input: Frames,
+}
+
+impl Raw {
+    async fn connect(address: &str) -> Raw {
+        let (input, mut output) = TcpStream::connect(address).await.unwrap().into_split();
+        output.write_all(PREFACE).await.unwrap();
+        let input = Box::new(tokio::io::join(input, tokio::io::sink()));
+        Raw { output, input: Frames::open(input, BytesMut::new(), None::<&()>).await.unwrap() }
+    }
+
+    async fn send(&mut self, request: PeerRequest) {
+        let length = (request.encoded_len() as u32).to_be_bytes();
+        self.output.write_all(&[&length[..], &request.encode_to_vec()].concat()).await.unwrap();
+    }
+
+    /// `None` once the connection has ended.
+    async fn receive(&mut self) -> Option<PeerResponse> {
+        let next = std::future::poll_fn(|context| self.input.poll_message(context));
+        tokio::time::timeout(LONG_TIMEOUT, next).await.unwrap().ok()
+    }
 }
 
 #[tokio::test]
@@ -84,18 +96,13 @@ async fn no_request_is_sent_to_the_wrong_store() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let handler = Arc::new(Scripted::default());
-    let options = GrpcOptions::default();
+    let options = TcpOptions::default();
     let service = PeerService::new(
         Arc::clone(&handler) as Arc<dyn PeerHandler>,
         Arc::new(Impostor(Identity::new(store(3)))),
         &options,
     );
-    tokio::spawn(
-        options
-            .server()
-            .add_service(service.server())
-            .serve_with_incoming(Incoming::new(listener, Permits::new(MAX_CONNECTIONS))),
-    );
+    tokio::spawn(serve(listener, Permits::new(MAX_CONNECTIONS), service));
     match ask(&*dialler(&address), store(2), "echo", LONG_TIMEOUT).await {
         Err(TransportError::Unreachable { why, .. }) => {
             assert!(why.contains("dialled store 2, found 3"), "{why}")
@@ -108,61 +115,36 @@ async fn no_request_is_sent_to_the_wrong_store() {
 #[tokio::test]
 async fn a_stream_without_hello_is_closed() {
     let server = Server::start(2).await;
-    let (sender, stream) = connect(&server.address).await;
     let started = Instant::now();
-    let status = tokio::time::timeout(HANDSHAKE_TIMEOUT * 4, stream).await.unwrap().unwrap_err();
-    assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
-    assert!(status.message().contains("Hello"), "{status:?}");
+    assert_eq!(Raw::connect(&server.address).await.receive().await, None);
     assert!(started.elapsed() >= HANDSHAKE_TIMEOUT - Duration::from_millis(50));
-    drop(sender);
 
-    let (sender, stream) = connect(&server.address).await;
-    sender
-        .send(PeerRequest { id: 1, body: Some(request("echo")), ..PeerRequest::default() })
-        .await
-        .unwrap();
-    let status = stream.await.unwrap_err();
-    assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
-
-    let (sender, stream) = connect(&server.address).await;
-    sender.send(hello(0, 2)).await.unwrap();
-    let mut answers = stream.await.unwrap();
-    match answers.message().await.unwrap().and_then(|answer| answer.body) {
+    let mut raw = Raw::connect(&server.address).await;
+    raw.send(hello(0, 2)).await;
+    match raw.receive().await.and_then(|answer| answer.body) {
         Some(peer_response::Body::Error(error)) => {
             assert!(error.message.contains("0 is not a store id"), "{error:?}")
         }
         other => panic!("{other:?}"),
     }
-    assert!(answers.message().await.unwrap().is_none(), "the stream continues after a rejection");
-    assert!(server.seen().is_empty());
+    assert_eq!(raw.receive().await, None, "the stream continues after a rejection");
 }
 
 #[tokio::test]
-async fn an_identity_only_handshake_serves_no_requests() {
+async fn an_identity_only_handshake_ends_after_its_reply() {
     let server = Server::start(2).await;
-    let (sender, stream) = connect(&server.address).await;
-    sender.send(hello(UNSERVED_STORE, 2)).await.unwrap();
-    let behind = PeerRequest { id: 1, body: Some(request("echo")), ..PeerRequest::default() };
-    sender.send(behind).await.unwrap();
-    let mut answers = stream.await.unwrap();
-    assert!(matches!(
-        answers.next().await,
-        Some(Ok(PeerResponse { body: Some(peer_response::Body::Hello(_)), .. }))
-    ));
-    assert!(answers.message().await.unwrap().is_none());
-    assert!(server.seen().is_empty());
+    let mut raw = Raw::connect(&server.address).await;
+    raw.send(hello(UNSERVED_STORE, 2)).await;
+    assert!(matches!(raw.receive().await.unwrap().body, Some(peer_response::Body::Hello(_))));
+    assert_eq!(raw.receive().await, None);
 }
 
 #[tokio::test]
 async fn invalid_requests_fail_and_the_stream_stays_open() {
     let server = Server::start(2).await;
-    let (sender, stream) = connect(&server.address).await;
-    sender.send(hello(1, 2)).await.unwrap();
-    let mut answers = stream.await.unwrap();
-    assert!(matches!(
-        answers.next().await,
-        Some(Ok(PeerResponse { body: Some(peer_response::Body::Hello(_)), .. }))
-    ));
+    let mut raw = Raw::connect(&server.address).await;
+    raw.send(hello(1, 2)).await;
+    assert!(matches!(raw.receive().await.unwrap().body, Some(peer_response::Body::Hello(_))));
     let senseless = [
         PeerRequest { id: 7, ..PeerRequest::default() },
         PeerRequest { id: 8, ..hello(1, 2) },
@@ -175,8 +157,8 @@ async fn invalid_requests_fail_and_the_stream_stays_open() {
     ];
     for request in senseless {
         let id = request.id;
-        sender.send(request).await.unwrap();
-        let answer = answers.message().await.unwrap().unwrap();
+        raw.send(request).await;
+        let answer = raw.receive().await.unwrap();
         assert_eq!(answer.id, id);
         match answer.body {
             Some(peer_response::Body::Error(error)) => {
@@ -186,26 +168,22 @@ async fn invalid_requests_fail_and_the_stream_stays_open() {
         }
     }
     // A request that times out gets no response, because its caller treats the outcome as unknown.
-    sender
-        .send(PeerRequest {
-            id: 10,
-            timeout_ms: 50,
-            body: Some(request("sleep 100")),
-            ..PeerRequest::default()
-        })
-        .await
-        .unwrap();
+    raw.send(PeerRequest {
+        id: 10,
+        timeout_ms: 50,
+        body: Some(request("sleep 100")),
+        ..PeerRequest::default()
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    sender
-        .send(PeerRequest {
-            id: 11,
-            timeout_ms: u64::MAX,
-            body: Some(request("echo")),
-            ..PeerRequest::default()
-        })
-        .await
-        .unwrap();
-    let answer = answers.message().await.unwrap().unwrap();
+    raw.send(PeerRequest {
+        id: 11,
+        timeout_ms: u64::MAX,
+        body: Some(request("echo")),
+        ..PeerRequest::default()
+    })
+    .await;
+    let answer = raw.receive().await.unwrap();
     assert!(
         matches!(answer, PeerResponse { id: 11, body: Some(peer_response::Body::Propose(_)) }),
         "{answer:?}"
@@ -286,92 +264,14 @@ async fn connections_beyond_the_limit_are_closed() {
 }
 
 #[tokio::test]
-async fn garbage_in_a_stream_ends_that_stream_alone() {
-    let server = Server::start(2).await;
-    let transport = dialler(&server.address);
-    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
-
-    // Call the same method with invalid protobuf: an unterminated varint.
-    let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", server.address))
-        .unwrap()
-        .connect()
-        .await
-        .unwrap();
-    let mut grpc = tonic::client::Grpc::new(channel);
-    grpc.ready().await.unwrap();
-    let messages = futures::stream::iter([Bytes::from(vec![0xff; 64])]);
-    let path = "/flaredb.raft.v1.Peer/Exchange".parse().unwrap();
-    let status = grpc
-        .streaming(tonic::Request::new(messages), path, RawCodec)
-        .await
-        .map(|_| ())
-        .unwrap_err();
-    assert!(
-        matches!(
-            status.code(),
-            Code::Internal | Code::InvalidArgument | Code::DataLoss | Code::Unknown
-        ),
-        "{status:?}"
-    );
-
-    assert_eq!(ask(&*transport, store(2), "echo still", LONG_TIMEOUT).await.unwrap(), "echo still");
-}
-
-/// A codec that sends raw bytes.
-struct RawCodec;
-
-impl tonic::codec::Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = ();
-    type Encoder = RawCodec;
-    type Decoder = RawCodec;
-
-    fn encoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-
-    fn decoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-}
-
-impl tonic::codec::Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = tonic::Status;
-
-    fn encode(
-        &mut self,
-        bytes: Bytes,
-        buffer: &mut tonic::codec::EncodeBuf<'_>,
-    ) -> Result<(), tonic::Status> {
-        buffer.put(bytes);
-        Ok(())
-    }
-}
-
-impl tonic::codec::Decoder for RawCodec {
-    type Item = ();
-    type Error = tonic::Status;
-
-    fn decode(
-        &mut self,
-        buffer: &mut tonic::codec::DecodeBuf<'_>,
-    ) -> Result<Option<()>, tonic::Status> {
-        buffer.advance(buffer.remaining());
-        Ok(Some(()))
-    }
-}
-
-#[tokio::test]
 async fn an_oversized_message_breaks_only_the_current_stream() {
     let server = Server::start_with(
         2,
         "127.0.0.1:0",
-        &GrpcOptions { max_message_bytes: 64 << 10, ..GrpcOptions::default() },
+        &TcpOptions { max_message_bytes: 64 << 10, ..TcpOptions::default() },
     )
     .await;
     let transport = dialler(&server.address);
-    // The first lane uses gRPC, and the second uses frames.
     for lane in [Lane::Forward, Lane::Control] {
         let large = request(vec![b'x'; 1 << 20]);
         match transport.call(store(2), lane, RegionId(1), large, LONG_TIMEOUT).await {
@@ -384,34 +284,23 @@ async fn an_oversized_message_breaks_only_the_current_stream() {
 }
 
 #[tokio::test]
-async fn a_closed_service_ends_its_streams_and_lets_the_server_stop() {
+async fn a_closed_service_ends_its_streams() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let options = GrpcOptions::default();
+    let options = TcpOptions::default();
     let service =
         PeerService::new(Arc::new(Scripted::default()), Identity::new(store(2)), &options);
-    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving =
-        tokio::spawn(options.server().add_service(service.server()).serve_with_incoming_shutdown(
-            Incoming::new(listener, Permits::new(MAX_CONNECTIONS)),
-            async move { drop(stopped.await) },
-        ));
+    tokio::spawn(serve(listener, Permits::new(MAX_CONNECTIONS), service.clone()));
     let transport = dialler(&address);
     ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     let outstanding =
         transport.call(store(2), Lane::Control, RegionId(1), request("never"), LONG_TIMEOUT);
     tokio::time::sleep(Duration::from_millis(50)).await;
     service.close();
-    stop.send(()).unwrap();
     match outstanding.await {
         Err(TransportError::NoAnswer { why, .. }) => {
             assert!(why.contains("shutting down"), "{why}")
         }
         other => panic!("{other:?}"),
     }
-    tokio::time::timeout(LONG_TIMEOUT, serving)
-        .await
-        .expect("its streams keep the server from stopping")
-        .unwrap()
-        .unwrap();
 }

@@ -1,7 +1,7 @@
 //! Tests connections that break, stop responding or cannot be established.
 
 use crate::transport::harness::*;
-use rdb_raft::transport::grpc::GrpcOptions;
+use rdb_raft::transport::tcp::TcpOptions;
 use rdb_raft::transport::{Lane, Transport, TransportError};
 use rdb_types::RegionId;
 use std::sync::Arc;
@@ -45,14 +45,14 @@ async fn reconnects_after_a_store_restarts() {
         assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
         let error = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, TransportError::Unreachable { .. }), "{error}");
-        server = Server::start_with(2, &address, &GrpcOptions::default()).await;
+        server = Server::start_with(2, &address, &TcpOptions::default()).await;
     }
 }
 
 #[tokio::test]
 async fn sent_requests_fail_as_no_answer_and_unsent_as_unreachable() {
-    // The server takes one request at a time and never answers the first. The HTTP/2 window fills and the rest queue.
-    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
+    // The server takes one request at a time and never answers the first. The socket buffers fill and the rest queue.
+    let options = TcpOptions { max_in_flight: 1, ..TcpOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let call = |command: Vec<u8>| {
@@ -81,7 +81,7 @@ async fn sent_requests_fail_as_no_answer_and_unsent_as_unreachable() {
         }
     }
     assert!(left[0], "the request that was served had left for certain");
-    assert!(!left[24], "25 MiB do not fit a window of 4");
+    assert!(!left[24], "25 MiB do not fit the buffers");
     assert!(left.is_sorted_by(|a, b| a >= b), "they leave in order: {left:?}");
 }
 
@@ -89,10 +89,10 @@ async fn sent_requests_fail_as_no_answer_and_unsent_as_unreachable() {
 async fn a_reconnect_uses_the_new_address() {
     let (first, second) = (Server::start(2).await, Server::start(2).await);
     let identity = Identity::knows(store(1), store(2), &first.address);
-    let transport = rdb_raft::transport::grpc::GrpcTransport::new(
+    let transport = rdb_raft::transport::tcp::TcpTransport::new(
         store(1),
         Arc::clone(&identity) as _,
-        GrpcOptions::default(),
+        TcpOptions::default(),
     );
     ask(&*transport, store(2), "echo one", LONG_TIMEOUT).await.unwrap();
     identity.moved(store(2), &second.address);

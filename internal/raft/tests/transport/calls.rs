@@ -3,7 +3,7 @@
 use crate::transport::harness::*;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use rdb_raft::transport::grpc::GrpcOptions;
+use rdb_raft::transport::tcp::TcpOptions;
 use rdb_raft::transport::{Lane, MAX_LONG_POLLS, Transport, TransportError};
 use rdb_types::{Reason, RegionId};
 use std::time::{Duration, Instant};
@@ -97,7 +97,7 @@ async fn a_remote_error_reaches_the_caller_unchanged() {
 async fn a_dropped_call_still_sends_its_request() {
     let server = Server::start(2).await;
     let transport =
-        dialler_with(&server.address, GrpcOptions { max_in_flight: 4, ..GrpcOptions::default() });
+        dialler_with(&server.address, TcpOptions { max_in_flight: 4, ..TcpOptions::default() });
     drop(transport.call(
         store(2),
         Lane::Control,
@@ -121,7 +121,7 @@ async fn a_dropped_call_still_sends_its_request() {
 async fn in_flight_calls_are_limited_per_lane() {
     let server = Server::start(2).await;
     let transport =
-        dialler_with(&server.address, GrpcOptions { max_in_flight: 3, ..GrpcOptions::default() });
+        dialler_with(&server.address, TcpOptions { max_in_flight: 3, ..TcpOptions::default() });
     ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     let call = |command: &'static str, lane| {
         transport.call(store(2), lane, RegionId(1), request(command), LONG_TIMEOUT)
@@ -142,7 +142,7 @@ async fn in_flight_calls_are_limited_per_lane() {
 
 #[tokio::test]
 async fn the_lane_of_watches_serves_a_request_beside_all_long_polls() {
-    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
+    let options = TcpOptions { max_in_flight: 1, ..TcpOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler_with(&server.address, options);
     let call = |body| transport.call(store(2), Lane::Forward, RegionId(1), body, LONG_TIMEOUT);
@@ -155,7 +155,7 @@ async fn the_lane_of_watches_serves_a_request_beside_all_long_polls() {
 
 #[tokio::test]
 async fn the_message_size_limit_is_exact_and_explained() {
-    let options = GrpcOptions { max_message_bytes: 2 << 20, ..GrpcOptions::default() };
+    let options = TcpOptions { max_message_bytes: 2 << 20, ..TcpOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler_with(&server.address, options.clone());
     let call = |bytes: usize| {
@@ -212,7 +212,7 @@ async fn the_message_size_limit_is_exact_and_explained() {
 #[tokio::test]
 async fn stalled_lanes_do_not_block_other_lanes() {
     // The receiver takes one request at a time and never finishes the first: the lane fills up.
-    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
+    let options = TcpOptions { max_in_flight: 1, ..TcpOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let mut stuck = Vec::new();

@@ -1,12 +1,12 @@
-//! Tests the choice between frames and gRPC, and the limits of a framed connection.
+//! Tests the connections of the lanes, and the limits of a framed connection.
 
 use super::abuse::hello;
 use crate::transport::harness::*;
 use prost::Message;
 use rdb_proto::raft::PeerRequest;
-use rdb_raft::transport::grpc::GrpcOptions;
-use rdb_raft::transport::grpc::frames::PREFACE;
-use rdb_raft::transport::{Lane, Transport};
+use rdb_raft::transport::tcp::TcpOptions;
+use rdb_raft::transport::tcp::frames::PREFACE;
+use rdb_raft::transport::{Lane, Transport, TransportError};
 use rdb_runtime::permits::Kind;
 use rdb_types::RegionId;
 use std::time::Duration;
@@ -56,40 +56,56 @@ async fn proxy(target: String, only_http2: bool, bytes_per_tick: usize) -> Strin
 }
 
 #[tokio::test]
-async fn rafts_lanes_use_frames_exactly_while_the_store_accepts_them() {
-    let options = GrpcOptions::default();
-    let mut server = Server::start_as(2, "127.0.0.1:0", &options, false).await;
-    let (address, transport) = (server.address.clone(), dialler(&server.address));
-    // An upgrade, a restart and a downgrade. A store that is known to accept frames needs no HTTP/2 connection for them.
-    for (has_frames, connections) in [(true, 3), (true, 2), (false, 1)] {
-        ask_until_answered(&*transport, store(2), "echo").await;
-        server.kill();
-        server = Server::start_as(2, &address, &options, has_frames).await;
-        ask_until_answered(&*transport, store(2), "echo").await;
-        until_open(&server, Kind::Store, connections).await;
+async fn each_lane_has_a_connection_of_its_own() {
+    let server = Server::start(2).await;
+    let transport = dialler(&server.address);
+    for lane in Lane::ALL {
+        let call = transport.call(store(2), lane, RegionId(1), request("echo"), LONG_TIMEOUT);
+        assert_eq!(text(call.await).unwrap(), "echo");
     }
+    until_open(&server, Kind::Store, Lane::ALL.len()).await;
     drop(transport);
     until_open(&server, Kind::Store, 0).await;
 }
 
 #[tokio::test]
-async fn a_proxy_that_passes_only_http2_leaves_every_lane_on_grpc() {
+async fn a_proxy_that_passes_only_http2_is_named() {
     let server = Server::start(2).await;
     let transport = dialler(&proxy(server.address.clone(), true, 64 << 10).await);
-    for lane in Lane::ALL {
-        let call = transport.call(store(2), lane, RegionId(1), request("echo"), LONG_TIMEOUT);
-        assert_eq!(text(call.await).unwrap(), "echo");
+    match ask(&*transport, store(2), "echo", LONG_TIMEOUT).await {
+        Err(TransportError::Unreachable { why, .. }) => assert!(why.contains("proxy"), "{why}"),
+        other => panic!("{other:?}"),
     }
-    until_open(&server, Kind::Store, 1).await;
+}
+
+/// The store reads nothing at its limit of requests, not even keepalives.
+#[tokio::test]
+async fn a_full_lane_stays_connected() {
+    let options = TcpOptions { max_in_flight: 1, ..TcpOptions::default() };
+    let server = Server::start_with(2, "127.0.0.1:0", &options).await;
+    let answer = ask(&*dialler(&server.address), store(2), "sleep 3000", LONG_TIMEOUT).await;
+    assert_eq!(answer.unwrap(), "sleep 3000");
+}
+
+#[tokio::test]
+async fn a_caller_without_a_certificate_is_told_why_it_is_not_served() {
+    let options = TcpOptions { require_certificate: true, ..TcpOptions::default() };
+    let server = Server::start_with(2, "127.0.0.1:0", &options).await;
+    match ask(&*dialler(&server.address), store(2), "echo", LONG_TIMEOUT).await {
+        Err(TransportError::Unreachable { why, .. }) => {
+            assert!(why.contains("--tls-cert"), "{why}")
+        }
+        other => panic!("{other:?}"),
+    }
 }
 
 #[tokio::test]
 async fn a_request_that_takes_longer_than_the_keepalive_timeout_to_send_arrives() {
     let server = Server::start(2).await;
-    let options = GrpcOptions {
+    let options = TcpOptions {
         keep_alive_interval: Duration::from_millis(200),
         keep_alive_timeout: Duration::from_secs(1),
-        ..GrpcOptions::default()
+        ..TcpOptions::default()
     };
     let transport = dialler_with(&proxy(server.address.clone(), false, 1000).await, options);
     let command = format!("large 1 {}", "x".repeat(200_000));

@@ -1,4 +1,4 @@
-//! Test harness: a real transport and gRPC server with a scripted handler.
+//! Test harness: a real transport and port with a scripted handler.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{
     Hello, HelloReply, Member, Propose, ProposeReply, peer_request, peer_response,
 };
-use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerService};
+use rdb_raft::transport::tcp::{Incoming, PeerService, TcpOptions, TcpTransport};
 use rdb_raft::transport::{Greeting, Handshake, Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::error::Error;
 use rdb_runtime::permits::Permits;
@@ -187,20 +187,10 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(id: u64) -> Server {
-        Server::start_with(id, "127.0.0.1:0", &GrpcOptions::default()).await
+        Server::start_with(id, "127.0.0.1:0", &TcpOptions::default()).await
     }
 
-    pub(crate) async fn start_with(id: u64, address: &str, options: &GrpcOptions) -> Server {
-        Server::start_as(id, address, options, true).await
-    }
-
-    /// Without frames, it is like a store of an older release.
-    pub(crate) async fn start_as(
-        id: u64,
-        address: &str,
-        options: &GrpcOptions,
-        has_frames: bool,
-    ) -> Server {
+    pub(crate) async fn start_with(id: u64, address: &str, options: &TcpOptions) -> Server {
         let permits = Permits::new(MAX_CONNECTIONS);
         let counted = permits.clone();
         let handler = Arc::new(Scripted::default());
@@ -209,7 +199,6 @@ impl Server {
             Identity::new(store(id)),
             options,
         );
-        let mut server = options.server();
         let address = address.to_owned();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -220,11 +209,7 @@ impl Server {
         runtime.spawn(async move {
             let listener = bind(&address).await;
             sender.send(listener.local_addr().unwrap()).unwrap();
-            let mut incoming = Incoming::new(listener, counted);
-            if has_frames {
-                incoming = incoming.with_frames(&service, &Tasks::system());
-            }
-            server.add_service(service.server()).serve_with_incoming(incoming).await.unwrap();
+            serve(listener, counted, service).await;
         });
         let address = bound.await.unwrap().to_string();
         Server { address, handler, permits, runtime: Some(runtime) }
@@ -252,6 +237,13 @@ impl Drop for Server {
     }
 }
 
+/// Serves a port whose gRPC side has no services.
+pub(crate) async fn serve(listener: TcpListener, permits: Arc<Permits>, service: Arc<PeerService>) {
+    let incoming = Incoming::new(listener, permits).with_frames(&service, &Tasks::system());
+    let routes = tonic::service::Routes::default();
+    tonic::transport::Server::builder().serve_with_incoming(routes, incoming).await.unwrap();
+}
+
 /// Binds an address, retrying while it is in use. A restarted server's port is ephemeral, so any connection on this
 /// machine may hold it for a while.
 async fn bind(address: &str) -> TcpListener {
@@ -271,10 +263,10 @@ async fn bind(address: &str) -> TcpListener {
 }
 
 /// Store 1's transport, with store 2 at `address`.
-pub(crate) fn dialler(address: &str) -> Arc<GrpcTransport> {
-    dialler_with(address, GrpcOptions::default())
+pub(crate) fn dialler(address: &str) -> Arc<TcpTransport> {
+    dialler_with(address, TcpOptions::default())
 }
 
-pub(crate) fn dialler_with(address: &str, options: GrpcOptions) -> Arc<GrpcTransport> {
-    GrpcTransport::new(store(1), Identity::knows(store(1), store(2), address), options)
+pub(crate) fn dialler_with(address: &str, options: TcpOptions) -> Arc<TcpTransport> {
+    TcpTransport::new(store(1), Identity::knows(store(1), store(2), address), options)
 }

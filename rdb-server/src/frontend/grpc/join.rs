@@ -6,7 +6,7 @@ use crate::store::joining::{JOIN_TIMEOUT, SendJoin};
 use rdb_proto::raft::join_client::JoinClient;
 use rdb_proto::raft::join_server::Join;
 use rdb_proto::raft::{JoinReply, JoinRequest};
-use rdb_raft::transport::grpc::{Dial, HANDSHAKE_TIMEOUT, explain};
+use rdb_raft::transport::tcp::{Dial, HANDSHAKE_TIMEOUT};
 use std::sync::Arc;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response};
@@ -40,4 +40,35 @@ pub fn join_client(dial: Arc<dyn Dial>) -> SendJoin {
             }
         })
     })
+}
+
+/// Formats a status with its chain of causes, omitting tonic's uninformative "transport error".
+fn explain(status: &tonic::Status) -> String {
+    let mut text = status.message().to_owned();
+    let mut cause = std::error::Error::source(status);
+    while let Some(error) = cause {
+        let layer = error.to_string();
+        if !layer.is_empty() && layer != "transport error" && !text.contains(&layer) {
+            if !text.is_empty() {
+                text.push_str(": ");
+            }
+            text.push_str(&layer);
+        }
+        cause = error.source();
+    }
+    if text.is_empty() { format!("{:?}", status.code()) } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_broken_connection_is_explained_by_its_cause_alone() {
+        /// Mimics tonic's error, whose message omits its cause.
+        #[derive(Debug, thiserror::Error)]
+        #[error("transport error")]
+        struct Opaque(#[source] std::io::Error);
+        let mut status = tonic::Status::unavailable("tcp connect error");
+        status.set_source(std::sync::Arc::new(Opaque(std::io::Error::other("refused"))));
+        assert_eq!(super::explain(&status), "tcp connect error: refused");
+    }
 }

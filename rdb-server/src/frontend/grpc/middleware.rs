@@ -28,10 +28,10 @@ use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::migrations::migrations_server;
 use rdb_proto::placement::{placement_server, zones_server};
-use rdb_proto::raft::{join_server, peer_server, raft_service_server};
+use rdb_proto::raft::{join_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
 use rdb_proto::slowlog::slow_log_server;
-use rdb_raft::transport::grpc::Accepted;
+use rdb_raft::transport::tcp::Accepted;
 use rdb_request::client_buffers::ClientBuffers;
 use rdb_request::context::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
 use rdb_runtime::error::{Error, Outcome};
@@ -179,9 +179,6 @@ where
             return Box::pin(std::future::ready(Ok(error.to_status(false).into_http())));
         }
         let path = request.uri().path();
-        if service_of(path) == Some(peer_server::SERVICE_NAME) {
-            return Box::pin(self.inner.call(request));
-        }
         let method = client_method(path);
         let rejectable = method.is_some_and(|method| LARGE_READS.contains(&method));
         let may_join = || {
@@ -398,7 +395,7 @@ mod tests {
     #[test]
     fn client_method_matches_only_client_services() {
         assert_eq!(client_method("/flaredb.kv.v1.Kv/Put"), Some("Put"));
-        assert_eq!(client_method("/flaredb.raft.v1.Peer/Exchange"), None);
+        assert_eq!(client_method("/flaredb.raft.v1.Join/Join"), None);
         assert_eq!(client_method("/grpc.health.v1.Health/Check"), None);
         assert_eq!(client_method("flaredb.kv.v1.Kv"), None);
     }

@@ -18,8 +18,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("rdb_server::raft::log_store", "rdb_raft::log_store"),
     ("rdb_server::raft::snapshot_receiver", "rdb_raft::snapshot_receiver"),
     ("rdb_server::raft::snapshot_sender", "rdb_raft::network"),
-    ("rdb_server::transport::grpc::accept", "rdb_raft::transport::grpc::accept"),
-    ("rdb_server::transport::grpc::line", "rdb_raft::transport::grpc::line"),
+    ("rdb_server::transport::grpc::accept", "rdb_raft::transport::tcp::accept"),
+    ("rdb_server::transport::grpc::line", "rdb_raft::transport::tcp::line"),
     ("rdb_server::region::install", "rdb_region::install"),
     ("rdb_server::region::machine", "rdb_region::machine"),
     ("rdb_server::region::fresh_copy", "rdb_server::peer::resync"),
@@ -70,7 +70,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             [
                 enabled!(target: "rdb_raft::inbound", Level::DEBUG),
-                enabled!(target: "rdb_raft::transport::grpc::line", Level::DEBUG),
+                enabled!(target: "rdb_raft::transport::tcp::line", Level::DEBUG),
                 enabled!(target: "rdb_server::peer::monitor", Level::DEBUG),
             ]
         })

@@ -101,7 +101,6 @@ macro_rules! message {
 fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let member = raft::Member { store_id: 9, ..Default::default() };
     let store = raft::RegisterStore { member: Some(member.clone()), ..Default::default() };
-    let hello = raft::peer_request::Body::Hello(raft::Hello { from: Some(member), ..Default::default() });
     let names = |names: &[&str]| Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
     vec![
         ("Kv/Get", message!(kv::GetRequest { namespace: "shop", key: "k1" }), READ_KEY),
@@ -139,7 +138,6 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("RaftService/RestoreConflict", message!(raft::RestoreConflictRequest { namespace: "shop", prefix: "k" }), WRITE_KEY),
         ("RaftService/DismissConflicts", message!(raft::DismissConflictsRequest { namespace: "shop", all: true }), WRITE_ALL),
         ("RaftService/DismissConflicts", message!(raft::DismissConflictsRequest { namespace: "shop", prefix: "k" }), WRITE_KEY),
-        ("Peer/Exchange", message!(raft::PeerRequest { body: hello }), STORE),
         ("Join/Join", message!(raft::JoinRequest { store: store }), STORE),
         ("Admin/ClusterStatus", vec![], MONITOR),
         ("Admin/ClusterStatus", message!(admin::ClusterStatusRequest { routing_only: true }), ANY_TOKEN),

@@ -87,28 +87,30 @@ async fn errors_name_their_cause() {
     }
 }
 
+async fn is_denied_as_store_3(secure: &Secure, files: Files) -> bool {
+    let from = Some(raft::Member { store_id: 3, ..Default::default() });
+    let hello = raft::Hello { from, ..Default::default() };
+    let response = rdb_testkit::security::greet(secure.cluster.addr(0), files, hello).await;
+    let Some(raft::peer_response::Body::Error(error)) = response.unwrap().body else {
+        return false;
+    };
+    error.message.contains("certificate")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_is_only_the_one_that_its_certificate_names() {
     let mut secure = Secure::without_auth(1, &[]).await;
     let member = raft::Member { store_id: 3, ..Default::default() };
-    let hello = raft::peer_request::Body::Hello(raft::Hello {
-        from: Some(member.clone()),
-        ..Default::default()
-    });
-    let hello = raft::PeerRequest { body: Some(hello), ..Default::default() };
     let store = Some(raft::RegisterStore { member: Some(member), ..Default::default() });
     let join = raft::JoinRequest { store, ..Default::default() };
-    for (path, message) in
-        [("Peer/Exchange", hello.encode_to_vec()), ("Join/Join", join.encode_to_vec())]
-    {
-        for (id, expected) in [(2, Code::PermissionDenied), (3, Code::Ok)] {
-            let files = secure.certificate(Identity::Store(id));
-            assert_eq!(
-                call(&secure, &files, None, &format!("/flaredb.raft.v1.{path}"), &message).await,
-                expected,
-                "{path}"
-            );
-        }
+    for (id, expected) in [(2, Code::PermissionDenied), (3, Code::Ok)] {
+        let files = secure.certificate(Identity::Store(id));
+        let (path, join) = ("/flaredb.raft.v1.Join/Join", join.encode_to_vec());
+        assert_eq!(call(&secure, &files, None, path, &join).await, expected);
+        assert_eq!(is_denied_as_store_3(&secure, files).await, id != 3);
+    }
+    for files in [secure.ca.files(), secure.certificate(Identity::Client("app".to_owned()))] {
+        assert!(is_denied_as_store_3(&secure, files).await);
     }
 
     // A second store dials store 1, expecting store 3.
@@ -149,10 +151,7 @@ async fn certificates_from_openssl_work_and_their_common_name_means_nothing() {
         let identity =
             Some((secure.ca.path(&format!("{stem}.crt")), secure.ca.path(&format!("{stem}.key"))));
         let files = Files { identity, ..secure.ca.files() };
-        assert_eq!(
-            call(&secure, &files, None, "/flaredb.raft.v1.Peer/Exchange", &[]).await,
-            Code::PermissionDenied
-        );
+        assert!(is_denied_as_store_3(&secure, files).await);
     }
     let samples = rdb_testkit::metrics::parse(&secure.curl(0, "/metrics", &[]).await.body).unwrap();
     let days_left = |certificate: &str| {

@@ -2,9 +2,8 @@
 
 use super::*;
 use rdb_client::PutOptions;
-use rdb_proto::raft::peer_client::PeerClient;
-use rdb_proto::raft::{BootstrapConfig, Hello, Member, PeerRequest, peer_request};
-use rdb_testkit::security::{channel, in_a_year};
+use rdb_proto::raft::{BootstrapConfig, Hello, Member};
+use rdb_testkit::security::{self, in_a_year};
 use rdb_tls::Identity;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,15 +100,8 @@ async fn with_tls_only_the_certificate_of_the_calling_store_can_stop_a_store() {
         }),
         ..Hello::default()
     };
-    let greet = async |files| {
-        let request = PeerRequest {
-            body: Some(peer_request::Body::Hello(hello.clone())),
-            ..PeerRequest::default()
-        };
-        let mut peer = PeerClient::new(channel(addr, files).unwrap());
-        // The service has checked the caller by the time it responds, with or without an error.
-        drop(peer.exchange(futures::stream::iter([request])).await);
-    };
+    // The service has checked the caller by the time it responds, with or without an error.
+    let greet = async |files| drop(security::greet(addr, files, hello.clone()).await);
     let issue = |identity| ca.issue("caller", &identity, &[], in_a_year()).unwrap();
     greet(ca.files()).await;
     for identity in [Identity::Client("app".to_owned()), Identity::Store(3)] {

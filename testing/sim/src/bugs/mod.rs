@@ -11,7 +11,6 @@ mod collections;
 mod crash;
 mod engine;
 mod eventual;
-pub(crate) mod grpc;
 mod journal;
 mod members;
 mod merging;
@@ -19,6 +18,7 @@ mod needs;
 pub(crate) mod placement;
 mod promises;
 mod switching;
+pub(crate) mod tcp;
 mod votes;
 mod wire;
 

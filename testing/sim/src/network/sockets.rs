@@ -7,7 +7,7 @@ use super::Network;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join};
 use hyper_util::rt::TokioIo;
-use rdb_raft::transport::grpc;
+use rdb_raft::transport::tcp;
 use rdb_types::StoreId;
 use std::io;
 use std::net::SocketAddr;
@@ -125,7 +125,7 @@ impl Sockets {
     }
 }
 
-impl grpc::Listen for Port {
+impl tcp::Listen for Port {
     type Io = DuplexStream;
 
     fn poll_accept(
@@ -139,7 +139,7 @@ impl grpc::Listen for Port {
     }
 }
 
-impl grpc::Dial for Sockets {
+impl tcp::Dial for Sockets {
     fn channel(&self, endpoint: &Endpoint) -> Channel {
         let sockets = self.clone();
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
@@ -150,10 +150,10 @@ impl grpc::Dial for Sockets {
 
     fn connect(
         &self,
-        _: (StoreId, Option<u32>),
+        _: Option<(StoreId, Option<u32>)>,
         address: String,
         timeout: Duration,
-    ) -> grpc::Connecting {
+    ) -> tcp::Connecting {
         let connecting = tokio::time::timeout(timeout, self.clone().dial_to(address));
         async move { Ok(Box::new(connecting.await??) as _) }.boxed()
     }

@@ -4,11 +4,11 @@
 //! requests are estimated as the bytes read from the socket minus the bytes that calls have taken,
 //! and the estimate returns to zero whenever every call is waiting for more.
 
+use crate::frontend::grpc::server::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
-use rdb_raft::transport::grpc::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use rdb_request::client_buffers::{Account, Charge};
 use rdb_runtime::permits::Permit;
 use std::io;

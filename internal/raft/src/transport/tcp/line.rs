@@ -1,11 +1,11 @@
 //! The client of one lane to one store. Its stream is idle, opening, open or backing off after a
 //! failure.
 //!
-//! A call enters [`Calls`] under a lock, which fixes its order, and wakes the stream's outbound
-//! half. That half takes requests only when the connection has capacity, so only taken requests may have
+//! A call enters [`Calls`] under a lock, which fixes its order, and wakes the stream's
+//! task. That takes requests only when the connection has capacity, so only taken requests may have
 //! been sent.
 //!
-//! One task per stream connects through the shared [`Link`], performs the handshake and routes
+//! One task per stream connects through its [`Link`], performs the handshake and routes
 //! responses. It exits when the stream ends. The first call after the backoff starts a new task, so
 //! an unused lane costs nothing.
 //!
@@ -20,10 +20,9 @@ mod framed;
 use super::MAX_WAIT;
 use super::calls::{CallResult, Calls, Waiting};
 use super::frames::Frames;
-use super::link::{Link, NoStream, Opened, explain};
+use super::link::{Link, NoStream};
 use crate::transport::MAX_LONG_POLLS;
 use crate::transport::{Lane, TransportError};
-use futures::Stream;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
@@ -32,14 +31,12 @@ use rdb_proto::raft::{PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::RegionId;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
-use tonic::Streaming;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -47,11 +44,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// One lane to one store.
 pub(super) struct LaneClient {
     lane: Lane,
-    link: Arc<Link>,
+    link: Link,
     state: Mutex<State>,
-    /// The open framed connection and its attempt. Locked before `state`.
+    /// The open connection and its attempt. Locked before `state`.
     frames: Mutex<Option<(u64, Frames)>>,
-    /// A lane that connects as soon as this one has a framed connection.
+    /// A lane that connects as soon as this one has a connection.
     companion: Option<Arc<LaneClient>>,
 }
 
@@ -63,7 +60,7 @@ struct State {
     failures: u32,
     /// Why the last stream ended.
     why: String,
-    /// Wakes the outbound half when a request is queued.
+    /// Wakes the task when a request is queued.
     outbound: Option<Waker>,
     task: Option<AbortHandle>,
 }
@@ -85,7 +82,7 @@ enum Phase {
 impl LaneClient {
     pub(super) fn new(
         lane: Lane,
-        link: Arc<Link>,
+        link: Link,
         companion: Option<Arc<LaneClient>>,
     ) -> Arc<LaneClient> {
         let state = State {
@@ -188,58 +185,32 @@ impl LaneClient {
 
     /// Runs one stream until it ends.
     async fn run(self: Arc<LaneClient>, attempt: u64) {
-        let outbound = Outbound { client: Arc::clone(&self), attempt };
-        let prefers_frames = matches!(self.lane, Lane::Control | Lane::Append);
-        let why = match self.link.open(prefers_frames, outbound).await {
-            Ok(Opened::Grpc(responses)) => self.run_grpc(attempt, responses).await,
-            Ok(Opened::Frames(frames)) => {
+        let why = match self.link.open().await {
+            Ok(frames) => {
                 self.companion.iter().for_each(|it| it.connect(&mut it.state.lock()));
-                self.run_frames(attempt, frames).await
+                NoStream::Broken(self.run_frames(attempt, frames).await)
             }
-            Err(why) => return self.on_stream_ended(attempt, &why),
+            Err(why) => why,
         };
-        self.on_stream_ended(attempt, &NoStream::Broken(why));
-    }
-
-    /// Returns why the stream has ended.
-    async fn run_grpc(&self, attempt: u64, mut responses: Box<Streaming<PeerResponse>>) -> String {
-        self.on_opened(attempt);
-        loop {
-            match responses.message().await {
-                Ok(Some(response)) => self.on_response(attempt, response),
-                Ok(None) => return "it closed the stream".to_owned(),
-                Err(status) => return format!("the stream broke: {}", explain(&status)),
-            }
-        }
+        self.on_stream_ended(attempt, &why);
     }
 
     /// Starts sending requests after the handshake.
     fn on_opened(&self, attempt: u64) {
-        let outbound = {
-            let mut state = self.state.lock();
-            if state.attempt != attempt || state.phase != Phase::Opening {
-                return;
-            }
-            state.phase = Phase::Open;
-            state.failures = 0;
-            state.outbound.take()
-        };
-        let is_framed = self.frames.lock().is_some();
-        tracing::debug!(store = %self.link.to, lane = ?self.lane, is_framed, "connected");
-        if let Some(waker) = outbound {
-            waker.wake();
+        let mut state = self.state.lock();
+        if state.attempt == attempt && state.phase == Phase::Opening {
+            (state.phase, state.failures) = (Phase::Open, 0);
+            tracing::debug!(store = %self.link.to, lane = ?self.lane, "connected");
         }
     }
 
     /// Polls for the next request to send. `Ready(None)` ends the stream.
     fn next(&self, attempt: u64, context: &Context<'_>) -> Poll<Option<PeerRequest>> {
         let mut state = self.state.lock();
-        if state.attempt != attempt || !matches!(state.phase, Phase::Opening | Phase::Open) {
+        if state.attempt != attempt || state.phase != Phase::Open {
             return Poll::Ready(None);
         }
-        if state.phase == Phase::Open
-            && let Some(request) = state.calls.take(Instant::now())
-        {
+        if let Some(request) = state.calls.take(Instant::now()) {
             return Poll::Ready(Some(request));
         }
         match &mut state.outbound {
@@ -272,7 +243,7 @@ impl LaneClient {
     /// Fails all pending calls and starts the backoff.
     fn on_stream_ended(&self, attempt: u64, no_stream: &NoStream) {
         let why = no_stream.why();
-        let (waiting, outbound, was_open, failures) = {
+        let (waiting, was_open, failures) = {
             let mut state = self.state.lock();
             if state.attempt != attempt || state.phase == Phase::ShutDown {
                 return;
@@ -286,8 +257,8 @@ impl LaneClient {
             }
             state.phase = Phase::Backoff { until: Instant::now() + backoff(state.failures) };
             state.why = why.to_owned();
-            let (waiting, outbound, _this_task) = state.end();
-            (waiting, outbound, was_open, state.failures)
+            let (waiting, _this_task) = state.end();
+            (waiting, was_open, state.failures)
         };
         // Log each state change once. Retries are logged at debug level.
         match no_stream {
@@ -304,12 +275,12 @@ impl LaneClient {
                 tracing::info!(store = %self.link.to, lane = ?self.lane, why, "disconnected");
             }
         }
-        self.fail_calls(waiting, outbound, why);
+        self.fail_calls(waiting, why);
     }
 
     /// Permanently closes the stream and aborts its task.
     pub(super) fn shut_down(&self) {
-        let (waiting, outbound, task) = {
+        let (waiting, task) = {
             let mut state = self.state.lock();
             state.phase = Phase::ShutDown;
             state.end()
@@ -317,20 +288,15 @@ impl LaneClient {
         if let Some(task) = task {
             task.abort();
         }
-        self.link.disconnect();
-        self.fail_calls(waiting, outbound, "this store is shutting down");
+        self.fail_calls(waiting, "this store is shutting down");
     }
 
-    /// Fails every call, and wakes the outbound half so that it ends.
-    fn fail_calls(&self, waiting: Vec<Waiting>, outbound: Option<Waker>, why: &str) {
+    fn fail_calls(&self, waiting: Vec<Waiting>, why: &str) {
         for Waiting { answer, taken } in waiting {
             if let Some(sender) = answer {
                 let error = if taken { self.no_answer(why) } else { self.unreachable(why) };
                 let _ = sender.send(Err(error)); // its caller may just have stopped waiting
             }
-        }
-        if let Some(waker) = outbound {
-            waker.wake();
         }
     }
 
@@ -353,10 +319,10 @@ impl LaneClient {
 }
 
 impl State {
-    /// Ends the current attempt. Returns its pending calls, its waker and its task.
-    fn end(&mut self) -> (Vec<Waiting>, Option<Waker>, Option<AbortHandle>) {
+    /// Ends the current attempt. Returns its pending calls and its task.
+    fn end(&mut self) -> (Vec<Waiting>, Option<AbortHandle>) {
         self.attempt += 1;
-        (self.calls.drain(), self.outbound.take(), self.task.take())
+        (self.calls.drain(), self.task.take())
     }
 }
 
@@ -378,20 +344,6 @@ impl Drop for Call {
             Lane::Append => drop(calls.cancel(self.id)),
             _ => calls.abandon(self.id),
         }
-    }
-}
-
-/// The sending half of one stream. Tonic polls it whenever HTTP/2 has capacity.
-struct Outbound {
-    client: Arc<LaneClient>,
-    attempt: u64,
-}
-
-impl Stream for Outbound {
-    type Item = PeerRequest;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PeerRequest>> {
-        self.client.next(self.attempt, context)
     }
 }
 

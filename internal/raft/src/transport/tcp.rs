@@ -1,8 +1,7 @@
-//! The production transport: gRPC and [frames] over TCP.
+//! The production transport: [frames] over TCP, on the port that also serves gRPC to clients.
 //!
-//! [`GrpcTransport`] sends and [`PeerService`] receives. Each destination store gets one HTTP/2
-//! connection with one stream per lane, opened on demand. Raft's two lanes get a framed connection each
-//! instead, if that store accepts them. The [`Handshake`] decides which stores may communicate.
+//! [`TcpTransport`] sends and [`PeerService`] receives. Each lane to a store has a connection of its own, opened on
+//! demand, so that a stalled lane cannot delay the others. The [`Handshake`] decides which stores may communicate.
 //!
 //! # Invariants
 //!
@@ -12,7 +11,7 @@
 //! - Only the injected [`Dial`] and [`Listen`] open and accept sockets.
 //! - `max_in_flight` bounds every queue. During reconnect backoff, calls fail immediately instead
 //!   of queueing.
-//! - No task remains after [`GrpcTransport::shutdown`] or drop.
+//! - No task remains after [`TcpTransport::shutdown`] or drop.
 
 mod accept;
 mod calls;
@@ -25,8 +24,7 @@ mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Connecting, Dial, Tcp, TcpWithTls};
-pub use link::explain;
-pub use probe::{PROBE_HEADER, Prober};
+pub use probe::Prober;
 pub use serve::{PeerService, check_plaintext_store};
 
 use super::{Handshake, Lane, Transport, TransportError};
@@ -40,26 +38,9 @@ use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Server;
 
 /// The time that each side waits for the other's half of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The HTTP/2 flow-control window of a stream. It covers 60 ms at 1 Gbit/s.
-pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-
-/// One stream window per lane, so that a stalled lane cannot starve the others.
-pub const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * Lane::ALL.len() as u32;
-
-/// The interval and the timeout of the server's pings, which only free the resources of dead callers.
-/// They are long because a client may be blocked for a while. A store detects a dead peer on the
-/// connection that it opened, with [`GrpcOptions::keep_alive_interval`].
-const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(30);
-
-/// How many calls on one connection may be cancelled before the server has accepted them. After a
-/// pause, it reads all calls that timed out meanwhile at once. h2 closes the connection beyond this
-/// number, 20 by default.
-const MAX_PENDING_RESETS: usize = 1 << 16;
 
 /// Allowance above `max_message_bytes` for the frame's own fields. The limit is thus checked only before sending, and
 /// yields a clear error instead of a broken stream.
@@ -70,12 +51,12 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Settings of connections between stores.
 #[derive(Clone, Debug)]
-pub struct GrpcOptions {
+pub struct TcpOptions {
     /// The TCP connect timeout. The handshake has [`HANDSHAKE_TIMEOUT`].
     pub connect_timeout: Duration,
-    /// The dialling store sends a ping after this much silence, on an idle connection as well.
+    /// The dialling store sends a keepalive after this much silence, on an idle connection as well.
     pub keep_alive_interval: Duration,
-    /// The time to wait for a ping response before closing the connection. A silent partition is detected after
+    /// The time to wait for its response before closing the connection. A silent partition is detected after
     /// `keep_alive_interval + keep_alive_timeout`.
     pub keep_alive_timeout: Duration,
     /// The largest encoded request or answer.
@@ -89,9 +70,9 @@ pub struct GrpcOptions {
     pub is_insecure: bool,
 }
 
-impl Default for GrpcOptions {
-    fn default() -> GrpcOptions {
-        GrpcOptions {
+impl Default for TcpOptions {
+    fn default() -> TcpOptions {
+        TcpOptions {
             connect_timeout: Duration::from_secs(1),
             keep_alive_interval: Duration::from_millis(500),
             keep_alive_timeout: Duration::from_millis(1500),
@@ -103,24 +84,11 @@ impl Default for GrpcOptions {
     }
 }
 
-impl GrpcOptions {
-    /// A tonic server for the port that stores and clients share. Serve it with [`Incoming`], which
-    /// sets the socket options.
-    pub fn server(&self) -> Server {
-        Server::builder()
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keepalive_interval(Some(SERVER_KEEP_ALIVE))
-            .http2_keepalive_timeout(Some(SERVER_KEEP_ALIVE))
-            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-    }
-}
-
 /// Reaches other stores over TCP.
-pub struct GrpcTransport {
+pub struct TcpTransport {
     me: StoreId,
     handshake: Arc<dyn Handshake>,
-    options: GrpcOptions,
+    options: TcpOptions,
     dial: Arc<dyn Dial>,
     routes: RwLock<Routes>,
 }
@@ -128,28 +96,27 @@ pub struct GrpcTransport {
 #[derive(Default)]
 struct Routes {
     is_shut_down: bool,
-    links: BTreeMap<StoreId, Arc<Link>>,
     lane_clients: BTreeMap<(StoreId, Lane), Arc<LaneClient>>,
 }
 
-impl GrpcTransport {
+impl TcpTransport {
     /// A transport for the store `me`. Nothing is dialled before the first call.
     pub fn new(
         me: StoreId,
         handshake: Arc<dyn Handshake>,
-        options: GrpcOptions,
-    ) -> Arc<GrpcTransport> {
-        GrpcTransport::with_dial(me, handshake, options, Arc::new(Tcp))
+        options: TcpOptions,
+    ) -> Arc<TcpTransport> {
+        TcpTransport::with_dial(me, handshake, options, Arc::new(Tcp))
     }
 
-    /// Like [`GrpcTransport::new`], with a custom dialer.
+    /// Like [`TcpTransport::new`], with a custom dialer.
     pub fn with_dial(
         me: StoreId,
         handshake: Arc<dyn Handshake>,
-        options: GrpcOptions,
+        options: TcpOptions,
         dial: Arc<dyn Dial>,
-    ) -> Arc<GrpcTransport> {
-        Arc::new(GrpcTransport { me, handshake, options, dial, routes: RwLock::default() })
+    ) -> Arc<TcpTransport> {
+        Arc::new(TcpTransport { me, handshake, options, dial, routes: RwLock::default() })
     }
 
     /// Ends every stream and its task. Outstanding calls fail, and so does every later one.
@@ -157,7 +124,6 @@ impl GrpcTransport {
         let lane_clients = {
             let mut routes = self.routes.write();
             routes.is_shut_down = true;
-            routes.links.clear();
             std::mem::take(&mut routes.lane_clients)
         };
         for lane_client in lane_clients.into_values() {
@@ -180,14 +146,11 @@ impl GrpcTransport {
         if routes.is_shut_down {
             return None;
         }
-        let Routes { links, lane_clients, .. } = &mut *routes;
-        let link = links.entry(to).or_insert_with(|| {
-            let (handshake, dial) = (Arc::clone(&self.handshake), Arc::clone(&self.dial));
-            Link::new(to, handshake, self.options.clone(), dial)
-        });
         let mut client_of = |lane, companion| {
-            let new = || LaneClient::new(lane, Arc::clone(link), companion);
-            Arc::clone(lane_clients.entry((to, lane)).or_insert_with(new))
+            let (handshake, dial) = (Arc::clone(&self.handshake), Arc::clone(&self.dial));
+            let link = Link { to, options: self.options.clone(), handshake, dial };
+            let new = || LaneClient::new(lane, link, companion);
+            Arc::clone(routes.lane_clients.entry((to, lane)).or_insert_with(new))
         };
         // A new leader must not wait for a connection before it sends its first entry.
         let companion = (lane == Lane::Control).then(|| client_of(Lane::Append, None));
@@ -195,7 +158,7 @@ impl GrpcTransport {
     }
 }
 
-impl Transport for GrpcTransport {
+impl Transport for TcpTransport {
     /// Must be called within a tokio runtime, because the first call to a store spawns a task.
     ///
     /// A handshake failure on either side yields `Unreachable`, with the reason in its text. A request over
@@ -225,7 +188,7 @@ impl Transport for GrpcTransport {
     }
 }
 
-impl Drop for GrpcTransport {
+impl Drop for TcpTransport {
     fn drop(&mut self) {
         self.shutdown();
     }

@@ -1,6 +1,6 @@
 //! Accepts connections and applies limits before the caller is identified.
 //!
-//! [`Listen`] supplies the connections and [`Permits`] limits their number. After the HTTP/2
+//! [`Listen`] supplies the connections and [`Permits`] limits their number. After a
 //! preface, keepalives detect dead callers and the handshake rejects unknown stores.
 //!
 //! # Invariants
@@ -24,7 +24,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -121,10 +120,9 @@ impl<L: Listen> Incoming<L> {
         Incoming { tls, ..self }
     }
 
-    /// Lets `service` offer framed connections, and serves them in `tasks`.
+    /// Passes the connections of other stores to `service`, and serves them in `tasks`.
     #[must_use]
     pub fn with_frames(self, service: &Arc<PeerService>, tasks: &Tasks) -> Incoming<L> {
-        service.accepts_frames.store(true, Relaxed);
         Incoming { frames: Some((service.clone(), tasks.clone())), ..self }
     }
 

@@ -2,39 +2,33 @@
 //!
 //! # Invariants
 //!
-//! - With TLS, nothing is read from a caller without a store's certificate, and `Hello` must name that store,
+//! - With TLS, no message is read from a caller without a store's certificate, and `Hello` must name that store,
 //!   or the member that has inherited its certificate.
-//! - Without TLS, nothing is read from another host, unless the store is insecure.
+//! - Without TLS, no message is read from another host, unless the store is insecure.
 //! - Nothing is served until `Hello` is accepted. A stream without one closes after
-//!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
+//!   [`super::HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
 //!   closes after that reply.
 //! - A stream has at most `max_in_flight` requests in flight. Reading pauses at that limit, or
-//!   while the caller does not read responses, and flow control then applies backpressure.
+//!   while the caller does not read responses, and TCP then applies backpressure.
 //! - An unrecognized request fails with `INVALID_ARGUMENT` and the stream stays open.
 
 mod framed;
 
-use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES};
+use super::{MAX_WAIT, MESSAGE_SLACK_BYTES, TcpOptions};
 use crate::transport::MAX_LONG_POLLS;
 use crate::transport::{Greeting, Handshake, PeerHandler};
-use futures::Stream;
 use futures::future::BoxFuture;
-use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
+use futures::stream::FuturesUnordered;
 use prost::Message;
-use rdb_proto::raft::peer_server::{Peer, PeerServer};
 use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::Permit;
 use rdb_tls::{Identity, Origin};
 use rdb_types::{RegionId, StoreId};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::timeout;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::{Request, Response, Status, Streaming};
+use tokio_util::sync::CancellationToken;
 
 /// Checks a caller that claims to be a store, on a port without TLS. One in this process has no origin.
 ///
@@ -57,8 +51,6 @@ pub struct PeerService {
     max_message_bytes: usize,
     require_certificate: bool,
     is_insecure: bool,
-    /// Whether the port passes framed connections to this service.
-    pub(super) accepts_frames: AtomicBool,
     closed: CancellationToken,
 }
 
@@ -67,7 +59,7 @@ impl PeerService {
     pub fn new(
         handler: Arc<dyn PeerHandler>,
         handshake: Arc<dyn Handshake>,
-        options: &GrpcOptions,
+        options: &TcpOptions,
     ) -> Arc<PeerService> {
         Arc::new(PeerService {
             handler,
@@ -76,21 +68,11 @@ impl PeerService {
             max_message_bytes: options.max_message_bytes,
             require_certificate: options.require_certificate,
             is_insecure: options.is_insecure,
-            accepts_frames: false.into(),
             closed: CancellationToken::new(),
         })
     }
 
-    /// The tonic service, with message size limits set.
-    pub fn server(self: &Arc<PeerService>) -> PeerServer<PeerService> {
-        let max_bytes = self.max_bytes();
-        PeerServer::from_arc(Arc::clone(self))
-            .max_decoding_message_size(max_bytes)
-            .max_encoding_message_size(max_bytes)
-    }
-
-    /// Ends every stream and rejects new ones. Graceful server shutdown waits for streams, and these never end on their
-    /// own.
+    /// Ends every stream and rejects new ones.
     pub fn close(&self) {
         self.closed.cancel();
     }
@@ -100,14 +82,14 @@ impl PeerService {
     }
 
     /// The store that the caller's certificate names, if it names one.
-    fn certificate_of(&self, permit: Option<&Permit>) -> Result<Option<u16>, Error> {
-        let origin = permit.and_then(Permit::origin).map(Arc::as_ref);
+    fn certificate_of(&self, permit: &Permit) -> Result<Option<u16>, Error> {
+        let origin = permit.origin().map(Arc::as_ref);
         match origin.and_then(Origin::identity) {
             Some(Identity::Store(rdb_tls::ANY_STORE)) => Ok(None),
             Some(Identity::Store(id)) => Ok(Some(*id)),
-            _ if self.require_certificate => {
-                Err(Error::permission_denied("the peer service requires a store's certificate"))
-            }
+            _ if self.require_certificate => Err(Error::permission_denied(
+                "that store requires TLS with a store's certificate: start every store with --tls-ca, --tls-cert and --tls-key",
+            )),
             _ => check_plaintext_store(origin, self.is_insecure).map(|()| None),
         }
     }
@@ -118,18 +100,17 @@ impl PeerService {
         &self,
         first: PeerRequest,
         certificate_store_id: Option<u16>,
-        permit: Option<&Permit>,
+        permit: &Permit,
     ) -> Option<(PeerResponse, Option<Requests>)> {
         let Some(peer_request::Body::Hello(hello)) = &first.body else { return None };
         let (accepted, body) = match self.accept(hello, certificate_store_id).await {
-            Ok((from, Greeting { mut reply, served })) => {
-                reply.accepts_frames = self.accepts_frames.load(Relaxed);
+            Ok((from, Greeting { reply, served })) => {
                 (served.then_some(from), peer_response::Body::Hello(reply))
             }
             Err(error) => (None, peer_response::Body::Error(error.to_wire())),
         };
-        // The connection no longer counts as a client. It has no permit if it bypassed `Incoming`.
-        if let (Some(_), Some(permit)) = (accepted, permit) {
+        // The connection no longer counts as a client.
+        if accepted.is_some() {
             permit.mark_as_store();
         }
         let requests = accepted.map(|from| Requests {
@@ -169,50 +150,6 @@ impl PeerService {
     }
 }
 
-#[tonic::async_trait]
-impl Peer for PeerService {
-    type ExchangeStream = BoxStream<'static, Result<PeerResponse, Status>>;
-
-    async fn exchange(
-        &self,
-        request: Request<Streaming<PeerRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let permit = request.extensions().get::<Arc<Permit>>().cloned();
-        let certificate_store_id =
-            self.certificate_of(permit.as_deref()).map_err(|error| error.to_status(false))?;
-        let mut requests = request.into_inner();
-        let first = tokio::select! {
-            biased;
-            first = timeout(HANDSHAKE_TIMEOUT, requests.message()) => first,
-            () = self.closed.cancelled() => return Err(shutting_down()),
-        };
-        let first = first.map_err(|_elapsed| {
-            Status::deadline_exceeded(format!(
-                "no Hello within {} ms",
-                HANDSHAKE_TIMEOUT.as_millis()
-            ))
-        })??;
-        let greeted =
-            self.greet(first.unwrap_or_default(), certificate_store_id, permit.as_deref());
-        let Some((first, served)) = greeted.await else {
-            return Err(Status::invalid_argument(
-                "the first message of a stream between stores must be Hello",
-            ));
-        };
-        let Some(served) = served else {
-            return Ok(Response::new(futures::stream::iter([Ok(first)]).boxed()));
-        };
-        let serving = InboundStream {
-            requests,
-            served,
-            first: Some(first),
-            end: None,
-            closed: Box::pin(self.closed.clone().cancelled_owned()),
-        };
-        Ok(Response::new(serving.boxed()))
-    }
-}
-
 /// The requests of one accepted stream that are being served.
 struct Requests {
     from: StoreId,
@@ -224,50 +161,6 @@ struct Requests {
     /// A future yields `None` on timeout. The caller then treats the outcome as unknown, and an error that arrived just
     /// before its own timeout would contradict that.
     running: FuturesUnordered<BoxFuture<'static, Option<PeerResponse>>>,
-}
-
-/// The response stream of one accepted gRPC stream. Polling it also reads requests.
-struct InboundStream {
-    requests: Streaming<PeerRequest>,
-    served: Requests,
-    /// The reply to `Hello`, until it is sent.
-    first: Option<PeerResponse>,
-    /// Set when the caller stops sending. The stream ends with it once all requests are answered.
-    end: Option<Result<(), Status>>,
-    closed: Pin<Box<WaitForCancellationFutureOwned>>,
-}
-
-impl Stream for InboundStream {
-    type Item = Result<PeerResponse, Status>;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        if let Some(first) = this.first.take() {
-            return Poll::Ready(Some(Ok(first)));
-        }
-        if this.closed.as_mut().poll(context).is_ready() {
-            // Returned only once, because the encoder ends the stream at the first error.
-            return Poll::Ready(Some(Err(shutting_down())));
-        }
-        loop {
-            while this.end.is_none() && !this.served.is_full() {
-                match this.requests.poll_next_unpin(context) {
-                    Poll::Ready(Some(Ok(request))) => this.served.start(request),
-                    Poll::Ready(Some(Err(status))) => this.end = Some(Err(status)),
-                    Poll::Ready(None) => this.end = Some(Ok(())),
-                    Poll::Pending => break,
-                }
-            }
-            return match ready!(this.served.running.poll_next_unpin(context)) {
-                Some(Some(answer)) => Poll::Ready(Some(Ok(answer))),
-                Some(None) => continue, // a slot was freed
-                None => match &mut this.end {
-                    None => Poll::Pending,
-                    Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
-                },
-            };
-        }
-    }
 }
 
 impl Requests {
@@ -317,8 +210,4 @@ fn respond(id: u64, answer: Result<peer_response::Body, Error>, max_bytes: usize
     let error = Error::over_limit("answer", max_bytes as u64, size_bytes as u64);
     let error = error.outcome(Outcome::Unknown);
     PeerResponse { id, body: Some(peer_response::Body::Error(error.to_wire())) }
-}
-
-fn shutting_down() -> Status {
-    Status::unavailable("this store is shutting down")
 }

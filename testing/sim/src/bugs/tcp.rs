@@ -1,4 +1,4 @@
-//! Shows the requests of a gRPC transport to the taps, and plants the bug of that transport.
+//! Shows the requests of the production transport to the taps, and plants the bug of that transport.
 
 use super::{Bug, Bugs};
 use crate::network::Network;

@@ -1,11 +1,13 @@
-//! Carries one lane's messages on a TCP connection of its own, without the cost of HTTP/2.
+//! Carries one lane's messages on a TCP connection of its own.
 //!
 //! ```text
 //! preface, from each side | length: 4 bytes, big-endian | protobuf message | length | ...
 //! ```
 //!
-//! The messages are those of the gRPC stream, starting with `Hello`. An empty frame is a keepalive. An error with
+//! The messages are `PeerRequest`s and `PeerResponse`s, starting with `Hello`. An empty frame is a keepalive. An error with
 //! the id [`CLOSING_ID`] tells the caller why the connection ends.
+//!
+//! The preface and `Hello` stay readable by every release since 0.5.0, so that stores can tell each other's version.
 //!
 //! # Invariants
 //!
@@ -25,7 +27,7 @@ use tokio_util::codec::{Framed, FramedParts, LengthDelimitedCodec, LengthDelimit
 pub const PREFACE: &[u8] = b"\xf1FlareDB frames 1\r\n\r\n";
 /// No call has this id.
 pub const CLOSING_ID: u64 = 0;
-/// The limit of `Hello` and its reply, which are read before the other side is known. Larger ones travel by gRPC.
+/// The limit of `Hello` and its reply, which are read before the other side is known.
 const MAX_HELLO_BYTES: usize = 1 << 20;
 /// Messages are written once they have this size together.
 const FULL_BYTES: usize = 64 << 10;
@@ -83,7 +85,9 @@ impl Frames {
         input.reserve(BUFFER_BYTES);
         while !input.starts_with(PREFACE) {
             if !PREFACE.starts_with(&input) {
-                return Err(invalid("it speaks another protocol"));
+                return Err(invalid(
+                    "it speaks another protocol: it is no store, runs a release before 0.5.0, or is behind a proxy that does not pass TCP through",
+                ));
             }
             if io.read_buf(&mut input).await? == 0 {
                 return Err(closed());

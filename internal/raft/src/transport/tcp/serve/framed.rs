@@ -1,13 +1,14 @@
-//! Serves a [framed](super::super::frames) connection in one task, under the rules of a gRPC stream.
+//! Serves a [framed](super::super::frames) connection in one task.
 
+use super::super::HANDSHAKE_TIMEOUT;
 use super::super::frames::{CLOSING_ID, Frames, Io};
-use super::super::{HANDSHAKE_TIMEOUT, SERVER_KEEP_ALIVE};
 use super::{PeerService, Requests};
 use bytes::BytesMut;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use rdb_proto::raft::{PeerResponse, peer_response::Body};
 use rdb_runtime::error::Error;
 use rdb_runtime::permits::Permit;
+use rdb_types::Reason;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -19,6 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// Any input is answered with a keepalive if nothing was sent for this long. That covers the caller's pings, and a large
 /// request on a slow link, behind which they wait.
 const KEEPALIVE_AFTER: Duration = Duration::from_millis(100);
+
+/// Only frees the resources of a dead caller. A store detects a dead peer on the connections that it has opened.
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// Returns a connection's permit when its task ends or is aborted.
 struct Admitted(Arc<Permit>);
@@ -40,56 +44,80 @@ impl PeerService {
         let admitted = Admitted(permit);
         async move {
             let served = async {
-                let opened = self.open_frames(io, input, &admitted.0);
-                match timeout(2 * HANDSHAKE_TIMEOUT, opened).await?? {
-                    (frames, Some(requests)) => serve(frames, requests).await,
-                    (_, None) => Ok(()),
+                let opened =
+                    timeout(2 * HANDSHAKE_TIMEOUT, self.open_frames(io, input, &admitted.0));
+                match self
+                    .closed
+                    .run_until_cancelled(opened)
+                    .await
+                    .transpose()?
+                    .transpose()?
+                    .flatten()
+                {
+                    Some((frames, requests)) => self.serve(frames, requests).await,
+                    None => Ok(()),
                 }
             };
-            if let Some(Err(error)) = self.closed.run_until_cancelled(served).await {
-                tracing::debug!(%error, "a framed connection has ended");
+            if let Err(error) = served.await {
+                tracing::debug!(%error, "a store's connection has ended");
             }
         }
     }
 
+    /// Returns `None` if the caller is not served.
     async fn open_frames(
         &self,
         io: Box<dyn Io>,
         input: BytesMut,
         permit: &Permit,
-    ) -> io::Result<(Frames, Option<Requests>)> {
-        // The caller then tries gRPC, which tells it why.
-        let certificate_store_id = self.certificate_of(Some(permit)).map_err(io::Error::other)?;
+    ) -> io::Result<Option<(Frames, Requests)>> {
+        let certificate_store_id = match self.certificate_of(permit) {
+            Ok(id) => id,
+            Err(error) => {
+                let frames = Frames::open(io, input, None::<&()>).await?;
+                return frames.close_with(&closing(&error)).await.map(|()| None);
+            }
+        };
         let hello = async {
             let mut frames = Frames::open(io, input, None::<&()>).await?;
             let first = poll_fn(|context| frames.poll_message(context)).await?;
             io::Result::Ok((frames, first))
         };
         let (mut frames, first) = timeout(HANDSHAKE_TIMEOUT, hello).await??;
-        let greeted = self.greet(first, certificate_store_id, Some(permit)).await;
+        let greeted = self.greet(first, certificate_store_id, permit).await;
         let (reply, requests) = greeted.ok_or(io::ErrorKind::InvalidData)?;
         frames.queue(&reply);
         poll_fn(|context| frames.poll_flush(context)).await?;
         frames.limit(self.max_bytes());
-        Ok((frames, requests))
+        Ok(requests.map(|requests| (frames, requests)))
+    }
+
+    /// Serves an accepted connection. If this store ends it, it tells the caller why.
+    async fn serve(&self, mut frames: Frames, requests: Requests) -> io::Result<()> {
+        match self.closed.run_until_cancelled(exchange(&mut frames, requests)).await {
+            Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, "rejected a message from a store: check that all stores have the same max_request");
+                let last = closing(&Error::invalid("request", error.to_string()));
+                timeout(HANDSHAKE_TIMEOUT, frames.close_with(&last)).await?
+            }
+            Some(ended) => ended,
+            // A shutdown does not wait for the caller to read.
+            None => {
+                frames
+                    .queue(&closing(&Error::new(Reason::NotReady, "that store is shutting down")));
+                poll_fn(|context| frames.poll_flush(context)).now_or_never().unwrap_or(Ok(()))
+            }
+        }
     }
 }
 
-/// Serves an accepted connection. If it rejects a message, it tells the caller why.
-async fn serve(mut frames: Frames, requests: Requests) -> io::Result<()> {
-    match exchange(&mut frames, requests).await {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%error, "rejected a message from a store: check that all stores have the same max_request");
-            let reason = Error::invalid("request", error.to_string()).to_wire();
-            let last = PeerResponse { id: CLOSING_ID, body: Some(Body::Error(reason)) };
-            timeout(HANDSHAKE_TIMEOUT, frames.close_with(&last)).await?
-        }
-        ended => ended,
-    }
+fn closing(reason: &Error) -> PeerResponse {
+    PeerResponse { id: CLOSING_ID, body: Some(Body::Error(reason.to_wire())) }
 }
 
 async fn exchange(frames: &mut Frames, mut requests: Requests) -> io::Result<()> {
-    let (mut silence, mut sent_at) = (pin!(sleep(2 * SERVER_KEEP_ALIVE)), Instant::now());
+    let (mut silence, mut sent_at) = (pin!(sleep(MAX_SILENCE)), Instant::now());
+    let mut next_keepalive = pin!(sleep(KEEPALIVE_AFTER));
     poll_fn(|context| {
         loop {
             while !frames.is_full()
@@ -105,8 +133,16 @@ async fn exchange(frames: &mut Frames, mut requests: Requests) -> io::Result<()>
                 response.iter().for_each(|response| frames.queue(response));
             }
             if frames.take_received() {
-                silence.as_mut().reset(now + 2 * SERVER_KEEP_ALIVE);
+                silence.as_mut().reset(now + MAX_SILENCE);
                 if frames.is_flushed() && now - sent_at >= KEEPALIVE_AFTER {
+                    frames.queue(&());
+                }
+            }
+            // The caller's keepalives are not read meanwhile, and it must not take a busy store for a dead one.
+            while requests.is_full() && next_keepalive.as_mut().poll(context).is_ready() {
+                next_keepalive.as_mut().reset(now + KEEPALIVE_AFTER);
+                if frames.is_flushed() {
+                    silence.as_mut().reset(now + MAX_SILENCE);
                     frames.queue(&());
                 }
             }
