@@ -121,11 +121,11 @@ api-check: ## fuzz the HTTP API with Schemathesis
 	$(call build,$(optimized) --workspace --bin rdb-server)
 	$(if $(BUILT),RDB_SERVER="$(BUILT)/rdb-server") scripts/schemathesis.sh $(ARGS)
 
-upgrade-check: setup ## test compatibility with the latest release, including a rolling upgrade (OLD=VERSIONS or DIR)
+upgrade-check: setup ## test the upgrade from the latest release (OLD=DIR for other binaries)
 	scripts/upgrade-check.sh $(OLD)
 
-scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrink it, with the CLI of 0.2.0
-	scripts/upgrade-check.sh --scale 0.2.0
+scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrink it, with the CLI of the latest release
+	scripts/upgrade-check.sh --scale
 
 sim: sim-build ## simulate fixed seeds, and require every pair of features to meet (SEEDS=1000, COVERAGE=100 percent)
 	"$(bin)/rdb-sim" search --seeds $(or $(SEEDS),1000) --coverage $(or $(COVERAGE),100)

@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# Tests this build against a release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
-# a rollback halfway, and leadership transfer and membership changes in a mixed cluster. The tests are in testing/embedded/tests/compat.
-# For a release before 0.3.0 it tests the old CLI, the rejection of its stores, and an upgrade of all stores together.
+# Tests this build against the latest release (`make upgrade-check`): its CLI with new stores, upgrades under load, and a rolling
+# restart by mistake. The tests are in testing/embedded/tests/compat. Earlier releases only write fixtures.
 #
-#   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD...]
+#   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD]
 #
 #   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is the latest release.
 #                      A release is built from git history and cached in ~/.cache/flaredb. A clone without its
@@ -36,11 +35,6 @@ build_release() {
   rm -rf "$work"
   mkdir -p "$2" "$work/source" "$work/target/debug"
   git archive "$1" | tar -x --touch -C "$work/source"
-  if [[ $1 == "$(commit_of 0.3.0)" ]]; then
-    mkdir "$work/source/rdb-client/src/bin"
-    cp testing/e2e/released/session.rs "$work/source/rdb-client/src/bin"
-    programs+=(session)
-  fi
   # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
   tar -C "$target/debug" --format=posix --exclude='build/rdb-*' -c build | tar -x -C "$work/target/debug"
   # Reusing them requires the same versions, where the release allows them, the same profiles (the last part of Cargo.toml)
@@ -61,41 +55,24 @@ build_release() {
 
 action=--test
 case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
-(($#)) || set -- 0.5.0
+old=${1:-0.5.0}
 
 optimized=(--config .cargo/optimized.toml --workspace --locked)
-tests=(cargo test "${optimized[@]}" --test embedded)
-[[ $action != --scale ]] || tests[-1]=e2e
-for old; do
-  commit=$(commit_of "$old")
-  if [[ -z $commit ]]; then
-    dir=$old
-    [[ -x $dir/rdb-server && -x $dir/flaredb ]] || { echo "$me: $old is no release, and no directory with rdb-server and flaredb" >&2; exit 2; }
-  elif git cat-file -e "$commit" 2>/dev/null; then
-    dir=${tools%/*}/released/$commit
-  else
-    skipped "the upgrade from release $old was not tested" "this clone lacks its commit (git fetch --unshallow)"
-    continue
-  fi
-  cargo build "${optimized[@]}" --bin rdb-server --bin flaredb
-  "${tests[@]}" --no-run
-  [[ -x $dir/rdb-server && ($old != 0.3.0 || -x $dir/session) ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
+tests=(cargo test "${optimized[@]}" --test embedded) filters=(upgrade::)
+[[ $action != --write-fixtures ]] || filters=("write_fixtures_of_${old//./_}")
+[[ $action != --scale ]] || tests[-1]=e2e filters=(growth:: --nocapture)
 
-  # --version cannot tell the releases apart, but their commands can.
-  if "$dir/flaredb" debug --help >/dev/null 2>&1; then
-    version=0_4_0 filters=(upgrade:: upgrade_0_3::{the_released_cli_works,a_placed_cluster} upgrade_0_2::{the_released_cli_works,each_build_joins})
-    ! "$dir/flaredb" backup follow --help >/dev/null 2>&1 || version=0_5_0
-  elif "$dir/flaredb" region --help >/dev/null 2>&1; then
-    version=0_3_0 filters=(upgrade:: upgrade_0_3:: upgrade_0_2::{the_released_cli_works,each_build_joins})
-  elif "$dir/flaredb" txn --help >/dev/null 2>&1; then
-    version=0_2_0 filters=(upgrade::the_released_cli upgrade_0_2::{the_released_cli,the_release_is_refused})
-  else
-    version=0_1_0 filters=(upgrade::the_released_cli upgrade_0_2::the_release_is_refused)
-  fi
-  [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
-  [[ $action != --scale ]] || filters=(growth:: --nocapture)
-  [[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"
-  if [[ $action == --test && -x $dir/session ]]; then
-    RELEASED_BIN_DIR=$(realpath "$dir") cargo test "${optimized[@]}" --test e2e -- --ignored a_session_of_client_0_3_0
-  fi
-done
+commit=$(commit_of "$old")
+if [[ -z $commit ]]; then
+  dir=$old
+  [[ -x $dir/rdb-server && -x $dir/flaredb ]] || { echo "$me: $old is no release, and no directory with rdb-server and flaredb" >&2; exit 2; }
+elif git cat-file -e "$commit" 2>/dev/null; then
+  dir=${tools%/*}/released/$commit
+else
+  skipped "the upgrade from release $old was not tested" "this clone lacks its commit (git fetch --unshallow)"
+  exit
+fi
+cargo build "${optimized[@]}" --bin rdb-server --bin flaredb
+"${tests[@]}" --no-run
+[[ -x $dir/rdb-server ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
+[[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"

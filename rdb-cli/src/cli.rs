@@ -96,7 +96,7 @@ enum Command {
     /// List, remove, promote or demote stores; `rdb-server --join` adds one
     #[command(subcommand)]
     Member(cmd::member::Member),
-    /// Enable placement, or pause and resume its moves
+    /// Set the default replicas and the preferred zones, or pause moves
     #[command(subcommand)]
     Cluster(cmd::cluster::Cluster),
     /// List regions and their stores, or move a replica

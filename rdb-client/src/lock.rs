@@ -191,7 +191,8 @@ impl Lease {
 
     async fn acquire(&self, condition: Compare) -> Result<Option<Lock>, ClientError> {
         let put = TxnOp::put(self.key.clone(), self.owner.clone(), Some(self.ttl));
-        let request = TxnRequest { only_strong: true, ..TxnRequest::when([condition], [put]) };
+        let request =
+            TxnRequest { only_strong: true, is_lock: true, ..TxnRequest::when([condition], [put]) };
         let mut sent = Instant::now();
         let response = self.client.txn(&self.namespace, request, WriteOptions::default()).await?;
         let mut is_held = response.succeeded;

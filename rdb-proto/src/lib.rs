@@ -132,104 +132,12 @@ pub const READ_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/read_meth
 /// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The wire version of messages between stores. A peer with a different major version is rejected, and so is
-/// one below [`OLDEST_WIRE_MINOR`].
-pub const WIRE_MAJOR: u32 = 1;
-/// See [`WIRE_MAJOR`]. A minor version's features are used only once every store has registered with it, because a
-/// store cannot skip a log entry.
-///
-/// | Minor | Adds |
-/// |---|---|
-/// | 0 to 6 | releases 0.1.0 and 0.2.0, whose log entries are still applied |
-/// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
-/// | 8 | merging shards, cancelling splits and removals, inherited certificates, large commits, eviction, merging sketches, and retries across a change of the default TTL |
-/// | 9 | both bounds of a shard in apply, deadlines of fields that merge by themselves, long keys, declared notifications, copied conflicts, the records of migrations and archives, lease reads, bounds on staleness and on unreplicated writes, protected namespaces, commits with predecessors, passwords and users, and the LFU and random eviction policies |
-/// | 10 | protection checked where a quota is applied |
-pub const WIRE_MINOR: u32 = 10;
-/// The oldest minor version that a peer may speak: that of release 0.3.0.
-pub const OLDEST_WIRE_MINOR: u32 = 7;
-/// The first minor version whose stores apply namespace deletions.
-pub const WIRE_MINOR_DELETES: u32 = 1;
-/// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
-pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;
-/// The first minor version whose stores apply restores and record backups.
-pub const WIRE_MINOR_BACKUPS: u32 = 3;
-/// The first minor version whose stores apply membership changes.
-pub const WIRE_MINOR_MEMBERSHIP: u32 = 4;
-/// The first minor version whose stores apply tokens and quotas.
-pub const WIRE_MINOR_SECURITY: u32 = 5;
-/// The first minor version whose stores apply transactions.
-pub const WIRE_MINOR_TRANSACTIONS: u32 = 6;
-/// The first minor version whose stores apply writes of collections.
-pub const WIRE_MINOR_COLLECTIONS: u32 = 7;
-/// The first minor version whose stores keep zones and follow the map of regions.
-pub const WIRE_MINOR_PLACEMENT: u32 = 7;
-/// The first minor version whose stores can cancel a split or a removal.
-pub const WIRE_MINOR_CANCELS: u32 = 8;
-/// The first minor version whose stores merge empty shards.
-pub const WIRE_MINOR_MERGES: u32 = 8;
-/// The first minor version whose stores accept the former certificate of a rebuilt store.
-pub const WIRE_MINOR_REBUILDS: u32 = 8;
-/// The first minor version whose stores apply a seal during an unfinished anti-entropy sync.
-pub const WIRE_MINOR_PARTIAL_SEALS: u32 = 8;
-/// The first minor version whose stores apply `WriteOp.has_default_ttl`.
-pub const WIRE_MINOR_DEFAULT_TTL: u32 = 8;
-/// The first minor version whose stores record an announced primary, and recognize a repeated pub/sub message.
-pub const WIRE_MINOR_DISCOVERY: u32 = 8;
-/// The first minor version whose stores apply uploads, listings, `CLEAR` and `WriteOp.reads_more`.
-pub const WIRE_MINOR_LARGE_COMMITS: u32 = 8;
-/// The first minor version whose stores keep an eviction policy, and apply evictions.
-pub const WIRE_MINOR_EVICTION: u32 = 8;
-/// The first minor version whose stores apply `WriteOp.checks_start`, and restore the conflicts of stray keys.
-pub const WIRE_MINOR_SHARD_STARTS: u32 = 9;
-/// The first minor version whose stores keep `DeclaredNamespace.keyspace_events`.
-pub const WIRE_MINOR_DECLARED_EVENTS: u32 = 9;
-/// The first minor version whose stores apply `CollectionWrites.pin_ms`.
-pub const WIRE_MINOR_PINS: u32 = 9;
-/// The minor version that copies the conflicts of a leaving replica.
-pub const WIRE_MINOR_COPIED_CONFLICTS: u32 = 9;
-/// The first minor version whose stores merge the deadline of a field apart from its value.
-pub const WIRE_MINOR_MERGED_DEADLINES: u32 = 9;
-/// The first minor version whose stores read a data directory with folded keys.
-pub const WIRE_MINOR_LONG_KEYS: u32 = 9;
-/// The first minor version whose stores apply `WriteOp.rewrite_budget`.
-pub const WIRE_MINOR_REWRITE_BUDGET: u32 = 9;
-/// The first minor version whose stores record migrations.
-pub const WIRE_MINOR_MIGRATIONS: u32 = 9;
-/// The first minor version whose stores record the progress of archives.
-pub const WIRE_MINOR_ARCHIVE_REPORTS: u32 = 9;
-/// The first minor version whose stores keep `Policies.reads`, and grant leases.
-pub const WIRE_MINOR_LEASES: u32 = 9;
-/// The first minor version whose stores keep and enforce `Policies.max_staleness_ms` and `Policies.max_unreplicated_ms`.
-pub const WIRE_MINOR_BOUNDS: u32 = 9;
-/// The first minor version whose stores keep and enforce `Policies.protect`.
-pub const WIRE_MINOR_PROTECTION: u32 = 9;
-/// The first minor version whose stores apply `SetQuotaCommand.respects_protection`.
-pub const WIRE_MINOR_PROTECTED_QUOTAS: u32 = 10;
-/// The first minor version whose stores apply `CollectionWrites.predecessors`, and run linked jobs in order.
-pub const WIRE_MINOR_PREDECESSORS: u32 = 9;
-/// The first minor version whose stores keep `Quota.evict_order`.
-pub const WIRE_MINOR_EVICTION_ORDER: u32 = 9;
-/// The first minor version whose stores supply the points of an archive.
-pub const WIRE_MINOR_POINTS: u32 = 9;
-/// The first minor version whose stores apply `SetUsers`, and keep and enforce the passwords and rules of a token.
-pub const WIRE_MINOR_USERS: u32 = 9;
-/// The first minor version whose stores apply `PreferZones`.
-pub const WIRE_MINOR_PREFERRED_ZONES: u32 = 9;
-/// Namespaces that are sharded by slot, and the owners of their shards.
-pub const WIRE_MINOR_SLOTS: u32 = 9;
+/// The version of the messages between stores, and of the log entries that they propose. Stores of different versions refuse
+/// each other, so any change of either raises it. Releases up to 0.5.0 have version 1.
+pub const WIRE_VERSION: u32 = 2;
+
 /// The first backup format that can hold a namespace that is sharded by slot.
 pub const SLOTS_FORMAT: u32 = 4;
-/// The first minor version whose stores merge HyperLogLog sketches.
-pub const WIRE_MINOR_SKETCHES: u32 = 8;
-
-/// The minor wire version that added keyspace notifications and client-side caching.
-pub const WIRE_MINOR_NOTICES: u32 = 8;
-
-/// The minor wire version that added Redis functions.
-pub const WIRE_MINOR_FUNCTIONS: u32 = 8;
-/// The version that adds deadlines to the fields of a hash.
-pub const WIRE_MINOR_FIELD_EXPIRY: u32 = 8;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.
@@ -242,6 +150,5 @@ pub const PROBE_HEADER: &str = "flaredb-probe";
 /// The gRPC header that marks a `Scan` which its caller cannot resume. The store keeps the snapshot longer for a slow reader.
 pub const SINGLE_SNAPSHOT_HEADER: &str = "flaredb-single-snapshot";
 
-/// The gRPC header that makes a store relay `SetLogLevel` to the store with this id. Releases up to 0.2.0 ignore it, so
-/// first read the level and check the response's store id.
+/// The gRPC header that makes a store relay `SetLogLevel` to the store with this id.
 pub const STORE_ID_HEADER: &str = "flaredb-store-id";

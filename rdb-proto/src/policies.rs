@@ -1,14 +1,10 @@
 //! The policies of a namespace, one row each. This module is internal.
 //!
-//! Partial updates, the checks of wire versions, the audit log, the event log and `flaredb ns describe` read the table.
+//! Partial updates, the audit log, the event log and `flaredb ns describe` read the table.
 //! A new policy also needs its field in the protos, and its typed form in the flags and the JSON.
 
 use crate::convert::{atomics, atomics_to_row, bound_to_row, reads, reads_to_row};
 use crate::raft::{NamespaceRow, Policies, Quota};
-use crate::{
-    WIRE_MINOR_BOUNDS, WIRE_MINOR_EVICTION, WIRE_MINOR_LEASES, WIRE_MINOR_NOTICES,
-    WIRE_MINOR_PROTECTION,
-};
 use Field::{InPolicies, InQuota, Separate};
 use Value::{Count, Millis, Word};
 use rdb_types::Mode::{self, Eventual, Strong};
@@ -19,21 +15,21 @@ use std::time::Duration;
 /// Every policy.
 #[rustfmt::skip]
 pub static POLICIES: &[Policy] = &[
-    //  name                  default   only in         wire minor                 type, field and grant
-    row("durability",         "sync",   Some(Eventual), None,                      InPolicies(|it| Word(it.durability.clone()), |to, it| to.durability.clone_from(&it.durability))),
-    row("max_lag_ms",         "none",   Some(Eventual), None,                      InPolicies(|it| Millis(it.max_lag_ms), |to, it| to.max_lag_ms = it.max_lag_ms)),
-    row("ttl_ms",             "none",   None,           None,                      InPolicies(|it| Millis(it.ttl_ms), |to, it| to.ttl_ms = it.ttl_ms)),
-    row("conflict_log_bytes", "64MiB",  None,           None,                      InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
-    row("atomics",            "reject", Some(Eventual), None,                      InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
-    row("reads",              "quorum", Some(Strong),   Some(WIRE_MINOR_LEASES),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
-    row("max_staleness_ms",   "off",    Some(Strong),   Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_staleness_ms), |to, it| to.max_staleness_ms = bound_to_row(it.max_staleness_ms))),
-    row("max_unreplicated_ms", "off",   Some(Eventual), Some(WIRE_MINOR_BOUNDS),   InPolicies(|it| named(it.max_unreplicated_ms), |to, it| to.max_unreplicated_ms = bound_to_row(it.max_unreplicated_ms))),
-    row("protect",            "off",    None,           Some(WIRE_MINOR_PROTECTION), InPolicies(|it| on_or_off(it.protect), |to, it| to.protect = it.protect.filter(|on| *on))),
-    row("max_keys",           "none",   None,           None,                      InQuota(|it| Count(it.max_keys))),
-    row("max_bytes",          "none",   None,           None,                      InQuota(|it| Count(it.max_bytes))),
-    row("max_rate",           "none",   None,           None,                      InQuota(|it| Count(it.max_rate))),
-    row("evict",              "none",   None,           Some(WIRE_MINOR_EVICTION), InQuota(|it| Word(it.policy().to_owned()))),
-    row("keyspace_events",    "none",   None,           Some(WIRE_MINOR_NOTICES),  Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
+    //  name                  default   only in         type, field and grant
+    row("durability",         "sync",   Some(Eventual), InPolicies(|it| Word(it.durability.clone()), |to, it| to.durability.clone_from(&it.durability))),
+    row("max_lag_ms",         "none",   Some(Eventual), InPolicies(|it| Millis(it.max_lag_ms), |to, it| to.max_lag_ms = it.max_lag_ms)),
+    row("ttl_ms",             "none",   None,           InPolicies(|it| Millis(it.ttl_ms), |to, it| to.ttl_ms = it.ttl_ms)),
+    row("conflict_log_bytes", "64MiB",  None,           InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
+    row("atomics",            "reject", Some(Eventual), InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
+    row("reads",              "quorum", Some(Strong),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
+    row("max_staleness_ms",   "off",    Some(Strong),   InPolicies(|it| named(it.max_staleness_ms), |to, it| to.max_staleness_ms = bound_to_row(it.max_staleness_ms))),
+    row("max_unreplicated_ms", "off",   Some(Eventual), InPolicies(|it| named(it.max_unreplicated_ms), |to, it| to.max_unreplicated_ms = bound_to_row(it.max_unreplicated_ms))),
+    row("protect",            "off",    None,           InPolicies(|it| on_or_off(it.protect), |to, it| to.protect = it.protect.filter(|on| *on))),
+    row("max_keys",           "none",   None,           InQuota(|it| Count(it.max_keys))),
+    row("max_bytes",          "none",   None,           InQuota(|it| Count(it.max_bytes))),
+    row("max_rate",           "none",   None,           InQuota(|it| Count(it.max_rate))),
+    row("evict",              "none",   None,           InQuota(|it| Word(it.policy().to_owned()))),
+    row("keyspace_events",    "none",   None,           Separate(|it| Word(Classes(it.keyspace_events).to_string()))),
 ];
 
 /// A directive of `redis.conf` that is a policy of each database, and its value in a namespace as `CONFIG GET` shows it.
@@ -101,8 +97,6 @@ pub struct Policy {
     pub default: &'static str,
     /// The mode in which it has an effect, unless it has one in both. It can be set in either, ahead of a switch.
     pub only_in: Option<Mode>,
-    /// The wire version that every member needs, unless all supported releases know the policy.
-    pub wire_minor: Option<u32>,
     field: Field,
 }
 
@@ -136,10 +130,9 @@ const fn row(
     name: &'static str,
     default: &'static str,
     only_in: Option<Mode>,
-    wire_minor: Option<u32>,
     field: Field,
 ) -> Policy {
-    Policy { name, default, only_in, wire_minor, field }
+    Policy { name, default, only_in, field }
 }
 
 impl Policy {

@@ -170,32 +170,6 @@ impl TxnRequest {
         TxnRequest { failure: failure.into_iter().collect(), ..self }
     }
 
-    /// Whether this is the form in which `rdb-client` 0.2.0 acquires or renews a lock, whose owner is a random UUID.
-    pub fn is_released_lock(&self) -> bool {
-        let is_owner = |value: &[u8]| {
-            value.len() == 36
-                && value.iter().enumerate().all(|(at, byte)| match at {
-                    8 | 13 | 18 | 23 => *byte == b'-',
-                    14 => *byte == b'4',
-                    _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
-                })
-        };
-        let ([compare], [TxnOp { op: Some(op) }], []) =
-            (&self.compare[..], &self.success[..], &self.failure[..])
-        else {
-            return false;
-        };
-        let (key, owner, ttl_ms) = match (&compare.target, op) {
-            (Some(Target::Exists(false)), Op::Put(put)) => (&put.key, &put.value, put.ttl_ms),
-            (Some(Target::Value(owner)), Op::SetExpiry(set)) => (&set.key, owner, set.ttl_ms),
-            _ => return false,
-        };
-        compare.relation() == Relation::Equal
-            && compare.key == *key
-            && ttl_ms >= 1000
-            && is_owner(owner)
-    }
-
     /// Whether the range deletes of one list cover all keys. Applications often end such a range at the byte 0xff, so the
     /// keys from there on do not count.
     pub fn deletes_all_keys(&self) -> bool {

@@ -65,7 +65,7 @@ interface Status {
   verdict: "healthy" | "degraded" | "no quorum" | "no space";
   findings: string[];
   notes: string[];
-  placement: Placement | null;
+  placement: Placement;
   preferred_zones: string[];
   zones: Zone[];
   stores: Store[];

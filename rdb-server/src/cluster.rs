@@ -51,17 +51,18 @@ mod probes;
 mod recoveries;
 pub mod roster;
 mod state;
+pub(crate) mod upgrade;
 mod wire;
 
-pub(crate) use handshake::check_release;
+pub(crate) use handshake::check_wire_version;
 pub use handshake::{End, HandshakeInfo, Verdict, keeps_promise, validate};
 pub use state::Step;
 
 use addresses::Addresses;
 use foreign::ForeignClusters;
 use parking_lot::Mutex;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::StoreNode;
 use rdb_raft::transport::tcp::Prober;
 use rdb_runtime::error::{Error, Outcome};
@@ -157,8 +158,7 @@ impl Cluster {
             }
         }
         let own_handshake = HandshakeInfo {
-            wire_major: WIRE_MAJOR,
-            wire_minor: WIRE_MINOR,
+            wire_version: WIRE_VERSION,
             peers: peer_ids,
             promised: promised.or_else(|| is_coordinator.then(|| me.clone())),
             member: me,
@@ -394,8 +394,7 @@ impl Cluster {
     fn process_handshake(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.handshake_for(them.member.store_id);
-        let verdict =
-            state.foreign.review(validate(&me, them, end), &me, them, end).unless_too_old(them);
+        let verdict = state.foreign.review(validate(&me, them, end), &me, them, end);
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.incarnations))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {

@@ -353,7 +353,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     }
     let (sender, mut progress) = watch::channel(Progress::default());
     let report_waiting = async {
-        // Only a store that waits for its id or for a rebuild sends progress. Its ports are served meanwhile.
+        // Only a store that waits for its id, a rebuild or an upgrade sends progress. Its ports are served meanwhile.
         if progress.changed().await.is_err() {
             return std::future::pending().await;
         }

@@ -18,7 +18,6 @@ use rdb_proto::raft::{
 use rdb_redis_server::store::Databases;
 use rdb_region::meta::modes::is_rolling_back;
 use rdb_region::meta::{self, MetaState, WriteRules};
-use rdb_region::placement;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Mode, NamespaceId, NamespaceName, Policies, Reason, RegionId, StoreId};
@@ -26,9 +25,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a request waits for the stores of a new cluster to register.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The namespace that a write names.
 #[expect(
@@ -109,9 +105,6 @@ impl Namespaces {
     /// The desired mode of every namespace, from the local metadata.
     pub fn desired_state(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
-        let may_seal_partial = tables
-            .require_wire_minor(rdb_proto::WIRE_MINOR_PARTIAL_SEALS, "seal during a sync")
-            .is_ok();
         tables
             .rows()
             .filter(|row| !row.deleted)
@@ -121,7 +114,6 @@ impl Namespaces {
                     target: convert::mode(row.target)?,
                     attempt: row.attempt,
                     accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
-                    may_seal_partial,
                 };
                 Some((NamespaceId(row.id), desired))
             })
@@ -149,23 +141,6 @@ impl Namespaces {
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         self.meta_region()?.barrier(deadline).await?;
         Ok(self.tables())
-    }
-
-    /// Like [`Namespaces::refresh`], for a caller that checks the stores' wire versions. The stores
-    /// of a new cluster can be ready just before they register theirs, so this waits briefly.
-    pub(crate) async fn refresh_versions(
-        &self,
-        deadline: Instant,
-    ) -> Result<Arc<MetaState>, Error> {
-        let until = deadline.min(Instant::now() + REGISTRATION_TIMEOUT);
-        self.refresh(deadline).await?;
-        loop {
-            let (seen_index, tables) = (self.applied_index(), self.tables());
-            if tables.stores.values().all(|row| row.registered) || Instant::now() >= until {
-                return Ok(tables);
-            }
-            self.changed(seen_index, until.saturating_duration_since(Instant::now())).await;
-        }
     }
 
     /// Like [`Namespaces::refresh`], but falls back to the local metadata, so that diagnostics keep working.
@@ -222,8 +197,7 @@ impl Namespaces {
         let tables = self.tables();
         let lost = tables.lost_shards(name).filter(|it| shards.contains(it.shard_number()));
         let shard_ids = Vec::from_iter(lost.map(|it| it.id));
-        let has_lost = !shard_ids.is_empty()
-            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_SLOTS, "").is_ok();
+        let has_lost = !shard_ids.is_empty();
         let commands = [
             tables.unaware_of_flush(name).next().map(|_| command::Kind::NoteFlush(name.to_owned())),
             has_lost
@@ -349,11 +323,6 @@ impl Namespaces {
         change: raft::change_placement::Change,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if self.tables().placement().is_none() {
-            let tables = self.refresh_versions(deadline).await;
-            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "use placement")?;
-        }
         let kind = command::Kind::ChangePlacement(raft::ChangePlacement { change: Some(change) });
         self.meta_region()?.propose(kind, deadline).await
     }
@@ -433,24 +402,6 @@ impl Namespaces {
                 }
             }
         }
-        let wanted = NamespaceRow { policies: create.policies.clone(), ..Default::default() };
-        Box::pin(self.require_policies(wanted, &[], deadline)).await?;
-        if create.sharded
-            || create.slot_shards != 0
-            || create.replicas.is_some_and(|replicas| replicas != placement::ALL)
-        {
-            let tables = self.refresh(deadline).await;
-            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
-            tables.placement().ok_or_else(meta::placement::not_enabled)?;
-            if create.slot_shards != 0 {
-                let tables = self
-                    .refresh_versions(deadline)
-                    .await
-                    .map_err(|error| error.outcome(Outcome::NotApplied))?;
-                tables
-                    .require_wire_minor(rdb_proto::WIRE_MINOR_SLOTS, "shard a namespace by slot")?;
-            }
-        }
         create.avoid = self.unfit_stores();
         let row = self
             .change(command::Kind::CreateNamespace(create), deadline)
@@ -474,7 +425,7 @@ impl Namespaces {
                     || context.leadership.is_withdrawn(store)
             }
         };
-        let stores = tables.stores.keys().filter(|_| tables.placement().is_some());
+        let stores = tables.stores.keys();
         let unfit = stores.filter(|it| self.regions.is_silent(**it) || has_bad_disk(**it));
         unfit.map(|store| store.get().into()).collect()
     }

@@ -56,7 +56,6 @@ use rdb_raft::{
     StoreNode,
 };
 use rdb_region::eventual::tail::TailBudget;
-use rdb_region::layout;
 use rdb_region::machine::SummaryCell;
 use rdb_region::row_index::RowIndexes;
 use rdb_request::{admission, claims};
@@ -381,11 +380,6 @@ impl Peer {
     /// The region's id and key range.
     pub fn descriptor(&self) -> &raft::RegionDescriptor {
         self.cell.descriptor()
-    }
-
-    /// Whether the region holds a global key.
-    pub fn covers(&self, global: &[u8]) -> bool {
-        layout::covers(self.descriptor(), global)
     }
 
     /// The summary of the applied state.

@@ -324,10 +324,7 @@ impl PeerManager {
 
     /// The namespaces declared in the current configuration.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
-        let tables = self.tables();
-        let is_complete = tables.cluster.is_some()
-            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_DECLARED_EVENTS, "").is_ok();
-        declared_namespaces(&self.context.config.load(), is_complete)
+        declared_namespaces(&self.context.config.load())
     }
 
     /// The configured zone, or else the previous one: a forgotten flag must not move replicas.
@@ -388,8 +385,8 @@ impl Topology for PeerManager {
         stores
     }
 
-    fn move_rate(&self) -> Option<u64> {
-        self.tables().placement().map(|_| self.context.config.load().placement.move_rate.as_bytes())
+    fn move_rate(&self) -> u64 {
+        self.context.config.load().placement.move_rate.as_bytes()
     }
 }
 

@@ -38,7 +38,7 @@ mod watch;
 mod write;
 
 pub(crate) use changes::list_changes;
-pub(crate) use cut::{Cut, Leaders, WriteHold};
+pub(crate) use cut::{Cut, Leaders};
 pub(crate) use leader::ChangedKeys;
 #[cfg(test)]
 pub(crate) use pause::announce_hold;
@@ -54,7 +54,7 @@ pub(crate) use write::{Receipts, Written};
 
 use crate::peer::Peer;
 use rdb_runtime::error::Error;
-use rdb_types::{GlobalKey, RegionId};
+use rdb_types::RegionId;
 use std::sync::Arc;
 
 /// The results of a batch, in order.
@@ -69,10 +69,5 @@ pub(crate) struct Region {
 impl Region {
     pub(crate) fn id(&self) -> RegionId {
         self.peer.id()
-    }
-
-    /// Whether the key is in the region's range.
-    pub(crate) fn covers(&self, key: &GlobalKey) -> bool {
-        self.peer.covers(key.as_bytes())
     }
 }

@@ -11,7 +11,6 @@
 mod absent;
 mod call;
 mod forward;
-mod one_time;
 mod pages;
 mod read;
 mod scan;
@@ -27,7 +26,7 @@ pub(crate) use read::is_unread;
 pub(crate) use shards::give_up;
 
 use crate::namespace::Namespaces;
-use crate::region::{Region, Regions};
+use crate::region::Regions;
 use bytes::Bytes;
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
@@ -36,7 +35,7 @@ use rdb_request::admission::AdmissionLimiter;
 use rdb_request::context::Recency;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::{GlobalKey, NamespaceId, Reason, ShardSet, StoreId};
+use rdb_types::{Reason, ShardSet, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -140,12 +139,6 @@ impl Router {
         &self.regions
     }
 
-    fn region_of(&self, row: &NamespaceRow, key: &[u8]) -> Result<Region, Error> {
-        let global = GlobalKey::new(NamespaceId(row.id), key);
-        let region = self.regions.of_key(global.as_bytes());
-        region.ok_or_else(|| self.regions.missing(row))
-    }
-
     /// Looks up a namespace or a shard. Only an unknown namespace needs the meta region's quorum.
     pub(crate) async fn find(
         &self,
@@ -218,7 +211,7 @@ impl Router {
         };
         let here = |shard| async move {
             let row = self.find(&shard, deadline).await?;
-            self.region_of(&row, key)?.order_after_session(&row, session, deadline).await
+            self.regions.holding(&row)?.order_after_session(&row, session, deadline).await
         };
         let key = Bytes::copy_from_slice(key);
         let request = || Request::CatchUp(Bytes::copy_from_slice(session));

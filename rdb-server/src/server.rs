@@ -26,6 +26,8 @@ mod redis_ports;
 mod survivors;
 mod task_scope;
 mod undo;
+mod upgrade;
+mod waiting;
 
 use crate::api::Api;
 use crate::config::{AUTO_STORE_ID, Config};
@@ -42,7 +44,7 @@ pub use crate::store::discovery::Progress;
 use crate::store::{StoreCore, StoreSetup};
 use crate::telemetry::logging::LogLevel;
 pub use disk::memory_budget_bytes;
-use disk::{open_disk, start_journal};
+use disk::{Purpose, open_disk, start_journal};
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -77,9 +79,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 #[doc(hidden)]
 pub const REMOVAL_LINGER: Duration = Duration::from_secs(2);
 
-/// An alias of [`FrontEnds`], for compatibility with release 0.1.0.
-pub type Edges = FrontEnds;
-
 /// Options for [`Store::start`].
 pub struct StoreOptions {
     /// The validated configuration.
@@ -96,7 +95,7 @@ pub struct StoreOptions {
     pub read_config: Option<ReadConfig>,
     /// Controls the process's log filter. With `None` the store cannot change it.
     pub log_level: Option<Arc<LogLevel>>,
-    /// Receives the progress while [`Store::start`] waits for the cluster to assign an id.
+    /// Receives the progress while [`Store::start`] waits for the cluster to assign an id, or to be upgraded.
     pub progress: watch::Sender<Progress>,
 }
 
@@ -135,6 +134,7 @@ pub struct Store {
 impl Store {
     /// Binds, opens and serves. Joining the cluster continues in the background; see [`Store::ready`]
     /// and [`Store::failed`]. With [`AUTO_STORE_ID`] and an empty directory, this first waits for an id.
+    /// With a directory of an earlier release, it first waits until the cluster is restarted with this one.
     pub fn start(options: StoreOptions) -> BoxFuture<'static, Result<Store, StartError>> {
         Box::pin(Store::serve(options))
     }
@@ -171,6 +171,8 @@ impl Store {
                 ((&listener, &http_listener), (address.clone(), http_addr.to_string()));
             candidacy = Some(auto_id::resolve(&mut config, ports, addresses, &progress).await?);
         }
+        upgrade::wait_for_cluster(&config, (&listener, &http_listener), &address, &progress)
+            .await?;
         let probe_listener = duplicate_port(&http_listener)?;
         let resp_listeners = redis_ports::bind(&config).await?;
         let bound =
@@ -182,7 +184,7 @@ impl Store {
         crate::api::check_first_load(&config)
             .and_then(|it| it.begin())
             .map_err(StartError::Disk)?;
-        let mut disk = open_disk(&config, on_fatal)?;
+        let mut disk = open_disk(&config, &Purpose::Serving, on_fatal)?;
         start_journal(&disk, &config)?;
         if let Some(candidacy) = &candidacy {
             auto_id::finish(&mut disk, candidacy)?;

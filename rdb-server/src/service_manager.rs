@@ -78,9 +78,6 @@ pub async fn report_status(missing: impl Fn() -> Option<String>) {
     }
 }
 
-// The released name.
-pub use self::report_status as keep_told;
-
 /// A newline would terminate the notification field.
 fn one_line(text: &str) -> String {
     text.replace(['\n', '\r'], " ")

@@ -12,7 +12,6 @@ pub mod discovery;
 pub(crate) mod disk_delay;
 pub mod disk_monitor;
 mod events;
-mod format;
 mod incarnations;
 pub(crate) mod inventory;
 pub mod joining;
@@ -430,7 +429,6 @@ impl StoreCore {
             self.tasks.spawn_vital(disk_delay::monitor(self.manager.clone(), io));
             self.tasks.spawn_vital(disk_delay::keep_probing(self.manager.clone()));
         }
-        self.upgrade_format();
         let core = self.clone();
         self.tasks.spawn_vital(async move {
             let result = tokio::select! {

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A store that has been silent for this long counts as down without being asked. Probes run every second.
 pub(crate) const SILENCE: Duration = Duration::from_secs(3);
 
-/// The parts of a status to ask for. An older store ignores this, and sends all of it.
+/// The parts of a status to ask for.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query(StoreStatusRequest);
 

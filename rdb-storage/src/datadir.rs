@@ -23,6 +23,7 @@
 mod candidate;
 mod corrupt;
 mod error;
+mod migration;
 mod read_only;
 mod side_file;
 mod store_file;
@@ -48,8 +49,8 @@ pub use self::error::DataDirError;
 use self::error::io_error;
 pub use self::read_only::ReadOnlyDatabase;
 pub use self::side_file::SideFile;
+use self::store_file::ParseError;
 pub use self::store_file::StoreIdentity;
-use self::store_file::{JOURNAL_VERSION, LONG_KEYS_VERSION, ParseError};
 
 const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
@@ -237,27 +238,6 @@ impl DataDir {
         })
     }
 
-    /// Durably records that the database may have a journal, so that releases which would ignore it reject the directory.
-    ///
-    /// # Errors
-    /// The write failed, and nothing was recorded.
-    pub fn mark_journal(&self) -> Result<(), DataDirError> {
-        self.raise_format(JOURNAL_VERSION)
-    }
-
-    /// Durably records that the database may hold folded keys, so that releases which would misread them reject the directory.
-    ///
-    /// # Errors
-    /// The write failed, and nothing was recorded.
-    pub fn mark_long_keys(&self) -> Result<(), DataDirError> {
-        self.raise_format(LONG_KEYS_VERSION)
-    }
-
-    /// Whether [`DataDir::mark_long_keys`] has ever succeeded.
-    pub fn may_fold_long_keys(&self) -> bool {
-        self.identity().format_version >= LONG_KEYS_VERSION
-    }
-
     /// Creates the file that tells scripts that this directory can be deleted. The store itself never reads it.
     ///
     /// # Errors
@@ -266,13 +246,6 @@ impl DataDir {
         let file = self.path.join(DRAINED_FILE);
         File::create(&file).map_err(io_error("create", &file))?;
         sync_directory(&self.path)
-    }
-
-    fn raise_format(&self, version: u64) -> Result<(), DataDirError> {
-        self.update(|identity| {
-            identity.format_version = identity.format_version.max(version);
-            Ok(())
-        })
     }
 
     fn update(

@@ -155,17 +155,13 @@ pub trait Engine: View + 'static {
     }
 
     /// Switches to the [journal](crate::journal) for good, if the engine has one. Idempotent. Call
-    /// [`DataDir::mark_journal`](crate::DataDir::mark_journal) first, because older releases would ignore the journal.
+    /// [`DataDir::migrate`](crate::DataDir::migrate) first, because older releases would ignore the journal.
     ///
     /// # Errors
     /// The disk is full or has failed. The call may be repeated. If the failure is fatal, the next write reports it.
     fn start_journal(&self) -> Result<(), StorageError> {
         Ok(())
     }
-
-    /// Stores long keys in a cheaper form from now on, if the engine has one. Readers see no difference. Call
-    /// [`DataDir::mark_long_keys`](crate::DataDir::mark_long_keys) first, because older releases would misread them.
-    fn fold_long_keys(&self) {}
 
     /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint: it may omit some, or
     /// include others.

@@ -333,27 +333,29 @@ impl JournalEngine {
     }
 }
 
-/// Applies the journal in `path` to the `value` that the base engine has for a key at `position`. Changes no file.
-pub(crate) fn replay_row(
+/// Applies the journal in `path` to the `values` that the base engine has for some keys at `position`. Changes no file.
+pub(crate) fn replay_rows(
     path: &Path,
     position: Position,
-    (family, wanted): (Family, &[u8]),
-    mut value: Option<Vec<u8>>,
-) -> Result<Option<Vec<u8>>, StorageError> {
+    (family, keys): (Family, &[&[u8]]),
+    values: &mut [Option<Vec<u8>>],
+) -> Result<(), StorageError> {
     recovery::replay(&Directory(path.to_owned(), Arc::default()), position, &mut |_, batch| {
         for op in batch.ops().filter(|op| op.family() == family) {
-            match op {
-                Op::Put { key, value: new, .. } if key == wanted => value = Some(new.to_vec()),
-                Op::Delete { key, .. } if key == wanted => value = None,
-                Op::DeleteRange { start, end, .. } if start <= wanted && wanted < end => {
-                    value = None
+            for (&wanted, value) in keys.iter().zip(&mut *values) {
+                match op {
+                    Op::Put { key, value: new, .. } if key == wanted => *value = Some(new.to_vec()),
+                    Op::Delete { key, .. } if key == wanted => *value = None,
+                    Op::DeleteRange { start, end, .. } if start <= wanted && wanted < end => {
+                        *value = None
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
         }
         Ok(())
     })?;
-    Ok(value)
+    Ok(())
 }
 
 impl View for JournalEngine {
@@ -423,10 +425,6 @@ impl Engine for JournalEngine {
         };
         *writer = Some(self.attach(log, 0));
         started
-    }
-
-    fn fold_long_keys(&self) {
-        self.tables.base.fold_long_keys();
     }
 
     fn snapshot(&self) -> Arc<dyn View> {

@@ -430,11 +430,6 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn fold_long_keys(&self) {
-        let _writer = self.writer.lock();
-        self.database.fold_long_keys();
-    }
-
     fn snapshot(&self) -> Arc<dyn View> {
         self.snapshot
             .get_or_take(|| RocksSnapshot::new(self.database.clone(), self.records.clone()))

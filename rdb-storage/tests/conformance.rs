@@ -126,13 +126,10 @@ fn the_switch_keeps_old_rows_and_offline_reads_see_the_journal() {
         batch.put(Family::Region, "roster", key);
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
-        let row = DataDir::read_row(directory.path(), Family::Region, b"roster").unwrap();
+        let [row] = DataDir::read_rows(directory.path(), Family::Region, [b"roster"]).unwrap();
         assert_eq!(row.as_deref(), Some(key.as_bytes()));
     };
     put("old");
-    data_dir.mark_journal().unwrap();
-
-    assert_eq!(data_dir.identity().format_version, 4);
     engine.start_journal().unwrap();
     put("spilled");
     engine.flush().unwrap();
@@ -399,7 +396,11 @@ fn offline_reads_work_while_the_manifest_lists_a_write_ahead_log() {
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
     };
-    let read = || DataDir::read_row(directory.path(), Family::Region, b"roster").unwrap().unwrap();
+    let read = || {
+        DataDir::read_rows(directory.path(), Family::Region, [b"roster"]).unwrap()[0]
+            .clone()
+            .unwrap()
+    };
 
     let engine = RocksEngine::open(&data_dir.db_path(), RocksOptions::default()).unwrap();
     put(&engine, "first");
@@ -410,7 +411,6 @@ fn offline_reads_work_while_the_manifest_lists_a_write_ahead_log() {
     assert_eq!(read(), b"second");
 
     let engine = JournalEngine::open_default(&data_dir.db_path()).unwrap();
-    data_dir.mark_journal().unwrap();
     engine.start_journal().unwrap();
     put(&engine, "third");
     engine.flush().unwrap();

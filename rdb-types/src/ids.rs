@@ -35,6 +35,8 @@ pub struct RegionId(pub u64);
 impl RegionId {
     /// The region that holds the namespace table, the store table and the region map.
     pub const META: RegionId = RegionId(1);
+    /// The data region that a cluster starts with. Every store holds it.
+    pub const FIRST_DATA: RegionId = RegionId(2);
 }
 
 impl fmt::Display for RegionId {

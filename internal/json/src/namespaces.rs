@@ -142,11 +142,11 @@ pub struct NewNamespace {
     pub mode: Option<Mode>,
     #[schema(value_type = Option<PoliciesChange>)]
     pub policies: Option<Object<PoliciesChange>>,
-    /// A number needs placement. Defaults to the cluster's default for the mode.
+    /// Defaults to the cluster's default for the mode.
     pub replicas: Option<Replicas>,
-    /// Lets it split by key range, which needs placement. A transaction must then stay in one key group.
+    /// Lets it split by key range. A transaction must then stay in one key group.
     pub sharded: Option<bool>,
-    /// Divides Redis Cluster's slots among this many shards instead, which needs placement and cannot be changed. A transaction must then stay in one slot.
+    /// Divides Redis Cluster's slots among this many shards instead, which cannot be changed. A transaction must then stay in one slot.
     #[schema(value_type = Option<u64>, minimum = 2, maximum = 256)]
     slot_shards: Option<Number>,
 }

@@ -53,9 +53,7 @@ impl ToSchema for Replicas {}
 /// The regions, by id.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct RegionList {
-    /// Absent until placement is enabled.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    placement: Option<PlacementSettings>,
+    placement: PlacementSettings,
     regions: Vec<RegionPlacement>,
 }
 
@@ -145,11 +143,12 @@ impl KeyRange {
 
 impl From<ListRegionsResponse> for RegionList {
     fn from(it: ListRegionsResponse) -> RegionList {
+        let settings = it.placement.unwrap_or_default();
         RegionList {
-            placement: it.placement.map(|settings| PlacementSettings {
+            placement: PlacementSettings {
                 paused: settings.is_paused,
                 default_replicas: Replicas(settings.default_replicas),
-            }),
+            },
             regions: it.regions.into_iter().map(RegionPlacement::from).collect(),
         }
     }

@@ -304,7 +304,7 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::V
     }
 }
 
-/// Decodes a vote or pre-vote request. Older stores do not name the leader that asked for a transfer, so the
+/// Decodes a vote or pre-vote request. The
 /// receiver fills in `leadership_transfer_from`.
 ///
 /// # Errors

@@ -7,7 +7,7 @@ mod types;
 mod written;
 
 pub use snapshot::{Snapshot, Watch};
-pub use types::{Copies, Databases, Namespace, Save, Saves, Settings, Support, UserChange};
+pub use types::{Copies, Databases, Namespace, Save, Saves, Settings, UserChange};
 pub use written::WrittenRanges;
 
 use crate::directives::Setting;
@@ -296,9 +296,6 @@ pub trait Routing {
     /// Whether the namespace has a `max_staleness`, and this store's replica is within it.
     fn is_within_staleness(&self, shard: &ShardRef) -> bool;
 
-    /// The features that the whole cluster has.
-    fn support(&self) -> Support;
-
     /// Returns `None` unless this store leads the namespace's region with a quorum. The future yields the error for a job in flight,
     /// once that has ended or at the deadline.
     fn leadership(
@@ -452,9 +449,6 @@ pub type Messages = BoxStream<'static, Result<WatchResponse, Error>>;
 
 /// What keyspace notifications and client-side caching need.
 pub trait Following {
-    /// Fails unless every store supports them.
-    fn require_notices(&self, action: &str) -> Result<(), Error>;
-
     /// Brings the local metadata up to date.
     fn refresh_metadata(&self, deadline: Instant) -> Pending<'_, ()>;
 

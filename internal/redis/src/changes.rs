@@ -105,8 +105,6 @@ pub struct Changes {
     pub horizon_ms: u64,
     /// The keys among `reads` that expire by then.
     pub expiring: BTreeSet<Bytes>,
-    /// In a cluster that cannot check listings: the number of keys under each prefix. Those keys are in `reads`.
-    pub counts: BTreeMap<Bytes, u64>,
     /// `None` deletes the key. A delete or a string also removes the rows of a stored collection.
     pub writes: BTreeMap<Bytes, Option<Value>>,
     /// By owner.

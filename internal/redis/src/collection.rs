@@ -73,14 +73,8 @@ pub(crate) fn commit_bytes(key: &[u8], kind: Kind, count: u64, bytes: usize) -> 
 }
 
 /// Fails if one commit cannot write the elements. A command that stores its result calls this before and while it reads.
-pub(crate) fn check_result(
-    db: &Db,
-    key: &[u8],
-    kind: Kind,
-    count: u64,
-    bytes: usize,
-) -> Result<(), Abort> {
-    db.check_commit(commit_bytes(key, kind, count, bytes))
+pub(crate) fn check_result(key: &[u8], kind: Kind, count: u64, bytes: usize) -> Result<(), Abort> {
+    crate::db::check_commit(commit_bytes(key, kind, count, bytes))
 }
 
 impl Collection {

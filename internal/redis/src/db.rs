@@ -10,13 +10,12 @@ use crate::cursors::Cursors;
 use crate::monitoring::Activity;
 use crate::pubsub::Channels;
 use crate::reply::{Abort, Outcome, wrong_type};
-use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
+use crate::storage::{Budget, MAX_BYTES, MAX_KEYS, Server, Storage, Value};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
-use std::cell::OnceCell;
 use std::time::Duration;
 
 /// The state of a blocking command that found nothing to return.
@@ -59,12 +58,22 @@ pub struct Db<'a> {
     pub user: Option<(&'a str, &'a Rules)>,
     /// Whether `activity` lists the keys that were read.
     pub is_tracked: bool,
-    has_large_commits: OnceCell<bool>,
     /// See [`listing`].
     listed_units: usize,
     /// The size of the changes that earlier transactions made.
     inherited_bytes: usize,
     held_bytes: usize,
+}
+
+/// Fails if one commit cannot write this many bytes.
+pub(crate) fn check_commit(bytes: usize) -> Result<(), Abort> {
+    if bytes <= MAX_BYTES {
+        return Ok(());
+    }
+    Err(Abort::Rejected(format!(
+        "the command or transaction writes more than {} MiB: divide the work among several commands",
+        MAX_BYTES >> 20
+    )))
 }
 
 impl<'a> Db<'a> {
@@ -93,7 +102,6 @@ impl<'a> Db<'a> {
             monitored_bytes: None,
             user: None,
             is_tracked: false,
-            has_large_commits: OnceCell::new(),
             listed_units: 0,
             held_bytes: 0,
         }
@@ -108,13 +116,11 @@ impl<'a> Db<'a> {
     /// Checks the limits and reserves the memory, with `bytes` more in use.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
         let written = self.changes.written_bytes();
-        if written > MAX_COMMIT_BYTES {
-            self.check_commit(written)?;
-        }
+        check_commit(written)?;
         let written = written.saturating_sub(self.inherited_bytes);
         let bytes = bytes + self.held_bytes + written;
-        let Changes { reads, counts, listings, writes, .. } = &*self.changes;
-        if writes.len().max(reads.len() + counts.len() + listings.len()) > MAX_KEYS {
+        let Changes { reads, listings, writes, .. } = &*self.changes;
+        if writes.len().max(reads.len() + listings.len()) > MAX_KEYS {
             return Err(Abort::Rejected(format!(
                 "the command or transaction uses more than {MAX_KEYS} keys, which is a fixed limit: divide the work among several commands"
             )));
@@ -127,25 +133,6 @@ impl<'a> Db<'a> {
         }
         // Many small writes take several times their size, and are copied on their way to the log.
         self.budget.reserve(bytes + 3 * written.saturating_sub(1 << 20))
-    }
-
-    fn has_large_commits(&self) -> bool {
-        *self.has_large_commits.get_or_init(|| self.storage.has_large_commits())
-    }
-
-    /// The most bytes that one commit can write.
-    pub(crate) fn max_commit_bytes(&self) -> usize {
-        if self.merges() || self.has_large_commits() { MAX_BYTES } else { MAX_COMMIT_BYTES }
-    }
-
-    pub(crate) fn check_commit(&self, bytes: usize) -> Result<(), Abort> {
-        match self.max_commit_bytes() {
-            limit if bytes <= limit => Ok(()),
-            limit => Err(Abort::Rejected(format!(
-                "the command or transaction writes more than {} MiB: divide the work among several commands",
-                limit >> 20
-            ))),
-        }
     }
 
     /// Fails unless the namespace offers this level. A command calls it even if it will change nothing.

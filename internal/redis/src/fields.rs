@@ -90,9 +90,6 @@ impl Db<'_> {
         [old_ms, new_ms]: [u64; 2],
     ) -> Result<(), Abort> {
         let mut deadlines = hash.deadlines();
-        if deadlines.count == 0 {
-            self.storage.require_field_expiry()?;
-        }
         deadlines.replace(old_ms, new_ms);
         hash.fields = deadlines.encode();
         if old_ms != 0 {

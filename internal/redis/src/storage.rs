@@ -18,7 +18,7 @@ pub const MAX_BYTES: usize = 64 << 20;
 /// The most keys that a command or transaction reads, and the most that it writes.
 pub const MAX_KEYS: usize = 1 << 18;
 
-/// The most bytes of keys, values and rows that a strong transaction writes without [`Storage::has_large_commits`].
+/// The most bytes of keys, values and rows in one log entry. A larger strong transaction uploads its rows first.
 pub const MAX_COMMIT_BYTES: usize = 15 << 20;
 
 /// Records in key order.
@@ -82,22 +82,6 @@ pub trait Storage {
     /// The number of keys, if the caller may list them. It may include expired ones that are about to be removed.
     fn count(&self) -> Result<u64, Abort> {
         self.scan(&[])?.map(|found| found.map(|_| 1)).sum()
-    }
-    /// Whether a commit may have [`MAX_BYTES`] of rows, and can check listings.
-    fn has_large_commits(&self) -> bool {
-        false
-    }
-    /// Fails unless every store can merge the additions to a sketch.
-    fn require_sketches(&self) -> Result<(), Abort> {
-        Ok(())
-    }
-    /// Fails unless every store knows the deadlines of fields.
-    fn require_field_expiry(&self) -> Result<(), Abort> {
-        Ok(())
-    }
-    /// Whether every store merges the deadline of a field apart from its value.
-    fn merges_deadlines(&self) -> bool {
-        true
     }
     /// The Unix time that decides which of a hash's fields are due.
     fn time_ms(&self, _key: &[u8]) -> u64 {

@@ -21,7 +21,7 @@ pub mod eventual;
 pub mod ranges;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use rdb_proto::raft::{RegionDescriptor, Shard, WriteOp};
+use rdb_proto::raft::{RegionDescriptor, Shard};
 use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::{Kind, PREFIX, parse_row_key, row_key};
 use rdb_types::deadlines;
@@ -262,23 +262,6 @@ pub fn intersect(descriptor: &RegionDescriptor, range: &KeyRange) -> KeyRange {
     KeyRange { start: region_range.start.max(range.start.clone()), end }
 }
 
-/// Splits a range among `regions`, which must be in key order. `None` if they do not cover it.
-pub fn parts<'a>(
-    regions: impl Iterator<Item = &'a RegionDescriptor>,
-    range: &KeyRange,
-) -> Option<Vec<KeyRange>> {
-    let parts: Vec<KeyRange> = regions.map(|region| intersect(region, range)).collect();
-    let mut reached = &range.start[..];
-    for part in parts.iter().filter(|part| !part.is_empty()) {
-        if *reached != part.start {
-            return None;
-        }
-        reached = part.end.as_deref().unwrap_or(KEY_SPACE_END);
-    }
-    let end = range.end.as_deref().unwrap_or(KEY_SPACE_END);
-    (reached >= end.min(KEY_SPACE_END)).then_some(parts)
-}
-
 /// The ranges that a region's snapshot may have rows in, except for the eventual namespaces in `kept`. Other regions may
 /// have rows there too; see [`crate::owned`].
 pub(crate) fn replicated_ranges(
@@ -358,18 +341,6 @@ pub fn rows(namespace: NamespaceId) -> KeyRange {
     global_range(namespace, &KeyRange::prefix(PREFIX))
 }
 
-/// Whether a region that holds a transaction's first key holds the others too, and the rows of any collections it writes.
-pub fn holds_txn(descriptor: &RegionDescriptor, op: &WriteOp) -> bool {
-    if descriptor.end.is_empty() {
-        return true;
-    }
-    let (namespace, (start, end)) =
-        (NamespaceId(op.namespace_id), op.txn().unwrap_or_default().bounds());
-    let has_rows = op.collections().is_some_and(|collections| !collections.is_empty());
-    let keys = global_range(namespace, &KeyRange { start, end: end.filter(|_| !has_rows) });
-    keys.end.is_some_and(|end| end <= descriptor.end)
-}
-
 /// Whether a global key is in [`rows`].
 pub(crate) fn is_row(global: &[u8]) -> bool {
     global.get(PREFIX_BYTES..).is_some_and(|key| key.starts_with(PREFIX))
@@ -402,40 +373,6 @@ mod tests {
         assert!(!all_dead(region, namespace).contains(&row));
         assert!(index_from(region, NamespaceId(7)).contains(&at(1)));
         assert!(!index_from(region, NamespaceId(8)).contains(&at(1)));
-    }
-
-    /// Regression (seed 1000299, 15 s): a newly started store answered a scan without the keys of a region that it had
-    /// not opened yet.
-    #[test]
-    fn a_range_splits_only_if_its_regions_cover_it() {
-        let region = |id, start: &str, end: &str| RegionDescriptor {
-            id,
-            start: Bytes::copy_from_slice(start.as_bytes()),
-            end: Bytes::copy_from_slice(end.as_bytes()),
-            generation: 1,
-            ..Default::default()
-        };
-        let all = [region(2, "", "f"), region(3, "f", "p"), region(4, "p", "")];
-        let ranges = [("a", "z"), ("a", "c"), ("f", "p"), ("g", "q")];
-        for (start, end) in ranges.map(|(start, end)| (start.to_owned(), end.to_owned())) {
-            let range = KeyRange::new(start, end);
-            let needed = |region: &&RegionDescriptor| !intersect(region, &range).is_empty();
-            let whole = parts(all.iter(), &range).unwrap();
-            assert_eq!(
-                whole.iter().filter(|part| !part.is_empty()).count(),
-                all.iter().filter(needed).count()
-            );
-            for missing in &all {
-                let others = all.iter().filter(|region| region.id != missing.id);
-                assert_eq!(
-                    parts(others, &range).is_none(),
-                    needed(&missing),
-                    "{range:?} without {missing:?}"
-                );
-            }
-        }
-        let open = KeyRange::from("q");
-        assert!(parts(all.iter(), &open).is_some() && parts(all[..2].iter(), &open).is_none());
     }
 
     #[test]

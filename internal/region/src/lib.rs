@@ -8,6 +8,7 @@
 //! | Layer | Module | Contents |
 //! |---|---|---|
 //! | cluster decisions | [`placement`] | the allocator: which stores shall hold each region |
+//! | | `legacy` | the log entries that only earlier releases proposed |
 //! | | [`member_steps`] | the next step of a join, a removal or a change of role |
 //! | | [`leaders`] | the target of a leadership transfer |
 //! | | [`modes`] | a mode switch across regions |
@@ -55,6 +56,7 @@ mod install;
 pub mod inventory;
 pub mod layout;
 pub mod leaders;
+mod legacy;
 pub mod live_records;
 pub mod machine;
 pub mod member_steps;

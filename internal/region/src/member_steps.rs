@@ -1,11 +1,4 @@
-//! Chooses a region's next membership change from the store table and the region's state. No I/O.
-//!
-//! ```text
-//! join      AddLearner, (the store fetches a snapshot and catches up), Promote
-//! remove    Retire, (each eventual namespace is sealed), TransferLeader, Demote, RemoveLearner
-//! ```
-//!
-//! Once placement is enabled, [`planned`] follows the region's plan instead.
+//! The steps of a region's membership changes, and its leader's view of it. [`planned`] chooses the steps. No I/O.
 //!
 //! # Invariants
 //!
@@ -18,11 +11,8 @@ pub mod planned;
 
 use crate::Summary;
 use crate::leaders::{self, Successor};
-use crate::members::stores_from_wire;
 use crate::meta::MetaState;
-use crate::meta::members::is_abandoned;
 use crate::switching::Members;
-use rdb_proto::raft::{MemberState, StoreRow};
 use rdb_raft::LogId;
 use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,7 +107,7 @@ pub struct Next {
 }
 
 impl Next {
-    /// Whether the region matches the store table.
+    /// Whether the region matches its plan.
     pub fn is_idle(&self) -> bool {
         self.step.is_none() && self.waits.is_empty()
     }
@@ -137,25 +127,6 @@ impl Next {
 
 /// A store's next step, or why it must wait.
 type Decision = Result<Option<Step>, String>;
-
-/// Chooses at most one step.
-pub fn next(tables: &MetaState, region: &Region) -> Next {
-    let mut next = Next::default();
-    if region.is_joint {
-        next.step = Some(Step::LeaveJoint);
-        return next;
-    }
-    for (store, row) in tables.removed.iter().chain(&tables.stores) {
-        let decision = match row.state() {
-            MemberState::Joining | MemberState::Up => region.step_for_staying(tables, *store, row),
-            MemberState::Leaving | MemberState::Removed => {
-                region.step_for_leaving(tables, *store, row)
-            }
-        };
-        next.add(region, *store, decision);
-    }
-    next
-}
 
 impl Region {
     /// The region as a replica has applied it, with the health of its replicas unknown.
@@ -182,65 +153,6 @@ impl Region {
 
     fn health(&self, store: StoreId) -> Health {
         self.health.get(&store).copied().unwrap_or(Health::Unreachable)
-    }
-
-    fn step_for_staying(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
-        if !self.members.all.contains(&store) {
-            // Otherwise this leader has not applied the first membership yet.
-            if row.state() != MemberState::Joining || self.members.all.is_empty() {
-                return Ok(None);
-            }
-            // A learner would have to take part in the fence, and an earlier snapshot would be wasted.
-            let replaced = StoreId::new(u64::from(row.replaces));
-            return match replaced.filter(|replaced| tables.stores.contains_key(replaced)) {
-                Some(replaced) => Err(format!("store {replaced} must be removed first")),
-                None => Ok(Some(Step::AddLearner(store))),
-            };
-        }
-        match (self.members.voters.contains(&store), row.non_voting) {
-            (true, true) => self.demote(tables, &tables.voters(), store),
-            (false, false) if self.health(store) != Health::CaughtUp => {
-                Err(format!("store {store} {}", self.health(store)))
-            }
-            (false, false) => {
-                self.has_quorum(self.members.voters.iter().copied().chain([store]))?;
-                Ok(Some(Step::Promote(store)))
-            }
-            (true, false) | (false, true) => Ok(None),
-        }
-    }
-
-    fn step_for_leaving(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
-        if !self.members.all.contains(&store) {
-            return Ok(None);
-        }
-        match &self.data_replicas {
-            // A replica may never learn of its own removal, so another store must watch for it.
-            Some(_) if store == self.me => {}
-            Some(replicas) if replicas.contains(&store) => {
-                return Err("the data regions must release it first".to_owned());
-            }
-            None if !row.never_served => {
-                let missing = stores_from_wire(&row.accept_missing).unwrap_or_default();
-                let is_notified = self.fences_due.iter().all(|due| due.is_superset(&missing));
-                if !self.retired.contains(&store) || !is_notified {
-                    return Ok(Some(Step::Retire(store)));
-                }
-                if !self.fences_due.is_empty() {
-                    let left = self.fences_due.len();
-                    return Err(format!("{left} eventual namespaces are not drained yet"));
-                }
-                let is_drained = matches!(self.health(store), Health::CaughtUp | Health::Corrupt);
-                if !is_drained && !is_abandoned(store, row) {
-                    return Err(format!("store {store} {}", self.health(store)));
-                }
-            }
-            _ => {}
-        }
-        match self.members.voters.contains(&store) {
-            true => self.demote(tables, &tables.voters(), store),
-            false => Ok(Some(Step::RemoveLearner(store))),
-        }
     }
 
     fn demote(&self, tables: &MetaState, staying: &BTreeSet<StoreId>, store: StoreId) -> Decision {

@@ -63,7 +63,7 @@ pub struct MetaState {
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
     /// Former members.
     pub removed: BTreeMap<StoreId, raft::StoreRow>,
-    /// The map of regions. It is empty until placement is enabled.
+    /// The map of regions.
     pub plans: BTreeMap<RegionId, raft::RegionPlan>,
     /// The libraries of Redis functions, for the namespaces that have any.
     pub libraries: BTreeMap<NamespaceId, Arc<[raft::Library]>>,
@@ -271,29 +271,12 @@ impl MetaState {
             preferred_zones: Vec::new(),
         };
         self.put_cluster(&mut rows, row);
-        rows
-    }
-
-    /// Checks that every store supports a command of this wire version. Call it before proposing, because a store
-    /// cannot skip an entry that is already in the log.
-    pub fn require_wire_minor(&self, wire_minor: u32, what: &str) -> Result<(), Error> {
-        let older: Vec<String> = self
-            .stores
-            .iter()
-            .filter(|(id, row)| !members::is_abandoned(**id, row))
-            .filter(|(_, row)| row.wire_minor < wire_minor)
-            .map(|(id, _)| id.to_string())
-            .collect();
-        if older.is_empty() {
-            return Ok(());
+        if !crate::legacy::starts_without_map(bootstrap) {
+            let (all, most) = (self.voters(), map::MAX_VOTERS_OF_ALL);
+            let voters = spread::fill(self, Default::default(), &all, most, |store| store);
+            self.plan_first_regions(&mut rows, &voters);
         }
-        let stores = older.join(", ");
-        Err(Error::new(
-            Reason::Unimplemented,
-            format!("to {what}, every store must have started at least once with a build that supports it; upgrade or start first: {stores}"),
-        )
-        .with("stores", stores)
-        .outcome(Outcome::NotApplied))
+        rows
     }
 
     /// Records the time of a complete backup, unless a later one is known.
@@ -346,6 +329,7 @@ impl MetaState {
         if before.registered {
             self.count_votes(&mut rows, id, &before.declared, &command.declared);
         }
+        self.migrate(&mut rows, command);
         Ok(rows)
     }
 }

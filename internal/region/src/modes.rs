@@ -10,8 +10,6 @@ pub mod mismatch;
 pub mod reconciler;
 pub mod since;
 
-pub use crate::meta::map::data_regions;
-
 use rdb_proto::convert;
 use rdb_proto::raft::{NamespaceReport, RegionReport, State, SwitchProgress};
 use rdb_types::{Mode, NamespaceId, RegionId};

@@ -6,7 +6,7 @@
 pub mod allocator;
 
 pub use crate::layout::{descriptor, home};
-pub use crate::meta::map::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, voters};
+pub use crate::meta::map::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, own_region, voters};
 pub use crate::meta::spread;
 
 #[cfg(test)]

@@ -150,15 +150,10 @@ pub fn overlay_in_order<'a, E: 'a>(
     }))
 }
 
-/// The error of a transaction whose keys are not all in one region.
-pub fn spans_regions() -> Error {
-    rejected("key", "the keys of a transaction must be in one region".to_owned())
-}
-
 /// The error of a scan for values that meets a collection, and whose caller would take it for an empty string.
 pub fn needs_types(kind: Kind) -> Error {
     let message = format!(
-        "the range holds a {}, which has no string value: set knows_types or keys_only, or upgrade the client",
+        "the range holds a {}, which has no string value: set knows_types or keys_only",
         kind.as_str()
     );
     Error { message, ..Error::wrong_type(kind) }

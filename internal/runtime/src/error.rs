@@ -194,11 +194,6 @@ impl Error {
         matches!(code(self.reason), Code::Unavailable) || self.reason == Reason::Overloaded
     }
 
-    /// The released name of [`Error::is_transient`]. Programs that embed a store get this type from `Store::reload`.
-    pub fn is_passing(&self) -> bool {
-        self.is_transient()
-    }
-
     /// A request that is malformed or exceeds a limit.
     pub fn invalid(field: &str, message: impl Into<String>) -> Error {
         Error::new(Reason::InvalidArgument, message).with("field", field)

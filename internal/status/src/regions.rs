@@ -14,11 +14,7 @@ pub fn list(answer: &ClusterStatusResponse) -> Vec<RegionInfo> {
     let mut by_id = BTreeMap::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
         by_id.insert(row.id, &row.name);
-        let first = answer.regions.iter().map(|it| it.id).filter(|id| *id != RegionId::META.0);
-        let ids = if row.region_id == 0 { first.collect() } else { vec![row.region_id] };
-        for id in ids {
-            names.entry(id).or_default().push(row.name.clone());
-        }
+        names.entry(row.region_id.max(RegionId::FIRST_DATA.0)).or_default().push(row.name.clone());
     }
     let rows = answer.namespaces.iter().chain(&answer.shards);
     let shards = BTreeMap::from_iter(rows.filter_map(|row| Some((row.id, row.shard.as_ref()?))));
@@ -107,7 +103,7 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
     }
     let (view, newest) = (Region::of(answer, id), newest(answer, id));
     let (wanted_voters, wanted_holders) = wanted(answer, plan);
-    // A store of release 0.1.0 reports no members, and then none can be changing.
+    // A replica has no members until it has applied its first entry or snapshot.
     let (voters, members) = match newest.filter(|report| !report.voters.is_empty()) {
         Some(report) => (set(&report.voters), set(&report.replicas)),
         None => (wanted_voters.clone(), wanted_holders.clone()),

@@ -54,7 +54,7 @@ const BACKUP_OVERDUE_MS: u64 = 26 * 3_600_000;
 /// The number of findings listed per kind. The rest are only counted.
 const MAX_LISTED_PER_KIND: usize = 3;
 
-/// The number of findings about stores listed per kind, with placement.
+/// The number of findings about stores listed per kind.
 const MAX_LISTED_STORES: usize = 5;
 
 /// The cluster's problems by severity, each with advice.
@@ -87,10 +87,7 @@ impl Verdict {
         verdict.check_stores(answer, running);
         verdict.of_trust(answer);
         verdict.check_fault_tolerance(answer);
-        match answer.placement {
-            Some(_) => verdict.check_full_regions(answer, &regions),
-            None => verdict.check_no_space(answer),
-        }
+        verdict.check_full_regions(answer, &regions);
         verdict.check_restores(answer);
         verdict.note_lost_shards(answer);
         verdict.check_security(answer);
@@ -122,9 +119,9 @@ impl Verdict {
         verdict
     }
 
-    /// Adds the findings about each store. With placement, lists the first few of each kind and counts the rest.
+    /// Adds the findings about each store. Lists the first few of each kind and counts the rest.
     fn check_stores(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
-        let limit = answer.placement.map_or(usize::MAX, |_| MAX_LISTED_STORES);
+        let limit = MAX_LISTED_STORES;
         let lost_zones = self.check_lost_zones(answer, running);
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         let mut check = |kind: &'static str, find: &dyn Fn(&mut Verdict)| {
@@ -231,8 +228,7 @@ impl Verdict {
             store.reachable || running.contains(&id) || trust::is_rejected(answer, id)
         };
         for region in &answer.regions {
-            let id = answer.placement.map_or(RegionId::META.0, |_| region.id);
-            let missing = || voting_in(answer, id).filter(|store| !is_up(store));
+            let missing = || voting_in(answer, region.id).filter(|store| !is_up(store));
             let view = Region::of(answer, region.id);
             if view.quorum {
                 continue;
@@ -405,7 +401,8 @@ impl Verdict {
             );
         }
         if self.lost.is_empty() && there < all && there == all / 2 + 1 {
-            let what = answer.placement.map_or("stores", |_| "voters of the meta region");
+            let what =
+                if all == answer.stores.len() { "stores" } else { "voters of the meta region" };
             let slow =
                 voting(answer).flat_map(|it| &it.status).filter(|it| it.slow_disk_ms > 0).count();
             let effect = match slow {
@@ -432,23 +429,6 @@ impl Verdict {
                  `flaredb backup restore` is no longer running, run it again, or give it up with \
                  `flaredb backup restore --abort`",
                 abbreviate_list(&names)
-            ));
-        }
-    }
-
-    /// Reports when so many disks are full that no quorum can accept data.
-    fn check_no_space(&mut self, answer: &ClusterStatusResponse) {
-        let disks = voting(answer).filter(|store| store.reachable);
-        let disks = disks.flat_map(|store| &store.status).flat_map(|it| it.disk);
-        let is_full = |disk: &DiskStatus| disk.room > 0 || disk.stalled;
-        let (all, full) = (voting(answer).count(), disks.filter(is_full).count());
-        let there = voting(answer).filter(|store| store.reachable).count();
-        if self.lost.is_empty() && full > 0 && there - full <= all / 2 {
-            self.no_space.push(format!(
-                "{full} of {all} stores are out of disk space: strong namespaces reject new data \
-                 (NO_SPACE), as do eventual namespaces on these stores; reads and deletes still \
-                 work. Delete unneeded data (`flaredb ns list` shows sizes) or free space on \
-                 those disks"
             ));
         }
     }

@@ -56,8 +56,7 @@ impl Region {
     }
 }
 
-/// The ids of a region's voters: as reported, or else as planned. Stores of release 0.1.0 do not report them, and then all
-/// stores vote.
+/// The ids of a region's voters: as reported, or else as planned.
 pub fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
     let newest = reports(answer, region).max_by_key(|(_, report)| report.applied_index);
     match (newest.filter(|(_, report)| !report.voters.is_empty()), plan(answer, region)) {
@@ -70,7 +69,7 @@ pub fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
     }
 }
 
-/// A region's plan. There is none until placement is enabled. Plans are sorted by id.
+/// A region's plan. Plans are sorted by id.
 pub fn plan(answer: &ClusterStatusResponse, region: u64) -> Option<&RegionPlan> {
     answer.plans.get(answer.plans.binary_search_by_key(&region, |plan| plan.id).ok()?)
 }

@@ -1,11 +1,11 @@
-//! `flaredb cluster`: enables placement, pauses and resumes its moves, and sets the preferred zones.
+//! `flaredb cluster`: sets the default number of replicas, pauses and resumes moves, and sets the preferred zones.
 
 use super::ns::replicas;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::{Args, Subcommand};
-use rdb_proto::placement::{EnablePlacementRequest, EnablePlacementResponse};
+use rdb_proto::placement::EnablePlacementRequest;
 use rdb_status::json::replicas_json;
 use rdb_status::text;
 use serde_json::json;
@@ -13,11 +13,10 @@ use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Cluster {
-    /// Let namespaces have fewer replicas than there are stores, and let the cluster move them
+    /// Set the default number of replicas of new strong namespaces
     ///
-    /// This cannot be undone. Every store must be upgraded and respond. Existing namespaces stay on
-    /// all stores until you run `flaredb ns update NAME --replicas N`. Run it again to change the
-    /// default number of replicas.
+    /// Until then they are on all stores. Existing namespaces keep their replicas until you run
+    /// `flaredb ns update NAME --replicas N`.
     EnablePlacement(Enable),
     /// Start no more automatic moves; those that have begun still finish
     ///
@@ -45,12 +44,12 @@ pub(crate) struct PreferZones {
 
 #[derive(Args, Debug)]
 pub(crate) struct Enable {
-    /// Replicas of new strong namespaces [default: 3, or all with fewer than three voting stores]
+    /// Replicas of new strong namespaces [default: the current number, or else 3, or all with fewer than three voting stores]
     #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
     default_replicas: Option<u32>,
-    /// Do not ask for confirmation; required without a terminal
-    #[arg(long, short)]
-    yes: bool,
+    /// Has no effect, because this command does not ask
+    #[arg(long = "yes", short = 'y', hide = true)]
+    _yes: bool,
     /// Check the request and describe it, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -91,65 +90,32 @@ impl PreferZones {
 
 impl Enable {
     async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let client = shared.client()?;
-        let request =
-            EnablePlacementRequest { dry_run: true, default_replicas: self.default_replicas };
-        let mut plan = client.enable_placement(request).await?;
-        let was_enabled = plan.was_enabled;
-        for line in consequences(&plan) {
-            exit::note(&format!("flaredb: {line}"));
-        }
-        if self.dry_run {
+        let Enable { default_replicas, dry_run, .. } = self;
+        let request = EnablePlacementRequest { dry_run, default_replicas };
+        let set = shared.client()?.enable_placement(request).await?;
+        let replicas = text::replicas(set.default_replicas);
+        exit::note(&format!(
+            "flaredb: new strong namespaces will get --replicas {replicas}, and new eventual ones --replicas all"
+        ));
+        set.warnings.iter().for_each(|it| exit::note(&format!("flaredb: warning: {it}")));
+        if dry_run {
             exit::note("flaredb: dry run: the request is possible, and nothing was changed");
-        } else {
-            if !was_enabled {
-                exit::confirm("enable placement permanently", self.yes)?;
-            }
-            plan = client
-                .enable_placement(EnablePlacementRequest { dry_run: false, ..request })
-                .await?;
         }
-        let is_enabled = was_enabled || !self.dry_run;
-        let state = if is_enabled { "enabled" } else { "not enabled" };
-        let mut out = Output::one(shared.output, &["PLACEMENT", "DEFAULT REPLICAS"]);
+        let mut out = Output::one(shared.output, &["DEFAULT REPLICAS"]);
         out.add(Item {
-            row: vec![state.to_owned(), text::replicas(plan.default_replicas)],
+            row: vec![replicas],
             json: json!({
-                "enabled": is_enabled,
-                "was_enabled": was_enabled,
-                "default_replicas": replicas_json(plan.default_replicas),
-                "voters": plan.voters,
-                "demoted": plan.demoted,
-                "warnings": plan.warnings,
+                "enabled": true,
+                "was_enabled": set.was_enabled,
+                "default_replicas": replicas_json(set.default_replicas),
+                "voters": set.voters,
+                "demoted": set.demoted,
+                "warnings": set.warnings,
             }),
-            raw: state.into(),
+            raw: "enabled".into(),
         })?;
         out.end().map(|()| ExitCode::SUCCESS)
     }
-}
-
-fn consequences(plan: &EnablePlacementResponse) -> Vec<String> {
-    let mut lines =
-        Vec::from_iter(plan.was_enabled.then(|| "placement is enabled already".to_owned()));
-    lines.push(format!(
-        "new strong namespaces will get --replicas {}, and new eventual ones --replicas all",
-        text::replicas(plan.default_replicas)
-    ));
-    if !plan.was_enabled {
-        lines.extend([
-            "existing namespaces will stay on all stores, until you run `flaredb ns update NAME --replicas N`",
-            "the cluster will replace the votes of dead stores, balance replicas and leaders, and split large regions",
-            "this cannot be undone, and release 0.2.0 can then neither join the cluster nor open its data",
-        ].map(str::to_owned));
-    }
-    if !plan.demoted.is_empty() {
-        lines.push(format!(
-            "only {} will vote in the existing regions; the others keep their replicas",
-            text::stores(&plan.voters)
-        ));
-    }
-    lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
-    lines
 }
 
 async fn set_paused(shared: &Shared, paused: bool) -> Result<ExitCode, Error> {

@@ -17,7 +17,7 @@ const LEVELS: &[&str] = &["STORE", "BEFORE", "LEVEL"];
 
 #[derive(Args, Debug)]
 pub(crate) struct LogLevel {
-    /// off, error, warn, info, debug, trace, or a filter such as info,rdb_server::raft=debug
+    /// off, error, warn, info, debug, trace, or a filter such as info,rdb_raft=debug
     /// [default: show the level]
     level: Option<String>,
 

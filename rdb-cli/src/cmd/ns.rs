@@ -182,15 +182,15 @@ pub(crate) struct Create {
     /// The mode; defaults to the one that all stores declare for it, or else the cluster default
     #[arg(long, value_parser = mode_parser())]
     mode: Option<Mode>,
-    /// The number of stores that hold it; a number needs `flaredb cluster enable-placement`
+    /// The number of stores that hold it
     /// [default: the cluster's default if strong, all if eventual]
     #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
     replicas: Option<u32>,
-    /// Let it split by key range, so that it can outgrow a store; needs `flaredb cluster enable-placement`.
+    /// Let it split by key range, so that it can outgrow a store.
     /// A transaction must then stay in one key group
     #[arg(long)]
     sharded: bool,
-    /// Divide Redis Cluster's slots among this many shards, 2 to 256, for good; needs `flaredb cluster enable-placement`.
+    /// Divide Redis Cluster's slots among this many shards, 2 to 256, for good.
     /// A transaction must then stay in one slot
     #[arg(long, value_name = "N", conflicts_with = "sharded", value_parser = slot_shards_parser())]
     slot_shards: Option<u32>,

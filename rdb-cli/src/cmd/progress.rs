@@ -39,7 +39,7 @@ impl Progress {
         if self.changed_at.elapsed() >= timeout {
             let listed =
                 client.list_regions(ListRegionsRequest::default()).await.unwrap_or_default();
-            if listed.placement.is_none() || !listed.regions.iter().any(|it| it.is_copying) {
+            if !listed.regions.iter().any(|it| it.is_copying) {
                 return false;
             }
             self.changed_at = Instant::now();

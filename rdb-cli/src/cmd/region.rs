@@ -77,11 +77,8 @@ async fn list(shared: &Shared) -> Result<ExitCode, Error> {
     }
     out.end()?;
     if is_table && listed.regions.len() > 1 {
-        let placement = match listed.placement {
-            None => "; placement is not enabled",
-            Some(settings) if settings.is_paused => "; automatic moves are paused",
-            Some(_) => "",
-        };
+        let is_paused = listed.placement.unwrap_or_default().is_paused;
+        let placement = if is_paused { "; automatic moves are paused" } else { "" };
         exit::note(&format!("flaredb: {}{placement}", summary(&listed.regions)));
     }
     Ok(ExitCode::SUCCESS)

@@ -19,7 +19,7 @@ use rdb_proto::raft::StoreStatus;
 use rdb_status::json::document;
 use rdb_status::text::{age, bytes, mode, replicas, uptime, utc};
 use rdb_status::verdict::Verdict;
-use rdb_status::view::{Region, keys, missing_regions, name, reports};
+use rdb_status::view::{keys, missing_regions, name};
 use rdb_status::{lag, regions};
 use std::cmp::Reverse;
 use std::process::ExitCode;
@@ -84,25 +84,10 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict) -> String {
             status.map_or_else(String::new, clock),
             status.map_or_else(String::new, round_trips),
             status.map_or_else(String::new, |status| status.version.clone()),
+            held.to_string(),
         ];
-        row.extend(answer.placement.map(|_| held.to_string()));
         row.extend(has_zones.then(|| cell(store.zone.as_bytes())));
         row
-    });
-    let regions = answer.regions.iter().map(|descriptor| {
-        let region = Region::of(answer, descriptor.id);
-        let lag = reports(answer, descriptor.id)
-            .map(|(_, report)| region.applied.saturating_sub(report.applied_index))
-            .max();
-        vec![
-            descriptor.id.to_string(),
-            if region.leader == 0 { "none".to_owned() } else { format!("store {}", region.leader) },
-            region.term.to_string(),
-            if region.quorum { "yes".to_owned() } else { "NO".to_owned() },
-            region.applied.to_string(),
-            lag.unwrap_or(0).to_string(),
-            region.keys.to_string(),
-        ]
     });
     // List switching namespaces first: they are the most likely to be of interest.
     let mut rows: Vec<_> = answer.namespaces.iter().filter(|row| !row.deleted).collect();
@@ -110,15 +95,14 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict) -> String {
     let further = rows.len().saturating_sub(MAX_NAMESPACES);
     let namespaces = rows.into_iter().take(MAX_NAMESPACES).map(|row| {
         let target = if row.target == row.mode || row.target == 0 { "" } else { mode(row.target) };
-        let mut cells = vec![
+        vec![
             row.name.clone(),
             mode(row.mode).to_owned(),
             target.to_owned(),
             keys(answer, row.id).to_string()
                 + if missing_regions(answer, row) > 0 { "+" } else { "" },
-        ];
-        cells.extend(answer.placement.map(|_| replicas(row.replicas)));
-        cells
+            replicas(row.replicas),
+        ]
     });
     let mut text = opening(verdict);
     let cluster = match answer.cluster_id.as_str() {
@@ -156,22 +140,15 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict) -> String {
         "CLOCK",
         "RTT",
         "VERSION",
+        "REGIONS",
     ];
-    store_columns.extend(answer.placement.map(|_| "REGIONS"));
     store_columns.extend(has_zones.then_some("ZONE"));
     if has_zones {
         text += &placement::zones(answer, &all);
     }
     text += &section(&store_columns, stores.collect(), further_stores, "flaredb member list");
-    text += &match answer.placement {
-        Some(settings) => placement::regions(&all, settings),
-        None => {
-            let columns = ["REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS"];
-            section(&columns, regions.collect(), 0, "")
-        }
-    };
-    let mut columns = vec!["NAMESPACE", "MODE", "SWITCHING TO", "KEYS"];
-    columns.extend(answer.placement.map(|_| "REPLICAS"));
+    text += &placement::regions(&all, answer.placement.unwrap_or_default());
+    let columns = ["NAMESPACE", "MODE", "SWITCHING TO", "KEYS", "REPLICAS"];
     text += &section(&columns, namespaces.collect(), further, "flaredb ns modes");
     let mut eventual = lag::of(answer);
     // List first the namespaces with lag, conflicts, held writes or differing digests.

@@ -23,7 +23,7 @@ export function membersPage() {
     pauseMs = Math.max(1000, 100 * status.stores.length);
     update(list,
       table("Member list", columns, members.map((member) => memberRow(member, status, samples.get(member.store_id)))),
-      status.regions.some((region) => !region.quorum && (!status.placement || region.region_id === META_REGION)) && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
+      status.regions.some((region) => !region.quorum && region.region_id === META_REGION) && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
     update(changes, changesView(members));
     update(backup, Number(status.last_backup_ms)
       ? h("p", {}, "The last full backup was taken on ", h("b", {}, time(status.last_backup_ms)), ".")
@@ -33,7 +33,7 @@ export function membersPage() {
 }
 
 /** @param {Status} status */
-const isPlaced = ({ placement, stores }) => placement !== null || stores.some((store) => store.zone);
+const isPlaced = ({ regions, stores }) => regions.length > 2 || stores.some((store) => store.zone);
 
 /**
  * @param {Member} member

@@ -76,15 +76,15 @@ function storesView(status) {
     all.length <= MOST_DRAWN && h("div", { class: "fill" }, topology(status)),
     (all.length > MOST_DRAWN || all.some((store) => store.zone)) && zoneTable(status),
     linkTable(status.zones),
-    placement && h("div", { class: "row" }, regionSummary(regions, placement), h("a", { href: "/ui/regions" }, "List the regions")),
+    h("div", { class: "row" }, regionSummary(regions, placement), h("a", { href: "/ui/regions" }, "List the regions")),
   ];
 }
 
 /** @param {Status} status */
-function verdictView({ verdict, findings, notes, stores: all, regions, placement, answered_by, cluster_id }) {
+function verdictView({ verdict, findings, notes, stores: all, regions, answered_by, cluster_id }) {
   const tone = { healthy: "good", degraded: "warn", "no quorum": "bad", "no space": "bad" }[verdict];
   const missing = all.filter((store) => !store.reachable).map((store) => store.store_id);
-  const hasQuorum = regions.filter((region) => !placement || region.region_id === META_REGION).every((region) => region.replicas.some((replica) => replica.store_id === answered_by && replica.quorum) && region.quorum);
+  const hasQuorum = regions.filter((region) => region.region_id === META_REGION).every((region) => region.replicas.some((replica) => replica.store_id === answered_by && replica.quorum) && region.quorum);
   const stale = [
     !hasQuorum && `Store ${answered_by} has no quorum, so the namespaces, modes, sizes and members shown are its last known copy. Other stores may still be serving: check their consoles. `,
     missing.length > 0 && `The traffic of ${stores(missing)} is missing, and writes accepted there are not counted in lag and size.`,

@@ -18,7 +18,7 @@ export function regionsPage() {
   const summary = h("div", { class: "stack" });
   const list = listCard("Region", ["Region", "Namespaces", "State", "Replicas", "Voters", "Leader", ">Keys", ">Size", "Waiting for"], "There are no regions yet.", false);
   const banner = poll(2000, [summary, list.view], async () => {
-    /** @type {{ placement?: Placement, regions: RegionPlacement[] }} */
+    /** @type {{ placement: Placement, regions: RegionPlacement[] }} */
     const { placement, regions } = await call("/v1/regions");
     update(summary, regionSummary(regions, placement));
     list.set(regions.map(regionRow));

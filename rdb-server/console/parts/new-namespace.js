@@ -21,8 +21,8 @@ export function newNamespaceDialog() {
   const fields = [
     field("Name", name, NAME_RULE),
     field("Mode", mode, "Strong is linearizable and needs a quorum. Eventual accepts writes on any store, even one that is cut off. You can switch later."),
-    field("Replicas", replicas, "`all`, or the number of stores that hold it. A number needs placement. Only with `all` does every store serve an eventual namespace when it is cut off."),
-    field("Regions", regions, "A sharded namespace can outgrow a store, and needs placement. Its transactions and scripts must stay in one Redis Cluster slot, or with key ranges in one key group, such as `{user1}`."),
+    field("Replicas", replicas, "`all`, or the number of stores that hold it. Only with `all` does every store serve an eventual namespace when it is cut off."),
+    field("Regions", regions, "A sharded namespace can outgrow a store. Its transactions and scripts must stay in one Redis Cluster slot, or with key ranges in one key group, such as `{user1}`."),
     slotShardsField,
     field("Reads while strong", reads, "A lease is faster, but assumes that the stores' clocks run at the same rate, within 10%."),
     field("Default time to live", ttl, "For keys that are written without one, such as `90s` or `7d`."),

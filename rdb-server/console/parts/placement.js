@@ -2,7 +2,7 @@
 
 import { h } from "../lib/dom.js";
 import { count, duration, plural } from "../lib/format.js";
-import { badge, notice, prose, table } from "./widgets.js";
+import { badge, table } from "./widgets.js";
 
 export const META_REGION = "1";
 const MOST_LINKS = 12;
@@ -18,10 +18,9 @@ export const stateBadge = (state) => badge(STATES[state] ?? "plain", state);
 
 /**
  * @param {{ state: string }[]} regions
- * @param {Placement | null | undefined} placement
+ * @param {Placement} placement
  */
 export function regionSummary(regions, placement) {
-  if (!placement) return notice("plain", prose("Every store holds every region. To hold more data than one store can, see `flaredb cluster enable-placement --dry-run`."));
   const counts = Object.entries(STATES).map(([state, tone]) => ({ state, tone, number: regions.filter((region) => region.state === state).length }));
   return h("p", { class: "row" },
     `${plural(regions.length, "region")}:`,

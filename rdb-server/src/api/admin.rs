@@ -67,9 +67,7 @@ impl AdminService {
         let work = |_| async move {
             let query = if routing_only { Query::brief() } else { Query::default() };
             let mut status = self.gather_status(&self.namespaces.tables(), &query).await;
-            if status.placement.is_some() {
-                condense(&mut status);
-            }
+            condense(&mut status);
             hide_bounds(&*self.access, context, &mut status, routing_only);
             Ok(status)
         };
@@ -135,7 +133,7 @@ impl AdminService {
                 cluster_address: addresses.cluster.clone(),
             }),
             regions: cluster.regions,
-            placement: cluster.placement,
+            placement: Some(tables.placement()),
             preferred_zones: cluster.preferred_zones,
             // The bounds of merged shards are keys, which the caller may not be allowed to read.
             plans: tables
@@ -188,8 +186,8 @@ impl AdminService {
             let targets = match request.region_id {
                 0 => {
                     let mut all = self.regions.all();
-                    // With placement, no store votes in every region.
-                    if let Some(to) = to.filter(|_| tables.placement().is_some()) {
+                    // A store need not vote in every region.
+                    if let Some(to) = to {
                         all.retain(|region| tables.role(region.id(), to) == Some(Role::Voter));
                     }
                     all

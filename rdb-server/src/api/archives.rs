@@ -7,7 +7,6 @@ use super::handles::Handles;
 use super::namespaces::explicit_name;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
-use rdb_proto::WIRE_MINOR_ARCHIVE_REPORTS;
 use rdb_proto::archives::{Archive, ReportArchiveRequest};
 use rdb_proto::raft::{ForgetArchive, command};
 use rdb_request::access::{Authorize, Principal};
@@ -107,11 +106,8 @@ impl ArchiveService {
             explicit_name(&namespace)?;
         }
         let mut tables = self.namespaces.tables();
-        if tables.cluster.is_none()
-            || tables.require_wire_minor(WIRE_MINOR_ARCHIVE_REPORTS, "").is_err()
-        {
-            tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-            tables.require_wire_minor(WIRE_MINOR_ARCHIVE_REPORTS, "record an archive's lag")?;
+        if tables.cluster.is_none() {
+            tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
         }
         let (caller, _) = self.gate.admit(context, &report_call(&namespace))?;
         let key = (archive.clone(), namespace.clone());

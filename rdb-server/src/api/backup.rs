@@ -62,8 +62,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// The reader's timeout per block. It is long because the reader may be uploading over a slow link.
 pub(super) const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
-/// The first format of a backup that holds collections.
-pub(super) const COLLECTIONS_FORMAT: u32 = 2;
+/// The first format that can hold collections.
+const COLLECTIONS_FORMAT: u32 = 2;
 /// The first format that can hold only a part of a namespace.
 const GAPS_FORMAT: u32 = 3;
 /// The size at which a block of conflicts is full.
@@ -191,7 +191,7 @@ impl BackupService {
             quota: row.quota,
             libraries: tables.libraries_of(&row.name).to_vec(),
             keyspace_events: rdb_types::keyspace::Classes(row.keyspace_events).to_string(),
-            replicas: tables.placement().map(|_| row.replicas),
+            replicas: Some(row.replicas),
             sharded: row.shard.is_some(),
             slot_shards: row.sharding().slot_shards(),
         }
@@ -245,25 +245,20 @@ impl BackupService {
             let text = "every namespace has an unfinished restore, so there is nothing to back up: finish it, or run `flaredb backup restore --abort`";
             return Err(Error::new(Reason::Refused, text));
         }
-        let with_collections = namespaces.iter().find(|(_, _, pinned)| pinned.has_collections);
-        if let Some((row, ..)) = with_collections
-            && request.max_format < COLLECTIONS_FORMAT
-        {
-            let text = format!(
-                "namespace {} has collections, and this client would leave their types out of the backup: upgrade flaredb",
-                row.name
-            );
-            return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
-        }
-        let with_slots = namespaces.iter().find(|(row, ..)| row.sharding().slot_shards() != 0);
-        if let Some((row, ..)) = with_slots
-            && request.max_format < SLOTS_FORMAT
-        {
-            let text = format!(
-                "namespace {} is sharded by slot, which this client cannot record in a backup: upgrade flaredb",
-                row.name
-            );
-            return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
+        let format = if namespaces.iter().any(|(row, ..)| row.sharding().slot_shards() != 0) {
+            SLOTS_FORMAT
+        } else if !started.gaps.is_empty() {
+            GAPS_FORMAT
+        } else if namespaces.iter().any(|(.., pinned)| pinned.has_collections) {
+            COLLECTIONS_FORMAT
+        } else {
+            0
+        };
+        // A caller that drops the fields which it does not know would write a wrong backup.
+        if request.max_format < format {
+            let text =
+                format!("this backup needs a client that writes format {format}: upgrade flaredb");
+            return Err(Error::new(Reason::Refused, text));
         }
         let tokens = tables.auth.tokens().filter(|_| request.namespaces.is_empty());
         Ok(backup::Header {
@@ -275,11 +270,7 @@ impl BackupService {
             tokens: tokens.map(|token| token.row.clone()).collect(),
             skipped_namespaces: started.skipped.clone(),
             stale_store: if request.stale { self.store_id.get().into() } else { 0 },
-            format: match started.gaps.is_empty() {
-                _ if with_slots.is_some() => SLOTS_FORMAT,
-                true => with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
-                false => GAPS_FORMAT,
-            },
+            format,
             gaps: started.gaps.clone(),
             absent_namespaces: started.absent.clone(),
             spans_times: started.spans_times,

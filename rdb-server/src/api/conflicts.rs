@@ -168,9 +168,6 @@ impl ConflictService {
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
             Condition::validate(request)?;
-            // The replica may run release 0.5.0 during an upgrade, which overwrites unless this field is set.
-            let if_untouched = Condition::of(request) != Condition::Always;
-            let request = &raft::RestoreConflictRequest { if_untouched, ..request.clone() };
             if self.catalog.is_sharded(&request.namespace) {
                 return self.restore_in_shards(request, cursor, deadline).await;
             }
@@ -297,8 +294,8 @@ async fn list_remotely(
 #[derive(Clone)]
 pub(super) struct ConflictLogs {
     namespace: NamespaceRow,
-    /// The ids by which clients know its regions.
-    homes: Vec<RegionId>,
+    /// The id by which clients know its region.
+    home: RegionId,
     members: Vec<StoreId>,
     regions: Regions,
 }
@@ -313,36 +310,29 @@ impl ConflictLogs {
             0 => tables.stores.keys().copied().collect(),
             id => BTreeSet::from_iter(tables.holders(RegionId(id))).into_iter().collect(),
         };
-        let homes =
-            tables.own_regions(&namespace).into_iter().map(|it| regions.home_of(it)).collect();
-        ConflictLogs { namespace, homes, members, regions: regions.clone() }
+        let home = regions.home_of(rdb_region::placement::own_region(&namespace));
+        ConflictLogs { namespace, home, members, regions: regions.clone() }
     }
 
     fn id(&self) -> NamespaceId {
         NamespaceId(self.namespace.id)
     }
 
-    /// The region that has the rows of a home region now.
-    fn serving(&self, home: RegionId) -> RegionId {
-        match self.homes.len() {
-            1 => self.regions.region_of(&self.namespace),
-            _ => home,
-        }
-    }
-
-    /// This store's replica of a home region.
-    fn replica(&self, home: RegionId) -> Result<Region, Error> {
-        self.regions.require(self.serving(home))
+    /// This store's replica.
+    fn replica(&self) -> Result<Region, Error> {
+        self.regions.require(self.regions.region_of(&self.namespace))
     }
 
     /// Sends a request to a store's replica. Returns `None` if the replica has yet to arrive there, or has left.
     async fn ask(
         &self,
         store: StoreId,
-        home: RegionId,
         request: peer_request::Body,
     ) -> Result<Option<peer_response::Body>, String> {
-        match self.regions.call(store, Lane::Bulk, self.serving(home), request, PEER_TIMEOUT).await
+        match self
+            .regions
+            .call(store, Lane::Bulk, self.regions.region_of(&self.namespace), request, PEER_TIMEOUT)
+            .await
         {
             Err(TransportError::Refused(error))
                 if is_moved(&error) && self.namespace.region_id != 0 =>
@@ -382,24 +372,20 @@ impl ConflictLogs {
         prefix: Bytes,
         after: Option<&ConflictId>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
-        let sources = self.homes.iter().flat_map(|region| {
-            let stores = self.members.iter();
-            stores.map(move |store| (*region, *store))
-        });
-        Listing::open(self.clone(), prefix, sources.collect(), after).await
+        Listing::open(self.clone(), prefix, after).await
     }
 }
 
 /// Converts a row to its public form.
 fn to_wire(row: MergedRow, router: &Router, logs: &ConflictLogs) -> raft::Conflict {
     let id = ConflictId::from_row(&row).to_string();
-    let MergedRow { mut row, stores, region } = row;
+    let MergedRow { mut row, stores, .. } = row;
     let element = Element::of_key(&row.key).zip(element_of(&row)).map(|(element, shown)| {
-        // A released client shows only the reason, and must not write the element's value to the key.
+        // A client that ignores `element` must not write the element's value to the key.
         let (kind, key) = (&shown.r#type, shown.key.escape_ascii());
         row.reason = format!("{} (an element of the {kind} {key})", row.reason);
         (row.key, row.value, row.deletion) = Default::default();
-        let region = logs.replica(region);
+        let region = logs.replica();
         let now =
             region.and_then(|it| element::current(&it, logs.id(), &element, router.unix_ms()));
         let (current_type, current_value, current_change_tag) = now.unwrap_or_default();

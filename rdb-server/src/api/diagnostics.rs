@@ -5,7 +5,6 @@
 use super::ApiResult;
 use super::gate::Gate;
 use super::handles::Handles;
-use crate::config::Config;
 use crate::store::local::LocalStore;
 use crate::stores::Stores;
 use crate::telemetry::metrics::Metrics;
@@ -21,7 +20,7 @@ use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_runtime::host::Process;
-use rdb_types::{Reason, StoreId};
+use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,8 +120,7 @@ impl DiagnosticsService {
                 return StoreReport { error: "it cannot encode its metrics".to_owned(), ..report };
             };
             // No setting is a secret, and only this one has keys.
-            let mut config = Config::clone(&self.gate.config());
-            config.cluster.bootstrap_split.clear();
+            let config = self.gate.config();
             (report.metrics, report.config) = (text, config.to_toml());
         }
         let totals = self.totals();
@@ -177,12 +175,6 @@ impl DiagnosticsService {
 
 fn failure(error: Option<TransportError>) -> String {
     match error {
-        // A store rejects a request of an unknown kind as an invalid argument. A response that is too large has an outcome.
-        Some(TransportError::Refused(Error {
-            reason: Reason::InvalidArgument,
-            outcome: None,
-            ..
-        })) => "it runs an older release, which does not report this".to_owned(),
         Some(error) => error.to_string(),
         None => "unexpected response".to_owned(),
     }

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a failed [`Check`] makes the store unready; a [`Note`] never does.
 
-mod placed;
+mod replicas;
 
 use super::ApiResult;
 use super::access::Access;
@@ -182,9 +182,7 @@ impl Health {
     /// has not been reused.
     pub(crate) fn namespaces(&self) -> Vec<(String, Option<bool>)> {
         let tables = self.namespaces.tables();
-        let is_placed = tables.placement().is_some();
-        let strong =
-            self.ready() && (is_placed || self.regions.data().iter().all(|it| it.has_quorum()));
+        let strong = self.ready();
         let eventual = self.serves_eventual();
         let rows = tables.namespaces.values();
         rows.filter(|row| !row.deleted || tables.namespace(&row.name).is_none())
@@ -193,7 +191,7 @@ impl Health {
                     Some(Mode::Eventual) => eventual,
                     _ => strong,
                 };
-                let serving = serving && (!is_placed || self.reaches_region(&tables, row));
+                let serving = serving && self.reaches_region(&tables, row);
                 (row.name.clone(), (!row.deleted).then_some(serving))
             })
             .collect()
@@ -238,21 +236,7 @@ impl Health {
             "regions",
             (open < expected).then(|| format!("{open} of {expected} regions are open")),
         ));
-        if tables.placement().is_some() {
-            checks.extend(self.replica_checks(&tables));
-            return checks;
-        }
-        for region in self.regions.all() {
-            let problem = region.problem();
-            checks.push(Check {
-                name: format!("region {}", region.id()),
-                eventual: problem.as_ref().is_some_and(|problem| problem.affects_eventual),
-                problem: problem.map(|problem| problem.text),
-            });
-        }
-        if checks.iter().all(|check| check.problem.is_none()) {
-            self.has_caught_up.store(true, Ordering::Relaxed);
-        }
+        checks.extend(self.replica_checks(&tables));
         checks
     }
 
@@ -303,7 +287,7 @@ impl Health {
             [Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }];
         let disk = self.disk_problem().filter(|(_, is_unready)| !is_unready);
         let disk = disk.map(|(problem, _)| Note { name: "disk", text: Err(problem) });
-        notes.into_iter().chain(disk).chain(self.replica_note()).collect()
+        notes.into_iter().chain(disk).chain([self.replica_note()]).collect()
     }
 
     /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.

@@ -50,7 +50,6 @@ use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
-use rdb_proto::raft::write_op;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::{Caller, RequestContext};
@@ -406,13 +405,6 @@ impl KeyService {
         group: Group,
         policy: Policy,
     ) -> Vec<OpResult> {
-        // A store whose peers are too old still accepts eventual writes, and may deliver them later with release 0.4.0.
-        if let Group::Writes { ids, ops, .. } = &group
-            && ops.iter().any(|(op, _)| op.kind() == write_op::Kind::Collections)
-            && let Err(error) = Box::pin(self.require_collections(policy.deadline)).await
-        {
-            return ids.iter().map(|id| (*id, Err(ApiError::idempotent(error.clone())))).collect();
-        }
         let (tables, name) = (self.namespaces.tables(), group.namespace());
         let is_read = matches!(group, Group::Reads { .. });
         let receipts = receipts_for(context);

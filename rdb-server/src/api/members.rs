@@ -151,7 +151,6 @@ impl MemberService {
         let id = request.cancel_store_id;
         let work = |deadline| async move {
             let (store, tables) = (store_id(id)?, self.current_tables(deadline).await?);
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a removal")?;
             let after = self.change_member(
                 &tables,
                 id,
@@ -208,7 +207,7 @@ impl MemberService {
 
     /// The metadata tables, confirmed with a quorum.
     async fn current_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
-        let tables = self.namespaces.refresh_versions(deadline).await.map_err(|mut error| {
+        let tables = self.namespaces.refresh(deadline).await.map_err(|mut error| {
             if error.reason == Reason::NoQuorum {
                 error.message.push_str(
                     ". Members cannot change without a quorum; if it is lost for good, see `rdb-server --recover`",

@@ -6,7 +6,6 @@ use super::handles::Handles;
 use super::namespaces::explicit_name;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
-use rdb_proto::WIRE_MINOR_MIGRATIONS;
 use rdb_proto::migrations::{
     ListDatabasesResponse, Migration, RecordMigrationRequest, RecordMigrationResponse,
 };
@@ -98,8 +97,7 @@ impl MigrationService {
     ) -> Result<RecordMigrationResponse, Error> {
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
         validate(&migration).map_err(not_applied)?;
-        let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.require_wire_minor(WIRE_MINOR_MIGRATIONS, "record a migration")?;
+        self.namespaces.refresh(deadline).await.map_err(not_applied)?;
         migration.renewed_at_ms = self.regions.context().clock.unix_ms();
         let request =
             RecordMigrationRequest { migration: Some(migration.clone()), is_new, is_query };

@@ -7,7 +7,7 @@ pub(super) use directives::DirectiveService;
 
 use super::gate::Gate;
 use super::handles::Handles;
-use super::{ApiResult, placement, replication};
+use super::{ApiResult, replication};
 use crate::namespace::{Namespaces, may_be_eventual};
 use crate::region::Regions;
 use crate::stores::{Query, Stores};
@@ -18,7 +18,6 @@ use rdb_region::members::stores_to_wire;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
-use rdb_region::placement::ALL;
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
@@ -72,12 +71,8 @@ impl NamespaceService {
                 ..raft::CreateNamespaceCommand::default()
             };
             rdb_region::meta::check_sharding(&command)?;
-            if request.replicas.is_some_and(|count| count != ALL) {
-                let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
-                placement::settings(&tables)?;
-            }
             let row = self.namespaces.create(command, deadline).await?;
-            for region in self.regions.of_namespace(&row).unwrap_or_default() {
+            if let Some(region) = self.regions.of_namespace(&row) {
                 // Lets the response count the local regions. The namespace exists either way.
                 let _ = region.barrier(deadline).await;
             }
@@ -262,22 +257,13 @@ impl NamespaceService {
 
     /// The keys, bytes and regions of a namespace on this store. All are 0 if it has no replica.
     pub(super) fn count(&self, row: &NamespaceRow) -> (u64, u64, u32) {
-        let (mut keys, mut bytes, mut regions) = (0, 0, 0);
-        for region in self.regions.of_namespace(row).unwrap_or_default() {
-            let Some((region_keys, region_bytes)) = region.usage(NamespaceId(row.id)) else {
-                continue;
-            };
-            keys += region_keys;
-            bytes += region_bytes;
-            regions += 1;
-        }
-        (keys, bytes, regions)
+        let usage = self.regions.of_namespace(row).and_then(|it| it.usage(NamespaceId(row.id)));
+        usage.map_or((0, 0, 0), |(keys, bytes)| (keys, bytes, 1))
     }
 
     /// A namespace as this store's replicas have it. Use [`NamespaceService::describe_anywhere`] if it may have none.
     pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
-        let regions = self.regions.of_namespace(row).unwrap_or_default();
-        let reports: Vec<_> = regions.iter().map(|region| region.report()).collect();
+        let reports = Vec::from_iter(self.regions.of_namespace(row).map(|region| region.report()));
         let (keys, bytes, regions) = self.count(row);
         let restoring = self.is_restoring(row);
         raft::Namespace { keys, bytes, regions, restoring, ..description(row, &reports) }
@@ -304,7 +290,7 @@ impl NamespaceService {
         let (mut described, mut remote) = (Vec::new(), BTreeSet::new());
         for row in rows {
             let local = self.describe(row);
-            if (local.regions == 0 || local.sharded) && tables.placement().is_some() {
+            if local.regions == 0 || local.sharded {
                 remote.extend(tables.regions_of(row));
                 // The map may not show a split yet.
                 let shards = BTreeSet::from_iter(tables.all_shards(row).map(|shard| shard.id));
@@ -341,9 +327,9 @@ impl NamespaceService {
         (described, reports)
     }
 
-    /// Whether any region of this store is in the middle of restoring the namespace.
+    /// Whether this store's replica is in the middle of restoring the namespace.
     pub(super) fn is_restoring(&self, row: &NamespaceRow) -> bool {
-        self.regions.of_namespace(row).unwrap_or_default().iter().any(|region| {
+        self.regions.of_namespace(row).is_some_and(|region| {
             region.namespace(NamespaceId(row.id)).is_some_and(|state| state.is_restoring())
         })
     }
@@ -412,12 +398,9 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
     }
 }
 
-/// The members that may hold a namespace: all of them until placement is enabled.
+/// The members that may hold a namespace.
 pub(super) fn holders(tables: &MetaState, row: &NamespaceRow) -> BTreeSet<StoreId> {
-    match tables.placement() {
-        None => tables.stores.keys().copied().collect(),
-        Some(_) => tables.regions_of(row).into_iter().flat_map(|it| tables.holders(it)).collect(),
-    }
+    tables.regions_of(row).into_iter().flat_map(|it| tables.holders(it)).collect()
 }
 
 /// The stores that shall vote in a namespace's regions.

@@ -18,10 +18,10 @@ use rdb_proto::placement::{
     MoveReplicaRequest, MoveReplicaResponse, PreferZonesResponse, SetPlacementPausedRequest,
     SetPlacementPausedResponse, SetReplicasRequest, SetReplicasResponse,
 };
-use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
-use rdb_proto::raft::{ChangePlacement, MemberState, NamespaceRow, PlacementSettings};
+use rdb_proto::raft::change_placement::{Change, SetReplicas};
+use rdb_proto::raft::{ChangePlacement, MemberState, NamespaceRow};
 use rdb_region::members::stores_to_wire;
-use rdb_region::meta::members::{is_abandoned, refused, store_id};
+use rdb_region::meta::members::store_id;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::placement::allocator::manual_move;
 use rdb_region::placement::{ALL, Role, member, voters};
@@ -32,13 +32,10 @@ use rdb_status::text;
 use rdb_types::{Mode, Reason, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The default number of replicas of new strong namespaces, if there are enough stores.
 const DEFAULT_REPLICAS: u32 = 3;
-/// How long enabling waits for stores that have just started to record their zones.
-const ZONES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Places and moves regions.
 pub(crate) struct PlacementService {
@@ -69,37 +66,32 @@ impl PlacementService {
         })
     }
 
-    /// Enables placement, or changes its default number of replicas.
+    /// Sets the default number of replicas.
     pub(crate) async fn enable_placement(
         &self,
         context: &RequestContext,
         request: &EnablePlacementRequest,
     ) -> ApiResult<EnablePlacementResponse> {
         let work = |deadline| async move {
-            let mut tables = self.confirmed_tables(deadline).await?;
-            let current = tables.placement().map(|settings| settings.default_replicas);
-            if current.is_none() {
-                tables = self.poll_before_enabling(&tables, deadline).await?;
-            }
-            let voting = tables.voters();
-            let initial =
-                if voting.len() < DEFAULT_REPLICAS as usize { ALL } else { DEFAULT_REPLICAS };
-            let default_replicas = request.default_replicas.or(current).unwrap_or(initial);
-            let mut after = (*tables).clone();
-            if current != Some(default_replicas) {
-                let enable = Enable { default_replicas, voters: stores_to_wire(&voting) };
-                let commit_deadline = (!request.dry_run).then_some(deadline);
-                after = self.change_map(&tables, Change::Enable(enable), commit_deadline).await?;
-            }
-            let kept = after.plans.get(&RegionId::META).map(voters).unwrap_or_default();
-            let demoted = if current.is_some() { BTreeSet::new() } else { &voting - &kept };
+            let tables = self.confirmed_tables(deadline).await?;
+            let default_replicas =
+                match (request.default_replicas, tables.placement().default_replicas) {
+                    (Some(replicas), _) => replicas,
+                    (None, ALL) if tables.voters().len() >= DEFAULT_REPLICAS as usize => {
+                        DEFAULT_REPLICAS
+                    }
+                    (None, current) => current,
+                };
+            let change = Change::SetDefaultReplicas(default_replicas);
+            self.change_map(&tables, change, (!request.dry_run).then_some(deadline)).await?;
+            let voters = tables.plans.get(&RegionId::META).map(voters).unwrap_or_default();
             let warnings =
                 zone_warning(&tables).into_iter().chain(text::too_few_replicas(default_replicas));
             Ok(EnablePlacementResponse {
-                was_enabled: current.is_some(),
+                was_enabled: true,
                 default_replicas,
-                voters: stores_to_wire(&kept),
-                demoted: stores_to_wire(&demoted),
+                voters: stores_to_wire(&voters),
+                demoted: Vec::new(),
                 warnings: warnings.collect(),
             })
         };
@@ -110,36 +102,6 @@ impl PlacementService {
         self.gate.run(context, call, work).await
     }
 
-    /// Checks that every store responds, and returns tables that have their zones.
-    async fn poll_before_enabling(
-        &self,
-        tables: &MetaState,
-        deadline: Instant,
-    ) -> Result<Arc<MetaState>, Error> {
-        let statuses = self.stores.query(tables.stores.keys().copied(), &Query::brief()).await;
-        let expected = tables.stores.iter().filter(|(id, row)| !is_abandoned(**id, row));
-        let silent =
-            expected.map(|(id, _)| *id).filter(|id| !matches!(statuses.get(id), Some(Ok(_))));
-        let silent = stores_to_wire(&silent.collect::<BTreeSet<StoreId>>());
-        if !silent.is_empty() {
-            return Err(refused(format!(
-                "to enable placement, every store must respond: first start or remove {}",
-                text::stores(&silent)
-            )));
-        }
-        let until = Instant::now() + ZONES_TIMEOUT.min(deadline.duration_since(Instant::now()) / 2);
-        loop {
-            let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
-            let is_recorded = statuses
-                .iter()
-                .all(|(id, status)| status.as_ref().map_or(true, |it| it.zone == tables.zone(*id)));
-            if is_recorded || Instant::now() >= until {
-                return Ok(tables);
-            }
-            self.namespaces.changed(index, until.duration_since(Instant::now())).await;
-        }
-    }
-
     /// Pauses or resumes the allocator.
     pub(crate) async fn set_placement_paused(
         &self,
@@ -148,7 +110,7 @@ impl PlacementService {
     ) -> ApiResult<SetPlacementPausedResponse> {
         let work = |deadline| async move {
             let tables = self.confirmed_tables(deadline).await?;
-            let was_paused = settings(&tables)?.is_paused;
+            let was_paused = tables.placement().is_paused;
             self.namespaces.change_placement(Change::Pause(request.paused), deadline).await?;
             Ok(SetPlacementPausedResponse { was_paused })
         };
@@ -165,7 +127,6 @@ impl PlacementService {
     ) -> ApiResult<PreferZonesResponse> {
         let work = |deadline| async move {
             let tables = self.confirmed_tables(deadline).await?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PREFERRED_ZONES, "prefer zones")?;
             MetaState::clone(&tables).prefer_zones(zones)?;
             self.namespaces.prefer_zones(zones.to_vec(), deadline).await?;
             let voters = tables.voters();
@@ -198,7 +159,7 @@ impl PlacementService {
             if row.replicas == replicas {
                 return Ok(response);
             }
-            let is_paused = settings(&tables)?.is_paused;
+            let is_paused = tables.placement().is_paused;
             let size = self.catalog.describe_anywhere(row).await;
             let (before, after) = (copies(&tables, row.replicas), copies(&tables, replicas));
             response.bytes_to_move = size.bytes.saturating_mul(after.saturating_sub(before));
@@ -267,7 +228,6 @@ impl PlacementService {
         let work = |deadline| async move {
             let (from, to) = (store_id(request.from_store)?, store_id(request.to_store)?);
             let tables = self.confirmed_tables(deadline).await?;
-            settings(&tables)?;
             let query = Query::brief().of([region]);
             let statuses = self.stores.query(tables.stores.keys().copied(), &query).await;
             let observed = crate::stores::observed(&statuses);
@@ -301,7 +261,7 @@ impl PlacementService {
         &self,
         deadline: Instant,
     ) -> Result<Arc<MetaState>, Error> {
-        let tables = self.namespaces.refresh_versions(deadline).await;
+        let tables = self.namespaces.refresh(deadline).await;
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
         tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
         Ok(tables)
@@ -321,13 +281,6 @@ impl PlacementService {
         }
         Ok(after)
     }
-}
-
-/// The settings of placement, or an error if it is not enabled.
-pub(super) fn settings(tables: &MetaState) -> Result<&PlacementSettings, Error> {
-    tables.placement().ok_or_else(|| {
-        refused("placement is not enabled: run `flaredb cluster enable-placement` first".to_owned())
-    })
 }
 
 /// The number of stores that hold a namespace with this number of replicas.

@@ -79,10 +79,6 @@ fn announced(tables: &MetaState) -> Option<StoreId> {
     tables.primary().map(|(store, _)| store)
 }
 
-fn check_versions(tables: &MetaState) -> Result<(), Error> {
-    tables.require_wire_minor(rdb_proto::WIRE_MINOR_DISCOVERY, "announce a primary")
-}
-
 /// The serving store of each zone. A zone keeps its name after its last store was removed.
 fn zone_primaries(
     tables: &MetaState,
@@ -260,8 +256,7 @@ impl PrimaryService {
         let is_eventual = row.is_some_and(|row| convert::mode(row.mode) == Some(Mode::Eventual));
         let is_ready =
             if is_eventual { self.health.serves_eventual() } else { self.health.ready() };
-        let reaches_data = tables.placement().is_none()
-            || row.is_none_or(|row| self.health.reaches_region(tables, row));
+        let reaches_data = row.is_none_or(|row| self.health.reaches_region(tables, row));
         let is_degraded = !reaches_data
             || tables.stores.get(&self.me).is_some_and(|row| row.is_draining)
             || context.disk_levels.local() != Level::Normal
@@ -339,8 +334,7 @@ impl PrimaryService {
         } else if let Some(store) = announced(tables).filter(|_| is_current) {
             Primary::Store(store)
         } else {
-            check_versions(tables)
-                .map_or_else(|error| Primary::Unknown(error.message), |()| Primary::Pending)
+            Primary::Pending
         };
         let nodes = all.iter().filter_map(|it| {
             let row = tables.stores.get(&it.store)?;
@@ -364,11 +358,7 @@ impl PrimaryService {
     /// Publishes this store's addresses. The meta region's leader also replaces the primary and the owners.
     async fn update_metadata(&self, own: &Option<RedisAddresses>) -> Result<(), Error> {
         let (tables, deadline) = (self.namespaces.tables(), Instant::now() + 2 * self.timeout());
-        let Some(meta) = self
-            .regions
-            .get(RegionId::META)
-            .filter(|it| it.has_quorum() && check_versions(&tables).is_ok())
-        else {
+        let Some(meta) = self.regions.get(RegionId::META).filter(|it| it.has_quorum()) else {
             return Ok(());
         };
         if tables.stores.get(&self.me).is_some_and(|row| row.redis != *own)

@@ -44,7 +44,6 @@ use rdb_redis_server::store::{
 };
 use rdb_region::change::Removals;
 use rdb_region::expiring::Expiring;
-use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
@@ -52,6 +51,7 @@ use rdb_request::operation::{Call, Operation};
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::RegionId;
 use rdb_types::ShardSet;
 use std::time::Duration;
 
@@ -122,9 +122,9 @@ impl RedisStore {
             return self.regions.serving(row);
         }
         shard.check_not_merged(&tables)?;
-        let first =
-            data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
-        first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
+        self.regions
+            .get(RegionId::FIRST_DATA)
+            .ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
 }
 

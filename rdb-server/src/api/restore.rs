@@ -8,7 +8,6 @@ mod shards;
 mod step;
 
 use super::ApiResult;
-use super::backup::COLLECTIONS_FORMAT;
 use super::gate::Gate;
 use super::handles::Handles;
 use super::kv::KeyService;
@@ -20,22 +19,17 @@ use crate::router::Router;
 use crate::store::local::LocalStore;
 use crate::stores::Stores;
 use futures::{StreamExt, TryStreamExt, stream};
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{NamespaceRow, RestoreReply, RestoreStep, peer_request, peer_response};
 use rdb_raft::transport::Lane;
-use rdb_region::meta::{self, MetaState};
+use rdb_region::meta::{self};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::element::Element;
 use rdb_types::{NamespaceId, RegionId};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// The size limits are reported even without a quorum, so they wait only this long for one.
-const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONCURRENT_INSPECTIONS: usize = 64;
 
 /// Loads backups.
@@ -73,7 +67,7 @@ impl RestoreService {
         let work = |deadline| async move {
             let (mut targets, mut lost) = (Vec::new(), std::collections::BTreeMap::new());
             if !names.is_empty() {
-                let tables = self.namespaces.refresh_versions(deadline).await?;
+                let tables = self.namespaces.refresh(deadline).await?;
                 let mut inspections = Vec::new();
                 for name in names {
                     let row = tables.namespace(explicit_name(name)?.as_str());
@@ -93,12 +87,7 @@ impl RestoreService {
                     }
                 }
             }
-            // A store's upgrade may have been recorded a moment ago.
-            let mut tables = self.namespaces.tables();
-            if tables.cluster.is_some() && require_collections(&tables).is_err() {
-                let deadline = deadline.min(Instant::now() + VERSIONS_TIMEOUT);
-                tables = self.namespaces.refresh_versions(deadline).await.unwrap_or(tables);
-            }
+            let tables = self.namespaces.tables();
             let config = self.config.load();
             Ok(backup::InspectResponse {
                 targets,
@@ -106,8 +95,7 @@ impl RestoreService {
                 max_key_bytes: config.limits.max_key.as_bytes(),
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),
-                max_format: require_collections(&tables).map_or(1, |()| COLLECTIONS_FORMAT),
-                max_replicas: tables.placement().map_or(0, |_| tables.voters().len() as u32),
+                max_replicas: tables.voters().len() as u32,
             })
         };
         let operation =
@@ -137,22 +125,13 @@ impl RestoreService {
             _ => Operation::Restore.on(name).audited_if(false),
         };
         let work = |deadline| async move {
-            let Some(step) = &request.step else {
+            if request.step.is_none() {
                 return Err(invalid("step", "the request names no step"));
-            };
+            }
             if request.restore_id == 0 {
                 return Err(invalid("restore_id", "restore_id must not be 0"));
             }
-            let tables = self.namespaces.refresh_versions(deadline).await?;
-            if has_collections(step) {
-                require_collections(&tables)?;
-            }
-            if has_field_expiry(step) {
-                tables.require_wire_minor(
-                    rdb_proto::WIRE_MINOR_FIELD_EXPIRY,
-                    "restore fields with an expiry",
-                )?;
-            }
+            let tables = self.namespaces.refresh(deadline).await?;
             let row = find_row(&tables, explicit_name(name)?.as_str())?;
             let reply = self.restore_anywhere(row, Some(request), deadline).await?;
             Ok(reply.response.unwrap_or_default())
@@ -180,9 +159,6 @@ impl RestoreService {
         request: Option<backup::RestoreRequest>,
         deadline: Instant,
     ) -> Result<RestoreReply, Error> {
-        if self.namespaces.tables().placement().is_none() {
-            return self.restore_here(row, request, deadline).await;
-        }
         let shard_end = row.shard.as_ref().map(|shard| shard.end.clone());
         let step =
             peer_request::Body::Restore(RestoreStep { namespace_id: row.id, request, shard_end });
@@ -234,35 +210,6 @@ impl RestoreService {
             }
         }
     }
-}
-
-fn has_collections(step: &Step) -> bool {
-    match step {
-        Step::Records(batch) => batch.records.iter().any(|it| it.kind != 0),
-        Step::Conflicts(batch) => {
-            batch.conflicts.iter().any(|it| Element::of_key(&it.key).is_some())
-        }
-        Step::Begin(_) | Step::Finish(_) => false,
-    }
-}
-
-fn has_field_expiry(step: &Step) -> bool {
-    use rdb_types::collection::{Header, Kind};
-    let has_deadlines = |it: &backup::Record| {
-        it.kind == Kind::Hash as u32
-            && Header::decode(it.value.clone()).is_some_and(|it| !it.fields.is_empty())
-    };
-    match step {
-        Step::Records(batch) => {
-            batch.records.iter().any(|it| it.kind != it.stored_kind() || has_deadlines(it))
-        }
-        Step::Conflicts(batch) => batch.conflicts.iter().any(|it| it.is_field_expiry),
-        _ => false,
-    }
-}
-
-fn require_collections(tables: &MetaState) -> Result<(), Error> {
-    tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "restore collections")
 }
 
 fn invalid(field: &str, text: &str) -> Error {

@@ -6,7 +6,7 @@ use super::gate::Gate;
 use super::handles::Handles;
 use super::modes::impact;
 use super::namespaces::{explicit_name, find_row};
-use super::placement::{PlacementService, settings};
+use super::placement::PlacementService;
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::Stores;
@@ -32,7 +32,7 @@ use tokio::time::Instant;
 const SPLIT_WAIT: Duration = Duration::from_secs(1);
 /// What changes for callers, and cannot be counted.
 const WARNINGS: [&str; 3] = [
-    "a session token covers one region: sessions across regions need an rdb-client newer than 0.2.0, or one token for each key group",
+    "a session token covers one region: sessions across regions need rdb-client, or one token for each key group",
     "a scan has one snapshot for each region, and revisions are comparable only within a key group",
     "a sharded namespace cannot be converted back",
 ];
@@ -79,7 +79,6 @@ impl ShardService {
             if row.shard.is_some() {
                 return Ok(ShardNamespaceResponse { was_sharded: true, ..Default::default() });
             }
-            settings(&tables)?;
             let statuses = self.stores.timed_statuses(&tables, Some(row.id)).await;
             let no_space =
                 self.stores.check_split(&tables, self.regions.region_of(row)).await.err();
@@ -193,7 +192,6 @@ impl ShardService {
         deadline: Instant,
     ) -> Result<SplitNamespaceResponse, Error> {
         let tables = self.placement.confirmed_tables(deadline).await?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a split")?;
         let root = find_row(&tables, explicit_name(&request.namespace)?.as_str())
             .map_err(|it| it.outcome(Outcome::NotApplied))?;
         if !request.key.is_empty() {

@@ -10,7 +10,6 @@ use crate::router::Router;
 use crate::stores::Stores;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::WIRE_MINOR_SHARD_STARTS;
 use rdb_proto::collections::LoadRequest;
 use rdb_proto::kv::Consistency;
 use rdb_proto::raft::{ConflictRow, NamespaceRow, QuarantineWrites, StrayKeys, command};
@@ -45,9 +44,7 @@ pub(super) async fn convert(
         Vec::from_iter(tables.all_shards(root).skip(1).filter(|it| !shards::is_pending(it)))
     {
         if let Ok(region) = router.regions().serving(shard) {
-            let may_convert = region.is_leader()
-                && tables.require_wire_minor(WIRE_MINOR_SHARD_STARTS, "").is_ok();
-            let keys = converter.walk(shard, may_convert.then_some(&region)).await?;
+            let keys = converter.walk(shard, region.is_leader().then_some(&region)).await?;
             all.extend((keys.found > 0).then_some((region.id().0, keys)));
         }
     }

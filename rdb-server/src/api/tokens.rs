@@ -333,16 +333,6 @@ impl TokenService {
                 )));
             }
         }
-        let needs_users = match &change {
-            Change::Create(row) | Change::Restore(row) => {
-                row.user.is_some() || !row.salt.is_empty()
-            }
-            other => matches!(other, Change::SetUsers(_)),
-        };
-        if needs_users {
-            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_USERS, "set passwords or ACL rules")?;
-        }
         // These checks must hold where the change is applied.
         let is_checked =
             expected.is_some() || (matches!(change, Change::Revoke(_)) && tables.auth.has_users());

@@ -18,21 +18,17 @@ pub(crate) fn new_config(
         cluster_id: cluster_id.to_string(),
         members,
         numbered_databases: true,
-        regions: first_regions(config),
-        namespaces: declared_namespaces(config, true),
+        wire_version: rdb_proto::WIRE_VERSION,
+        regions: first_regions(),
+        namespaces: declared_namespaces(config),
         default_mode: convert::mode_to_wire(config.consistency.default_mode),
         ..BootstrapConfig::default()
     }
 }
 
-/// The namespaces that a configuration declares. A store of 0.4.0 would drop their notifications and bounds from its rows, so
-/// those are left out unless `is_complete`.
-pub(crate) fn declared_namespaces(
-    config: &Config,
-    is_complete: bool,
-) -> Vec<raft::DeclaredNamespace> {
-    let ms =
-        |bound: Option<Duration>| bound.filter(|_| is_complete).map(|it| it.as_millis() as i64);
+/// The namespaces that a configuration declares.
+pub(crate) fn declared_namespaces(config: &Config) -> Vec<raft::DeclaredNamespace> {
+    let ms = |bound: Option<Duration>| bound.map(|it| it.as_millis() as i64);
     let with_mode = config
         .namespaces
         .iter()
@@ -40,7 +36,7 @@ pub(crate) fn declared_namespaces(
     with_mode
         .map(|(name, namespace, mode)| raft::DeclaredNamespace {
             name: name.clone(),
-            keyspace_events: if is_complete { namespace.keyspace_events.0 } else { 0 },
+            keyspace_events: namespace.keyspace_events.0,
             mode: convert::mode_to_wire(mode),
             policies: Some(raft::Policies {
                 atomics: convert::atomics_to_row(namespace.atomics),
@@ -57,34 +53,18 @@ pub(crate) fn declared_namespaces(
         .collect()
 }
 
-/// The initial regions: the meta region, and the data regions between the split keys.
-fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
-    let data_start = GlobalKey::namespace_start(NamespaceId::DEFAULT);
-    let mut bounds: Vec<Bytes> = config
-        .cluster
-        .bootstrap_split
-        .iter()
-        .map(|split| GlobalKey::new(NamespaceId(split.namespace_id), &split.key).as_bytes().clone())
-        .filter(|bound| *bound > data_start)
-        .collect();
-    bounds.push(data_start.clone());
-    bounds.sort();
-    bounds.dedup();
-    let meta = RegionDescriptor {
-        id: RegionId::META.0,
-        start: GlobalKey::namespace_start(NamespaceId::META),
-        end: data_start,
-        generation: 1,
-        ..Default::default()
-    };
-    let ends = bounds.iter().skip(1).cloned().chain([Bytes::new()]);
-    let data = bounds.iter().zip(ends).enumerate();
-    let data = data.map(|(at, (start, end))| RegionDescriptor {
-        id: RegionId::META.0 + 1 + at as u64,
-        start: start.clone(),
+/// The initial regions: the meta region, and one for all data.
+fn first_regions() -> Vec<RegionDescriptor> {
+    let [meta, data] = [NamespaceId::META, NamespaceId::DEFAULT].map(GlobalKey::namespace_start);
+    let region = |id: RegionId, start, end| RegionDescriptor {
+        id: id.0,
+        start,
         end,
         generation: 1,
         ..Default::default()
-    });
-    std::iter::once(meta).chain(data).collect()
+    };
+    vec![
+        region(RegionId::META, meta, data.clone()),
+        region(RegionId::FIRST_DATA, data, Bytes::new()),
+    ]
 }

@@ -6,19 +6,18 @@
 
 use super::incarnations::continues;
 use super::roster;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
-use rdb_proto::{OLDEST_WIRE_MINOR, WIRE_MAJOR};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 /// The data that a store reports about itself in a handshake.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
-    /// Major wire version.
-    pub wire_major: u32,
-    /// Minor wire version.
-    pub wire_minor: u32,
+    /// See [`WIRE_VERSION`].
+    pub wire_version: u32,
     /// The store's id, disk UUID and address.
     pub member: Member,
     /// The ids in the store's `--peer` list, including its own.
@@ -111,25 +110,15 @@ pub enum Verdict {
     Outdated(Error),
 }
 
-impl Verdict {
-    /// Refuses to work with a store of an unsupported release. What such a store proves about this one still counts,
-    /// for example that its disk was wiped.
-    pub(super) fn unless_too_old(self, them: &HandshakeInfo) -> Verdict {
-        use Verdict::{Adopt, Agree, Member, Promise, Refuse, Wait};
-        match (self, check_release(them.member.store_id, them.wire_minor)) {
-            (Member | Wait | Agree | Promise(_) | Adopt(..), Err(error)) => Refuse(error),
-            (verdict, _) => verdict,
-        }
-    }
-}
-
-/// Fails if a store is too old to run beside this one.
-pub(crate) fn check_release(store: u32, wire_minor: u32) -> Result<(), Error> {
-    if wire_minor >= OLDEST_WIRE_MINOR {
-        return Ok(());
-    }
+/// Fails unless a store speaks this store's wire version.
+pub(crate) fn check_wire_version(store: &str, version: u32) -> Result<(), Error> {
+    let (age, remedy) = match version.cmp(&WIRE_VERSION) {
+        Ordering::Equal => return Ok(()),
+        Ordering::Less => ("an older", "upgrade it"),
+        Ordering::Greater => ("a newer", "upgrade all stores together"),
+    };
     Err(refused(format!(
-        "store {store} runs a release before 0.3.0 (wire version {WIRE_MAJOR}.{wire_minor}), which cannot run beside one after 0.4.0: upgrade every store to 0.4.0 first, or stop all stores and upgrade them together"
+        "{store} runs {age} release (wire version {version}, not {WIRE_VERSION}), so it is refused: {remedy}"
     )))
 }
 
@@ -140,28 +129,8 @@ pub(super) fn refused(message: String) -> Error {
 /// Decides how `me` treats `them`.
 pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
-    if me.wire_major != them.wire_major {
-        return Verdict::Refuse(refused(format!(
-            "store {theirs} speaks wire version {}, store {mine} speaks {}: upgrade the older one",
-            them.wire_major, me.wire_major
-        )));
-    }
-    if them.wire_minor < rdb_proto::WIRE_MINOR_DECLARED_EVENTS
-        && me.bootstrap.iter().flat_map(|it| &it.namespaces).any(|it| it.keyspace_events != 0)
-    {
-        return Verdict::Refuse(refused(format!(
-            "store {theirs} is too old for a cluster that was created with declared keyspace_events: upgrade it"
-        )));
-    }
-    let has_bounds = |it: &rdb_proto::raft::DeclaredNamespace| {
-        rdb_proto::policies::Bounds::of(it.policies.as_ref()) != Default::default()
-    };
-    if them.wire_minor < rdb_proto::WIRE_MINOR_BOUNDS
-        && me.bootstrap.iter().flat_map(|it| &it.namespaces).any(has_bounds)
-    {
-        return Verdict::Refuse(refused(format!(
-            "store {theirs} is too old for a cluster that was created with a declared max_staleness or max_unreplicated: upgrade it"
-        )));
+    if let Err(error) = check_wire_version(&format!("store {theirs}"), them.wire_version) {
+        return Verdict::Refuse(error);
     }
     if mine == theirs {
         return Verdict::Refuse(refused(format!(
@@ -347,7 +316,7 @@ mod tests {
     /// An initial member of the peer list 1, 2, 3. `promised` is a disk of store 1.
     fn initial_member(id: u32, uuid: &str, promised: Option<&str>) -> HandshakeInfo {
         HandshakeInfo {
-            wire_major: 1,
+            wire_version: WIRE_VERSION,
             member: member(id, uuid),
             peers: BTreeSet::from([1, 2, 3]),
             promised: promised.map(|uuid| member(1, uuid)),
@@ -524,7 +493,7 @@ mod tests {
             (in_cluster(2, "u2", bootstrap_config("b", &[(2, "u2")])), "belongs to cluster b"),
             (initial_member(9, "u9", None), "not a member"),
             (initial_member(1, "u1", None), "both ends"),
-            (HandshakeInfo { wire_major: 2, ..initial_member(2, "u2", None) }, "wire version"),
+            (HandshakeInfo { wire_version: 1, ..initial_member(2, "u2", None) }, "wire version"),
         ];
         for (them, part) in cases {
             refuses(validate(&mine, &them, End::Called), &[part]);

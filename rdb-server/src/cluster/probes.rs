@@ -1,6 +1,6 @@
 //! Sends the probes that find the original of a copy ([`copies`]) and the rival of a recovery ([`recoveries`]).
 //!
-//! A probe is a `Hello` to store 0. Members since release 0.3.0 answer it with their half of the handshake, and record
+//! A probe is a `Hello` to store 0. Members answer it with their half of the handshake, and record
 //! nothing about the caller.
 
 use super::handshake::refused;

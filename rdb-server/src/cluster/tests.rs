@@ -296,33 +296,23 @@ fn copies_that_have_met_neither_stop_an_original_nor_change_its_records() {
 }
 
 #[test]
-fn a_release_before_0_3_0_is_refused_at_both_ends() {
+fn another_wire_version_is_refused_at_both_ends() {
     let ([first, second, _], new) = (cluster(), [store(1, "u1"), store(2, "u2")]);
-    for (me, old) in [(&first, &second), (&new[0], &new[1]), (&new[1], &new[0]), (&new[0], &second)]
+    for (me, other) in
+        [(&first, &second), (&new[0], &new[1]), (&new[1], &new[0]), (&new[0], &second)]
     {
-        let mut hello = old.hello(me.me);
-        let mut reply = old.accept(&me.hello(old.me)).unwrap().reply;
-        (hello.wire_minor, reply.wire_minor) = (6, 6);
-        for result in [me.accept(&hello).map(drop), me.check_reply(old.me, &reply)] {
-            let error = result.unwrap_err();
-            assert_eq!(error.reason, Reason::Refused);
-            for part in ["wire version 1.6", "to 0.4.0 first", "upgrade them together"] {
-                assert!(error.message.contains(part), "{error}");
+        for (version, text) in
+            [(WIRE_VERSION - 1, "an older release"), (WIRE_VERSION + 1, "a newer release")]
+        {
+            let mut hello = other.hello(me.me);
+            let mut reply = other.accept(&me.hello(other.me)).unwrap().reply;
+            (hello.wire_version, reply.wire_version) = (version, version);
+            for result in [me.accept(&hello).map(drop), me.check_reply(other.me, &reply)] {
+                let error = result.unwrap_err();
+                assert_eq!(error.reason, Reason::Refused);
+                assert!(error.message.contains(text), "{error}");
             }
         }
     }
     assert!(new.iter().all(|it| matches!(it.next_step(), Ok(Step::Ask { .. }))));
-
-    let mut hello = second.hello(first.me);
-    hello.wire_minor = 7;
-    assert!(first.accept(&hello).unwrap().served);
-}
-
-#[test]
-fn a_refused_release_still_stops_a_wiped_disk() {
-    let ([old, ..], wiped) = (cluster(), store(2, "wiped"));
-    let mut hello = old.hello(wiped.me);
-    hello.wire_minor = 6;
-    assert!(wiped.accept(&hello).is_err());
-    assert!(wiped.next_step().unwrap_err().message.contains("is new or was wiped"));
 }

@@ -2,8 +2,8 @@
 
 use super::{Cluster, End, HandshakeInfo, copies, foreign, roster};
 use futures::future::BoxFuture;
-use rdb_proto::raft::{Hello, HelloReply, Member, Start};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
+use rdb_proto::WIRE_VERSION;
+use rdb_proto::raft::{Hello, HelloReply, Member};
 use rdb_raft::transport::{Greeting, Handshake};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
@@ -20,8 +20,7 @@ fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
 impl From<&Hello> for HandshakeInfo {
     fn from(hello: &Hello) -> HandshakeInfo {
         HandshakeInfo {
-            wire_major: hello.wire_major,
-            wire_minor: hello.wire_minor,
+            wire_version: hello.wire_version,
             member: hello.from.clone().unwrap_or_default(),
             peers: peers_of_wire(&hello.peers),
             promised: hello.promised.clone(),
@@ -37,8 +36,7 @@ impl From<&Hello> for HandshakeInfo {
 impl From<&HelloReply> for HandshakeInfo {
     fn from(reply: &HelloReply) -> HandshakeInfo {
         HandshakeInfo {
-            wire_major: reply.wire_major,
-            wire_minor: reply.wire_minor,
+            wire_version: reply.wire_version,
             member: reply.me.clone().unwrap_or_default(),
             peers: peers_of_wire(&reply.peers),
             promised: reply.promised.clone(),
@@ -55,8 +53,7 @@ impl Cluster {
     pub(super) fn hello_to(&self, to: u32) -> Hello {
         let own_handshake = self.handshake_for(to);
         Hello {
-            wire_major: WIRE_MAJOR,
-            wire_minor: WIRE_MINOR,
+            wire_version: WIRE_VERSION,
             cluster_id: own_handshake.cluster_id(),
             from: Some(own_handshake.member),
             to_store: to,
@@ -74,8 +71,7 @@ impl Cluster {
     fn reply_to(&self, caller: u32) -> HelloReply {
         let own_handshake = self.handshake_for(caller);
         HelloReply {
-            wire_major: WIRE_MAJOR,
-            wire_minor: WIRE_MINOR,
+            wire_version: WIRE_VERSION,
             cluster_id: own_handshake.cluster_id(),
             me: Some(own_handshake.member),
             peers: peers_to_wire(&own_handshake.peers),
@@ -148,12 +144,7 @@ impl Handshake for Cluster {
             if let Some(original) = original {
                 let Member { store_id: store, address, .. } = them.member;
                 tracing::warn!(store, address, "rejected a copy of a running store");
-                // Releases up to 0.3.0 ignore `original`, but stop when they lack the start that was seen.
-                let seen = Some(Start {
-                    count: them.incarnations.count.saturating_add(1),
-                    incarnation: 0,
-                });
-                let reply = HelloReply { original: Some(original), seen, ..self.reply_to(store) };
+                let reply = HelloReply { original: Some(original), ..self.reply_to(store) };
                 return Ok(Greeting { served: false, reply });
             }
             roster.and_then(|()| self.accept(hello))

@@ -57,7 +57,7 @@ pub struct Cli {
     /// Address at which clients and other stores reach this store [default: --addr]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
     pub advertise_addr: Option<String>,
-    /// Rack or availability zone; replicas are spread over zones once placement is enabled
+    /// Rack or availability zone; replicas are spread over zones
     #[arg(long, value_name = "NAME", help_heading = "Store")]
     pub zone: Option<String>,
     /// Data directory, created if missing [default: ./data]
@@ -100,9 +100,6 @@ pub struct Cli {
     /// or replace the same cluster. After --recover on a copy, name the original cluster to run a clone
     #[arg(long, value_name = "CLUSTER_ID,...", help_heading = "Cluster")]
     pub separate_from: Option<String>,
-    /// For tests: split the keyspace at this key during bootstrap (repeatable)
-    #[arg(long, value_name = "NAMESPACE_ID/KEY", hide = true)]
-    pub bootstrap_split: Vec<String>,
 
     /// Declare a namespace's mode, strong or eventual (repeatable)
     #[arg(long, value_name = "NAME=MODE", help_heading = "Consistency")]

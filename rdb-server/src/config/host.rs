@@ -2,7 +2,7 @@
 //!
 //! Only the value that wins is resolved, so a flag can override a name that does not exist here.
 //!
-//! Invariant: a store never moves to a new data directory while its data is where release 0.1.0
+//! Invariant: a store never starts on a new data directory while its data is where release 0.1.0
 //! would look, which took every path literally and relative to the working directory.
 
 use std::io;
@@ -167,30 +167,20 @@ fn advertise(builder: &mut Builder, name: Option<String>, host: &dyn Host) {
 }
 
 /// The data directory to use.
-fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> {
+fn data_dir(builder: &Builder, host: &dyn Host) -> Result<PathBuf, Problem> {
     let (configured, id) = (builder.config.store.data_dir.clone(), builder.config.store.id);
     let resolved = resolve_path(&configured, &builder.origin(DATA_DIR), host);
     if resolved.as_ref() == Ok(&configured) {
         return resolved;
     }
-    let Some(literal) = host.find_store(&configured, id) else {
-        return resolved;
-    };
-    let shown = literal.display();
-    match resolved.ok().and_then(|resolved| host.find_store(&resolved, id)) {
-        Some(other) if other == literal => {}
-        Some(other) => {
-            return Err(Problem::Inconsistent(format!(
-                "{configured:?} is ambiguous: both {shown} and {} hold data of store {id}; write the absolute path of the right one",
-                other.display()
-            )));
-        }
-        None => builder.warnings.push(format!(
-            "{DATA_DIR} {configured:?} is taken relative to the working directory, because {shown} holds \
-             this store's data: write that absolute path, so that a start from elsewhere finds it"
-        )),
+    let found = resolved.as_ref().ok().and_then(|resolved| host.find_store(resolved, id));
+    match host.find_store(&configured, id).filter(|literal| Some(literal) != found.as_ref()) {
+        None => resolved,
+        Some(literal) => Err(Problem::Inconsistent(format!(
+            "{configured:?} does not stand for {}, which holds data of this store: write the absolute path of the right directory",
+            literal.display()
+        ))),
     }
-    Ok(literal)
 }
 
 /// Resolves a path: `~` is the home directory, and a relative path in a file is relative to that file's directory.

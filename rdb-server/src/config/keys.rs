@@ -177,7 +177,6 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(cluster.replace, Restart, |v: &Value| store_id(v).map(Some), optional_bare),
     key!(cluster.non_voting, Restart, Value::boolean, bare),
     key!(cluster.separate_from, Restart, Value::cluster_ids, list),
-    key!(cluster.bootstrap_split, Restart, Value::split_keys, list),
     key!(consistency.default_mode, Restart, mode, text),
     key!(consistency.quorum_timeout, Live, |v: &Value| v.duration(MS..=HOUR), duration),
     key!(consistency.request_timeout, Live, |v: &Value| v.duration(MS..=HOUR), duration),

@@ -58,8 +58,7 @@ pub use reload::KeyChange;
 pub use schema::{
     AUTO_STORE_ID, AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind,
     HttpConfig, LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, PlacementConfig,
-    RaftConfig, Rebuild, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig,
-    TlsConfig,
+    RaftConfig, Rebuild, RespConfig, SlowlogConfig, StorageConfig, StoreConfig, TlsConfig,
 };
 pub use secret::Secret;
 pub(crate) use value::parse_log_level;

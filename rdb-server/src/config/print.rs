@@ -49,8 +49,6 @@ impl Config {
                 let setting = format!("{name} = {value}");
                 Some(format!("{setting:<39} # {}", origins.describe(path)))
             }
-            // Only tests set it.
-            None if name == "bootstrap_split" => None,
             None => Some(format!("# {name} is not set")),
         })
     }

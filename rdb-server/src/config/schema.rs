@@ -103,17 +103,6 @@ pub struct ClusterConfig {
     pub non_voting: bool,
     /// Ids of other clusters that still list this store's id and address. Their handshakes do not stop this store.
     pub separate_from: Vec<String>,
-    /// For tests: the keys at which bootstrap splits the keyspace into regions.
-    pub bootstrap_split: Vec<SplitKey>,
-}
-
-/// A point in the global keyspace, written `NAMESPACE_ID/KEY`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SplitKey {
-    /// The numeric id of the namespace.
-    pub namespace_id: u32,
-    /// The first user key of the right half; empty for the start of the namespace.
-    pub key: Vec<u8>,
 }
 
 /// `[consistency]`
@@ -489,7 +478,6 @@ impl Default for ClusterConfig {
             replace_lost: false,
             non_voting: false,
             separate_from: Vec::new(),
-            bootstrap_split: Vec::new(),
         }
     }
 }
@@ -571,18 +559,6 @@ impl Default for LogConfig {
     }
 }
 
-impl SplitKey {
-    /// Reads `NAMESPACE_ID/KEY`; the key is what follows the first slash, byte for byte.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        let (id, key) = text.split_once('/')?;
-        if !id.bytes().all(|byte| byte.is_ascii_digit()) {
-            return None;
-        }
-        Some(Self { namespace_id: id.parse().ok()?, key: key.as_bytes().to_vec() })
-    }
-}
-
 impl EngineKind {
     /// The engine that is spelled `text`, if there is one.
     #[must_use]
@@ -620,12 +596,6 @@ impl LogFormat {
             "json" => Some(Self::Json),
             _ => None,
         }
-    }
-}
-
-impl fmt::Display for SplitKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace_id, String::from_utf8_lossy(&self.key))
     }
 }
 

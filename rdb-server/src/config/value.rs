@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::error::Problem;
-use super::schema::SplitKey;
 use rdb_runtime::units::{ByteSize, show_duration, try_parse_duration};
 
 const DURATION: &str = r#"a duration ("500ms", "1.5s", "1h30m", "7d")"#;
@@ -18,7 +17,6 @@ const SIZE: &str = r#"a size ("4KiB", "1MiB", or a plain number of bytes)"#;
 const SOCKET_ADDR: &str =
     r#"a host and a port ("localhost:50051", or "0.0.0.0:50051" for all interfaces)"#;
 const HOST_PORT: &str = r#"a host and a port ("db1.example:50051")"#;
-const SPLIT_KEY: &str = r#"a split key ("NAMESPACE_ID/KEY")"#;
 const LOG_LEVEL: &str =
     "a log level (off, error, warn, info, debug, trace; or target=level after commas)";
 
@@ -299,29 +297,6 @@ impl Value {
     pub(crate) fn log_level(&self) -> ParseResult<String> {
         let text = self.as_text(LOG_LEVEL)?;
         parse_log_level(text).ok_or_else(|| bad(text, LOG_LEVEL))
-    }
-
-    /// Distinct split keys: an array, or text that separates them by commas.
-    pub(crate) fn split_keys(&self) -> ParseResult<Vec<SplitKey>> {
-        const EXPECTED: &str = r#"an array of split keys (["NAMESPACE_ID/KEY"])"#;
-        let texts: Vec<&str> = match self {
-            Self::Bare(text) => text.split(',').collect(),
-            Self::List(items) => {
-                items.iter().map(|item| item.as_text(SPLIT_KEY)).collect::<ParseResult<_>>()?
-            }
-            Self::Text(_) | Self::Integer(_) | Self::Boolean(_) | Self::Other(_) => {
-                return Err(self.wrong_type(EXPECTED));
-            }
-        };
-        let mut splits = Vec::with_capacity(texts.len());
-        for text in texts {
-            let split = SplitKey::parse(text).ok_or_else(|| bad(text, SPLIT_KEY))?;
-            if splits.contains(&split) {
-                return Err(bad(text, "a new split key (it is in the list already)"));
-            }
-            splits.push(split);
-        }
-        Ok(splits)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The ports of a store that is waiting for its id. They answer probes, notice members that dial them, and reject everything else as not ready.
+//! The ports of a store that is waiting for its id, or for the upgrade of its cluster. They answer probes, notice members that dial them, and reject everything else as not ready.
 
 use super::grpc::Reply;
 use super::http::Remote;
@@ -8,6 +8,7 @@ use axum::extract::ConnectInfo;
 use axum::http::StatusCode;
 use axum::routing::get;
 use futures::future::BoxFuture;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::join_server::{Join, JoinServer};
 use rdb_proto::raft::{Hello, HelloReply, JoinReply, JoinRequest, peer_request, peer_response};
 use rdb_raft::transport::tcp::{Incoming, Listen, PeerService, TcpOptions, check_plaintext_store};
@@ -30,9 +31,14 @@ use tonic::{Request, Response};
 const MAX_CONNECTIONS: usize = 1024;
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-fn not_ready() -> Error {
-    Error::new(Reason::NotReady, "this store belongs to no cluster yet: see its log or /readyz")
-        .outcome(Outcome::NotApplied)
+fn not_ready(progress: &watch::Receiver<Progress>) -> Error {
+    let text = match progress.borrow().upgrading {
+        Some(_) => {
+            "this store runs a new release, and waits until all stores are restarted with it: see its log or /readyz"
+        }
+        None => "this store belongs to no cluster yet: see its log or /readyz",
+    };
+    Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied)
 }
 
 /// Decides which callers may be stores.
@@ -63,11 +69,17 @@ struct Probes {
 #[tonic::async_trait]
 impl Join for Probes {
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
+        let mut reply = JoinReply { wire_version: WIRE_VERSION, ..JoinReply::default() };
         let checked = self.trust.check(request.extensions().get());
-        let candidate =
-            checked.and_then(|()| self.progress.borrow().candidate.clone().ok_or_else(not_ready));
-        let error = candidate.as_ref().err().map(Error::to_wire);
-        Ok(Response::new(JoinReply { candidate: candidate.ok(), error, ..JoinReply::default() }))
+        if checked.is_ok() {
+            Progress { candidate: reply.candidate, upgrading: reply.upgrading, .. } =
+                self.progress.borrow().clone();
+        }
+        if reply.candidate.is_none() {
+            reply.error =
+                Some(checked.err().unwrap_or_else(|| not_ready(&self.progress)).to_wire());
+        }
+        Ok(Response::new(reply))
     }
 }
 
@@ -81,7 +93,7 @@ impl Handshake for Stranger {
             *self.0.borrow().dialled_at.lock() = Some(Instant::now());
         }
         // After a transient error, the caller would not try the member's other addresses.
-        Err(Error { reason: Reason::Refused, ..not_ready() })
+        Err(Error { reason: Reason::Refused, ..not_ready(&self.0) })
     }
 
     fn hello(&self, _: StoreId) -> Hello {
@@ -122,11 +134,12 @@ pub async fn serve_grpc<L: Listen>(
         TcpOptions { require_certificate: trust.has_tls, is_insecure, ..TcpOptions::default() };
     let stranger = Arc::new(Stranger(progress.clone()));
     let peers = PeerService::new(stranger.clone(), stranger, &options);
-    let probes = JoinServer::new(Probes { progress, trust });
+    let probes = JoinServer::new(Probes { progress: progress.clone(), trust });
     let routes =
         Routes::new(probes.max_decoding_message_size(MAX_REQUEST_BYTES)).into_axum_router();
-    let routes =
-        routes.fallback(async || not_ready().to_status(true).into_http::<tonic::body::Body>());
+    let routes = routes.fallback(async move || {
+        not_ready(&progress).to_status(true).into_http::<tonic::body::Body>()
+    });
     let incoming = Incoming::new(listener, Permits::new(MAX_CONNECTIONS))
         .with_tls(tls)
         .with_frames(&peers, &Tasks::system());
@@ -140,6 +153,7 @@ pub async fn serve_grpc<L: Listen>(
 
 /// The routes of the HTTP port. The store knows no tokens yet, so only its own host sees why it waits.
 pub(crate) fn http_routes(progress: watch::Receiver<Progress>, is_insecure: bool) -> Router {
+    let waiting = progress.clone();
     let readyz = async move |ConnectInfo(remote): ConnectInfo<Remote>| {
         let why = match is_insecure || remote.origin.is_loopback() {
             true => progress.borrow().why.clone(),
@@ -150,5 +164,5 @@ pub(crate) fn http_routes(progress: watch::Receiver<Progress>, is_insecure: bool
     Router::new()
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(readyz))
-        .fallback(async || super::http::Problem::rejected(not_ready()))
+        .fallback(async move || super::http::Problem::rejected(not_ready(&waiting)))
 }

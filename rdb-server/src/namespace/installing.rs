@@ -5,6 +5,7 @@
 use super::Namespaces;
 use crate::region::Region;
 use rdb_proto::raft::{self, NamespaceRow, command};
+use rdb_region::placement::own_region;
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, Reason, RegionId};
 use std::time::Duration;
@@ -14,13 +15,12 @@ use tokio::time::Instant;
 const REMOTE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Namespaces {
-    /// Installs a new namespace in those of its regions that this store holds. Otherwise its first write does.
+    /// Installs a new namespace in its region, if this store holds that. Otherwise its first write does.
     pub(super) async fn install(&self, row: &NamespaceRow, deadline: Instant) {
-        let regions = self.tables().own_regions(row).into_iter();
-        for region in regions.filter_map(|id| self.regions.get(id)) {
-            if let Err(error) = region.install(row, deadline).await {
-                tracing::warn!(namespace = %row.name, region = region.id().0, %error, "could not install the namespace in the region yet");
-            }
+        if let Some(region) = self.regions.get(own_region(row))
+            && let Err(error) = region.install(row, deadline).await
+        {
+            tracing::warn!(namespace = %row.name, region = region.id().0, %error, "could not install the namespace in the region yet");
         }
     }
 
@@ -32,7 +32,7 @@ impl Namespaces {
     ) -> Result<(), Error> {
         let result = self.finish_deletion(row, deadline).await;
         let until = deadline.min(Instant::now() + REMOTE_DROP_TIMEOUT);
-        while result.is_err() && self.tables().placement().is_some() && Instant::now() < until {
+        while result.is_err() && Instant::now() < until {
             let index = self.applied_index();
             let tables = self.tables();
             if tables.namespaces.get(&NamespaceId(row.id)).is_some_and(|row| row.last_epoch != 0) {
@@ -48,24 +48,20 @@ impl Namespaces {
         let namespace = NamespaceId(row.id);
         // A region that never installed the namespace has no epoch for it.
         let mut last_epoch = row.first_epoch;
-        for id in self.tables().own_regions(row) {
-            let region = self.regions.require(id)?;
-            if region.dropped_in(namespace).is_none() {
-                let drop = raft::DropNamespace { namespace_id: row.id };
-                region.propose(command::Kind::DropNamespace(drop), deadline).await?;
-            }
-            let epoch = region.dropped_in(namespace).ok_or_else(|| {
-                let text = format!("region {id} has not dropped it on this store");
-                Error::new(Reason::NotReady, text)
-            })?;
-            last_epoch = epoch.0.max(last_epoch);
-            let tables = self.tables();
-            if tables
-                .pending_child(row)
-                .is_some_and(|child| region.has_split(NamespaceId(child.id)))
-            {
-                return Err(Error::new(Reason::NotReady, "the map has yet to record a split"));
-            }
+        let id = own_region(row);
+        let region = self.regions.require(id)?;
+        if region.dropped_in(namespace).is_none() {
+            let drop = raft::DropNamespace { namespace_id: row.id };
+            region.propose(command::Kind::DropNamespace(drop), deadline).await?;
+        }
+        let epoch = region.dropped_in(namespace).ok_or_else(|| {
+            let text = format!("region {id} has not dropped it on this store");
+            Error::new(Reason::NotReady, text)
+        })?;
+        last_epoch = epoch.0.max(last_epoch);
+        let tables = self.tables();
+        if tables.pending_child(row).is_some_and(|child| region.has_split(NamespaceId(child.id))) {
+            return Err(Error::new(Reason::NotReady, "the map has yet to record a split"));
         }
         let settle = raft::SettleDeletion { namespace_id: row.id, last_epoch };
         self.change(command::Kind::SettleDeletion(settle), deadline).await.map(drop)

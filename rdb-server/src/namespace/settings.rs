@@ -1,7 +1,6 @@
 //! Changes the settings of a namespace: policies, quotas, notifications and functions.
 
 use super::Namespaces;
-use rdb_proto::policies::POLICIES;
 use rdb_proto::raft::{self, NamespaceRow, command};
 use rdb_region::meta;
 use rdb_runtime::error::{Error, Outcome};
@@ -9,25 +8,6 @@ use rdb_types::RegionId;
 use tokio::time::Instant;
 
 impl Namespaces {
-    /// Checks that every member knows the policies that are set in `wanted`, and those that are `named`.
-    pub(super) async fn require_policies(
-        &self,
-        wanted: NamespaceRow,
-        named: &[String],
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        for policy in POLICIES {
-            if let Some(wire_minor) = policy.wire_minor
-                && (policy.is_set(&wanted) || named.iter().any(|name| name == policy.name))
-            {
-                let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
-                tables
-                    .require_wire_minor(wire_minor, &format!("set the policy {}", policy.name))?;
-            }
-        }
-        Ok(())
-    }
-
     /// Changes the policies named in `only`, or all if it is empty. They are in effect on this
     /// store when the call returns, and on the others once they apply the change.
     ///
@@ -45,8 +25,6 @@ impl Namespaces {
             policies: Some(policies.clone()),
             only: only.to_vec(),
         };
-        let wanted = NamespaceRow { policies: Some(policies.clone()), ..Default::default() };
-        self.require_policies(wanted, only, deadline).await?;
         if !only.is_empty() {
             let tables = self.refresh(deadline).await.map_err(not_applied)?;
             let row = tables.namespace(&update.name);
@@ -61,7 +39,7 @@ impl Namespaces {
     /// Changes the given limits of a namespace, and its eviction policy.
     ///
     /// # Errors
-    /// The policy is unknown, protection forbids it, a store is too old, or the meta region rejects the change or lacks a quorum.
+    /// The policy is unknown, protection forbids it, or the meta region rejects the change or lacks a quorum.
     pub async fn set_quota(&self, request: raft::SetQuota, deadline: Instant) -> Result<(), Error> {
         self.refresh(deadline).await.map_err(not_applied)?;
         let evict = request.evict.unwrap_or_default();
@@ -74,20 +52,10 @@ impl Namespaces {
                 let text = "evict_order is unknown, or is given without one of the LRU policies";
                 return Err(not_applied(Error::invalid("evict_order", text)));
             }
-            let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
-            tables.require_wire_minor(
-                rdb_proto::WIRE_MINOR_EVICTION_ORDER,
-                "use an LFU or random policy",
-            )?;
         }
-        let quota = Some(raft::Quota { evict, ..Default::default() });
-        self.require_policies(NamespaceRow { quota, ..Default::default() }, &[], deadline).await?;
         // Apply decides, but a change that it would reject should not reach the log.
-        let (mut command, tables) = (raft::SetQuotaCommand::from(request), self.tables());
-        tables.check_quota(&command)?;
-        // An older replica would apply what the others reject.
-        command.respects_protection =
-            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PROTECTED_QUOTAS, "").is_ok();
+        let command = raft::SetQuotaCommand { respects_protection: true, ..request.into() };
+        self.tables().check_quota(&command)?;
         self.regions
             .require(RegionId::META)?
             .propose(command::Kind::SetQuota(command), deadline)
@@ -98,7 +66,7 @@ impl Namespaces {
     /// Selects the keyspace notifications of a namespace.
     ///
     /// # Errors
-    /// The classes are invalid, a store is too old, or the meta region rejects the change or lacks a quorum.
+    /// The classes are invalid, or the meta region rejects the change or lacks a quorum.
     pub async fn set_keyspace_events(
         &self,
         name: &str,
@@ -108,8 +76,6 @@ impl Namespaces {
         let rdb_types::keyspace::Classes(classes) = classes
             .parse()
             .map_err(|why: &str| not_applied(Error::invalid("keyspace_events", why)))?;
-        self.require_policies(NamespaceRow::default(), &["keyspace_events".into()], deadline)
-            .await?;
         let command = command::Kind::SetKeyspaceEvents(raft::SetKeyspaceEvents {
             namespace: name.to_owned(),
             classes,
@@ -120,14 +86,12 @@ impl Namespaces {
     /// Adds or removes libraries of Redis functions.
     ///
     /// # Errors
-    /// A store is too old, or the meta region rejects the change or lacks a quorum.
+    /// The meta region rejects the change or lacks a quorum.
     pub async fn change_libraries(
         &self,
         change: raft::ChangeLibraries,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let tables = self.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_FUNCTIONS, "store functions")?;
         self.regions
             .require(RegionId::META)?
             .propose(command::Kind::ChangeLibraries(change), deadline)

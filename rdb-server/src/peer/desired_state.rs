@@ -23,8 +23,6 @@ pub struct DesiredMode {
     pub attempt: u64,
     /// Stores that a switch to strong does not wait for. Writes that only they hold are quarantined.
     pub accept_missing: BTreeSet<StoreId>,
-    /// Whether every store can apply a seal during an unfinished anti-entropy sync.
-    pub may_seal_partial: bool,
 }
 
 /// The desired modes of all namespaces, and the store's turns to seal shards.

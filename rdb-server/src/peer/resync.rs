@@ -36,8 +36,8 @@ pub(crate) trait Topology: Send + Sync {
     /// cannot be applied.
     fn sources(&self, region: RegionId) -> Vec<StoreId>;
 
-    /// The bytes per second that a new replica may fetch. Only placement limits the rate.
-    fn move_rate(&self) -> Option<u64>;
+    /// The bytes per second that a new replica may fetch. 0: no limit.
+    fn move_rate(&self) -> u64;
 }
 
 /// Chooses the sources of a store's snapshots, and paces its new replicas.
@@ -65,7 +65,7 @@ impl Sources {
 
     /// The time that a new replica may take for this many bytes.
     fn time_for(&self, bytes: usize) -> Duration {
-        match self.topology.upgrade().and_then(|it| it.move_rate()) {
+        match self.topology.upgrade().map(|it| it.move_rate()) {
             None | Some(0) => Duration::ZERO,
             Some(rate) => Duration::from_secs_f64(bytes as f64 / rate as f64),
         }

@@ -127,10 +127,8 @@ impl Facts<'_> {
     /// Whether partial replicas take part in a seal. They must if a switch goes ahead without a store, because that may be
     /// the source of their sync.
     fn admits_partial(&self, is_present: impl Fn(&StoreId) -> bool) -> bool {
-        let DesiredMode { target, accept_missing, may_seal_partial, .. } = self.desired;
-        *may_seal_partial
-            && *target == Mode::Strong
-            && !accept_missing.intersection(&self.members.all).all(is_present)
+        let DesiredMode { target, accept_missing, .. } = self.desired;
+        *target == Mode::Strong && !accept_missing.intersection(&self.members.all).all(is_present)
     }
 
     /// Finds the writes that only optional participants hold.

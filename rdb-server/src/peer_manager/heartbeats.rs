@@ -1,6 +1,6 @@
 //! The heartbeats between stores: one message to each other store for all idle regions that this store leads.
 //!
-//! They begin once placement is enabled. Each message lists its regions in full, so a store that restarts, or a leader that
+//! Each message lists its regions in full, so a store that restarts, or a leader that
 //! wakes, only has to leave a region out. See [`rdb_raft::sleep`].
 //!
 //! Invariant: a heartbeat is built after the reply whose clock it echoes. A follower can therefore bound its age, however
@@ -46,16 +46,9 @@ impl EchoClock {
 }
 
 impl PeerManager {
-    /// Waits until placement is enabled, then sends heartbeats and wakes the replicas that miss theirs. Never returns
-    /// while the meta region is open.
+    /// Sends heartbeats, and wakes the replicas that miss theirs. Never returns while the meta region is open.
     pub(crate) async fn send_heartbeats(self: Arc<Self>) {
         let Some(meta) = self.peer(RegionId::META) else { return };
-        let mut applied = meta.cell().subscribe();
-        while !meta.cell().with(|it| it.meta.as_ref().is_some_and(|it| it.placement().is_some())) {
-            if applied.changed().await.is_err() {
-                return;
-            }
-        }
         let (started, origin) = (Instant::now(), tasks::random().random());
         self.echo_clock.get_or_init(|| EchoClock { started, origin });
         let mut rounds = tokio::time::interval(self.context.raft.store_heartbeat());

@@ -4,11 +4,9 @@ use super::{Answer, PeerManager};
 use crate::peer::Peer;
 use crate::peer::consensus::Opening;
 use rdb_proto::raft::{self, NamespaceRow, peer_request};
-use rdb_region::layout;
-use rdb_region::meta::MetaState;
+use rdb_region::meta::{MetaState, map};
 use rdb_runtime::error::Error;
 use rdb_runtime::watch;
-use rdb_storage::KeyRange;
 use rdb_types::{ClusterTag, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,42 +108,26 @@ impl PeerManager {
 
     /// Whether a local replica of the namespace's region has dropped it.
     pub fn has_dropped(&self, row: &NamespaceRow) -> bool {
-        let (peers, id) = (self.peers.load(), NamespaceId(row.id));
-        let has_dropped = |peer: &Arc<Peer>| peer.cell().with(|it| it.dropped.contains_key(&id));
-        match row.region_id {
-            0 => first_peers(&peers).any(has_dropped),
-            region => peers.get(&RegionId(region)).is_some_and(has_dropped),
-        }
+        let has_dropped =
+            |peer: Arc<Peer>| peer.cell().with(|it| it.dropped.contains_key(&NamespaceId(row.id)));
+        self.peer(map::own_region(row)).is_some_and(has_dropped)
     }
 
-    /// The local peers of data regions. Those of the bootstrap config come first, in the order of their ranges.
+    /// The local peers of data regions.
     pub fn data_peers(&self) -> Vec<Arc<Peer>> {
         self.peers.load().values().filter(|peer| peer.id() != RegionId::META).cloned().collect()
     }
 
-    /// The region of a namespace's first key. It follows a split that the local parent has applied.
+    /// The region of a namespace. It follows a split that the local parent has applied.
     pub(crate) fn region_of(&self, row: &NamespaceRow) -> RegionId {
-        let (peers, namespace) = (self.peers.load(), NamespaceId(row.id));
-        let first = rdb_types::GlobalKey::namespace_start(namespace);
-        let mapped = match row.region_id {
-            0 => first_peers(&peers).find(|peer| peer.covers(&first)),
-            region => peers.get(&RegionId(region)),
-        };
-        let child = mapped.and_then(|peer| child_of(peer, namespace));
-        let unopened = RegionId(row.region_id.max(RegionId::META.0 + 1));
-        child.or(mapped.map(|peer| peer.id())).unwrap_or(unopened)
+        region_in(&self.peers.load(), row)
     }
 
-    /// The peers that hold a range of one namespace's global keys, in key order, each with its part of the range. Returns
-    /// `None` if this store serves none or only some, as after a restart.
-    pub(crate) fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
+    /// The peer that serves a namespace, if this store has one.
+    pub(crate) fn peer_of(&self, namespace: NamespaceId) -> Option<Arc<Peer>> {
         let peers = self.peers.load();
-        if let Some(placed) = placed_peer(&peers, &range.start) {
-            return Some(vec![(placed?, range.clone())]);
-        }
-        let parts = layout::parts(first_peers(&peers).map(|peer| peer.descriptor()), range)?;
-        let held = first_peers(&peers).cloned().zip(parts);
-        Some(held.filter(|(_, part)| !part.is_empty()).collect())
+        let region = region_in(&peers, tables(&peers)?.row(namespace)?);
+        peers.get(&region).filter(|peer| !peer.is_retired()).cloned()
     }
 
     /// This store's peers of a namespace and of its shards, each with the id of its rows.
@@ -156,22 +138,11 @@ impl PeerManager {
             .get(&namespace)
             .into_iter()
             .flat_map(|it| tables.all_shards(it).skip(1));
-        let peers_of = |id| {
-            let peers = self.peers_of_range(&layout::global_range(id, &KeyRange::all()));
-            peers.into_iter().flatten().map(move |(peer, _)| (peer, id))
-        };
         [namespace]
             .into_iter()
             .chain(rows.map(|row| NamespaceId(row.id)))
-            .flat_map(peers_of)
+            .filter_map(|id| Some((self.peer_of(id)?, id)))
             .collect()
-    }
-
-    /// The peer that serves a global key.
-    pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
-        let peers = self.peers.load();
-        let first = || peers.values().find(|peer| peer.covers(global)).cloned();
-        placed_peer(&peers, global).unwrap_or_else(first)
     }
 
     /// Passes a request to the peer of its region.
@@ -190,8 +161,7 @@ impl PeerManager {
         }
         let is_vote =
             matches!(request, peer_request::Body::PreVote(_) | peer_request::Body::Vote(_));
-        let manager =
-            self.this.upgrade().filter(|_| is_vote && self.tables().placement().is_some());
+        let manager = self.this.upgrade().filter(|_| is_vote);
         Box::pin(async move {
             let manager = manager.ok_or_else(|| Error::moved(region))?;
             let mut changes = manager.subscribe();
@@ -209,24 +179,10 @@ fn tables(peers: &Peers) -> Option<Arc<MetaState>> {
     peers.get(&RegionId::META)?.cell().tables()
 }
 
-/// The data peers that are in the bootstrap config, whose ids follow the order of their ranges.
-fn first_peers(peers: &Peers) -> impl Iterator<Item = &Arc<Peer>> {
-    let data = peers.values().filter(|peer| peer.id() != RegionId::META);
-    data.take_while(|peer| peer.is_first_region())
-}
-
-fn child_of(peer: &Peer, namespace: NamespaceId) -> Option<RegionId> {
-    peer.cell().with(|summary| summary.splits.get(&namespace).map(|it| RegionId(it.child_id)))
-}
-
-/// `None` without placement. Otherwise the peer that serves the namespace of a global key, if this store has one.
-fn placed_peer(peers: &Peers, global: &[u8]) -> Option<Option<Arc<Peer>>> {
-    let namespace = NamespaceId(u32::from_be_bytes(*global.first_chunk()?));
-    let tables = tables(peers).filter(|tables| tables.placement().is_some())?;
-    let mapped = tables.row(namespace).and_then(|row| match row.region_id {
-        0 => first_peers(peers).next(),
-        region => peers.get(&RegionId(region)),
-    });
-    let peer = mapped.and_then(|it| child_of(it, namespace).map_or(Some(it), |id| peers.get(&id)));
-    Some(peer.filter(|peer| !peer.is_retired()).cloned())
+fn region_in(peers: &Peers, row: &NamespaceRow) -> RegionId {
+    let mapped = map::own_region(row);
+    let child = |peer: &Arc<Peer>| {
+        peer.cell().with(|it| Some(it.splits.get(&NamespaceId(row.id))?.child_id))
+    };
+    peers.get(&mapped).and_then(child).map_or(mapped, RegionId)
 }

@@ -9,18 +9,15 @@
 //! shows its region as of that instant. A hold that expired or missed a new leader can therefore only fail the confirmation.
 
 use super::route::deleted;
-use super::{Part, Region, Regions};
+use super::{Region, Regions};
 use crate::peer::strong::hold::{Holder, MAX_HOLD};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use rand::Rng;
-use rdb_proto::kv;
 use rdb_proto::raft::{HoldWrites, NamespaceRow, peer_request};
 use rdb_raft::transport::Lane;
-use rdb_region::layout;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,27 +40,6 @@ impl Cut {
         Ok(Cut(regions.into_iter().map(position).collect()))
     }
 
-    /// The positions of a scan's regions, if all are strong. The parts have passed their barriers. Take the view next.
-    pub(crate) fn of_parts(parts: &[Part]) -> Option<Cut> {
-        let position = |part: &Part| {
-            let is_strong = part.receipt.mode() == kv::Mode::Strong;
-            is_strong
-                .then(|| (Region { peer: part.peer.clone() }, part.peer.cell().applied_index()))
-        };
-        parts.iter().map(position).collect::<Option<_>>().map(Cut)
-    }
-
-    /// The leaders of the regions, as far as this store knows them.
-    pub(crate) fn leaders(&self) -> Leaders {
-        let mut leaders = Leaders::new();
-        for (region, _) in &self.0 {
-            if let Some(leader) = region.leader() {
-                leaders.entry(leader).or_default().push(region.id());
-            }
-        }
-        leaders
-    }
-
     /// Whether no region has committed anything beyond its position.
     pub(crate) async fn confirm(&self, deadline: Instant) -> Result<bool, Error> {
         let commits = self.0.iter().map(|(region, _)| region.peer.barrier(deadline));
@@ -79,11 +55,6 @@ impl Cut {
 }
 
 impl Region {
-    /// The part of a range of global keys that is in this region.
-    pub(crate) fn part_of(&self, range: &KeyRange) -> KeyRange {
-        layout::intersect(self.peer.descriptor(), range)
-    }
-
     /// Checks that the replica has neither handed a namespace over nor dropped it.
     pub(crate) fn check_still_holds(&self, row: &NamespaceRow) -> Result<(), Error> {
         self.peer.check_holds(NamespaceId(row.id))?;
@@ -100,11 +71,6 @@ pub(crate) struct WriteHold {
 }
 
 impl Regions {
-    /// This store's replicas of a namespace's regions, in key order.
-    pub(crate) fn holding(&self, row: &NamespaceRow) -> Result<Vec<Region>, Error> {
-        self.of_namespace(row).ok_or_else(|| self.missing(row))
-    }
-
     /// Pauses the proposals of these leaders, as far as they respond, and waits for those in flight.
     pub(crate) async fn hold_writes(&self, leaders: Leaders) -> WriteHold {
         let id = tasks::random().next_u64();

@@ -1,10 +1,7 @@
 //! Keeps the guarantee of a session whose token names a shard that has merged, or another shard of slots.
 //!
-//! `rdb-client` 0.3.0 keeps sending such a token for that shard's keys, whatever it writes or reads there afterwards. It repeats
-//! a get with the token of the region that answered, so a get needs only to reach that region.
-//!
-//! Clients up to 0.4.0 do not know slots, and send the token of the shard that responded last. A later one sends that of the
-//! key's shard, and for a range a list of tokens.
+//! A client sends a merged shard's token until its first response from that range. An HTTP or gRPC client that keeps a single
+//! token sends that of the shard that responded last.
 //!
 //! Invariant: such a read sees every write that its session could have seen, or fails.
 

@@ -1,4 +1,4 @@
-//! Reads a range in pages, from one storage snapshot of all regions that hold it.
+//! Reads a range in pages, from one storage snapshot.
 //!
 //! # Invariants
 //!
@@ -26,7 +26,6 @@ use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::collection::Kind;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
-use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -131,17 +130,13 @@ impl Part {
     }
 }
 
-/// Takes the snapshot that all of `parts` are read from.
-pub(super) fn take_view<'p>(
-    parts: impl Iterator<Item = &'p mut Part>,
-) -> Result<Arc<dyn View>, Error> {
-    let mut parts = parts.peekable();
-    let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
-    parts.try_for_each(|part| part.bind(&*view))?;
-    Ok(view)
-}
-
 impl Part {
+    /// Takes the snapshot that the part is read from.
+    pub(super) fn take_view(&mut self) -> Result<Arc<dyn View>, Error> {
+        let view = self.peer.snapshot();
+        self.bind(&*view).map(|()| view)
+    }
+
     /// Checks that the part can be read from a view that was just taken, and adopts that view's state.
     pub(super) fn bind(&mut self, view: &dyn View) -> Result<(), Error> {
         self.peer.check_holds(self.namespace).map_err(Error::without_outcome)?;
@@ -169,7 +164,7 @@ impl Part {
     }
 }
 
-/// The piece of a scan that lies in one region.
+/// A range of a namespace that its region has allowed to be read.
 pub(crate) struct Part {
     /// The region.
     pub(super) peer: Arc<Peer>,
@@ -219,8 +214,9 @@ impl Part {
 /// A scan in progress.
 pub(crate) struct ScanCursor {
     view: Arc<dyn View>,
-    parts: VecDeque<Part>,
-    /// The page of the first part that [`ScanCursor::read_inline`] left unfinished.
+    /// What is still to be read. `None` after the last page.
+    part: Option<Part>,
+    /// The page that [`ScanCursor::read_inline`] left unfinished.
     unfinished: Option<Page>,
     /// Entries that may still be sent.
     entries_left: usize,
@@ -282,11 +278,11 @@ impl Page {
 }
 
 impl ScanCursor {
-    /// Opens a cursor that reads `parts` in order, from one storage snapshot.
-    pub(crate) fn open(mut parts: Vec<Part>, shape: ScanShape) -> Result<ScanCursor, Error> {
+    /// Takes the snapshot that `part` is read from.
+    pub(crate) fn open(mut part: Part, shape: ScanShape) -> Result<ScanCursor, Error> {
         Ok(ScanCursor {
-            view: take_view(parts.iter_mut())?,
-            parts: parts.into(),
+            view: part.take_view()?,
+            part: Some(part),
             unfinished: None,
             entries_left: if shape.limit == 0 { usize::MAX } else { shape.limit },
             reverse: shape.reverse,
@@ -301,16 +297,12 @@ impl ScanCursor {
     /// Begins the scan within [`INLINE_BUDGET`]. Returns its only page if that finishes it. Otherwise
     /// [`ScanCursor::next`] continues from there.
     pub(crate) fn read_inline(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
-        // Each region has pages of its own.
-        if self.parts.len() > 1 {
-            return Ok(None);
-        }
-        let Some(part) = self.parts.pop_front() else { return Ok(None) };
+        let Some(part) = self.part.take() else { return Ok(None) };
         let mut page = Page::of(&part);
         let Some(range) = self.fill(&mut page, &part, INLINE_BUDGET)? else {
             return Ok(Some(page.into_response(&part)));
         };
-        self.parts.push_front(Part { range, ..part });
+        self.part = Some(Part { range, ..part });
         self.unfinished = Some(page);
         Ok(None)
     }
@@ -323,30 +315,19 @@ impl ScanCursor {
 
     /// The next page; `None` after the last. Blocks on disk I/O.
     pub(crate) fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
-        while let Some(part) = self.parts.pop_front() {
-            let mut page = self.unfinished.take().unwrap_or_else(|| Page::of(&part));
-            let remaining = match page.next_key {
-                // It was already full when it was read inline.
-                Some(_) => Some(part.range.clone()),
-                None => self.fill(&mut page, &part, PAGE_BUDGET)?,
-            };
-            self.entries_left -= page.entries.len();
-            self.defers_large_entry = false;
-            let has_results = !page.entries.is_empty() || page.hidden_version > 0;
-            let has_remaining = remaining.is_some();
-            let response = page.into_response(&part);
-            if self.entries_left == 0 {
-                self.parts.clear();
-            } else if let Some(range) = remaining {
-                self.parts.push_front(Part { range, ..part });
-            }
-            // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the
-            // reader is.
-            if has_results || self.parts.is_empty() || has_remaining {
-                return Ok(Some(response));
-            }
-        }
-        Ok(None)
+        let Some(part) = self.part.take() else { return Ok(None) };
+        let mut page = self.unfinished.take().unwrap_or_else(|| Page::of(&part));
+        let remaining = match page.next_key {
+            // It was already full when it was read inline.
+            Some(_) => Some(part.range.clone()),
+            None => self.fill(&mut page, &part, PAGE_BUDGET)?,
+        };
+        self.entries_left -= page.entries.len();
+        self.defers_large_entry = false;
+        // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the reader is.
+        let response = page.into_response(&part);
+        self.part = remaining.filter(|_| self.entries_left > 0).map(|range| Part { range, ..part });
+        Ok(Some(response))
     }
 
     /// Adds records to `page` until it is full or has used up `budget`. Returns the remaining range of the part, or

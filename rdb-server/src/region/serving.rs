@@ -16,23 +16,21 @@ use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
 impl Regions {
     /// The error for a namespace without an open replica on this store.
     pub(crate) fn missing(&self, row: &NamespaceRow) -> Error {
-        match self.manager.tables().placement() {
+        match self.manager.tables().cluster {
             Some(_) => Error::moved(self.region_of(row)),
             None => Error::joining().outcome(Outcome::NotApplied),
         }
     }
 
-    /// This store's replica of a namespace's first region, if it serves.
+    /// This store's replica of a namespace's region, if it serves.
     pub(crate) fn serving(&self, row: &NamespaceRow) -> Result<Region, Error> {
-        let first = self.of_namespace(row).and_then(|regions| regions.into_iter().next());
-        let region = first.ok_or_else(|| self.missing(row))?;
+        let region = self.holding(row)?;
         region.check_serving(row.region_id != 0).map(|()| region)
     }
 
     /// Records that another replica has served a read of a namespace, so that bounded reads here do not go back.
     pub(crate) fn note_read_elsewhere(&self, row: &NamespaceRow) {
-        let local =
-            self.of_namespace(row).into_iter().flatten().chain(self.get(self.region_of(row)));
+        let local = self.of_namespace(row).into_iter().chain(self.get(self.region_of(row)));
         local.for_each(|region| region.peer.note_read_elsewhere());
     }
 

@@ -4,11 +4,10 @@ mod copying;
 mod indexed;
 mod rows;
 
-use super::scan::{Part, take_view};
+use super::scan::Part;
 use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
-use rdb_proto::convert;
 use rdb_proto::kv::{self, Receipt};
 use rdb_proto::raft::WriteOp;
 use rdb_region::eventual::EventualState;
@@ -31,8 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub(crate) struct Snapshot {
     namespace: NamespaceId,
     view: Arc<dyn View>,
-    /// In key order, and never empty.
-    parts: Vec<Part>,
+    part: Part,
     budget: ReadBudget,
     /// See [`rdb_region::row_index::RowIndexes::generation`].
     index_generation: Option<u64>,
@@ -50,28 +48,20 @@ impl AsRef<ReadBudget> for Snapshot {
 pub(crate) type KeyMark = rdb_proto::raft::job::Mark;
 
 impl Snapshot {
-    /// Takes a snapshot of `parts`, which are in key order.
-    pub(crate) fn take(namespace: NamespaceId, mut parts: Vec<Part>) -> Result<Snapshot, Error> {
-        let index_generation = parts.first().and_then(|it| it.peer.row_indexes().generation());
-        let view = take_view(parts.iter_mut())?;
-        Ok(Snapshot { index_generation, ..Snapshot::of(namespace, view, parts) })
+    /// Takes a snapshot of a part.
+    pub(crate) fn take(namespace: NamespaceId, mut part: Part) -> Result<Snapshot, Error> {
+        let index_generation = part.peer.row_indexes().generation();
+        Ok(Snapshot { index_generation, ..Snapshot::of(namespace, part.take_view()?, part) })
     }
 
-    /// Takes one snapshot of several namespaces.
-    pub(crate) fn take_all(mut all: Vec<(NamespaceId, Vec<Part>)>) -> Result<Vec<Snapshot>, Error> {
-        let view = take_view(all.iter_mut().flat_map(|(_, parts)| parts))?;
-        let snapshot = |(namespace, parts)| Snapshot::of(namespace, view.clone(), parts);
-        Ok(all.into_iter().map(snapshot).collect())
-    }
-
-    fn of(namespace: NamespaceId, view: Arc<dyn View>, parts: Vec<Part>) -> Snapshot {
+    fn of(namespace: NamespaceId, view: Arc<dyn View>, part: Part) -> Snapshot {
         let (budget, dead_records) = Default::default();
-        Snapshot { namespace, view, parts, budget, index_generation: None, dead_records }
+        Snapshot { namespace, view, part, budget, index_generation: None, dead_records }
     }
 
-    /// The receipt of a read of `key`.
-    pub(crate) fn receipt(&self, key: &[u8]) -> Receipt {
-        let part = self.part(key).1;
+    /// The receipt of a read.
+    pub(crate) fn receipt(&self) -> Receipt {
+        let part = &self.part;
         let session = match part.receipt.mode() {
             kv::Mode::Strong => part.token.clone().at_revision(part.revision).encode(),
             _ => part.token.encode(),
@@ -81,93 +71,76 @@ impl Snapshot {
 
     /// The keys that the shard owns.
     pub(crate) fn bounds(&self) -> &Bounds {
-        &self.parts[0].bounds
+        &self.part.bounds
     }
 
     /// Makes the keys before the shard's start readable, and returns their range.
     pub(crate) fn reveal_strays(&mut self) -> KeyRange {
-        KeyRange::new(Bytes::new(), std::mem::take(&mut self.parts[0].bounds.start))
+        KeyRange::new(Bytes::new(), std::mem::take(&mut self.part.bounds.start))
     }
 
     /// Whether the namespace may have a collection.
     pub(crate) fn has_collections(&self) -> Result<bool, Error> {
-        self.parts.iter().try_fold(false, |found, part| {
-            let count =
-                state::collections(part.peer.descriptor(), self.namespace, self.view.as_ref());
-            Ok(part.peer.corruption().check(ReadKind::Record, count)? > 0 || found)
-        })
+        let count =
+            state::collections(self.part.peer.descriptor(), self.namespace, self.view.as_ref());
+        Ok(self.part.peer.corruption().check(ReadKind::Record, count)? > 0)
     }
 
-    /// Evaluates a transaction that writes nothing. Its keys must be in one region.
+    /// Evaluates a transaction that writes nothing.
     pub(crate) fn evaluate(&self, request: &kv::TxnRequest) -> Result<kv::TxnResponse, Error> {
-        if self.parts.len() > 1 {
-            return Err(txn::spans_regions());
-        }
         self.bounds().check_txn(request)?;
         let (response, _) = txn::evaluate(self, request, Commit::default())?;
-        Ok(kv::TxnResponse { receipt: Some(self.receipt(&[])), ..response })
+        Ok(kv::TxnResponse { receipt: Some(self.receipt()), ..response })
     }
 
-    /// Whether every region of the range is strong.
+    /// Whether the namespace is strong.
     pub(crate) fn is_strong(&self) -> bool {
-        self.parts.iter().all(|part| convert::mode(part.receipt.mode) == Some(Mode::Strong))
+        self.part.receipt.mode() == kv::Mode::Strong
     }
 
     /// Whether it was taken of a strong namespace without a barrier.
     pub(crate) fn may_lag(&self) -> bool {
-        self.is_strong() && self.parts.iter().any(|part| part.receipt.staleness_bound_ms > 0)
+        self.is_strong() && self.part.receipt.staleness_bound_ms > 0
     }
 
-    /// The epoch of the region that holds a key.
-    pub(crate) fn epoch(&self, key: &[u8]) -> u64 {
-        self.part(key).1.receipt.epoch
+    /// The namespace's epoch.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.part.receipt.epoch
     }
 
     /// The Unix time that decides whether a key's fields have expired.
     pub(crate) fn time_ms(&self, key: &[u8]) -> u64 {
-        let part = self.part(key).1;
+        let part = &self.part;
         let now_ms = part.now.unix_ms();
         rdb_region::deferred::pinned_ms(&part.deferred, key, now_ms).unwrap_or(now_ms)
     }
 
-    fn part(&self, key: &[u8]) -> (GlobalKey, &Part) {
-        let global = GlobalKey::new(self.namespace, key);
-        let after = self.parts.partition_point(|part| part.range.start <= global.as_bytes());
-        (global, &self.parts[after.saturating_sub(1)])
-    }
-
     /// Checks what the region will check about the key of a put or delete.
     pub(crate) fn check_write(&self, op: &WriteOp) -> Result<(), Error> {
-        check_reserved(op, self.part(&op.key).1.has_rows, |key| Ok(self.get(key)?.is_some()))
+        check_reserved(op, self.part.has_rows, |key| Ok(self.get(key)?.is_some()))
     }
 
     /// The number of keys. In a strong namespace, it includes expired ones that are about to be removed.
     pub(crate) fn count(&self) -> Result<u64, Error> {
-        let counts = self.parts.iter().map(|part| {
-            let count = match part.receipt.mode() {
-                kv::Mode::Strong => {
-                    state::namespace_row(part.peer.id(), self.namespace, self.view.as_ref())
-                        .map(|row| row.keys)
-                }
-                _ => live_keys(self.view.as_ref(), part.peer.home(), self.namespace, part.now),
-            };
-            part.peer.corruption().check(ReadKind::Scan, count)
-        });
-        counts.sum()
+        let (peer, view) = (&self.part.peer, self.view.as_ref());
+        let count = match self.is_strong() {
+            true => state::namespace_row(peer.id(), self.namespace, view).map(|row| row.keys),
+            false => live_keys(view, peer.home(), self.namespace, self.part.now),
+        };
+        peer.corruption().check(ReadKind::Scan, count)
     }
 
     /// A live record, which may be the row of a collection.
     fn get_stored(&self, key: &[u8]) -> Result<Option<Record>, Error> {
-        let (global, part) = self.part(key);
-        match self.read_row(part, &global)? {
-            Some(stored) => part.decode_live(ReadKind::Record, stored),
+        match self.read_row(key)? {
+            Some(stored) => self.part.decode_live(ReadKind::Record, stored),
             None => Ok(None),
         }
     }
 
-    fn read_row(&self, part: &Part, key: &GlobalKey) -> Result<Option<Bytes>, Error> {
-        let stored = self.view.get(Family::Data, key.as_bytes());
-        let stored = part.peer.corruption().check(ReadKind::Record, stored)?;
+    fn read_row(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let stored = self.view.get(Family::Data, GlobalKey::new(self.namespace, key).as_bytes());
+        let stored = self.part.peer.corruption().check(ReadKind::Record, stored)?;
         self.budget.spend(stored.as_ref().map_or(0, Bytes::len)).map(|()| stored)
     }
 
@@ -186,18 +159,17 @@ impl Snapshot {
             .scan(Family::Data, range, is_reverse)
             .take_while(|_| !self.budget.is_exceeded());
         Box::new(rows.filter_map(|row| {
-            let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
-                |(key, value)| {
+            let entry =
+                self.part.peer.corruption().check(ReadKind::Scan, row).and_then(|(key, value)| {
                     self.budget.spend(key.len() + value.len())?;
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    let record = self.part(&key).1.decode_live(ReadKind::Scan, value)?;
+                    let record = self.part.decode_live(ReadKind::Scan, value)?;
                     if record.is_none() {
                         self.dead_records.fetch_add(1, Relaxed);
                     }
                     Ok(record.map(|record| (key, record)))
-                },
-            );
+                });
             entry.transpose()
         }))
     }
@@ -205,30 +177,31 @@ impl Snapshot {
     /// The recorded result of a Redis job, if it has been applied by now.
     pub(crate) fn job_result(&self, id: &Bytes) -> Result<Option<Bytes>, Error> {
         let write = rdb_region::request_ids::job_write(self.namespace, id);
-        Ok(self.parts[0].peer.logged_response(&write)?.map(|applied| applied.txn))
+        Ok(self.part.peer.logged_response(&write)?.map(|applied| applied.txn))
     }
 
     /// Whether a write with this request id was applied in an earlier eventual period.
     pub(crate) fn was_applied_while_eventual(&self, id: &[u8]) -> Result<bool, Error> {
-        let past = self.parts[0].peer.eventual().past_responses(self.namespace)?;
+        let past = self.part.peer.eventual().past_responses(self.namespace)?;
         past.map_or(Ok(false), |past| past.contains(id))
     }
 
     /// The state that belongs to this view. The replica publishes its own only after a batch has become visible.
-    fn eventual_state(&self, part: &Part) -> Result<EventualState, Error> {
+    fn eventual_state(&self) -> Result<EventualState, Error> {
+        let part = &self.part;
         let state = EventualState::load(part.peer.home(), self.namespace, self.view.as_ref());
         part.peer.corruption().check(ReadKind::Record, state)
     }
 
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
-        let (global, part) = self.part(key);
+        let part = &self.part;
         let (revision, version) = if self.is_strong() {
             (part.revision, self.get(key)?.map_or(0, |record| record.timestamp.0))
         } else {
-            let stored = self.read_row(part, &global)?;
+            let stored = self.read_row(key)?;
             let record = stored.map(|stored| part.decode(ReadKind::Record, stored)).transpose()?;
             let tag = |it: Record| (it.change_tag() << 1) | u64::from(part.is_live(&it));
-            (self.eventual_state(part)?.last_timestamp.0, record.map_or(0, tag))
+            (self.eventual_state()?.last_timestamp.0, record.map_or(0, tag))
         };
         let (epoch, deadline_ms) = (part.receipt.epoch, self.next_deadline_ms(key)?);
         Ok(KeyMark { namespace_id: self.namespace.0, epoch, revision, version, deadline_ms })
@@ -254,14 +227,14 @@ impl Snapshot {
         }
         // A tombstone has a version too, whose lowest bit is 0, but only until it is garbage-collected.
         if now.version == 0 && !self.is_strong() {
-            let state = self.eventual_state(self.part(key).1)?;
+            let state = self.eventual_state()?;
             return Ok(before.version & 1 == 1 || state.collected_through.0 > before.revision);
         }
         if now.version != 0 || before.version != 0 {
             return Ok(now.version != before.version);
         }
         // Only the history shows that a missing key was created and deleted again.
-        let history = self.part(key).1.peer.cell().history();
+        let history = self.part.peer.cell().history();
         let Ok(mut cursor) =
             history.watch(self.namespace, Mode::Strong, Begin::AfterRevision(before.revision))
         else {
@@ -310,7 +283,7 @@ impl Records for Snapshot {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let has_rows = self.parts.iter().any(|part| part.has_rows);
+        let has_rows = self.part.has_rows;
         let ranges = user_ranges(self.namespace, global_range(self.namespace, &range), has_rows);
         let all = ranges.into_iter().flat_map(|range| self.scan_global(&range, false));
         Box::new(all.filter(|found| !found.as_ref().is_ok_and(|(_, it)| it.kind == Kind::Row)))

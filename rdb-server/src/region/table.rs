@@ -1,4 +1,4 @@
-//! The route table: finds a region by id, key or range.
+//! The route table: finds a region by id or namespace.
 
 use super::Region;
 use crate::peer::PeerContext;
@@ -7,7 +7,6 @@ use crate::peer_manager::watches::Watches;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, RegionId};
 use std::sync::Arc;
 
@@ -53,27 +52,19 @@ impl Regions {
         self.manager.data_peers().into_iter().map(|peer| Region { peer }).collect()
     }
 
-    /// The region that holds a global key.
-    pub(crate) fn of_key(&self, global: &[u8]) -> Option<Region> {
-        self.manager.peer_of_key(global).map(|peer| Region { peer })
-    }
-
-    /// The region of a namespace's first key, wherever its replicas are.
+    /// The region of a namespace, wherever its replicas are.
     pub(crate) fn region_of(&self, row: &NamespaceRow) -> RegionId {
         self.manager.region_of(row)
     }
 
-    /// The regions of a namespace, in key order. Returns `None` unless this store serves them all.
-    pub(crate) fn of_namespace(&self, row: &NamespaceRow) -> Option<Vec<Region>> {
-        let range = rdb_region::layout::global_range(NamespaceId(row.id), &KeyRange::prefix(&[]));
-        Some(self.of_range(&range)?.into_iter().map(|(region, _)| region).collect())
+    /// This store's replica of a namespace's region, unless it is being removed.
+    pub(crate) fn of_namespace(&self, row: &NamespaceRow) -> Option<Region> {
+        self.manager.peer_of(NamespaceId(row.id)).map(|peer| Region { peer })
     }
 
-    /// The regions that hold a range of global keys, in key order, each with its part of the range. Returns `None`
-    /// unless this store serves them all.
-    pub(crate) fn of_range(&self, range: &KeyRange) -> Option<Vec<(Region, KeyRange)>> {
-        let parts = self.manager.peers_of_range(range)?;
-        Some(parts.into_iter().map(|(peer, part)| (Region { peer }, part)).collect())
+    /// Like [`Regions::of_namespace`], but fails with [`Regions::missing`].
+    pub(crate) fn holding(&self, row: &NamespaceRow) -> Result<Region, Error> {
+        self.of_namespace(row).ok_or_else(|| self.missing(row))
     }
 
     /// Whether a namespace has a `max_staleness`, and a local replica of it is within that.

@@ -104,7 +104,7 @@ impl Region {
         let mut positions = Vec::with_capacity(pending.len());
         let mut ops = Vec::with_capacity(pending.len());
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
-        // Apply cannot check the start while an older store would disagree. A write's own key is its lowest.
+        // The eventual writer and this replica may not know the shard's start yet. A write's own key is its lowest.
         let bounds = row.shard.as_ref().map(Bounds::of).unwrap_or_default();
         for (position, &op) in pending.iter().enumerate() {
             if results_by_position[position].is_some() {
@@ -276,7 +276,7 @@ impl Region {
 }
 
 /// Rejects a write under the prefix of the rows of collections. Apply cannot do that in a namespace without collections,
-/// because older stores would disagree.
+/// because the entries of earlier releases must keep their results.
 fn check_keys(route: &Route, namespace: NamespaceId, op: &WriteOp) -> Result<(), Error> {
     let mentions_prefix =
         |bytes: &[u8]| bytes.windows(PREFIX.len()).any(|it| it[0] == PREFIX[0] && it == PREFIX);

@@ -392,7 +392,8 @@ impl<T: Send> Call<'_, T> {
         row: &NamespaceRow,
         item: &Item,
     ) -> Result<Option<OwnedMutexGuard<()>>, Error> {
-        let region = self.operation.key(item.at).and_then(|it| self.router.region_of(row, it).ok());
+        let region =
+            self.operation.key(item.at).and_then(|_| self.router.regions.of_namespace(row));
         let Some(region) = region else { return Ok(None) };
         let turn = timeout_at(self.policy.deadline, region.rewrite_turn()).during(Phase::Queue);
         turn.await.map(Some).map_err(|_| rewrites::postponed())

@@ -124,7 +124,7 @@ impl Router {
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
     pub(crate) fn is_strong(&self, row: &NamespaceRow) -> bool {
         let state = self.affinities.state(row);
-        if let Some(region) = self.regions.of_namespace(row).as_deref().and_then(<[_]>::first)
+        if let Some(region) = self.regions.of_namespace(row)
             && !region.is_outdated(row, state.epoch)
         {
             return region.is_strong(row);
@@ -201,7 +201,6 @@ impl Router {
         if let Request::Writes(writes) = &mut request
             && is_strong
             && store != self.me
-            && !state.hides_epoch
             && writes.ops.iter().any(|op| !op.request_id.is_empty())
         {
             let ops = writes.ops.iter_mut().filter(|op| op.epoch == 0);
@@ -343,8 +342,7 @@ impl Router {
         let is_strong = reply.mode() == kv::Mode::Strong;
         if reply.mode() != kv::Mode::Unspecified {
             let state = &mut *affinity.state.lock();
-            state.hides_epoch = reply.epoch == 0;
-            if state.hides_epoch || reply.epoch >= state.epoch {
+            if reply.epoch >= state.epoch {
                 state.mode = Some((row.settled_attempt, is_strong));
             }
             state.epoch = state.epoch.max(reply.epoch);

@@ -28,7 +28,7 @@ const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
 const EARLY_END_BYTES: usize = 1 << 20;
 
 impl Router {
-    /// Reads keys, with one barrier per region. Results are in request order.
+    /// Reads keys, with one barrier per shard. Results are in request order.
     pub(crate) async fn read(
         &self,
         shard: &ShardRef,
@@ -108,7 +108,7 @@ impl Router {
             let answer =
                 match total < MAX_RESPONSE_VALUE_BYTES && turn.as_ref().is_none_or(Result::is_ok) {
                     _ if may_end_early && is_large => Err(unread()),
-                    true => match self.region_of(row, &read.key) {
+                    true => match self.regions.holding(row) {
                         Ok(region) => region.read(row, read, &mut waits).await,
                         Err(error) => Err(error.without_outcome()),
                     },

@@ -1,4 +1,4 @@
-//! Paged scans over one snapshot of all regions that hold a range.
+//! Paged scans over one snapshot of each shard.
 //!
 //! The regions check consistency and read the pages, and [`super::pages`] delivers them. A short scan is read
 //! in the caller's task.
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 pub(super) const MAX_SCANS: usize = 64;
 
 impl Router {
-    /// Scans a namespace in pages, from one snapshot of all regions that hold the range.
+    /// Scans a namespace in pages, from one snapshot of each shard.
     pub async fn scan(
         &self,
         namespace: &str,
@@ -89,13 +89,9 @@ impl Router {
         deadline: Instant,
     ) -> Result<Pages, Error> {
         let mut waits = Waits::accepting(spec.recency, deadline);
-        let parts = self.parts(row, spec, &mut waits, deadline).await?;
+        let part = self.part(row, spec, &mut waits, deadline).await?;
         let permit = self.scan_permit(spec.parts)?;
-        let open = |parts| ScanCursor::open(parts, spec.shape());
-        let mut cursor = match parts.len() {
-            1 => open(parts)?,
-            _ => Box::pin(self.at_one_time((row, spec), parts, deadline, open)).await?,
-        };
+        let mut cursor = ScanCursor::open(part, spec.shape())?;
         Ok(match cursor.read_inline().transpose() {
             Some(result) => Pages::single(result),
             // All parts begin at once, and a blocking thread for each would retain much memory.
@@ -132,42 +128,24 @@ impl Router {
         row.map_err(Error::without_outcome)
     }
 
-    /// Waits until each region that holds the range may be read. Returns them in scan order.
-    pub(super) async fn parts(
+    /// Waits until the range may be read from this store's replica.
+    pub(super) async fn part(
         &self,
         row: &NamespaceRow,
         spec: &ScanSpec,
         waits: &mut Waits,
         deadline: Instant,
-    ) -> Result<Vec<Part>, Error> {
-        let namespace = NamespaceId(row.id);
+    ) -> Result<Part, Error> {
         let keys = KeyRange { start: spec.start.clone(), end: spec.end.clone() };
-        let mut range = rdb_region::layout::global_range(namespace, &keys);
-        let empty = range.is_empty();
-        if empty {
+        let mut range = rdb_region::layout::global_range(NamespaceId(row.id), &keys);
+        if range.is_empty() {
             range.end = Some(range.start.clone());
         }
-        // An empty range has no entries, but the response still needs a receipt.
-        let region_ranges = match empty {
-            true => self.regions.of_key(&range.start).map(|region| vec![(region, range)]),
-            false => self.regions.of_range(&range),
-        };
-        let mut parts = Vec::new();
-        for (region, range) in
-            region_ranges.ok_or_else(|| self.regions.missing(row).without_outcome())?
-        {
-            region.check_serving(row.region_id != 0).map_err(Error::without_outcome)?;
-            match region.scan(&self.regions, row, range, &spec.options, waits).await {
-                Ok(part) => parts.push(part),
-                Err(error) => {
-                    return Err(Box::pin(self.map_recreated_error(row, error, deadline)).await);
-                }
-            }
+        let region = self.regions.serving(row).map_err(Error::without_outcome)?;
+        match region.scan(&self.regions, row, range, &spec.options, waits).await {
+            Err(error) => Err(Box::pin(self.map_recreated_error(row, error, deadline)).await),
+            part => part,
         }
-        if spec.reverse {
-            parts.reverse();
-        }
-        Ok(parts)
     }
 
     fn scan_permit(&self, parts: u32) -> Result<OwnedSemaphorePermit, Error> {

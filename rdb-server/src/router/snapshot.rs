@@ -65,9 +65,9 @@ impl Router {
         let _permit = self.reads.take_reads(1, 0)?;
         let row = self.namespace_to_read(shard, &spec.options, deadline).await?;
         let mut waits = Waits::accepting(spec.recency, deadline);
-        let mut parts = self.parts(&row, spec, &mut waits, deadline).await?;
-        parts.iter_mut().for_each(|part| part.is_whole = is_whole);
-        Snapshot::take(NamespaceId(row.id), parts)
+        let mut part = self.part(&row, spec, &mut waits, deadline).await?;
+        part.is_whole = is_whole;
+        Snapshot::take(NamespaceId(row.id), part)
     }
 
     /// Evaluates a transaction that writes nothing. It does not enter the log. In an eventual namespace with local

@@ -4,25 +4,23 @@ use super::call::{Item, Local, Operation};
 use super::forward::Answer;
 use super::{Router, absent};
 use crate::namespace::Lookup;
-use crate::region::{Paused, Receipts, Region, Results, Written};
+use crate::region::{Receipts, Results, Written};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
-use rdb_proto::{WIRE_MINOR_DEFAULT_TTL, WIRE_MINOR_REWRITE_BUDGET, WIRE_MINOR_SHARD_STARTS};
 use rdb_request::retry::{Effect, Policy, no_answer};
 use rdb_request::shard::ShardRef;
-use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::Reason;
 use rdb_types::request_id::STORE_TIME_MS;
-use rdb_types::{GlobalKey, NamespaceId, Reason};
-use std::collections::BTreeMap;
 
 /// A forwarded message holds this many bytes of writes, or a single write.
 const MESSAGE_BYTES: usize = 4 << 20;
 
 impl Router {
-    /// Writes in one batch per region, and creates the namespace if need be. Results are in request order.
+    /// Writes in one batch per shard, and creates the namespace if need be. Results are in request order.
     ///
     /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. The region fills
     /// in both. Each comes with the latest epoch that its client has seen.
@@ -51,13 +49,11 @@ impl Router {
         }
     }
 
-    /// Sets the fields that depend on the namespace and on the stores' versions.
+    /// Sets the fields that depend on the namespace.
     fn prepare(&self, row: &NamespaceRow, ops: Vec<(WriteOp, u64)>) -> Vec<WriteOp> {
-        let marks_ttl = row.policies.as_ref().is_some_and(|policies| policies.ttl_ms != 0)
-            && self.namespaces.tables().require_wire_minor(WIRE_MINOR_DEFAULT_TTL, "").is_ok();
+        let marks_ttl = row.policies.as_ref().is_some_and(|policies| policies.ttl_ms != 0);
         // Only a namespace with a region of its own can be sharded.
-        let checks_start = row.region_id != 0
-            && self.namespaces.tables().require_wire_minor(WIRE_MINOR_SHARD_STARTS, "").is_ok();
+        let checks_start = row.region_id != 0;
         let mut ops = Vec::from_iter(ops.into_iter().map(|(op, seen_epoch)| WriteOp {
             seen_epoch,
             checks_start,
@@ -65,9 +61,7 @@ impl Router {
             ..op
         }));
         if let Some(first) = ops.iter().position(|op| op.rewrite_budget != 0) {
-            let support =
-                self.namespaces.tables().require_wire_minor(WIRE_MINOR_REWRITE_BUDGET, "");
-            let budget = support.map_or(0, |()| ops[first].rewrite_budget);
+            let budget = ops[first].rewrite_budget;
             ops[first..].iter_mut().for_each(|op| op.rewrite_budget = budget);
         }
         ops
@@ -128,12 +122,13 @@ impl Operation for Writes<'_> {
             return None;
         }
         Some(Box::pin(async move {
-            let (mut results, paused) = match self.sole_region(row, &ops) {
-                Some(region) => region.write(row, &ops, self.receipts, self.policy.deadline).await,
-                None => Box::pin(self.write_each_region(row, &ops)).await,
+            let region = match self.router.regions.holding(row) {
+                Ok(region) => region,
+                Err(error) => return (vec![Err(error); ops.len()], None),
             };
+            let (mut results, paused) =
+                region.write(row, &ops, self.receipts, self.policy.deadline).await;
             for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
-                error.kind.take_if(|kind| *kind == Kind::Moved && self.must_stay());
                 if error.reason == Reason::RequestIdExpired {
                     *error = error.clone().with(STORE_TIME_MS, self.router.request_id_ms());
                 }
@@ -143,10 +138,7 @@ impl Operation for Writes<'_> {
     }
 
     /// The writes of a message all have request ids, or none has.
-    fn encode(&self, row: &NamespaceRow, items: &[Item]) -> Result<(Request, usize), Error> {
-        if self.must_stay() {
-            return Err(self.router.regions.missing(row));
-        }
+    fn encode(&self, _: &NamespaceRow, items: &[Item]) -> Result<(Request, usize), Error> {
         let (mut ops, mut bytes) = (Vec::<WriteOp>::new(), 0);
         for op in items.iter().map(|item| &self.ops[item.at]) {
             bytes += op.encoded_len();
@@ -180,49 +172,5 @@ impl Operation for Writes<'_> {
         Box::pin(async move {
             Ok(answer.only::<forward::Results>().await?.results.into_iter().map(written).collect())
         })
-    }
-}
-
-impl Writes<'_> {
-    /// Without placement, a store that lacks a replica is joining or leaving, and its clients must use another.
-    fn must_stay(&self) -> bool {
-        self.policy.may_forward && self.router.namespaces.tables().placement().is_none()
-    }
-
-    /// The region that holds all of the keys, if one does.
-    fn sole_region(&self, row: &NamespaceRow, ops: &[&WriteOp]) -> Option<Region> {
-        // A region is one range, so the lowest and the highest key decide.
-        let keys = ops.iter().map(|op| &op.key[..]);
-        let (lowest, highest) = (keys.clone().min()?, keys.max()?);
-        let global = |key: &[u8]| GlobalKey::new(NamespaceId(row.id), key);
-        let region = self.router.regions.of_key(global(lowest).as_bytes())?;
-        (lowest == highest || region.covers(&global(highest))).then_some(region)
-    }
-
-    /// Groups the operations by region, and writes the groups concurrently.
-    async fn write_each_region(
-        &self,
-        row: &NamespaceRow,
-        ops: &[&WriteOp],
-    ) -> (Results<Written>, Option<Paused>) {
-        let mut results = vec![Err(self.router.regions.missing(row)); ops.len()];
-        let mut groups = BTreeMap::new();
-        for (at, op) in ops.iter().enumerate() {
-            let Ok(region) = self.router.region_of(row, &op.key) else { continue };
-            let (_, positions, ops) =
-                groups.entry(region.id()).or_insert((region, Vec::new(), Vec::new()));
-            positions.push(at);
-            ops.push(*op);
-        }
-        let (mut writes, mut first_paused) = (Vec::new(), None);
-        for (region, _, ops) in groups.values() {
-            writes.push(region.write(row, ops, self.receipts, self.policy.deadline));
-        }
-        let written = futures::future::join_all(writes).await;
-        for ((_, positions, _), (written, paused)) in groups.values().zip(written) {
-            positions.iter().zip(written).for_each(|(at, result)| results[*at] = result);
-            first_paused = first_paused.or(paused);
-        }
-        (results, first_paused)
     }
 }

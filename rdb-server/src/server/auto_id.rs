@@ -5,27 +5,16 @@
 //! Invariant: once an admission is in the `CANDIDATE` file, every later start completes it. The file is removed only
 //! after the database has the admission.
 
-use super::{StartError, duplicate_port};
+use super::{StartError, waiting};
 use crate::config::{Config, EngineKind};
-use crate::frontend::{candidate, grpc::join_client, http};
 use crate::store::Disk;
 use crate::store::discovery::{Discovery, Progress, admitted_member, install};
-use arc_swap::ArcSwap;
-use futures::FutureExt;
 use prost::Message;
 use rdb_proto::raft::Candidacy;
-use rdb_raft::transport::tcp::{Dial, Tcp, TcpWithTls};
 use rdb_storage::{CandidateDir, DataDir};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-
-/// How long the candidate's connections may take to close.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sets `store.id` to the id of the data directory, and waits for the cluster to assign one if there is none.
 /// Returns the candidate's state, for [`finish`].
@@ -48,54 +37,22 @@ pub(super) async fn resolve(
     }
     let save =
         |state: &Candidacy| Ok(dir.iter().try_for_each(|it| it.save(&state.encode_to_vec()))?);
-    let tls = crate::security::load(config).map_err(StartError::Disk)?;
-    let (mut servers, stop) = (JoinSet::new(), CancellationToken::new());
-    let _stop_if_dropped = stop.clone().drop_guard();
-    servers.spawn(candidate::serve_grpc(
-        duplicate_port(ports.0)?,
-        tls.clone(),
-        config.auth.insecure,
-        progress.subscribe(),
-        stop.clone(),
-    ));
-    servers.spawn(http::serve(
-        duplicate_port(ports.1)?,
-        Arc::new(ArcSwap::from_pointee(config.clone())),
-        tls.clone(),
-        candidate::http_routes(progress.subscribe(), config.auth.insecure),
-        stop.clone(),
-    ));
-    if let Some(tls) = tls.clone() {
-        // A certificate that lacks a listed name can be replaced without a restart.
-        servers.spawn(
-            stop.clone()
-                .run_until_cancelled_owned(async move {
-                    loop {
-                        tokio::time::sleep(Duration::from_secs(1)).await;
-                        let tls = tls.clone();
-                        let _ = tokio::task::spawn_blocking(move || tls.reload(None)).await;
-                    }
-                })
-                .map(drop),
-        );
-    }
-    let dial: Arc<dyn Dial> = tls.map_or(Arc::new(Tcp), |tls| Arc::new(TcpWithTls(tls)));
     let (joining, address) = super::rebuild::as_successor(config.clone(), addresses.0);
-    let discovery = Discovery {
-        config: &joining,
-        address,
-        http_address: addresses.1,
-        send: join_client(dial),
-        save: &save,
-        new_uuid: &Uuid::new_v4,
-        progress,
+    let stored = load(config)?;
+    let discover = |send| {
+        let (config, http_address) = (&joining, addresses.1);
+        Discovery {
+            config,
+            address,
+            http_address,
+            send,
+            save: &save,
+            new_uuid: &Uuid::new_v4,
+            progress,
+        }
+        .run(stored)
     };
-    let state = discovery.run(load(config)?).await?;
-    stop.cancel();
-    let _ =
-        tokio::time::timeout(DRAIN_TIMEOUT, async { while servers.join_next().await.is_some() {} })
-            .await;
-    servers.shutdown().await;
+    let state = waiting::serve(config, ports, progress, discover).await?;
 
     let member = admitted_member(&state).ok_or_else(|| corrupt(config))?;
     let uuid = member.store_uuid.parse().map_err(|_| corrupt(config))?;

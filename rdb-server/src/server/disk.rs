@@ -14,7 +14,20 @@ use rdb_storage::{
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, StartError> {
+/// What a data directory is opened for.
+#[derive(PartialEq)]
+pub(super) enum Purpose {
+    /// It is migrated first.
+    Serving,
+    /// It keeps its format.
+    Offline,
+}
+
+pub(super) fn open_disk(
+    config: &Config,
+    purpose: &Purpose,
+    on_fatal: OnFatal,
+) -> Result<Disk, StartError> {
     match config.store.engine {
         EngineKind::Memory => {
             let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
@@ -39,6 +52,9 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 path: path.clone(),
                 source,
             })?;
+            if *purpose == Purpose::Serving {
+                data_dir.migrate()?;
+            }
             let memory_bytes = memory_budget_bytes(config);
             tracing::info!(bytes = memory_bytes, "memory budget for caches and write buffers");
             let disk_bytes = reserve.space().map_or(0, |space| space.total_bytes);
@@ -72,27 +88,21 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
     }
 }
 
-/// Moves a new or old directory to the journal. Both steps are idempotent, and the format is raised first.
+/// Moves a new or migrated directory to the journal.
 pub(super) fn start_journal(disk: &Disk, config: &Config) -> Result<(), StartError> {
-    let Some(data_dir) = disk.data_dir.as_ref().filter(|_| disk.engine.journal_mark().is_none())
-    else {
+    if disk.data_dir.is_none() || disk.engine.journal_mark().is_some() {
         return Ok(());
-    };
+    }
     // On a full disk, deletes need the space that the first segment would take.
     let has_space = disk.reserve.space().is_none_or(|it| {
         it.free_bytes >= kept_bytes(config.storage.reserve.as_bytes(), it.total_bytes)
     });
-    let why = match data_dir.mark_journal().map(|()| has_space.then(|| disk.engine.start_journal()))
-    {
-        Ok(Some(started)) if !started.as_ref().is_err_and(StorageError::is_no_space) => {
-            return Ok(started?);
-        }
-        Ok(_) => "the disk is short of space".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    tracing::warn!(
-        "writes are slower until the next restart, because the journal cannot start: {why}"
-    );
+    match has_space.then(|| disk.engine.start_journal()) {
+        Some(started) if !started.as_ref().is_err_and(StorageError::is_no_space) => started?,
+        _ => tracing::warn!(
+            "writes are slower until the next restart, because the journal cannot start: the disk is short of space"
+        ),
+    }
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Opens the data directory of a stopped store, to recover a cluster from it or to export from it.
 
 use super::StartError;
-use super::disk::open_disk;
+use super::disk::{Purpose, open_disk};
 use super::recover::lost_names;
 use crate::config::{Config, StorageConfig};
 use crate::store::recovery::{Holdings, Recovery, Survivor};
@@ -33,7 +33,7 @@ impl StoppedStore {
         path.clone_into(&mut config.store.data_dir);
         let owner = DataDir::owner(path)?.and_then(|id| u16::try_from(id).ok());
         config.store.id = owner.ok_or_else(no_store)?;
-        let disk = open_disk(&config, Box::new(|_| ()))?;
+        let disk = open_disk(&config, &Purpose::Offline, Box::new(|_| ()))?;
         Ok(StoppedStore {
             data_dir: disk.data_dir.ok_or_else(no_store)?,
             disk: Survivor {
@@ -61,8 +61,8 @@ impl StoppedStore {
             let _ = writeln!(text, "  {name}: {keys} keys ({mode})");
         }
         let alone = self.disk.plan(vec![self.disk.describe().await?])?;
-        // With placement, each region has its own log.
-        for (term, index) in log_ends.into_iter().filter(|_| alone.tables.placement().is_none()) {
+        // With more regions, no single position says how recent the store is.
+        for (term, index) in log_ends.into_iter().filter(|_| alone.tables.plans.len() <= 2) {
             let _ = writeln!(text, "  log of strong writes: term {term}, index {index}");
         }
         let newest = match last_write {

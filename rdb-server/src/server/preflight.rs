@@ -118,12 +118,13 @@ fn writable(dir: &Path) -> Result<(), StartError> {
 
 /// Compares the configured peers with the members that the data directory records.
 fn check_members(config: &Config, findings: &mut Findings) {
-    let read =
-        |name| DataDir::read_row(&config.store.data_dir, Family::Region, &store_keys::row(name));
-    let (bootstrap, roster) = match (read("plan"), read("roster")) {
-        (Ok(bootstrap), Ok(roster)) => (bootstrap, roster),
+    let keys = ["plan", "roster"].map(store_keys::row);
+    let keys = keys.each_ref().map(|it| &it[..]);
+    let [bootstrap, roster] = match DataDir::read_rows(&config.store.data_dir, Family::Region, keys)
+    {
+        Ok(rows) => rows,
         // A start can repair some of what a read-only open cannot.
-        (Err(error), _) | (_, Err(error)) => {
+        Err(error) => {
             return findings.warnings.push(format!("the members were not checked: {error}"));
         }
     };

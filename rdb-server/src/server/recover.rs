@@ -201,7 +201,7 @@ fn describe(recovery: &Recovery) -> String {
     for row in tables.namespaces.values().filter(|row| !row.deleted) {
         let mut regions = match held.get(&row.id).filter(|held| held.region_id != 0) {
             Some(held) => vec![RegionId(held.region_id)],
-            None => tables.own_regions(row),
+            None => vec![rdb_region::placement::own_region(row)],
         };
         let is_further = |it: &&Held| {
             it.id != row.id && it.shard.as_ref().is_some_and(|it| it.root_id == row.id)
@@ -220,10 +220,7 @@ fn describe(recovery: &Recovery) -> String {
         let old = tables.last_shard(row.id, Bound::Included(shards::position(row)), |it| {
             !shards::is_pending(it)
         });
-        let stores = tables
-            .own_regions(old.unwrap_or(row))
-            .into_iter()
-            .flat_map(|region| tables.holders(region));
+        let stores = tables.holders(rdb_region::placement::own_region(old.unwrap_or(row)));
         let _ =
             writeln!(text, "  {} is LOST: it was on {}", name_with_range(row), store_list(stores));
     }

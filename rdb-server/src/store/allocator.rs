@@ -26,7 +26,7 @@ impl StoreCore {
         let mut silent_since: BTreeMap<StoreId, Instant> = BTreeMap::new();
         loop {
             let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
-            if tables.placement().is_none() || !self.leads_meta() {
+            if !self.leads_meta() {
                 silent_since.clear();
                 self.namespaces.changed(index, IDLE_INTERVAL / 10).await;
                 continue;

@@ -6,7 +6,6 @@
 use super::StoreCore;
 use super::membership::STEP_TIMEOUT;
 use crate::peer::Peer;
-use rdb_proto::WIRE_MINOR_COPIED_CONFLICTS;
 use rdb_proto::raft::{self, ConflictRow, command, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::eventual::conflicts;
@@ -18,9 +17,6 @@ impl StoreCore {
     /// Each page has its own timeout.
     pub(super) async fn keep_conflicts_of(&self, peer: &Peer, store: StoreId) -> Result<(), Error> {
         let (tables, region) = (self.namespaces.tables(), self.regions().require(peer.id())?);
-        if tables.require_wire_minor(WIRE_MINOR_COPIED_CONFLICTS, "copy conflicts").is_err() {
-            return Ok(());
-        }
         let sealed: Vec<_> = peer.cell().with(|summary| {
             let open = summary.namespaces.iter().filter(|(_, state)| state.closed.is_none());
             open.map(|(id, state)| (*id, state.last_seal())).filter(|it| it.1 > Epoch(0)).collect()

@@ -10,13 +10,11 @@ use crate::cluster::candidates::{Answer, Step, decide, member_with, uuid_of};
 use crate::cluster::{bootstrap, roster};
 use crate::config::Config;
 use parking_lot::Mutex;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::{
-    Admission, BootstrapConfig, Candidacy, Candidate, JoinReply, JoinRequest, Member, RegisterStore,
+    Admission, Candidacy, Candidate, JoinReply, JoinRequest, Member, RegisterStore, Upgrading,
 };
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, WIRE_MINOR_COLLECTIONS};
-use rdb_runtime::error::Error;
 use rdb_storage::{Engine, StorageError};
-use rdb_types::Reason;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,22 +23,24 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 /// How long a listed store may take to answer a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two rounds of probes.
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a candidate waits for members to dial it. They poll each other every second, and redial within half of one.
 const LISTEN_PERIOD: Duration = Duration::from_secs(2);
 /// How long a member that has dialled counts as running.
 const DIAL_VALIDITY: Duration = Duration::from_secs(5);
 /// The minimum time between two log lines that say what the store is waiting for.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The state of a candidate, as its ports report it.
+/// The state of a store that waits to start, as its ports report it.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     /// The answer to probes. `None` before the store has a UUID, and once it is admitted.
     pub candidate: Option<Candidate>,
-    /// The reason why it is not a member yet.
+    /// The answer to probes while it waits for the upgrade of its cluster.
+    pub upgrading: Option<Upgrading>,
+    /// The reason why it waits.
     pub why: String,
     /// When a member of some cluster last dialled this store. The gRPC port sets it.
     pub dialled_at: Arc<Mutex<Option<Instant>>>,
@@ -129,19 +129,14 @@ impl Discovery<'_> {
     }
 
     async fn probe(&self, address: &str) -> (String, Answer) {
-        let request = JoinRequest { probe: true, wire_major: WIRE_MAJOR, ..JoinRequest::default() };
+        let request =
+            JoinRequest { probe: true, wire_version: WIRE_VERSION, ..JoinRequest::default() };
         let answer = match timeout(PROBE_TIMEOUT, (self.send)(address, request)).await {
             Ok(Ok(JoinReply { candidate: Some(candidate), .. })) => Answer::Candidate(candidate),
             Ok(Ok(JoinReply { bootstrap: bootstrap @ Some(_), roster, .. })) => {
                 Answer::Member(Admission { bootstrap, roster })
             }
-            Ok(Ok(reply)) => match Error::from_wire(reply.error.unwrap_or_default()) {
-                // Release 0.2.0 reads a probe as a request to add store 0.
-                error if error.reason == Reason::InvalidArgument => {
-                    Answer::Unknown("its release cannot assign ids: upgrade it".to_owned())
-                }
-                error => Answer::Unknown(error.message),
-            },
+            Ok(Ok(reply)) => Answer::Unknown(reply.error.unwrap_or_default().message),
             Ok(Err(why)) => Answer::Unknown(why),
             Err(_) => Answer::Unknown("no response".to_owned()),
         };
@@ -151,8 +146,6 @@ impl Discovery<'_> {
     fn bootstrap(&self, members: Vec<Member>) -> Admission {
         let bootstrap = bootstrap::new_config((self.new_uuid)(), members, self.config);
         tracing::info!(cluster = %bootstrap.cluster_id, "bootstrapping a cluster");
-        // A member that loses its directory before it registers must not block its successor.
-        let bootstrap = BootstrapConfig { wire_minor: WIRE_MINOR_COLLECTIONS, ..bootstrap };
         Admission { bootstrap: Some(bootstrap), roster: None }
     }
 
@@ -178,16 +171,17 @@ impl Discovery<'_> {
         let request = JoinRequest {
             store: Some(RegisterStore {
                 member: Some(member),
-                declared: bootstrap::declared_namespaces(self.config, false),
-                wire_minor: WIRE_MINOR,
+                declared: bootstrap::declared_namespaces(self.config),
+                wire_version: WIRE_VERSION,
                 version: crate::version::VERSION.to_owned(),
                 http_address: self.http_address.clone(),
                 zone: self.config.store.zone.clone().unwrap_or_default(),
+                ..Default::default()
             }),
             non_voting: self.config.cluster.non_voting,
             replace: self.config.cluster.replace.map_or(0, u32::from),
             replace_lost: self.config.cluster.replace_lost,
-            wire_major: WIRE_MAJOR,
+            wire_version: WIRE_VERSION,
             ..JoinRequest::default()
         };
         match super::joining::ask_members(&self.send, members, &request).await {
@@ -197,8 +191,6 @@ impl Discovery<'_> {
                 Ok(is_named.then_some(admission).ok_or("it was removed while it joined".to_owned()))
             }
             Ok(Err(why)) => Ok(Err(format!("cannot join the cluster yet: {why}"))),
-            // The members are being upgraded.
-            Err(error) if error.reason == Reason::Unimplemented => Ok(Err(error.message)),
             Err(error) => Err(StartError::Disk(error.message)),
         }
     }

@@ -77,7 +77,7 @@ fn log_change(before: &DiskState, now: &DiskState) {
     }
 }
 
-/// Asks for another store's [`measure`]. A store of release 0.4.0 measures nothing, and counts as fast only beside a hung disk.
+/// Asks for another store's [`measure`].
 async fn ask(
     context: &PeerContext,
     store: StoreId,

@@ -98,7 +98,7 @@ impl StoreCore {
             }
             // A replica that is being removed loses contact with its leader.
             let stays = || tables.role(region, self.me).is_some_and(|role| role < Role::Leaving);
-            if is_up && (tables.placement().is_none() || stays()) {
+            if is_up && stays() {
                 faults.push((Fault::NoQuorum(region), (!quorum.available()).then(String::new)));
             }
             faults.push((Fault::Corrupt(region), peer.corruption().first()));

@@ -12,10 +12,10 @@ use crate::config::Config;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::{
     self, BootstrapConfig, Member, RegionDescriptor, Roster, command, peer_request,
 };
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::transport::Lane;
 use rdb_runtime::error::Error;
 use rdb_runtime::store_keys as layout;
@@ -315,7 +315,7 @@ impl StoreCore {
             store: Some(self.registration()),
             non_voting: config.cluster.non_voting,
             replace: config.cluster.replace.map_or(0, u32::from),
-            wire_major: WIRE_MAJOR,
+            wire_version: WIRE_VERSION,
             ..raft::JoinRequest::default()
         };
         match ask_members(&self.send_join, &config.cluster.join, &request).await? {
@@ -390,10 +390,11 @@ impl StoreCore {
         raft::RegisterStore {
             member: Some(facts.member),
             declared: self.manager.declared(),
-            wire_minor: WIRE_MINOR,
+            wire_version: WIRE_VERSION,
             version: crate::version::VERSION.to_owned(),
             http_address: facts.http_address,
             zone: self.manager.zone(),
+            ..Default::default()
         }
     }
 

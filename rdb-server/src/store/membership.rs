@@ -1,7 +1,7 @@
 //! A store's reconciliation loops for membership changes.
 //!
 //! The meta region's store table and plans say what the members shall be. Each region's leader takes the steps that
-//! [`steps`] chooses, and a joining store records its own completion. The
+//! [`planned`] chooses, and a joining store records its own completion. The
 //! loops keep no state that matters, so any leader can continue after a crash at any step.
 
 use super::StoreCore;
@@ -14,7 +14,7 @@ use rdb_proto::raft::change_placement::{Change as PlacementChange, Removal};
 use rdb_proto::raft::{self, MemberState, StoreStatus, command, command_outcome};
 use rdb_raft::{MemberChange, StoreNode};
 use rdb_region::Summary;
-use rdb_region::member_steps::{self as steps, Health, Next, Region, Step, planned};
+use rdb_region::member_steps::{Health, Region, Step, planned};
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
 use rdb_region::placement::{self, Role};
@@ -142,10 +142,8 @@ impl StoreCore {
         let (mut region, tables) = (self.region(peer), self.namespaces.tables());
         let responding = tables.stores.keys().filter(|store| !self.manager.is_silent(**store));
         region.health = responding.map(|store| (*store, Health::CaughtUp)).collect();
-        let next = next_step(&tables, peer.id(), &region);
-        let is_due =
-            if tables.placement().is_some() { next.step.is_some() } else { !next.is_idle() };
-        if is_due || self.due_split(peer).is_some() {
+        let next = planned::next(&tables, peer.id(), &region);
+        if next.step.is_some() || self.due_split(peer).is_some() {
             return Work::Step;
         }
         let is_fencing = !next.is_idle() && region.is_fencing();
@@ -192,7 +190,7 @@ impl StoreCore {
         region.health = self.health_in(peer, index).await;
         let tables = self.namespaces.refresh(deadline).await?;
         region.is_sealing = self.region(peer).is_sealing;
-        let next = next_step(&tables, id, &region);
+        let next = planned::next(&tables, id, &region);
         peer.set_member_waits(next.waits);
         Ok(next.step.map(|step| Choice { step, region, tables, index }))
     }
@@ -290,15 +288,6 @@ impl StoreCore {
     }
 }
 
-fn next_step(tables: &MetaState, id: RegionId, region: &Region) -> Next {
-    match tables.placement() {
-        Some(_) => planned::next(tables, id, region),
-        // The first regions are the only ones, unless these tables are older than a split.
-        None if tables.is_first_region(id) => steps::next(tables, region),
-        None => Next::default(),
-    }
-}
-
 async fn retire(
     peer: &Peer,
     tables: &MetaState,
@@ -306,16 +295,11 @@ async fn retire(
     store: StoreId,
     deadline: Instant,
 ) -> Result<(), Error> {
-    let mut retire = raft::RetireStore {
+    let retire = raft::RetireStore {
         store_id: u32::from(store.get()),
-        accept_missing: tables.member(store)?.accept_missing.clone(),
-        members_index: None,
+        accept_missing: stores_to_wire(&planned::may_miss(tables, peer.id(), region, store)),
+        members_index: Some(region.last_change.map_or(0, |id| id.index)),
     };
-    if tables.placement().is_some() {
-        retire.accept_missing =
-            stores_to_wire(&planned::may_miss(tables, peer.id(), region, store));
-        retire.members_index = Some(region.last_change.map_or(0, |id| id.index));
-    }
     let kind = Some(command::Kind::RetireStore(retire));
     match peer.command(raft::Command { kind }, deadline).await? {
         command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),

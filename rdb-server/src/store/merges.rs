@@ -23,11 +23,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// How long the shards that have closed wait for the others of their merge.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether every store knows the commands and fields of merges.
-pub(super) fn is_supported(tables: &MetaState) -> bool {
-    tables.require_wire_minor(rdb_proto::WIRE_MINOR_MERGES, "merge regions").is_ok()
-}
-
 impl StoreCore {
     /// Never returns.
     pub(super) async fn merge_shards(&self) {
@@ -53,9 +48,7 @@ impl StoreCore {
 
     fn may_merge(&self) -> bool {
         let tables = self.namespaces.tables();
-        self.leads_meta()
-            && tables.placement().is_some_and(|it| !it.is_paused)
-            && is_supported(&tables)
+        self.leads_meta() && !tables.placement().is_paused
     }
 
     async fn reports_by_region(

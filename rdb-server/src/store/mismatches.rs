@@ -34,7 +34,7 @@ pub(crate) fn staying_reports<'s>(
 ) -> &'s [RegionReport] {
     let stays =
         |region: &RegionId| tables.role(*region, store).is_some_and(|it| it < Role::Leaving);
-    match tables.placement().is_none() || regions.iter().all(stays) {
+    match regions.iter().all(stays) {
         true => reports_of(status, regions),
         false => &[],
     }

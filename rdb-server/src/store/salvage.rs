@@ -4,7 +4,7 @@
 //! the store has acknowledged, and every region has a quorum and an intact replica without the store.
 
 use super::joining::SendJoin;
-use rdb_proto::WIRE_MAJOR;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::salvage::Stage;
 use rdb_proto::raft::{
     Inventory, JoinReply, JoinRequest, OwnWrites, Salvage, SalvageReply, StoreRow,
@@ -56,8 +56,12 @@ impl Salvager<'_> {
     ) -> Result<SalvageReply, Obstacle> {
         let inventory = Some(Inventory { logs, journal_salt: 0, ..self.remains.inventory.clone() });
         let salvage = Some(Salvage { stage: stage.into(), why: why.to_owned(), inventory });
-        let request =
-            JoinRequest { salvage, probe: true, wire_major: WIRE_MAJOR, ..JoinRequest::default() };
+        let request = JoinRequest {
+            salvage,
+            probe: true,
+            wire_version: WIRE_VERSION,
+            ..JoinRequest::default()
+        };
         let (mut unreachable, mut answered) = (None, None);
         for (at, address) in self.addresses.clone().iter().enumerate() {
             match (self.send)(address, request.clone()).await {
@@ -71,10 +75,7 @@ impl Salvager<'_> {
                     }
                     error => answered = answered.or(Some(error.message)),
                 },
-                Ok(_) => {
-                    unreachable =
-                        Some(format!("{address} is not a member, or runs a release up to 0.3.0"))
-                }
+                Ok(_) => unreachable = Some(format!("{address} is not a member")),
                 Err(why) => unreachable = Some(format!("{address}: {why}")),
             }
         }

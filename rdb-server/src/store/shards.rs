@@ -140,9 +140,7 @@ impl StoreCore {
         if let Some(closed) = state.as_ref().and_then(|it| it.closed.clone()) {
             return Some(Step::Replace(closed));
         }
-        if let Some((child, state)) = child.zip(state.as_ref())
-            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel a split").is_ok()
-        {
+        if let Some((child, state)) = child.zip(state.as_ref()) {
             if state.cancelled_child == child.region_id {
                 return Some(Step::Drop(child.id));
             }
@@ -170,7 +168,7 @@ impl StoreCore {
                 Mode::Eventual => (peer.eventual().state(id).bytes, peer.has_rows(id)),
             };
             let limit = self.config.load().placement.region_size.as_bytes().max(least_bytes);
-            let is_paused = tables.placement().is_some_and(|it| it.is_paused);
+            let is_paused = tables.placement().is_paused;
             return (bytes > limit && !is_paused).then_some(Step::Plan(bytes, has_rows));
         };
         let (key, child_namespace_id, child_region_id) =
@@ -214,9 +212,8 @@ impl StoreCore {
             }
             Step::Plan(bytes, has_rows) => match self.middle_of(&row, (bytes, has_rows)).await {
                 Ok(Some(key)) => {
-                    let is_automatic = merges::is_supported(&self.namespaces.tables());
                     let split =
-                        SplitShard { namespace_id: shards::root_id(&row), key, is_automatic };
+                        SplitShard { namespace_id: shards::root_id(&row), key, is_automatic: true };
                     self.namespaces.change_placement(Change::SplitShard(split), deadline()).await
                 }
                 Ok(None) => {

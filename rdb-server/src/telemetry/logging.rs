@@ -4,7 +4,6 @@
 //!
 //! Invariant: a level that is invalid in the configuration is rejected and changes nothing.
 
-mod targets;
 mod writer;
 
 use crate::config::{LogConfig, LogFormat, parse_log_level};
@@ -70,7 +69,7 @@ impl LogLevel {
 fn canonical(level: &str) -> Result<String, String> {
     parse_log_level(level).ok_or_else(|| {
         format!(
-            "{level:?} is not a log level: off, error, warn, info, debug, trace, or directives such as info,rdb_server::raft=debug"
+            "{level:?} is not a log level: off, error, warn, info, debug, trace, or directives such as info,rdb_raft=debug"
         )
     })
 }
@@ -79,7 +78,7 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
     let level = &canonical(level)?;
     // openraft and HTTP/2 are verbose. The store itself logs leader changes and lost connections.
     let directives = if level.contains('=') {
-        targets::expand(level)
+        level.clone()
     } else {
         format!("{level},openraft=error,{RAFT_CALLS_OFF},h2=error,tonic=error")
     };
@@ -159,8 +158,8 @@ mod tests {
         assert_eq!((level.get().as_str(), installed.lock().len()), ("info", 0));
         assert_eq!(level.set("debug").as_deref(), Ok("info"));
         assert_eq!(level.set("debug").as_deref(), Ok("debug"));
-        assert_eq!(level.set("info,rdb_server::raft=trace").as_deref(), Ok("debug"));
-        assert_eq!(level.get(), "info,rdb_server::raft=trace");
+        assert_eq!(level.set("info,rdb_raft=trace").as_deref(), Ok("debug"));
+        assert_eq!(level.get(), "info,rdb_raft=trace");
         assert_eq!(installed.lock().len(), 2);
         assert!(installed.lock()[0].contains("openraft=error"), "{:?}", installed.lock());
     }

@@ -128,7 +128,8 @@ async fn a_rolling_change_of_configuration_switches_the_namespace() {
 /// A namespace with two regions switches as a whole in both directions, through any store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_namespace_of_two_regions_switches_as_one() {
-    let cluster = declared("strong", &["--bootstrap-split", "2/m"]).await;
+    let cluster = declared("strong", &[]).await;
+    cluster.split(NAME, "m").await;
     let plain = Plain::on(&cluster, 0).await.namespace(NAME);
     for key in ["a", "z"] {
         plain.put(key, "1").await.unwrap();

@@ -119,21 +119,24 @@ impl View for ReadOnlyDatabase {
 }
 
 impl DataDir {
-    /// Reads one row from the data directory at `path`, without taking its lock.
+    /// Reads some rows from the data directory at `path`, without taking its lock.
     ///
     /// # Errors
     /// The database is missing or unreadable.
-    pub fn read_row(
+    pub fn read_rows<const N: usize>(
         path: &Path,
         family: Family,
-        key: &[u8],
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        let base = ReadOnlyDatabase::open(path, &[family])?;
-        let value = base.get(family, key)?.map(Vec::from);
-        match rocks::read_position(&base.db, &base.path, &ReadOptions::default())? {
-            Some(position) => journal::replay_row(&base.path, position, (family, key), value),
-            None => Ok(value),
+        keys: [&[u8]; N],
+    ) -> Result<[Option<Vec<u8>>; N], StorageError> {
+        let (base, mut values) = (ReadOnlyDatabase::open(path, &[family])?, [const { None }; N]);
+        for (key, value) in keys.iter().zip(&mut values) {
+            *value = base.get(family, key)?.map(Vec::from);
         }
+        if let Some(position) = rocks::read_position(&base.db, &base.path, &ReadOptions::default())?
+        {
+            journal::replay_rows(&base.path, position, (family, &keys), &mut values)?;
+        }
+        Ok(values)
     }
 
     /// Visits the valid records of the journal in the data directory at `path`, and its gaps after `mark`.

@@ -1,10 +1,10 @@
 //! Formats and parses the `STORE` file. [`DataDir`](super::DataDir) does the I/O.
 //!
-//! Version 2 has one line per field, followed by a checksum of all preceding lines.
+//! It has one line per field, followed by a checksum of all preceding lines.
 //!
 //! ```text
 //! # FlareDB data directory. Do not edit: the store refuses to start with a changed file.
-//! format_version = 2
+//! format_version = 6
 //! store_id = 3
 //! store_uuid = "0b0e2ac4-..."
 //! cluster_id = ""
@@ -22,16 +22,10 @@
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The newest format that this release reads. It covers the whole directory, not this file alone.
-pub(super) const FORMAT_VERSION: u64 = LONG_KEYS_VERSION;
+/// The format that this release writes. It covers the whole directory, not this file alone.
+pub(super) const FORMAT_VERSION: u64 = 6;
 
-/// The first format that may hold folded keys.
-pub(super) const LONG_KEYS_VERSION: u64 = 5;
-
-/// The first format that may have a journal.
-pub(super) const JOURNAL_VERSION: u64 = 4;
-
-/// The oldest format that this release reads, and that of a new directory. Version 1 ordered the expiry index differently.
+/// The oldest format that this release reads. Version 1 ordered the expiry index differently.
 const OLDEST_VERSION: u64 = 2;
 
 const COMMENT: &str =
@@ -66,7 +60,7 @@ impl StoreIdentity {
     /// Creates an identity with a new UUID.
     pub(super) fn new(store_id: u32, created_unix_s: u64) -> Self {
         Self {
-            format_version: OLDEST_VERSION,
+            format_version: FORMAT_VERSION,
             store_id,
             store_uuid: Uuid::new_v4(),
             cluster_id: None,
@@ -258,6 +252,6 @@ mod tests {
         assert_eq!(line(&text.replace("store_id = 3", "store_id = 4")), 8);
         assert_eq!(line(&text.replace("initialised = true", "initialised = yes")), 7);
         assert_eq!(line(&format!("{text}\n")), 9);
-        assert_eq!(line(&text.replace("format_version = 2", "format_version = 0")), 2);
+        assert_eq!(line(&text.replace("format_version = 6", "format_version = 0")), 2);
     }
 }

@@ -279,10 +279,6 @@ impl Engine for PackedIds<dyn Base> {
         self.inner.sync()
     }
 
-    fn fold_long_keys(&self) {
-        self.inner.fold_long_keys();
-    }
-
     fn snapshot(&self) -> Arc<dyn View> {
         Arc::new(PackedIds::new(self.inner.snapshot()))
     }

@@ -273,14 +273,12 @@ mod tests {
             ops in prop::collection::vec((0..20_u8, key(), key()), 90),
         ) {
             let directory = tempfile::tempdir().unwrap();
-            let open = || RocksEngine::open(directory.path(), RocksOptions::default()).unwrap();
-            let (mut engine, model) = (open(), MemoryEngine::new());
+            let open = |folds_long_keys| RocksEngine::open(directory.path(), RocksOptions { folds_long_keys, ..RocksOptions::default() }).unwrap();
+            let (mut engine, model) = (open(false), MemoryEngine::new());
             for (round, ops) in ops.chunks(10).enumerate() {
-                if round == 3 {
-                    engine.fold_long_keys();
-                } else if round == 6 {
+                if round == 3 || round == 6 {
                     drop(engine);
-                    engine = open();
+                    engine = open(round == 3);
                 }
                 let mut batch = WriteBatch::new();
                 for (choice, key, end) in ops {

@@ -23,7 +23,7 @@ pub struct RocksOptions {
     /// recovers from most out-of-space errors within seconds, but not from failing to create a WAL file. 0 disables the
     /// check.
     pub spare_disk_bytes: u64,
-    /// Whether [`Engine::fold_long_keys`](crate::Engine::fold_long_keys) applies from the start, and so to a journal's replay.
+    /// Whether long keys are written in a cheaper form. Readers see no difference.
     pub folds_long_keys: bool,
 }
 

@@ -49,6 +49,7 @@ pub mod suite;
 mod summary;
 pub mod switching;
 mod target;
+pub mod upgrade;
 mod valkey;
 
 /// The node indexes of every replicated cluster.

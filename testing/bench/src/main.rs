@@ -8,7 +8,7 @@
 use clap::Parser;
 use rdb_bench::{
     archive, backup, churn, console, eventual, failover, import, memory, redis_failover, scale,
-    sites, soak, suite, switching,
+    sites, soak, suite, switching, upgrade,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -65,7 +65,7 @@ enum Command {
     RedisFailover(redis_failover::Args),
     /// Measure each store's work in clusters of 3, 6 and 9 stores, idle replicas, splits and moves
     ///
-    /// FlareDB only, with placement enabled. Network bytes need ss, from iproute2.
+    /// FlareDB only. Network bytes need ss, from iproute2.
     Scale(scale::Args),
     /// Measure redis-py's latency in three distant zones, and its failed writes when the preferred zone changes
     ///
@@ -80,6 +80,10 @@ enum Command {
     ///
     /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
     Switch(switching::Args),
+    /// Measure how long writes pause when all stores of the previous release are restarted with this one
+    ///
+    /// Exits with 1 if an acknowledged write is lost.
+    Upgrade(upgrade::Args),
     /// Compare puts in relaxed, eventual and strong namespaces with Valkey
     ///
     /// Valkey runs with two replicas and syncs every second. It is skipped unless it is installed.
@@ -113,6 +117,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Sites(args)) => sites::measure(args).await,
         Some(Command::Soak(args)) => soak::measure(args, print).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
+        Some(Command::Upgrade(args)) => upgrade::measure(args).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
     }
 }

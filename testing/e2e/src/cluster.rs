@@ -114,6 +114,29 @@ impl Cluster {
         Ok(())
     }
 
+    /// Shards a namespace and splits it at a key. Returns the two regions, in key order.
+    pub async fn split(&self, namespace: &str, key: &'static str) -> [u64; 2] {
+        let client = self.client();
+        client.shard_namespace(namespace, false).await.unwrap();
+        client.set_placement_paused(true).await.unwrap();
+        let right = eventually(START, "the split finishes", async || {
+            let split =
+                client.split_namespace(namespace, key).await.map_err(|it| it.to_string())?;
+            ensure(split.is_finished, format!("{split:?}")).map(|()| split.region_id)
+        })
+        .await;
+        eventually(START, "every store knows both regions", async || {
+            for store in 0..self.len() {
+                let status = self.cluster_status(store).await.map_err(|it| it.to_string())?;
+                let has_split = status.plans.iter().any(|it| it.id == right && !it.is_splitting);
+                ensure(has_split, format!("{:?}", status.plans))?;
+            }
+            Ok(())
+        })
+        .await;
+        [right - 1, right]
+    }
+
     pub fn launch(&mut self, store: usize) {
         self.inner.launch(store).unwrap();
     }

@@ -28,9 +28,6 @@ async fn start(count: usize, args: &[&str]) -> (Cluster, Disks) {
 
 /// Writes `k0` to `k15` in both namespaces, and waits until the first read of each needs a file.
 async fn fill(cluster: &Cluster) {
-    for store in 0..cluster.nodes.len() {
-        cluster.wait_for_format(store).await.unwrap();
-    }
     let (client, mut rng) = (cluster.client(), Rng::new(1));
     for key in 0..16 {
         for namespace in ["default", "cart"] {

@@ -52,9 +52,6 @@ async fn start_on(disk: &Path, count: usize, on_it: &[usize]) -> Cluster {
         cluster.launch(store);
     }
     cluster.wait_all_ready().await;
-    for store in on_it {
-        cluster.wait_for_format(*store).await.unwrap();
-    }
     cluster
 }
 

@@ -45,7 +45,6 @@ async fn rebuilt_as(cluster: &mut Cluster, id: u32) {
 /// Leaves the third store stopped, with the only copy of the eventual writes `first`, `middle` and `last`.
 async fn with_unreplicated_writes() -> Cluster {
     let mut cluster = Cluster::start(3, &ARGS).await;
-    cluster.wait_for_format(2).await.unwrap();
     let plain = Plain::on(&cluster, 2).await;
     plain.put("strong", "a strong value").await.unwrap();
     plain.get("strong").await.unwrap();
@@ -93,7 +92,6 @@ async fn a_store_with_a_corrupt_journal_hands_over_its_writes_and_rebuilds_itsel
     assert!(events.contains("store.rebuilding") && events.contains("no write is lost"), "{events}");
 
     // Its flags still say store 3. Without CURRENT, RocksDB does not open at all.
-    cluster.wait_for_format(2).await.unwrap();
     cluster.stop(2).await;
     fs::remove_file(cluster.node(2).data_dir().join("db/CURRENT")).unwrap();
     cluster.launch(2);
@@ -171,9 +169,6 @@ async fn writes_that_only_the_tables_hold_survive_a_corrupt_manifest() {
 async fn two_corrupt_stores_and_the_status_name_the_way_out() {
     let mut cluster = Cluster::start(3, &ARGS).await;
     for store in [1, 2] {
-        cluster.wait_for_format(store).await.unwrap();
-    }
-    for store in [1, 2] {
         cluster.stop(store).await;
         fs::remove_file(cluster.node(store).data_dir().join("db/CURRENT")).unwrap();
     }
@@ -192,7 +187,6 @@ async fn two_corrupt_stores_and_the_status_name_the_way_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn known_corruption_survives_a_restart_and_is_repaired_once_the_quorum_allows_it() {
     let mut cluster = Cluster::start(3, &ARGS).await;
-    cluster.wait_for_format(2).await.unwrap();
     let (client, mut rng) = (client_of(&cluster, 2), Rng::new(1));
     let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
     for (key, value) in values.iter().enumerate() {
@@ -224,7 +218,6 @@ async fn known_corruption_survives_a_restart_and_is_repaired_once_the_quorum_all
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_meets_corruption_after_sigterm_exits_and_rebuilds_at_its_next_start() {
     let mut cluster = Cluster::start(3, &[&ARGS[..], &["--shutdown-delay", "60s"]].concat()).await;
-    cluster.wait_for_format(2).await.unwrap();
     let (client, mut rng) = (client_of(&cluster, 0), Rng::new(1));
     let values = Vec::from_iter((0..24).map(|_| rng.bytes(64 << 10)));
     for (key, value) in values.iter().enumerate() {

@@ -32,7 +32,7 @@ async fn value(client: &Client, namespace: &str, key: &'static str) -> Option<St
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
-    let cluster = Cluster::start(1, &[CART[0], CART[1], "--bootstrap-split", "1/m"]).await;
+    let cluster = Cluster::start(1, &CART).await;
     let (client, first) = (cluster.client(), TxnOp::put("a", "1", None));
     for op in [first.clone(), TxnOp::get("a")] {
         let error = txn(&client, "cart", [op]).await.unwrap_err();
@@ -45,14 +45,11 @@ async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
         (vec![TxnOp::delete_prefix("", 0)], "needs a prefix"),
         (vec![TxnOp::put("b", vec![0; (12 << 20) + 1], None)], "the limit is 12582912"),
         (vec![TxnOp::get("b"); 1 << 16], "more than 65536 items"),
-        (vec![TxnOp::get("z")], "one region"),
     ] {
         let error =
             txn(&client, "default", [first.clone()].into_iter().chain(ops)).await.unwrap_err();
         assert!(error.message.contains(part) && error.outcome == Outcome::NotApplied, "{error}");
     }
-    let error = txn(&client, "default", [TxnOp::get("a"), TxnOp::get("z")]).await.unwrap_err();
-    assert!(error.message.contains("one region"), "{error}");
     assert_eq!(value(&client, "default", "a").await, None);
     // Only a transaction that stores something creates a namespace.
     assert!(!txn(&client, "new", [TxnOp::delete("a")]).await.unwrap().results[0].existed);

@@ -21,7 +21,6 @@ async fn a_finding_names_its_key_and_a_remedy_that_works_and_is_no_corruption() 
     let mut cluster = Cluster::prepare(1, &[]);
     let ports = add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
-    cluster.wait_for_format(0).await.unwrap();
     let every_type = [
         ("SET lease v EX 9000", "+OK"),
         ("HSETEX hash EX 9000 FIELDS 2 f 1 g 2", ":1"),

@@ -15,8 +15,6 @@ mod interrupted_0_5;
 mod migration;
 mod strays;
 mod upgrade;
-mod upgrade_0_2;
-mod upgrade_0_3;
 
 use rdb_client::proto::{kv, raft};
 use rdb_client::{Client, ClientOptions};
@@ -47,20 +45,11 @@ fn released(program: &str) -> PathBuf {
     PathBuf::from(dir).join(program)
 }
 
-/// Whether the released CLI has a command. `debug` came with 0.4.0, and `backup follow` with 0.5.0.
-fn release_has(command: &str) -> bool {
-    let mut cli = std::process::Command::new(released("flaredb"));
-    let help = cli.args(command.split(' ')).arg("--help").output();
-    help.unwrap().status.success()
-}
-
-/// Starts three stores. Those in `old` run the released binary, the others run this build.
-async fn mixed_cluster(old: &[usize], args: &[&str]) -> Cluster {
-    let mut cluster = Cluster::prepare(3, &[args, &LONG_TIMEOUTS].concat());
-    for store in 0..3 {
-        if old.contains(&store) {
-            cluster.node_mut(store).set_program(&released("rdb-server"));
-        }
+/// Starts stores of the release.
+async fn released_cluster(count: usize, args: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(count, &[args, &LONG_TIMEOUTS].concat());
+    for store in 0..count {
+        cluster.node_mut(store).set_program(&released("rdb-server"));
         cluster.launch(store);
     }
     cluster.wait_all_ready().await;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Parser;
 use rdb_server::config::{
     Atomics, ByteSize, Cli, Config, ConfigErrors, Durability, EngineKind, Loaded, LogFormat, Mode,
-    NamespaceConfig, SplitKey, load, load_on,
+    NamespaceConfig, load, load_on,
 };
 
 /// Loads `file` (none if empty) as `flaredb.toml`, with the given variables and flags.
@@ -202,7 +202,6 @@ join = ["db1.example:6000"]
 replace = 9
 non_voting = true
 separate_from = ["6f1c2a9e-3b7d-4c58-9a41-0d2e8f5b7c63"]
-bootstrap_split = ["2/m", "3/"]
 peers = { 1 = "db1.example:6000", 2 = "db2.example:6000", 3 = "[::1]:6000" }
 
 [consistency]
@@ -317,8 +316,6 @@ fn every_key_can_be_set_in_a_file() {
     assert_eq!(config.store.engine, EngineKind::Memory);
     assert_eq!(config.store.shutdown_delay, Duration::from_secs(20));
     assert_eq!(config.cluster.name, "prod");
-    let split = |namespace_id, key: &[u8]| SplitKey { namespace_id, key: key.to_vec() };
-    assert_eq!(config.cluster.bootstrap_split, [split(2, b"m"), split(3, b"")]);
     assert_eq!(config.cluster.peers.len(), 3);
     assert_eq!(config.cluster.peers[&3], "[::1]:6000");
     assert_eq!(config.consistency.default_mode, Mode::Eventual);
@@ -513,7 +510,6 @@ fn the_environment_can_set_every_key() {
         ("FLAREDB_LIMITS__MAX_KEY", "2048"),
         ("FLAREDB_LIMITS__MAX_VALUE", "2MiB"),
         ("FLAREDB_LOG__FORMAT", "json"),
-        ("FLAREDB_CLUSTER__BOOTSTRAP_SPLIT", "2/m,3/x"),
         ("HOME", "/root"),
     ];
     let Loaded { config, warnings, .. } = try_load("", &env, &[]).expect("legal variables");
@@ -525,7 +521,6 @@ fn the_environment_can_set_every_key() {
     assert_eq!(config.limits.max_key, ByteSize::from_kib(2));
     assert_eq!(config.limits.max_value, ByteSize::from_mib(2));
     assert_eq!(config.log.format, LogFormat::Json);
-    assert_eq!(config.cluster.bootstrap_split.len(), 2);
 
     // Covers every key: an invalid value is rejected with the name of its variable. A password may have any bytes.
     for key in ALL_KEYS.iter().filter(|key| !["auth.requirepass", "auth.users"].contains(key)) {

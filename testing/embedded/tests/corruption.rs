@@ -28,7 +28,6 @@ fn value(key: &str) -> String {
 /// Puts the key to be corrupted, and others around it. They must all reach one file.
 /// Otherwise the key can be in a file's first block, which a starting store reads into its cache.
 async fn put_all(cluster: &Cluster) {
-    cluster.wait_for_format(0).await.unwrap();
     let store = Plain::on(cluster, 0).await;
     for key in 0..80 {
         let key = format!("k{key}");

@@ -30,7 +30,6 @@ async fn assert_refuses_to_start(cluster: &mut Cluster, store: usize) {
 
 async fn store_with_writes() -> Cluster {
     let cluster = Cluster::start(1, &[]).await;
-    cluster.wait_for_format(0).await.unwrap();
     let plain = Plain::on(&cluster, 0).await.timeout(LONG_TIMEOUT);
     for number in 0..20 {
         plain.put(&format!("k{number}"), &format!("value {number}.")).await.unwrap();
@@ -60,7 +59,7 @@ async fn an_idle_store_records_its_synced_position() {
         let copied = Command::new("cp").arg("-a").arg(db).arg(copy.path()).status().unwrap();
         ensure(copied.success(), "the store renamed a file during the copy")?;
         erase(copy.path(), b"value 18.");
-        let read = DataDir::read_row(copy.path(), Family::Data, b"any");
+        let read = DataDir::read_rows(copy.path(), Family::Data, [b"any"]);
         ensure(format!("{read:?}").contains("was synced"), format!("{read:?}"))
     })
     .await;
@@ -70,7 +69,6 @@ async fn an_idle_store_records_its_synced_position() {
 async fn a_killed_store_that_has_lost_its_vote_does_not_start() {
     let mut cluster = Cluster::start(3, &["--rebuild", "off"]).await;
     let next = cluster.other_than(&[cluster.leader_of(DATA).await]);
-    cluster.wait_for_format(next).await.unwrap();
     cluster.move_leader(DATA, next).await;
     cluster.kill(next);
     erase(cluster.node(next).data_dir(), &[&DATA.to_be_bytes()[..], b"vote"].concat());

@@ -34,7 +34,7 @@ const SWITCHED: [&str; 2] = [MIXED, FLAGS];
 /// A group of episodes, from which a seed picks one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Episode {
-    /// Placement is enabled, and namespaces get their replicas.
+    /// Namespaces get their numbers of replicas.
     EnablePlacement,
     /// A replica moves, or a namespace gets a region of its own.
     Move,
@@ -298,7 +298,7 @@ impl Episodes {
     async fn short_lived_namespace(&mut self) -> Option<()> {
         let name = format!("idle-temporary-{}", self.rng.random_range(0..3));
         let (mode, replicas) = (self.pick([Mode::Strong, Mode::Eventual])?, self.pick([ALL, 3])?);
-        let replicas = self.operator.tables().placement().map(|_| replicas);
+        let replicas = self.operator.is_scaled_out().then_some(replicas);
         self.operator.create(&name, mode, replicas, None).await.ok()?;
         for number in 0..3 {
             self.operator.put(&name, number).await.ok()?;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub enum Feature {
     /// Namespaces have their own regions and numbers of replicas.
     Placement,
-    /// Placement is enabled only while clients run.
+    /// Namespaces get their numbers of replicas only while clients run.
     LatePlacement,
     /// The stores are in three zones.
     Zones,

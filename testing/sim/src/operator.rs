@@ -58,6 +58,11 @@ pub(crate) async fn eventually<T, F: Future<Output = Result<T, String>>>(
 }
 
 impl Operator {
+    /// Whether the run has begun to give namespaces fewer replicas than there are stores.
+    pub(crate) fn is_scaled_out(&self) -> bool {
+        self.tables().placement().default_replicas != 0
+    }
+
     pub(crate) fn new(net: ClientNetwork, trace: Trace) -> Operator {
         Operator { net, trace }
     }

@@ -54,10 +54,7 @@ impl Replicas {
         for peer in core.manager().peers() {
             let region = peer.id();
             for namespace in peer.cell().with(|it| Vec::from_iter(it.namespaces.keys().copied())) {
-                // `bootstrap_split` divides a namespace among the first regions, and rules out placement.
-                if let Some(other) = owners.insert(namespace, region)
-                    && tables.placement().is_some()
-                {
+                if let Some(other) = owners.insert(namespace, region) {
                     let why = format!(
                         "store {store} holds namespace {namespace} in regions {other} and {region}"
                     );
@@ -91,7 +88,7 @@ impl Replicas {
 
     pub(crate) fn observe_map(&self, tables: &MetaState) {
         let Observations { leaving, children, .. } = &mut *self.observations.lock();
-        if tables.placement().is_some() {
+        if tables.placement().default_replicas != 0 {
             self.counts.exercise(Feature::Placement);
         }
         for (region, plan) in &tables.plans {

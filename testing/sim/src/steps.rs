@@ -98,7 +98,10 @@ impl Step {
                 Change::SplitShard(_) => Step::SplitShard,
                 Change::MergeShards(_) => Step::MergeShards,
                 Change::FinishSplit(_) => Step::FinishSplit,
-                Change::Enable(_) | Change::Pause(_) | Change::DropSplit(_) => return None,
+                Change::Enable(_)
+                | Change::SetDefaultReplicas(_)
+                | Change::Pause(_)
+                | Change::DropSplit(_) => return None,
             },
             _ => return None,
         })

@@ -364,7 +364,7 @@ impl SwitchObserver {
         let past = observations.shards.clone();
         let mut rows = BTreeMap::from_iter(past.iter().map(|(home, row)| (*home, row)));
         for row in tables.shards_of(root) {
-            rows.extend(tables.own_regions(row).into_iter().map(|it| (observations.home(it), row)));
+            rows.insert(observations.home(rdb_region::placement::own_region(row)), row);
         }
         let row_in = |region| *rows.get(&region).unwrap_or(&root);
         for (scope, mode, wrote, store) in ledger.receipts() {

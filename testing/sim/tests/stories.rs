@@ -36,20 +36,6 @@ fn run_plan_with_options(
     report
 }
 
-#[test]
-fn a_cluster_that_was_split_at_bootstrap_serves_and_switches() {
-    let features = [Registers, Sessions, Switched, Commands, Switches, Crashes, Partitions];
-    let report = run(&RunOptions {
-        bootstrap_split: true,
-        fault_s: 40,
-        ..RunOptions::only(5, 3, &features)
-    })
-    .unwrap();
-    assert!(report.violations.is_empty(), "{:#?}", report.violations);
-    assert_eq!(report.switched_regions, 2);
-    assert!(report.switches.sealed >= 4 && report.exercised.contains(&Commands), "{report:?}");
-}
-
 /// The only chunk of a snapshot was lost in a partition. The sender waited for the full install timeout, so the replica
 /// stalled for minutes. Found by seeds 1213 and 1391.
 #[test]

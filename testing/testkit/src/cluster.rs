@@ -185,16 +185,6 @@ impl Cluster {
         self.wait_for(&[store], &what, probe).await
     }
 
-    /// Waits until a store has the newest data format, which shows that it knows of every member's registration.
-    pub async fn wait_for_format(&self, store: usize) -> Result<(), Error> {
-        let probe = async || {
-            let text = std::fs::read_to_string(self.node(store).data_dir().join("STORE"))
-                .unwrap_or_default();
-            ensure(text.contains("format_version = 5"), text)
-        };
-        eventually(self.timeout, &format!("store {} has format 5", store + 1), probe).await
-    }
-
     /// Waits until all stores are ready and reach each other.
     pub async fn wait_all_ready(&mut self) -> Result<(), Error> {
         for store in 0..self.len() {

@@ -1,6 +1,6 @@
 //! The event log on disk: `events.log` in the data directory, with one JSON object per line.
 //!
-//! It is outside the database, so older releases ignore it, and it can be read while the store is down.
+//! It is outside the database, so it can be read while the store is down.
 //!
 //! # Invariants
 //!

@@ -48,7 +48,6 @@ kinds! {
     MEMBER_PROMOTED: "member.promoted", Info;
     MEMBER_DEMOTED: "member.demoted", Info;
     MEMBER_CHANGED: "member.changed", Info;
-    PLACEMENT_ENABLED: "placement.enabled", Info;
     PLACEMENT_CHANGED: "placement.changed", Info;
     PLACEMENT_PAUSED: "placement.paused", Warning;
     PLACEMENT_RESUMED: "placement.resumed", Info;

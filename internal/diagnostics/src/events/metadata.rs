@@ -1,7 +1,6 @@
 //! Derives events from a change of the meta region's tables. Pure, so every replica derives the same ones.
 
 use super::kind::{self, Kind};
-use rdb_proto::WIRE_MAJOR;
 use rdb_proto::events::Event;
 use rdb_proto::policies::POLICIES;
 use rdb_proto::raft::{MemberState, NamespaceRow, StoreRow, TokenRow};
@@ -106,8 +105,7 @@ fn member_changes(id: StoreId, old: Option<&StoreRow>, row: &StoreRow) -> Change
     let settings = |row: &StoreRow| {
         // A store records its first zone some time after it has registered.
         let zone = if has_zone { format!("{:?}", row.zone) } else { String::new() };
-        let version = format!("{} (wire {WIRE_MAJOR}.{})", row.version, row.wire_minor);
-        vec![("address", address(row)), ("version", version), ("zone", zone)]
+        vec![("address", address(row)), ("version", row.version.clone()), ("zone", zone)]
     };
     if let Some(text) = differences(settings(old), settings(row)).filter(|_| old.registered) {
         changes.push((kind::MEMBER_CHANGED, format!("store {id} changed its {text}")));
@@ -278,15 +276,12 @@ mod tests {
             step(tables, |tables| tables.update_namespace(&update).unwrap()),
             "namespace.changed: namespace default changed its ttl from none to 1m"
         );
-        let mut register = |version: &str, wire_minor| {
+        let mut register = |version: &str| {
             let (member, version) = (Some(member(1)), version.to_owned());
-            let command = raft::RegisterStore { member, version, wire_minor, ..Default::default() };
+            let command = raft::RegisterStore { member, version, ..Default::default() };
             step(tables, |tables| tables.register_store(&command).unwrap())
         };
-        assert_eq!(register("a", 6), "");
-        assert_eq!(
-            register("b", 7),
-            "member.changed: store 1 changed its version from a (wire 1.6) to b (wire 1.7)"
-        );
+        assert_eq!(register("a"), "");
+        assert_eq!(register("b"), "member.changed: store 1 changed its version from a to b");
     }
 }

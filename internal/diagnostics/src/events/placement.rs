@@ -12,15 +12,12 @@ use rdb_types::NamespaceId;
 
 /// The events of one log entry, without ids and times.
 pub(super) fn changes(before: &MetaState, after: &MetaState) -> Vec<Event> {
-    let Some(settings) = after.placement() else {
+    // The first plans are no news.
+    if before.plans.is_empty() {
         return Vec::new();
-    };
+    }
+    let (old, settings) = (before.placement(), after.placement());
     let default = text::replicas(settings.default_replicas);
-    let Some(old) = before.placement() else {
-        let message =
-            format!("placement was enabled; replicas of new strong namespaces: {default}");
-        return vec![kind::PLACEMENT_ENABLED.event(message)];
-    };
     let mut events = Vec::new();
     if old.default_replicas != settings.default_replicas {
         let message = format!("the replicas of new strong namespaces changed to {default}");
@@ -124,7 +121,7 @@ fn plan_changes(
 mod tests {
     use super::*;
     use rdb_proto::raft::change_placement::{
-        Change, Enable, FinishSplit, Removal, SetReplicas, SetVoters, SplitShard,
+        Change, FinishSplit, Removal, SetReplicas, SetVoters, SplitShard,
     };
     use rdb_proto::raft::{BootstrapConfig, ChangePlacement, Member, RegionDescriptor, Split};
     use rdb_types::RegionId;
@@ -133,11 +130,11 @@ mod tests {
     fn enabling_a_split_and_a_move_are_events() {
         let mut tables = MetaState::default();
         tables.init_cluster(&BootstrapConfig {
+            wire_version: rdb_proto::WIRE_VERSION,
             members: (1..=3).map(|store_id| Member { store_id, ..Default::default() }).collect(),
             regions: [1, 2].map(|id| RegionDescriptor { id, ..Default::default() }).into(),
             ..Default::default()
         });
-        tables.stores.values_mut().for_each(|row| row.wire_minor = rdb_proto::WIRE_MINOR);
         let step = |tables: &mut MetaState, change| {
             let before = tables.clone();
             tables.change_placement(&ChangePlacement { change: Some(change) }).unwrap();
@@ -145,8 +142,6 @@ mod tests {
             Vec::from_iter(events.map(|it| format!("{}: {}", it.kind, it.message))).join("\n")
         };
         let tables = &mut tables;
-        assert!(step(tables, Change::Enable(Enable::default())).starts_with("placement.enabled"));
-        assert_eq!(step(tables, Change::Enable(Enable::default())), "");
         assert!(step(tables, Change::Pause(true)).starts_with("placement.paused"));
         assert_eq!(
             step(

@@ -169,7 +169,7 @@ impl Batch {
         }
         let is_strong = snapshot.is_strong();
         let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
-        (self.mode, self.epoch) = (mode, snapshot.epoch(&[]));
+        (self.mode, self.epoch) = (mode, snapshot.epoch());
         let misplaced = self.jobs.extract_if(.., |queued| queued.work.mode != mode);
         misplaced.for_each(|queued| queued.answer(failed(&has_switched())));
         self.enter(Phase::Execution);

@@ -10,7 +10,6 @@ use super::job::UNCOMMITTED;
 use super::turns::POLL_TIME;
 use super::{Client, Done, Job};
 use crate::Redis;
-use crate::store::Support;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::RngExt;
@@ -352,9 +351,7 @@ impl Redis {
                 session.unsent = session.waiters.clone();
                 session.changed.clone()
             };
-            // Until the cluster is upgraded, no key can be a collection.
-            is_resumed = self.store.support() < Support::Waiters
-                || self.run_session(&shard, &changed, is_resumed).await.is_err();
+            is_resumed = self.run_session(&shard, &changed, is_resumed).await.is_err();
             if is_resumed {
                 self.jobs.blocked.state.lock().wake_moved(&self, &shard);
                 sleep(RETRY_INTERVAL).await;

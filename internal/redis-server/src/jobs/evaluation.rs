@@ -6,7 +6,7 @@ use super::layers::Layers;
 use super::limits::{JOB_TIME, LINKED_RESULT_BYTES, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
-use crate::store::{Snapshot, Support};
+use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::JobResult;
@@ -124,10 +124,7 @@ impl Evaluation<'_> {
             None => (self.evaluate(work)?, false),
         };
         self.host.redis.set_arrival(&mut done);
-        if !done.published.is_empty()
-            && self.snapshot.is_strong()
-            && self.host.redis.store.support() >= Support::MessageIds
-        {
+        if !done.published.is_empty() && self.snapshot.is_strong() {
             done.first_message_id = super::messages::first_id(&work.id);
         }
         let written = self.changes.written_bytes().saturating_sub(written_before);

@@ -9,7 +9,6 @@
 use super::limits::{LARGE_JOB_TIMEOUTS, MAX_JOB_BYTES, SHARED_BYTES};
 use super::{Client, Done, Job};
 use crate::Redis;
-use crate::store::Support;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{self, Phase, Timing};
 use rdb_proto::raft::job::{Placement, Watched};
@@ -186,7 +185,7 @@ impl Redis {
             return None;
         }
         self.store.namespace(&client.shard)?;
-        (self.store.support() >= Support::Batches).then(|| LeaderForm::of(client, job))?
+        LeaderForm::of(client, job)
     }
 
     pub(super) async fn forward(

@@ -11,7 +11,7 @@
 mod overlay;
 
 use crate::Redis;
-use crate::store::{Snapshot, Support};
+use crate::store::Snapshot;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::TxnResponse;
@@ -107,7 +107,6 @@ impl Redis {
         let root = || self.store.namespace(&ShardRef::whole(shard.name()));
         self.store.commit_round_trip(shard) >= Some(super::spacing())
             && root().is_some_and(|it| it.quota.max_keys == 0 && it.quota.max_bytes == 0)
-            && self.store.support() >= Support::Predecessors
     }
 }
 

@@ -10,7 +10,7 @@ use super::limits::{JOB_TIME, protection};
 use super::storage::{Form, JobBudget, commit_of};
 use super::{Client, Done, Job};
 use crate::Redis;
-use crate::store::{Snapshot, Support};
+use crate::store::Snapshot;
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -202,10 +202,11 @@ impl Redis {
             if request_id.is_some() {
                 changes.reads.clear();
             }
-            let Some(epoch) = changes.writes.keys().next().map(|key| snapshot.epoch(key)) else {
+            if changes.writes.is_empty() {
                 self.set_arrival(&mut done);
                 return Ok(done);
-            };
+            }
+            let epoch = snapshot.epoch();
             self.pin_fields(&mut changes, is_strong, conflicts, last_attempt);
             let needs_hold = conflicts > 0 || began.elapsed() > JOB_TIME;
             let read_keys =
@@ -290,10 +291,7 @@ impl Redis {
         conflicts: u32,
         last_attempt: Duration,
     ) {
-        if !changes.timed_keys.is_empty()
-            && conflicts > u32::from(!is_strong)
-            && self.store.support() >= Support::Pins
-        {
+        if !changes.timed_keys.is_empty() && conflicts > u32::from(!is_strong) {
             changes.pin_ms = protection(last_attempt).as_millis() as u64;
         }
     }

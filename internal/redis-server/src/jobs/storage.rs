@@ -85,9 +85,7 @@ fn compares_of(changes: &Changes) -> Vec<Compare> {
                 Read::Exists(exists) => Compare::exists(key.clone(), exists),
             }
         });
-    let counts =
-        changes.counts.iter().map(|(prefix, count)| Compare::count(prefix.clone(), *count));
-    reads.chain(counts).collect()
+    reads.collect()
 }
 
 /// How changes are committed.

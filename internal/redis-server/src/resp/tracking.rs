@@ -127,7 +127,6 @@ impl Session {
         }
         prefixes.extend((broadcasts && added.is_empty()).then(Bytes::new).into_iter().chain(added));
         self.check_tracking(&self.namespace, &prefixes).await?;
-        redis.store.require_notices("track keys")?;
         let interest = Interest {
             mailbox: self.listing.invalidations().clone(),
             redirect,

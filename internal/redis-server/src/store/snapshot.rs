@@ -16,8 +16,8 @@ pub trait Snapshot: Storage + AsRef<ReadBudget> + Send + Sync {
     /// Whether the namespace exists. If not, it reads as empty.
     fn exists(&self) -> bool;
 
-    /// The epoch of the region that holds a key, or 0 if the namespace does not exist.
-    fn epoch(&self, key: &[u8]) -> u64;
+    /// The namespace's epoch, or 0 if it does not exist. A write that names it gets `MODE_CHANGED` after a switch.
+    fn epoch(&self) -> u64;
 
     /// Whether it was taken of a strong namespace without a barrier.
     fn may_lag(&self) -> bool {

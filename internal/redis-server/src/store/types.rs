@@ -108,23 +108,6 @@ pub struct Namespace {
     pub keyspace_events: rdb_types::keyspace::Classes,
 }
 
-/// What a cluster can do with jobs. Each level includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Support {
-    /// Some store is too old for collections, so each job runs by itself.
-    LocalJobs,
-    /// A leader queues blocked clients, but a namespace may span several regions.
-    Waiters,
-    /// Jobs commit in batches, in both modes.
-    Batches,
-    /// Every store delivers a pub/sub message with an id only once.
-    MessageIds,
-    /// A commit can stop the time of the fields that it has read.
-    Pins,
-    /// A commit can depend on earlier ones, and a job on the job before it.
-    Predecessors,
-}
-
 /// The stores that have synced a client's writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Copies {

@@ -157,7 +157,7 @@ impl Snapshot for View {
     fn exists(&self) -> bool {
         true
     }
-    fn epoch(&self, _: &[u8]) -> u64 {
+    fn epoch(&self) -> u64 {
         1
     }
     fn offers(&self, _: Needs) -> bool {

@@ -321,9 +321,6 @@ impl Routing for MapStore {
     fn is_within_staleness(&self, _: &ShardRef) -> bool {
         false
     }
-    fn support(&self) -> Support {
-        Support::Predecessors
-    }
     fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
         let is_remote = self.loses_reply.load(Relaxed) || self.loses_all_replies.load(Relaxed);
         if is_remote { None } else { Some(Box::pin(std::future::pending())) }
@@ -471,9 +468,6 @@ impl Watch for watch::Receiver<Map> {
 }
 
 impl crate::store::Following for MapStore {
-    fn require_notices(&self, _: &str) -> Result<(), Error> {
-        Ok(())
-    }
     fn refresh_metadata(&self, _: Instant) -> Pending<'_, ()> {
         unreachable!()
     }

@@ -61,12 +61,12 @@ fn live_ranges(of: &Collection) -> Result<Vec<Range<Bytes>>, Abort> {
 
 /// Reads a collection's rows, unless one commit could not write them under the key `to`.
 fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Abort> {
-    let check = |bytes: usize| match bytes <= db.max_commit_bytes() {
+    let check = |bytes: usize| match bytes <= crate::storage::MAX_BYTES {
         true => db.check_size(bytes),
         false => Err(Abort::Rejected(format!(
             "the {} is too large to copy or rename: the limit is {} MiB, so write its elements to the new key in several commands",
             of.kind.as_str(),
-            db.max_commit_bytes() >> 20
+            crate::storage::MAX_BYTES >> 20
         ))),
     };
     check(commit_bytes(to, of.kind, of.count, 0))?;

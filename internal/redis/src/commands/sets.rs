@@ -236,9 +236,8 @@ fn compute(
         if result.insert(subkey) {
             bytes += size;
             db.check_size(bytes + result.len() * (MEMBER_AT + size_of::<Bytes>()))?;
-            destination.map_or(Ok(()), |key| {
-                check_result(db, key, Kind::Set, result.len() as u64, bytes)
-            })?;
+            destination
+                .map_or(Ok(()), |key| check_result(key, Kind::Set, result.len() as u64, bytes))?;
         }
     }
     Ok(result)
@@ -269,7 +268,7 @@ fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
 fn sunionstore(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require(Needs::Atomics)?;
     for set in open_all(db, &args[2..])?.into_iter().flatten() {
-        check_result(db, &args[1], Kind::Set, set.count, 0)?;
+        check_result(&args[1], Kind::Set, set.count, 0)?;
     }
     store(db, args, union)
 }

@@ -29,9 +29,6 @@ fn union(db: &mut Db, keys: &[Bytes]) -> Outcome<Sketch> {
 
 fn save(db: &mut Db, key: &Bytes, sketch: &Sketch) -> Outcome<()> {
     db.require(Needs::Merging)?;
-    if db.merges() {
-        db.storage.require_sketches()?;
-    }
     let old = db.get(key)?;
     Ok(db.increment(key, old.as_ref(), sketch.encode())?)
 }

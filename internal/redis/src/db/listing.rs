@@ -1,7 +1,6 @@
 //! Lists keys in a transaction, and records what its commit must check.
 
 use super::Db;
-use crate::changes::Read;
 use crate::reply::Abort;
 use bytes::Bytes;
 use rdb_types::key::prefix_end;
@@ -114,20 +113,11 @@ impl Db<'_> {
         listing: Listing,
     ) -> Result<(), Abort> {
         let is_new = self.changes.prefixes.insert(prefix.clone());
-        if self.has_large_commits() {
-            self.hold(2 * range.0.len())?;
-            self.changes.listings.insert(range, listing);
-            // The commit needs a key that selects its shard.
-            if is_new && !prefix.is_empty() {
-                self.exists(prefix)?;
-            }
-        } else if !self.changes.counts.contains_key(prefix) {
-            let mut count = 0;
-            for found in self.storage.scan(prefix)? {
-                self.note(&Bytes::copy_from_slice(&found?.0), None, Read::Exists(true))?;
-                count += 1;
-            }
-            self.changes.counts.insert(prefix.clone(), count);
+        self.hold(2 * range.0.len())?;
+        self.changes.listings.insert(range, listing);
+        // The commit needs a key that selects its shard.
+        if is_new && !prefix.is_empty() {
+            self.exists(prefix)?;
         }
         Ok(())
     }

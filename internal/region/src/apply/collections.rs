@@ -99,15 +99,8 @@ impl Applier<'_> {
     }
 
     /// Checks that the namespace can have its first collection.
-    pub(super) fn admit_first_collection<R: Records>(
-        &self,
-        namespace: NamespaceId,
-        stored: &R,
-    ) -> Result<(), R::Error> {
-        let (keys, rows) = (KeyRange::prefix(PREFIX), layout::rows(namespace));
-        if layout::intersect(&self.state.descriptor, &rows) != rows {
-            return Err(txn::spans_regions().into());
-        }
+    pub(super) fn admit_first_collection<R: Records>(&self, stored: &R) -> Result<(), R::Error> {
+        let keys = KeyRange::prefix(PREFIX);
         match stored.scan(&keys).next().transpose()? {
             None => Ok(()),
             Some(_) => Err(prefix_in_use().into()),

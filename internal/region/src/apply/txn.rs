@@ -47,7 +47,7 @@ impl Current<'_> {
             return Ok((response, writes));
         }
         if !had_rows {
-            self.applier.admit_first_collection(self.namespace, self)?;
+            self.applier.admit_first_collection(self)?;
         }
         if writes.keys().any(|key| key.starts_with(PREFIX)) {
             return Err(collections::reserved_key().into());
@@ -102,14 +102,6 @@ impl Applier<'_> {
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let namespace = NamespaceId(op.namespace_id);
-        let region_end = &self.state.descriptor.end;
-        if !region_end.is_empty() {
-            let (start, end) = request.bounds();
-            let keys = layout::global_range(namespace, &KeyRange { start, end });
-            if keys.end.is_none_or(|end| end > region_end) {
-                return Ok(Err(txn::spans_regions()));
-            }
-        }
         let commit = Commit {
             timestamp,
             revision: self.state.revision + 1,

@@ -1,6 +1,7 @@
 //! Tests the choice of membership steps.
 
 use super::*;
+use rdb_proto::raft::{MemberState, StoreRow};
 
 fn id(id: u64) -> StoreId {
     StoreId::new(id).unwrap()
@@ -34,6 +35,14 @@ fn set(tables: &mut MetaState, store: u64, state: MemberState) -> &mut StoreRow 
     row
 }
 
+/// The next step of a region that every store holds, whose plan has the voters of the store table.
+fn next(tables: &MetaState, region: &Region) -> Next {
+    let mut tables = MetaState { cluster: Some(Default::default()), ..tables.clone() };
+    tables.cluster.as_mut().unwrap().regions.push(Default::default());
+    tables.plan_first_regions(&mut Vec::new(), &tables.voters());
+    planned::next(&tables, rdb_types::RegionId(0), region)
+}
+
 fn wait_reason(tables: &MetaState, region: &Region, store: u64) -> String {
     let mut next = next(tables, region);
     assert_eq!(next.step, None);
@@ -47,6 +56,7 @@ fn a_learner_is_promoted_only_once_it_has_caught_up() {
     set(&mut tables, 4, MemberState::Joining);
     assert_eq!(next(&tables, &region).step, Some(Step::AddLearner(id(4))));
     region.members.all.insert(id(4));
+    set(&mut tables, 4, MemberState::Up);
     for health in [Health::Unreachable, Health::Resyncing, Health::Behind(1), Health::Corrupt] {
         region.health.insert(id(4), health);
         assert_eq!(wait_reason(&tables, &region, 4), format!("store 4 {health}"));
@@ -59,16 +69,11 @@ fn a_learner_is_promoted_only_once_it_has_caught_up() {
 }
 
 #[test]
-fn a_stale_table_does_not_remove_a_newer_member() {
-    let (mut tables, region) = three_voters();
-    tables.stores.remove(&id(3));
-    assert!(next(&tables, &region).is_idle());
-}
-
-#[test]
 fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
     let (mut tables, mut region) = three_voters();
     set(&mut tables, 3, MemberState::Leaving);
+    assert_eq!(next(&tables, &region).step, Some(Step::Demote(id(3))));
+    region.members.voters.remove(&id(3));
     assert_eq!(next(&tables, &region).step, Some(Step::Retire(id(3))));
     region.retired.insert(id(3));
     region.fences_due.push(BTreeSet::new());
@@ -82,8 +87,6 @@ fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
     region.health.insert(id(3), Health::Unreported);
     assert!(wait_reason(&tables, &region, 3).contains("quarantined"));
     region.health.insert(id(3), Health::CaughtUp);
-    assert_eq!(next(&tables, &region).step, Some(Step::Demote(id(3))));
-    region.members.voters.remove(&id(3));
     assert_eq!(next(&tables, &region).step, Some(Step::RemoveLearner(id(3))));
 }
 
@@ -102,6 +105,7 @@ fn a_leaving_store_hands_over_the_meta_region_without_waiting_for_the_data_regio
     let (mut tables, mut region) = three_voters();
     region.data_replicas = Some(region.members.all.clone());
     set(&mut tables, 3, MemberState::Leaving);
+    region.members.voters.remove(&id(3));
     assert!(wait_reason(&tables, &region, 3).contains("data regions"));
     set(&mut tables, 1, MemberState::Leaving);
     assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(2))));

@@ -4,9 +4,7 @@
 
 use super::MetaState;
 use super::members::is_abandoned;
-use rdb_proto::raft::{
-    ClusterRow, MemberState, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan,
-};
+use rdb_proto::raft::{MemberState, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan};
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +12,12 @@ pub use rdb_proto::raft::planned_replica::Role;
 
 /// The number of replicas that stands for one on every store.
 pub const ALL: u32 = 0;
-/// The most voters of a region that every store holds. More would only slow its writes.
+/// The most voters of a region that every store holds, unless the cluster had more before it had a map. More would only slow its writes.
 pub const MAX_VOTERS_OF_ALL: usize = 5;
 
-/// The regions that hold namespaces.
-pub fn data_regions(cluster: Option<&ClusterRow>) -> Vec<RegionId> {
-    let regions = cluster.into_iter().flat_map(|cluster| &cluster.regions);
-    let ids = regions.map(|region| RegionId(region.id));
-    ids.filter(|region| *region != RegionId::META).collect()
+/// The region that holds the rows under one namespace id.
+pub fn own_region(row: &NamespaceRow) -> RegionId {
+    RegionId(row.region_id).max(RegionId::FIRST_DATA)
 }
 
 /// The replicas that a plan lists, by store.
@@ -40,9 +36,14 @@ pub fn voters(plan: &RegionPlan) -> BTreeSet<StoreId> {
 }
 
 impl MetaState {
-    /// The settings of placement, if it is enabled.
-    pub fn placement(&self) -> Option<&PlacementSettings> {
-        self.cluster.as_ref()?.placement.as_ref()
+    /// The settings of placement.
+    pub fn placement(&self) -> PlacementSettings {
+        self.cluster.as_ref().and_then(|it| it.placement).unwrap_or_default()
+    }
+
+    /// The most voters of a region that every store holds.
+    pub fn max_voters(&self) -> usize {
+        MAX_VOTERS_OF_ALL.max(self.placement().max_voters as usize)
     }
 
     /// Whether a region is in the bootstrap config.
@@ -53,23 +54,14 @@ impl MetaState {
     /// The regions that hold a namespace with all its shards, in key order.
     pub fn regions_of(&self, row: &NamespaceRow) -> Vec<RegionId> {
         match row.shard {
-            Some(_) => self.shards_of(row).flat_map(|shard| self.own_regions(shard)).collect(),
-            None => self.own_regions(row),
-        }
-    }
-
-    /// The regions that hold the rows under one namespace id. There are several only in a cluster that was split at bootstrap.
-    pub fn own_regions(&self, row: &NamespaceRow) -> Vec<RegionId> {
-        match row.region_id {
-            0 => data_regions(self.cluster.as_ref()),
-            id => vec![RegionId(id)],
+            Some(_) => self.shards_of(row).map(|shard| own_region(shard)).collect(),
+            None => vec![own_region(row)],
         }
     }
 
     /// The namespaces that a region holds, including deleted ones that it may not have dropped yet.
     pub fn namespaces_in(&self, region: RegionId) -> impl Iterator<Item = &NamespaceRow> {
-        let is_first = region != RegionId::META && self.is_first_region(region);
-        let id = if is_first { 0 } else { region.0 };
+        let id = if region == RegionId::FIRST_DATA { 0 } else { region.0 };
         // A dedicated region needs no search.
         let own = self.plans.get(&region).map_or(0, |plan| plan.namespace_id);
         let shared = self.rows().take(if own == 0 { usize::MAX } else { 0 });
@@ -84,7 +76,7 @@ impl MetaState {
 
     /// Whether a region existed once, and was deleted.
     pub fn is_deleted_region(&self, region: RegionId) -> bool {
-        let was_created = self.placement().is_some_and(|it| region.0 < it.next_region_id);
+        let was_created = region.0 < self.placement().next_region_id;
         was_created && !self.plans.contains_key(&region)
     }
 
@@ -135,7 +127,7 @@ impl MetaState {
     /// The number of voters that a region shall have, if there are enough stores.
     pub fn wanted_voters(&self, plan: &RegionPlan) -> usize {
         match plan.replicas {
-            ALL => self.voters().len().min(MAX_VOTERS_OF_ALL),
+            ALL => self.voters().len().min(self.max_voters()),
             count => count as usize,
         }
     }

@@ -197,29 +197,12 @@ impl MetaState {
         )))
     }
 
-    /// An older store would ignore ACL rules, and block every change of a password.
-    fn check_enforces_users(&self, add: &Add) -> Result<(), Error> {
-        let store = add.request.as_ref().and_then(|request| request.store.as_ref());
-        let is_older = store.is_none_or(|it| it.wire_minor < rdb_proto::WIRE_MINOR_USERS);
-        match is_older && (self.auth.has_users() || self.auth.salts().next().is_some()) {
-            true => Err(refused(
-                "this cluster has passwords or Redis users: upgrade the new store first".into(),
-            )),
-            false => Ok(()),
-        }
-    }
-
     fn added(&mut self, id: StoreId, add: &Add, rows: &mut Rows) -> Result<StoreRow, Error> {
         let member = joining_member(add);
         if self.has_joined(&member)? {
             return self.member(id).cloned();
         }
-        let store = add.request.as_ref().and_then(|request| request.store.as_ref());
-        let wire_minor = store.map_or(0, |store| store.wire_minor);
-        if self.placement().is_some() && wire_minor < rdb_proto::WIRE_MINOR_PLACEMENT {
-            return Err(refused("this cluster uses placement: upgrade the new store first".into()));
-        }
-        self.check_enforces_users(add)?;
+        self.check_old_join(add, false)?;
         self.remove_replaced(add, rows)?;
         if let Some((owner, _)) = self.stores_at(&member.address).next() {
             return Err(refused(format!(
@@ -237,16 +220,15 @@ impl MetaState {
         if self.id_of(&member.store_uuid).is_some() {
             return Ok(rows);
         }
-        if let Some(request) = add.request.as_ref().filter(|it| it.certificate_id != 0) {
-            self.require_wire_minor(rdb_proto::WIRE_MINOR_REBUILDS, "inherit a certificate")?;
-            if !self.holds_certificate(request.replace, request.certificate_id) {
-                return Err(refused(format!(
-                    "store {} has left, or has another certificate: use one from `flaredb cert store auto`",
-                    request.replace
-                )));
-            }
+        self.check_old_join(add, true)?;
+        if let Some(request) = add.request.as_ref().filter(|it| it.certificate_id != 0)
+            && !self.holds_certificate(request.replace, request.certificate_id)
+        {
+            return Err(refused(format!(
+                "store {} has left, or has another certificate: use one from `flaredb cert store auto`",
+                request.replace
+            )));
         }
-        self.check_enforces_users(add)?;
         let id = self.unused_id().ok_or_else(|| refused(ALL_IDS_USED.to_owned()))?;
         self.remove_replaced(add, &mut rows)?;
         for (lost, state) in self.stores_at(&member.address).collect::<Vec<_>>() {

@@ -1,7 +1,7 @@
 //! The commands that create and delete namespaces, and the settings that a new one gets.
 
 use super::map::ALL;
-use super::{MetaState, Rows, WriteRules, modes, not_found, not_initialised, placement, shards};
+use super::{MetaState, Rows, WriteRules, modes, not_found, not_initialised, shards};
 use rdb_proto::policies::Bounds;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
@@ -89,7 +89,7 @@ impl MetaState {
             raft::ClusterRow { next_namespace_id: cluster.next_namespace_id + 1, ..cluster },
         );
         if command.sharded || command.slot_shards != 0 {
-            self.placement().ok_or_else(placement::not_enabled)?;
+            self.require_map()?;
             match command.sharded {
                 true => self.make_sharded(&mut rows, &row.name)?,
                 false => self.create_slot_shards(&mut rows, row.clone(), command),

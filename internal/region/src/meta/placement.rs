@@ -9,9 +9,9 @@
 use super::map::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, voters};
 use super::members::{refused, store_id};
 use super::shards::{self, parent_region};
-use super::{MetaState, Rows, not_found, not_initialised, spread};
+use super::{MetaState, Rows, not_found, spread};
 use prost::Message;
-use rdb_proto::raft::change_placement::{Change, Enable, Removal, SetReplicas, SetVoters};
+use rdb_proto::raft::change_placement::{Change, Removal, SetReplicas, SetVoters};
 use rdb_proto::raft::{self, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
@@ -24,11 +24,6 @@ const SHARED_REGIONS_PER_STORE: usize = 6;
 /// The epochs that a namespace is assumed to have used, if its region can no longer report them.
 const UNKNOWN_EPOCHS: u64 = 1_000_000;
 
-/// The error for a request that needs placement.
-pub fn not_enabled() -> Error {
-    refused("placement is not enabled: run `flaredb cluster enable-placement` first".to_owned())
-}
-
 fn planned(store_id: u32, id: u64, role: Role) -> PlannedReplica {
     PlannedReplica { store_id, id, role: role.into(), ..PlannedReplica::default() }
 }
@@ -38,10 +33,14 @@ impl MetaState {
     pub fn change_placement(&mut self, command: &raft::ChangePlacement) -> Result<Rows, Error> {
         let mut rows = Rows::new();
         if !matches!(command.change, Some(Change::Enable(_))) {
-            self.placement().ok_or_else(not_enabled)?;
+            self.require_map()?;
         }
         match &command.change {
-            Some(Change::Enable(enable)) => self.enable(&mut rows, enable)?,
+            Some(Change::Enable(enable)) => self.enable_placement(&mut rows, enable)?,
+            Some(Change::SetDefaultReplicas(replicas)) => {
+                self.check_replicas(*replicas)?;
+                self.change_settings(&mut rows, |settings| settings.default_replicas = *replicas);
+            }
             Some(Change::Pause(is_paused)) => {
                 self.change_settings(&mut rows, |settings| settings.is_paused = *is_paused);
             }
@@ -77,11 +76,6 @@ impl MetaState {
         Ok(rows)
     }
 
-    /// The voters that the first regions keep when placement is enabled, from among `candidates`.
-    pub fn first_voters(&self, candidates: &BTreeSet<StoreId>) -> BTreeSet<StoreId> {
-        spread::fill(self, BTreeSet::new(), candidates, MAX_VOTERS_OF_ALL, |store| store)
-    }
-
     /// Checks that the cluster has enough stores for a number of replicas.
     pub fn check_replicas(&self, replicas: u32) -> Result<(), Error> {
         let stores = self.voters().len();
@@ -108,37 +102,18 @@ impl MetaState {
         }
     }
 
-    /// The first regions' plans are made once. A repeat changes only the default number of replicas.
-    fn enable(&mut self, rows: &mut Rows, enable: &Enable) -> Result<(), Error> {
-        let regions = self.cluster.clone().ok_or_else(not_initialised)?.regions;
-        self.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "enable placement")?;
-        self.check_replicas(enable.default_replicas)?;
-        if regions.len() > 2 {
-            return Err(refused(
-                "a cluster that was split at bootstrap cannot enable placement".into(),
-            ));
+    /// Starts the map, with the regions of the bootstrap config on every store.
+    pub(crate) fn plan_first_regions(&mut self, rows: &mut Rows, voters: &BTreeSet<StoreId>) {
+        let mut next_region_id = 0;
+        for region in self.cluster.clone().unwrap_or_default().regions {
+            let members =
+                voters.iter().map(|it| planned(it.get().into(), 1, Role::Voter)).collect();
+            self.put_plan(rows, RegionPlan { id: region.id, members, ..Default::default() });
+            next_region_id = next_region_id.max(region.id + 1);
         }
-        if self.placement().is_none() {
-            let mut candidates = self.voters();
-            if !enable.voters.is_empty() {
-                candidates.retain(|store| enable.voters.contains(&store.get().into()));
-            }
-            let voters = self.first_voters(&candidates);
-            if voters.is_empty() {
-                return Err(refused("none of the proposed voters is a voting member".to_owned()));
-            }
-            for region in &regions {
-                let members = voters.iter().map(|it| planned(it.get().into(), 1, Role::Voter));
-                let members = members.collect();
-                self.put_plan(rows, RegionPlan { id: region.id, members, ..Default::default() });
-            }
-        }
-        let after_last = regions.iter().map(|region| region.id + 1).max().unwrap_or_default();
-        self.change_settings(rows, |settings| {
-            settings.default_replicas = enable.default_replicas;
-            settings.next_region_id = settings.next_region_id.max(after_last);
-        });
-        Ok(())
+        let max_voters = if voters.len() > MAX_VOTERS_OF_ALL { voters.len() as u32 } else { 0 };
+        let first = PlacementSettings { next_region_id, max_voters, ..Default::default() };
+        self.change_settings(rows, |settings| *settings = first);
     }
 
     /// Chooses the number of replicas and the region of a new namespace.
@@ -148,10 +123,9 @@ impl MetaState {
         command: &raft::CreateNamespaceCommand,
         mode: Mode,
     ) -> Result<(u32, u64), Error> {
-        let default = self.placement().filter(|_| mode == Mode::Strong);
         // A write that creates its namespace must not fail because the cluster has shrunk. With `all`, it gains replicas
         // as the cluster grows again.
-        let default = default.map(|it| it.default_replicas);
+        let default = (mode == Mode::Strong).then(|| self.placement().default_replicas);
         let default = default.filter(|count| self.check_replicas(*count).is_ok());
         let replicas = command.replicas.or(default).unwrap_or(ALL);
         if !command.from_default {
@@ -160,7 +134,7 @@ impl MetaState {
         if replicas == ALL {
             return Ok((ALL, 0));
         }
-        self.placement().ok_or_else(not_enabled)?;
+        self.require_map()?;
         self.check_replicas(replicas)?;
         if command.slot_shards != 0 {
             // Each shard gets a region of its own.
@@ -196,7 +170,7 @@ impl MetaState {
     ) -> u64 {
         let mut healthy = self.voters();
         healthy.retain(|store| !avoid.contains(&store.get().into()));
-        let voters = if replicas == ALL { MAX_VOTERS_OF_ALL as u32 } else { replicas };
+        let voters = if replicas == ALL { self.max_voters() as u32 } else { replicas };
         self.found_region(rows, voters, &healthy)
     }
 
@@ -253,7 +227,7 @@ impl MetaState {
         let mut plan = match own.cloned() {
             Some(plan) => plan,
             None => {
-                let home_id = self.own_regions(row).first().map_or(0, |region| region.0);
+                let home_id = super::map::own_region(row).0;
                 let id = self.new_region_id(rows);
                 RegionPlan { id, home_id, is_splitting: true, ..RegionPlan::default() }
             }
@@ -420,12 +394,16 @@ impl MetaState {
     }
 
     pub(super) fn new_region_id(&mut self, rows: &mut Rows) -> u64 {
-        let id = self.placement().map_or(0, |settings| settings.next_region_id);
+        let id = self.placement().next_region_id;
         self.change_settings(rows, |settings| settings.next_region_id += 1);
         id
     }
 
-    fn change_settings(&mut self, rows: &mut Rows, change: impl FnOnce(&mut PlacementSettings)) {
+    pub(crate) fn change_settings(
+        &mut self,
+        rows: &mut Rows,
+        change: impl FnOnce(&mut PlacementSettings),
+    ) {
         let mut cluster = self.cluster.clone().unwrap_or_default();
         change(cluster.placement.get_or_insert_default());
         if self.cluster.as_ref() != Some(&cluster) {

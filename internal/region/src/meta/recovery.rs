@@ -4,7 +4,7 @@
 
 pub(crate) mod shards;
 
-use super::map::{ALL, MAX_VOTERS_OF_ALL, Role};
+use super::map::{ALL, Role};
 use super::members::store_id;
 use super::shards::{MAX_SHARDS, root_id};
 use super::{MetaState, Rows, not_initialised, spread};
@@ -38,7 +38,7 @@ impl MetaState {
         }
         cluster.cluster_id.clone_from(&command.cluster_id);
         self.put_cluster(&mut rows, cluster);
-        if self.placement().is_some() {
+        if self.has_map() {
             self.recover_shards(&mut rows, command);
             for region in &command.regions {
                 self.plan_survivors(&mut rows, region)?;
@@ -130,7 +130,7 @@ impl MetaState {
         let stores = region.stores.iter().map(|store| store_id(*store));
         let stores: Vec<StoreId> = stores.collect::<Result<_, _>>()?;
         let candidates = &BTreeSet::from_iter(stores.iter().copied()) & &self.voters();
-        let count = if plan.replicas == ALL { MAX_VOTERS_OF_ALL } else { stores.len() };
+        let count = if plan.replicas == ALL { self.max_voters() } else { stores.len() };
         let source = stores.first().copied().into_iter().collect();
         let voters = spread::fill(self, source, &candidates, count, |store| store);
         let replica = |store: &StoreId| PlannedReplica {

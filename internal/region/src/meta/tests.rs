@@ -150,33 +150,6 @@ fn a_new_namespace_gets_its_declared_atomics() {
     assert_eq!(state.rules_of_new("new"), declared);
 }
 
-/// Registers the only store with this wire version.
-fn register_with_version(state: &mut MetaState, wire_minor: u32) {
-    let register = raft::RegisterStore {
-        member: bootstrap_config().members.pop(),
-        wire_minor,
-        ..Default::default()
-    };
-    state.register_store(&register).unwrap();
-}
-
-#[test]
-fn a_new_command_needs_its_minor_version_on_all_stores() {
-    let mut state = MetaState::default();
-    state.init_cluster(&bootstrap_config());
-    let refused = |state: &MetaState| {
-        let error = state.require_wire_minor(1, "delete a namespace").unwrap_err();
-        assert_eq!(error.reason, Reason::Unimplemented);
-        assert_eq!(error.metadata["stores"], "1");
-        assert_eq!(error.released_metadata()["outcome"], "not_applied");
-    };
-    refused(&state);
-    register_with_version(&mut state, 0);
-    refused(&state);
-    register_with_version(&mut state, 1);
-    assert!(state.require_wire_minor(1, "delete a namespace").is_ok());
-}
-
 #[test]
 fn a_declaration_applies_only_if_all_members_agree() {
     let ttl = |ttl_ms| raft::Policies { ttl_ms, ..Default::default() };

@@ -73,9 +73,7 @@ pub enum Action {
 
 /// Chooses the next actions, at most one for each region.
 pub fn decide(tables: &MetaState, observed: &Observed, limits: Limits) -> Vec<Action> {
-    let Some(settings) = tables.placement() else {
-        return Vec::new();
-    };
+    let settings = tables.placement();
     let mut round = Round::new(tables, observed, limits);
     if settings.is_paused {
         round.receiving = tables.stores.keys().copied().collect();

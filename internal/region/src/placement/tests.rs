@@ -6,9 +6,7 @@ use super::allocator::{
 use super::*;
 use crate::meta::MetaState;
 use crate::replicas::{self, Held, Step};
-use rdb_proto::raft::change_placement::{
-    Change, Enable, FinishSplit, Removal, SetReplicas, SetVoters,
-};
+use rdb_proto::raft::change_placement::{Change, FinishSplit, Removal, SetReplicas, SetVoters};
 use rdb_proto::raft::{self, change_member};
 use rdb_proto::raft::{NamespaceRow, PlannedReplica, RegionPlan};
 use rdb_runtime::error::Error;
@@ -37,7 +35,9 @@ impl Cluster {
         let regions = vec![descriptor(1, 0), descriptor(2, 0)];
         cluster.tables.init_cluster(&raft::BootstrapConfig { regions, ..Default::default() });
         cluster.grow(stores);
-        cluster.change(Change::Enable(Enable { default_replicas: 3, voters: Vec::new() })).unwrap();
+        let voters = cluster.tables.voters().into_iter().take(MAX_VOTERS_OF_ALL).collect();
+        cluster.tables.plan_first_regions(&mut Vec::new(), &voters);
+        cluster.change(Change::SetDefaultReplicas(3)).unwrap();
         for number in 0..namespaces {
             cluster.create(&format!("n{number}"), None).unwrap();
         }
@@ -50,7 +50,6 @@ impl Cluster {
         for store_id in self.tables.stores.len() as u32 + 1..=stores {
             let row = raft::StoreRow {
                 member: Some(raft::Member { store_id, ..Default::default() }),
-                wire_minor: rdb_proto::WIRE_MINOR,
                 zone: format!("z{}", store_id % 3),
                 ..Default::default()
             };

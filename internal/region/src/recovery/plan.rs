@@ -142,12 +142,10 @@ impl Plan {
         let held = plan.held(tables);
         let is_lost = |row: &&NamespaceRow| {
             let children = plan.splits.iter().filter(|(_, from)| from.1.0 == row.id);
-            let regions = match children.map(|(child, _)| *child).next_back() {
-                Some(child) => vec![child],
-                None => tables.own_regions(row),
-            };
+            let region =
+                children.map(|(child, _)| *child).next_back().unwrap_or(placement::own_region(row));
             let is_dropped = row.deleted || held.get(&row.id).is_some_and(|it| it.dropped);
-            !is_dropped && !regions.iter().all(|region| plan.regions.contains_key(region))
+            !is_dropped && !plan.regions.contains_key(&region)
         };
         let mut lost = Vec::new();
         for row in tables.namespaces.values() {

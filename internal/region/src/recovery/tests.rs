@@ -2,7 +2,7 @@ use super::*;
 use crate::meta::MetaState;
 use crate::placement::{self, voters};
 use rdb_proto::kv;
-use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
+use rdb_proto::raft::change_placement::{Change, SetReplicas};
 use rdb_proto::raft::{BootstrapConfig, Member, RegionDescriptor, SurvivorReport};
 use rdb_raft::log_id;
 use rdb_storage::{Engine, MemoryEngine};
@@ -18,17 +18,21 @@ fn change(tables: &mut MetaState, change: Change) {
     tables.change_placement(&raft::ChangePlacement { change: Some(change) }).unwrap();
 }
 
-/// Three stores with placement. `default` is in region 2, and namespace 2 in region 3.
+/// Three stores. `default` is in region 2, and namespace 2 in region 3.
 fn tables() -> MetaState {
     let member = |store_id| Member { store_id, ..Member::default() };
     let region = |id| RegionDescriptor { id, ..RegionDescriptor::default() };
     let (members, regions) = ([1, 2, 3].map(member).into(), [1, 2].map(region).into());
     let mut tables = MetaState::default();
-    tables.init_cluster(&BootstrapConfig { members, regions, ..BootstrapConfig::default() });
+    tables.init_cluster(&BootstrapConfig {
+        members,
+        regions,
+        wire_version: rdb_proto::WIRE_VERSION,
+        ..BootstrapConfig::default()
+    });
     for row in tables.stores.values_mut() {
-        (row.wire_minor, row.registered) = (rdb_proto::WIRE_MINOR, true);
+        row.registered = true;
     }
-    change(&mut tables, Change::Enable(Enable::default()));
     let (name, replicas) = ("own".to_owned(), Some(1));
     tables
         .create_namespace(&raft::CreateNamespaceCommand { name, replicas, ..Default::default() })
@@ -96,7 +100,7 @@ fn a_child_that_the_map_lacks_outranks_a_parent_with_a_longer_log() {
     assert_eq!(tables.namespaces[&DEFAULT].region_id, 9);
     let child = &tables.plans[&RegionId(9)];
     assert_eq!((child.home_id, child.namespace_id), (2, DEFAULT.0));
-    assert_eq!(tables.placement().unwrap().next_region_id, 10);
+    assert_eq!(tables.placement().next_region_id, 10);
 }
 
 #[test]

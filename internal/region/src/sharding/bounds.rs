@@ -94,17 +94,24 @@ impl Bounds {
         self.check_bounds(txn.bounds())
     }
 
-    /// Checks all keys of a write. Without `checks_start`, it accepts what releases up to 0.4.0 do.
+    /// Checks all keys of a write.
     pub fn check_write(&self, op: &WriteOp) -> Result<(), Error> {
-        if !op.checks_start && !self.start.is_empty() {
-            return Bounds { start: Bytes::new(), ..self.clone() }.check_write(op);
+        if *self == Bounds::default() {
+            return Ok(());
         }
+        match crate::legacy::looser_bounds(self, op) {
+            Some(looser) => looser.check_op(op, false),
+            None => self.check_op(op, true),
+        }
+    }
+
+    fn check_op(&self, op: &WriteOp, checks_listings: bool) -> Result<(), Error> {
         if *self == Bounds::default() {
             return Ok(());
         }
         if let Some(txn) = op.txn() {
             self.check_txn(&txn)?;
-            let may_list = op.checks_start && op.kind() == write_op::Kind::Collections;
+            let may_list = checks_listings && op.kind() == write_op::Kind::Collections;
             let listed = may_list.then(|| Listings::decode(op.value.clone()).unwrap_or_default());
             let mut listings = listed.into_iter().flat_map(|it| it.listings);
             let checked = listings.try_for_each(|it| self.check_range((it.start, it.end)));

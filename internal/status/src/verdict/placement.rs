@@ -9,8 +9,8 @@ use rdb_proto::raft::planned_replica::Role;
 use rdb_proto::raft::{MemberState, RegionReport, StoreStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A larger cluster gains nothing from further stores without placement.
-const MAX_STORES_WITHOUT_PLACEMENT: usize = 5;
+/// A larger cluster gains nothing from further stores while each holds all data.
+const MAX_STORES_WITH_ALL_DATA: usize = 5;
 
 /// A store's replicas, without those that a move is adding or removing. They may lag, and serve nobody.
 pub(super) fn settled_replicas<'s>(
@@ -20,7 +20,7 @@ pub(super) fn settled_replicas<'s>(
 ) -> Vec<&'s RegionReport> {
     let is_settled = |report: &&RegionReport| {
         let Some(plan) = plan(answer, report.region_id) else {
-            return answer.placement.is_none();
+            return answer.plans.is_empty();
         };
         match plan.members.iter().find(|it| it.store_id == store).map(|it| it.role()) {
             Some(Role::Leaving | Role::Removed) => false,
@@ -61,16 +61,15 @@ impl Verdict {
             answer.stores.iter().filter(|it| !it.non_voting && it.state() == MemberState::Up);
         self.notes.extend(crate::zones::mistakes(voting.map(|it| (name(it).0, it.zone.as_str()))));
         self.check_zone_majorities(answer, all);
-        let Some(settings) = answer.placement else {
-            if answer.stores.len() > MAX_STORES_WITHOUT_PLACEMENT {
-                self.notes.push(format!(
-                    "each of the {} stores holds all data, so further stores add no capacity: see \
-                     `flaredb cluster enable-placement --dry-run`",
-                    answer.stores.len()
-                ));
-            }
-            return;
-        };
+        let settings = answer.placement.unwrap_or_default();
+        let is_all = settings.default_replicas == 0 && all.iter().all(|it| it.replicas == 0);
+        if is_all && answer.stores.len() > MAX_STORES_WITH_ALL_DATA {
+            self.notes.push(format!(
+                "each of the {} stores holds all data, so further stores add no capacity: see \
+                 `flaredb ns update --replicas`",
+                answer.stores.len()
+            ));
+        }
         let (mut lost, mut short, mut moving) = (Vec::new(), Vec::new(), Vec::new());
         for region in all {
             match region.state() {
@@ -162,8 +161,12 @@ impl Verdict {
                 dependent.entry(zone).or_default().push(region);
             }
         }
-        let advice = match answer.placement {
-            Some(_) if count > 2 => "voters move to other zones once stores there can take them",
+        let advice = match count {
+            3.. if answer.stores.len() > MAX_STORES_WITH_ALL_DATA
+                || all.iter().any(|it| it.replicas != 0) =>
+            {
+                "voters move to other zones once stores there can take them"
+            }
             _ => "spread the voting stores evenly over at least three zones",
         };
         for (zone, regions) in dependent.into_iter().take(super::MAX_LISTED_PER_KIND) {

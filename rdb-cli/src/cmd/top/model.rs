@@ -92,7 +92,7 @@ pub(crate) struct Model {
     pub(crate) stores: Vec<StoreRow>,
     /// If there are more than [`MAX_REGIONS`], the worst first, then the busiest.
     pub(crate) regions: Vec<RegionRow>,
-    /// The number of regions in each state. Empty without placement.
+    /// The number of regions in each state.
     pub(crate) region_summary: String,
     /// Switching namespaces first, then the busiest.
     pub(crate) namespaces: Vec<NamespaceRow>,
@@ -115,7 +115,7 @@ impl Model {
             })
             .collect();
         let mut all = regions::list(now);
-        let region_summary = now.placement.map(|_| regions::summary(&all)).unwrap_or_default();
+        let region_summary = regions::summary(&all);
         all.retain(|region| region.state() != RegionState::Splitting);
         let mut regions = Vec::from_iter(all.iter().map(|region| region_row(now, region)));
         let mut stores =

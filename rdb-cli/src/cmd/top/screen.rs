@@ -264,7 +264,6 @@ fn store_table(stores: &[StoreRow], width: usize, paint: Paint) -> Table<'static
 }
 
 fn region_table(model: &Model, paint: Paint) -> Table<'static> {
-    let is_placed = !model.region_summary.is_empty();
     let rows = model.regions.iter().take(MAX_REGIONS).map(|region| {
         let leader = match region.leader {
             0 => "none".to_owned(),
@@ -277,17 +276,14 @@ fn region_table(model: &Model, paint: Paint) -> Table<'static> {
             if region.quorum { "yes" } else { "NO" }.to_owned(),
             region.lag.to_string(),
             region.waiting.to_string(),
-            if is_placed { state_name(region.state) } else { "" }.to_owned(),
+            state_name(region.state).to_owned(),
         ];
         Row::new(cells).style(paint.bad(!region.quorum))
     });
-    let columns = if is_placed { 7 } else { 6 };
-    let widths = [8, 10, 8, 7, 9, 15, 16].map(Constraint::Length).into_iter().take(columns);
+    let widths = [8, 10, 8, 7, 9, 15, 16].map(Constraint::Length);
     let heads = ["REGION", "LEADER", "TERM", "QUORUM", "MAX LAG", "WAITING WRITES", "STATE"];
-    let title = if is_placed { &model.region_summary } else { "regions" };
-    Table::new(rows, widths)
-        .header(head(&heads[..columns]))
-        .block(part(format!(" {title} "), paint))
+    let title = &model.region_summary;
+    Table::new(rows, widths).header(head(&heads)).block(part(format!(" {title} "), paint))
 }
 
 fn namespace_table(

@@ -15,9 +15,6 @@ pub(super) fn part_of(
     tables: &MetaState,
     root: &NamespaceRow,
 ) -> (Vec<NamespaceRow>, Vec<Gap>) {
-    if tables.placement().is_none() {
-        return (vec![root.clone()], Vec::new());
-    }
     let gap = |start: Bytes, end: Bytes| {
         let whole = Gap { namespace: root.name.clone(), ..Gap::default() };
         match root
@@ -34,7 +31,7 @@ pub(super) fn part_of(
     };
     let (mut held, mut gaps, mut covered) = (Vec::new(), Vec::new(), Some(Bytes::new()));
     // Without a quorum, the map may never record a split that the replicas have applied.
-    let local = |row: &NamespaceRow| Some((row.clone(), regions.of_namespace(row)?.pop()?));
+    let local = |row: &NamespaceRow| Some((row.clone(), regions.of_namespace(row)?));
     let mut replicas = tables.all_shards(root).filter_map(local).peekable();
     while let Some((mut row, region)) = replicas.next() {
         if let Some(shard) = &mut row.shard {

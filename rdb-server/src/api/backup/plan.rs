@@ -7,7 +7,7 @@ use rdb_proto::raft::{
     MemberState, NamespaceReport, NamespaceRow, RegionPlan, RegionReport, StoreStatus,
 };
 use rdb_region::meta::MetaState;
-use rdb_region::placement::{ALL, member};
+use rdb_region::placement::{ALL, member, own_region};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::cmp::Reverse;
@@ -34,7 +34,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Without placement, `me` supplies everything. Otherwise the order of preference is the fewest failures, `me`, the leader.
+    /// The order of preference is the fewest failures, `me`, the leader.
     ///
     /// # Errors
     /// No reachable store holds one of the namespaces.
@@ -75,20 +75,14 @@ impl Plan {
         let is_reachable = |store: &StoreId| statuses.get(store).is_some_and(Result::is_ok);
         let mut plan = Plan::default();
         for row in rows {
-            let regions = tables.own_regions(row);
-            let holders = BTreeSet::from_iter(regions.iter().flat_map(|it| tables.holders(*it)));
-            let source = match regions.first().filter(|_| tables.placement().is_some()) {
-                None => me,
-                Some(region) => {
-                    let leader = leader_of(region);
-                    let held = replicas_of(region).filter(|(store, _)| holders.contains(store));
-                    let best = held.min_by_key(|(store, it)| {
-                        (failures.get(store), it.resyncing, *store != me, Some(*store) != leader)
-                    });
-                    best.ok_or_else(|| unreachable(row, &holders))?.0
-                }
-            };
-            let region = regions.first().and_then(|region| tables.plans.get(region));
+            let id = own_region(row);
+            let (holders, leader) = (BTreeSet::from_iter(tables.holders(id)), leader_of(&id));
+            let replicas = replicas_of(&id).filter(|(store, _)| holders.contains(store));
+            let best = replicas.min_by_key(|(store, it)| {
+                (failures.get(store), it.resyncing, *store != me, Some(*store) != leader)
+            });
+            let source = best.ok_or_else(|| unreachable(row, &holders))?.0;
+            let region = tables.plans.get(&id);
             if let Some(region) = region.filter(|_| row.mode() == kv::Mode::Eventual) {
                 let replicas = replicas_of(&RegionId(region.id)).map(|(_, it)| *it);
                 let voters = BTreeSet::from_iter(replicas.flat_map(|it| it.voters.clone()));
@@ -105,7 +99,7 @@ impl Plan {
             open.reports.extend(reports.remove(&row.id).unwrap_or_default());
             plan.missed.extend(holders.into_iter().filter(|store| !is_reachable(store)));
             if row.mode() == kv::Mode::Strong {
-                plan.strong_regions.extend(regions);
+                plan.strong_regions.insert(id);
             }
         }
         for region in &plan.strong_regions {
@@ -142,9 +136,9 @@ pub(super) fn point_sources<'p>(
     };
     let mut strong_regions = BTreeSet::new();
     let sources = Vec::from_iter(rows.iter().map(|row| {
-        let (regions, (last, failures)) = (tables.own_regions(row), history(row));
-        let (region, is_strong) = (regions.first()?, row.mode() == kv::Mode::Strong);
-        strong_regions.extend(regions.iter().copied().filter(|_| is_strong));
+        let (region, (last, failures)) = (&own_region(row), history(row));
+        let is_strong = row.mode() == kv::Mode::Strong;
+        strong_regions.extend(is_strong.then_some(*region));
         let (holders, leader) = (tables.holders(*region), leader_of(region));
         let preferred = match last.filter(|last| last.epoch == 0 || !is_strong) {
             Some(last) => StoreId::new(last.store_id.into()),

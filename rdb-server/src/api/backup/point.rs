@@ -21,9 +21,9 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use rand::Rng;
 use rdb_proto::archive::{self, Catalog, Part, Point, PointRequest, Position, part::Kind};
+use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::backup_step::{Changes, Open, Step};
-use rdb_proto::{WIRE_MINOR_POINTS, kv};
 use rdb_region::meta::MetaState;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
@@ -142,7 +142,6 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<Attempt, Error> {
         let (tables, began_ms) = (self.namespaces.tables(), self.router.unix_ms());
-        tables.require_wire_minor(WIRE_MINOR_POINTS, "archive a cluster")?;
         let is_heard =
             |store: &StoreId| self.stores.contact_age(*store).is_none_or(|age| age < SILENCE);
         let stores = tables.stores.keys().copied().filter(is_heard);
@@ -176,7 +175,7 @@ impl BackupService {
 
         let strong = rows.iter().filter(|row| row.mode() == kv::Mode::Strong);
         let has_several =
-            BTreeSet::from_iter(strong.flat_map(|it| tables.own_regions(it))).len() > 1;
+            BTreeSet::from_iter(strong.map(|it| rdb_region::placement::own_region(it))).len() > 1;
         let views = Views::new(self.stores.clone(), sources.keys().copied().collect());
         let pinning = async {
             let open = |store| Step::Open(sources.remove(&store).unwrap_or_default());

@@ -98,7 +98,7 @@ struct Session {
     router: Router,
     is_remote: bool,
     /// Each with its regions, in key order.
-    namespaces: Vec<(NamespaceRow, Vec<Region>)>,
+    namespaces: Vec<(NamespaceRow, Option<Region>)>,
     is_stale: bool,
     skips_restoring: bool,
     export_prefix: Option<Bytes>,
@@ -150,11 +150,11 @@ impl Session {
         (self.is_stale, self.skips_restoring) = (open.stale, open.skips_restoring);
         self.export_prefix = open.export_prefix;
         for row in open.namespaces {
-            let regions = match self.router.regions().holding(&row) {
-                Err(_) if open.changes.is_some() => Vec::new(),
-                regions => regions?,
+            let region = match self.router.regions().holding(&row) {
+                Err(_) if open.changes.is_some() => None,
+                region => Some(region?),
             };
-            self.namespaces.push((row, regions));
+            self.namespaces.push((row, region));
         }
         if let Some(changes) = open.changes {
             self.point = Some(changes::Point::mark(self.router.regions(), changes).await?);
@@ -163,11 +163,8 @@ impl Session {
         try_join_all(regions.iter().map(|region| region.barrier(deadline))).await?;
         let by_id = BTreeMap::from_iter(self.namespaces.iter().map(|(row, it)| (row.id, it)));
         for report in &open.reports {
-            let regions = report.namespace.as_ref().and_then(|it| by_id.get(&it.namespace_id));
-            let regions = regions.map_or(&[][..], |regions| &regions[..]);
-            // During a split, stores report one namespace in different regions.
-            let is_meant = |it: &&Region| regions.len() == 1 || it.id().0 == report.region_id;
-            if let Some(region) = regions.iter().find(is_meant) {
+            let region = report.namespace.as_ref().and_then(|it| by_id.get(&it.namespace_id));
+            if let Some(Some(region)) = region {
                 catch_up(region, report, deadline).await?;
             }
         }
@@ -176,7 +173,7 @@ impl Session {
 
     fn regions_to_wait_for(&self, is_wanted: impl Fn(&NamespaceRow) -> bool) -> Vec<Region> {
         let wanted = self.namespaces.iter().filter(|(row, _)| !self.is_stale && is_wanted(row));
-        let regions = wanted.flat_map(|(_, regions)| regions);
+        let regions = wanted.flat_map(|(_, region)| region);
         BTreeMap::from_iter(regions.map(|it| (it.id(), it.clone()))).into_values().collect()
     }
 
@@ -193,41 +190,30 @@ impl Session {
         let mut options = kv::ReadOptions::default();
         options.set_consistency(kv::Consistency::Stale);
         let mut namespaces = std::mem::take(&mut self.namespaces);
-        namespaces.retain(|(row, regions)| {
-            let mut states = regions.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
+        namespaces.retain(|(row, region)| {
+            let mut states = region.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
             !(self.skips_restoring && states.any(|state| state.is_restoring()))
         });
         let (mut all, mut waits) = (Vec::new(), Waits::until(deadline));
         let wanted = KeyRange::prefix(self.export_prefix.as_deref().unwrap_or_default());
         let keys_of = |row: &NamespaceRow| overlap(&wanted, &shards::range(row));
-        for (row, regions) in &namespaces {
+        for (row, region) in &namespaces {
             let keys = layout::global_range(NamespaceId(row.id), &keys_of(row));
             // A stale backup saves what a survivor has, even if it has missed a switch.
             let saves_any = self.is_stale && self.export_prefix.is_none();
             let settled_attempt = if saves_any { 0 } else { row.settled_attempt };
-            let (row, mut parts) = (&NamespaceRow { settled_attempt, ..row.clone() }, Vec::new());
-            for region in regions {
-                parts.push(
-                    region
-                        .scan(
-                            self.router.regions(),
-                            row,
-                            region.part_of(&keys),
-                            &options,
-                            &mut waits,
-                        )
-                        .await?,
-                );
-            }
-            all.push((NamespaceId(row.id), parts));
+            let row = &NamespaceRow { settled_attempt, ..row.clone() };
+            let region = region.as_ref().ok_or_else(Error::joining)?;
+            let part = region.scan(self.router.regions(), row, keys, &options, &mut waits).await?;
+            all.push((NamespaceId(row.id), Ok(part)));
         }
-        let snapshots = if all.is_empty() { Vec::new() } else { Snapshot::take_all(all)? };
+        let snapshots = Snapshot::take_each(all).into_iter().collect::<Result<Vec<_>, _>>()?;
         let mut pinned = Vec::new();
-        for ((row, regions), snapshot) in namespaces.iter().zip(&snapshots) {
-            regions.iter().try_for_each(|region| region.check_still_holds(row))?;
+        for ((row, region), snapshot) in namespaces.iter().zip(&snapshots) {
+            region.iter().try_for_each(|region| region.check_still_holds(row))?;
             pinned.push(Pinned {
                 namespace_id: row.id,
-                revision: regions.iter().map(Region::revision).max().unwrap_or(0),
+                revision: region.as_ref().map_or(0, Region::revision),
                 has_collections: snapshot.has_collections()?,
             });
         }

@@ -2,7 +2,7 @@
 
 use super::plan::{Failures, Plan, Statuses};
 use super::views::Views;
-use super::{BackupService, GAPS_FORMAT, local};
+use super::{BackupService, local};
 use crate::api::namespaces::find_row;
 use crate::region::Cut;
 use crate::router::give_up;
@@ -95,8 +95,7 @@ impl BackupService {
                 Err(Failure::At(store, error)) => {
                     let count = failures.entry(store).or_default();
                     *count += 1;
-                    let has_choice = !is_local && self.namespaces.tables().placement().is_some();
-                    if *count >= MAX_FAILURES || !has_choice {
+                    if *count >= MAX_FAILURES || is_local {
                         return Err(error);
                     }
                     (error, RETRY_INTERVAL)
@@ -118,15 +117,13 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<Started, Failure> {
         let (names, is_stale) = (&request.namespaces, request.stale);
-        let mut tables = match is_stale {
+        let tables = match is_stale {
             true => self.namespaces.tables(),
             false => self.namespaces.refresh(deadline).await?,
         };
         let statuses: Statuses = self.stores.statuses(&tables).await;
-        if tables.placement().is_some() {
-            // An unreachable store delays the statuses.
-            tables = self.namespaces.tables();
-        }
+        // An unreachable store delays the statuses.
+        let tables = self.namespaces.tables();
         let roots = select(&tables, names)?.into_iter();
         let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).cloned());
         let keys = KeyRange::prefix(export_prefix.map_or(&[], |prefix| prefix));
@@ -159,7 +156,7 @@ impl BackupService {
             pin().await?
         };
         // A write in a namespace that was created meanwhile can precede one in the views.
-        if names.is_empty() && tables.placement().is_some() {
+        if names.is_empty() {
             let now = self.namespaces.refresh(deadline).await?;
             let is_new = |row: &&NamespaceRow| {
                 !row.deleted && !tables.namespaces.contains_key(&NamespaceId(row.id))
@@ -182,7 +179,7 @@ impl BackupService {
         let (mut rows, mut absent, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
         for root in select(&tables, &request.namespaces)? {
             let (held, missing) = local::part_of(&self.regions, &tables, root);
-            if held.is_empty() || (!missing.is_empty() && request.max_format < GAPS_FORMAT) {
+            if held.is_empty() {
                 absent.push(root.name.clone());
             } else {
                 rows.extend(held);

@@ -1,6 +1,6 @@
 //! Merges the conflict logs of several replicas into one listing.
 //!
-//! Each log is sorted by region, timestamp and key, and so is the listing. A row that several
+//! Each log is sorted by timestamp and key, and so is the listing. A row that several
 //! replicas hold appears once.
 //!
 //! Invariant: a row is returned only after every log has been read up to it, so it names all
@@ -35,7 +35,6 @@ pub(super) struct Listing {
 
 /// The fetched part of one replica's log.
 struct Log {
-    region: RegionId,
     store: StoreId,
     rows: VecDeque<ConflictRow>,
     /// The cursor for the next page, or `None` after the last.
@@ -54,25 +53,21 @@ impl Listing {
     pub(super) async fn open(
         source: ConflictLogs,
         prefix: Bytes,
-        replicas: Vec<(RegionId, StoreId)>,
         after: Option<&ConflictId>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let mut listing = Listing { source, prefix, logs: Vec::new() };
-        let requests = replicas.iter().map(|(region, store)| {
-            let after =
-                after.filter(|it| it.region >= *region).map(|it| match it.region == *region {
-                    true => ConflictPosition { timestamp: it.timestamp.0, key: it.key.clone() },
-                    false => ConflictPosition { timestamp: u64::MAX, key: Bytes::new() },
-                });
-            let page = listing.page(*region, *store, after);
-            async move { (*region, *store, page.await) }
+        let after =
+            after.map(|it| ConflictPosition { timestamp: it.timestamp.0, key: it.key.clone() });
+        let requests = listing.source.members.iter().map(|&store| {
+            let page = listing.page(store, after.clone());
+            async move { (store, page.await) }
         });
         let (mut missing, mut last_error) = (BTreeSet::new(), String::new());
-        for (region, store, page) in futures::future::join_all(requests).await {
+        for (store, page) in futures::future::join_all(requests).await {
             match page {
                 Ok(None) => last_error = "its replicas are moving".to_owned(),
                 Ok(Some(page)) => {
-                    let mut log = Log { region, store, rows: VecDeque::new(), after: None };
+                    let mut log = Log { store, rows: VecDeque::new(), after: None };
                     log.add_page(page);
                     listing.logs.push(log);
                 }
@@ -93,7 +88,6 @@ impl Listing {
 
     fn page(
         &self,
-        region: RegionId,
         store: StoreId,
         after: Option<ConflictPosition>,
     ) -> impl Future<Output = Result<Option<ReadConflictsReply>, String>> + use<> {
@@ -106,7 +100,7 @@ impl Listing {
         });
         let source = self.source.clone();
         async move {
-            match source.ask(store, region, read).await? {
+            match source.ask(store, read).await? {
                 Some(peer_response::Body::ReadConflicts(page)) => Ok(Some(page)),
                 None => Ok(None),
                 _ => Err("unexpected response".to_owned()),
@@ -123,8 +117,8 @@ impl Listing {
             while self.logs[at].rows.is_empty()
                 && let Some(after) = self.logs[at].after.take()
             {
-                let Log { region, store, .. } = self.logs[at];
-                let page = self.page(region, store, Some(after)).await;
+                let store = self.logs[at].store;
+                let page = self.page(store, Some(after)).await;
                 let page =
                     page.and_then(|page| page.ok_or_else(|| "its replica has moved".to_owned()));
                 let page = page.map_err(|why| {
@@ -138,15 +132,15 @@ impl Listing {
                 self.logs[at].add_page(page);
             }
         }
-        Ok(pop_smallest(&mut self.logs))
+        Ok(pop_smallest(self.source.home, &mut self.logs))
     }
 }
 
 /// Removes the smallest row from every log that has it, and merges the copies.
-fn pop_smallest(logs: &mut [Log]) -> Option<MergedRow> {
+fn pop_smallest(region: RegionId, logs: &mut [Log]) -> Option<MergedRow> {
     let position = |log: &Log| {
         let row = log.rows.front()?;
-        Some((log.region, row.timestamp, row.key.clone()))
+        Some((row.timestamp, row.key.clone()))
     };
     let smallest = logs.iter().filter_map(position).min()?;
     let mut merged: Option<MergedRow> = None;
@@ -159,7 +153,7 @@ fn pop_smallest(logs: &mut [Log]) -> Option<MergedRow> {
         };
         match &mut merged {
             None => {
-                merged = Some(MergedRow { region: log.region, row, stores: vec![log.store] });
+                merged = Some(MergedRow { region, row, stores: vec![log.store] });
             }
             Some(merged) => {
                 merged.stores.push(log.store);
@@ -188,37 +182,25 @@ mod tests {
         ConflictRow { key: key.into(), timestamp, winner_timestamp, ..Default::default() }
     }
 
-    fn log(region: u64, store: u64, rows: Vec<ConflictRow>) -> Log {
-        Log {
-            region: RegionId(region),
-            store: StoreId::new(store).unwrap(),
-            rows: rows.into(),
-            after: None,
-        }
+    fn log(store: u64, rows: Vec<ConflictRow>) -> Log {
+        Log { store: StoreId::new(store).unwrap(), rows: rows.into(), after: None }
     }
 
     #[test]
     fn a_row_that_several_replicas_list_comes_once_and_in_order() {
         let mut logs = [
-            log(2, 1, vec![row(5, "a", 9), row(7, "b", 9)]),
-            log(2, 2, vec![row(5, "a", 11), row(6, "c", 8), row(7, "a", 9)]),
-            log(3, 1, vec![row(1, "z", 2)]),
+            log(1, vec![row(5, "a", 9), row(7, "b", 9)]),
+            log(2, vec![row(5, "a", 11), row(6, "c", 8), row(7, "a", 9)]),
         ];
         let mut listed = Vec::new();
-        while let Some(merged) = pop_smallest(&mut logs) {
+        while let Some(merged) = pop_smallest(RegionId(2), &mut logs) {
             let stores: Vec<u16> = merged.stores.iter().map(|store| store.get()).collect();
             let winner = merged.row.winner_timestamp;
             listed.push((merged.region.0, merged.row.timestamp, winner, stores));
         }
         assert_eq!(
             listed,
-            [
-                (2, 5, 11, vec![1, 2]),
-                (2, 6, 8, vec![2]),
-                (2, 7, 9, vec![2]),
-                (2, 7, 9, vec![1]),
-                (3, 1, 2, vec![1]),
-            ]
+            [(2, 5, 11, vec![1, 2]), (2, 6, 8, vec![2]), (2, 7, 9, vec![2]), (2, 7, 9, vec![1]),]
         );
     }
 }

@@ -9,7 +9,7 @@ use rdb_proto::raft::{
     self, ConflictPosition, DismissConflictsResponse, peer_request, peer_response,
 };
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The stores that may still hold removed rows, each with the reason.
@@ -33,17 +33,16 @@ impl ConflictLogs {
     ) -> Result<(DismissConflictsResponse, Option<String>), Error> {
         let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
         let mut not_removed = unreachable(missing);
-        let mut pending: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
+        let mut rows = Vec::new();
         let (mut dismissed, mut next) = (0, None);
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
                 continue;
             }
             dismissed += 1;
-            let rows = pending.entry(row.region).or_default();
             rows.push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key.clone() });
             if rows.len() >= PAGE_ROWS as usize {
-                self.remove(row.region, std::mem::take(rows), &mut not_removed).await;
+                self.remove(std::mem::take(&mut rows), &mut not_removed).await;
                 next = step.end_with(&row, dismissed);
             }
             if selection.is_one() || next.is_some() {
@@ -51,8 +50,8 @@ impl ConflictLogs {
             }
         }
         selection.check_found(dismissed)?;
-        for (region, rows) in pending {
-            self.remove(region, rows, &mut not_removed).await;
+        if !rows.is_empty() {
+            self.remove(rows, &mut not_removed).await;
         }
         if not_removed.len() == self.members.len() {
             let reasons = not_removed.iter().map(|(store, why)| format!("store {store}: {why}"));
@@ -68,31 +67,21 @@ impl ConflictLogs {
     }
 
     /// Removes rows from every store, and adds those that fail to `not_removed`.
-    pub(super) async fn remove(
-        &self,
-        region: RegionId,
-        rows: Vec<ConflictPosition>,
-        not_removed: &mut NotRemoved,
-    ) {
-        if self.remove_once(region, &rows, not_removed).await {
-            self.remove_once(region, &rows, not_removed).await;
+    pub(super) async fn remove(&self, rows: Vec<ConflictPosition>, not_removed: &mut NotRemoved) {
+        if self.remove_once(&rows, not_removed).await {
+            self.remove_once(&rows, not_removed).await;
         }
     }
 
     /// Returns whether a replica is leaving, so that the leader may have copied its rows meanwhile.
-    async fn remove_once(
-        &self,
-        region: RegionId,
-        rows: &[ConflictPosition],
-        not_removed: &mut NotRemoved,
-    ) -> bool {
+    async fn remove_once(&self, rows: &[ConflictPosition], not_removed: &mut NotRemoved) -> bool {
         let mut is_leaving = false;
         let requests = self.members.iter().map(|store| {
             let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
                 namespace_id: self.namespace.id,
                 rows: rows.to_vec(),
             });
-            async move { (*store, self.ask(*store, region, remove).await) }
+            async move { (*store, self.ask(*store, remove).await) }
         });
         for (store, answer) in futures::future::join_all(requests).await {
             let why = match answer {

@@ -33,7 +33,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::row_key;
 use rdb_types::element::{Element, user_key};
 use rdb_types::sketch::is_sketch;
-use rdb_types::{Mode, NamespaceId, Reason, Record, RegionId, StoreId, Timestamp};
+use rdb_types::{Mode, NamespaceId, Reason, Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -79,7 +79,7 @@ impl ConflictLogs {
             deadline,
             response: RestoreConflictResponse::default(),
             own_writes: paused.take(self.id(), step),
-            restored: BTreeMap::new(),
+            restored: Vec::new(),
             not_removed: BTreeMap::new(),
         };
         let (mut batch, mut bytes) = (Vec::<MergedRow>::new(), 0);
@@ -145,14 +145,12 @@ impl ConflictLogs {
                 "store {store} does not respond, and may have written these keys since: restore once it is back or removed, or with overwrite"
             )));
         }
-        for home in &self.homes {
-            let replica = self.replica(*home)?;
-            if let Some((Mode::Eventual, epoch)) = replica.mode_and_epoch(self.id()) {
-                let received = replica.receive_writes_of_others(&self.namespace, epoch, deadline);
-                received.await.and_then(Result::ok).ok_or_else(|| {
+        let replica = self.replica()?;
+        if let Some((Mode::Eventual, epoch)) = replica.mode_and_epoch(self.id()) {
+            let received = replica.receive_writes_of_others(&self.namespace, epoch, deadline);
+            received.await.and_then(Result::ok).ok_or_else(|| {
                     not_ready("this store has not received every write of the other replicas, which may have written these keys since: try again, or restore with overwrite".to_owned())
                 })?;
-            }
         }
         Ok(())
     }
@@ -183,7 +181,7 @@ struct Restore<'r> {
     /// its state before the first. The prefix of a collection's rows stands for any of its elements.
     own_writes: OwnWrites,
     /// The rows of the current batch that are to be removed from the logs.
-    restored: BTreeMap<RegionId, Vec<ConflictPosition>>,
+    restored: Vec<ConflictPosition>,
     /// Stores that did not remove their rows, and why.
     not_removed: NotRemoved,
 }
@@ -199,7 +197,7 @@ struct KeyState {
     is_own: bool,
 }
 
-pub(super) type OwnWrites = BTreeMap<(RegionId, Bytes), OwnWrite>;
+pub(super) type OwnWrites = BTreeMap<Bytes, OwnWrite>;
 
 /// A restore's last write to a key.
 pub(super) struct OwnWrite {
@@ -222,8 +220,8 @@ impl Restore<'_> {
     async fn restore_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let result = self.write_batch(rows).await;
         // Remove the restored rows from the logs even if other writes failed.
-        for (region, rows) in std::mem::take(&mut self.restored) {
-            self.logs.remove(region, rows, &mut self.not_removed).await;
+        if !self.restored.is_empty() {
+            self.logs.remove(std::mem::take(&mut self.restored), &mut self.not_removed).await;
         }
         result.map_err(|error| partly_applied(error, self.response.restored, "restored"))
     }
@@ -253,25 +251,25 @@ impl Restore<'_> {
 
     /// Counts a row as restored. `own_write` is its key's previous record and new version, unless an earlier restore wrote it.
     fn finish(&mut self, row: MergedRow, own_write: Option<(Option<Record>, u64)>) {
-        let MergedRow { region, row, .. } = row;
+        let row = row.row;
         self.response.restored += 1;
         if let Some((before, version)) = own_write.filter(|_| self.is_conditional()) {
             let write = OwnWrite { before, version: Timestamp(version), deletion: row.deletion };
-            self.own_writes.insert((region, row.key.clone()), write);
+            self.own_writes.insert(row.key.clone(), write);
             if let Some(element) = Element::of_key(&row.key) {
                 let write = OwnWrite { before: None, version: Timestamp(version), deletion: false };
-                self.own_writes.insert((region, row_key(&element.owner, &[])), write);
+                self.own_writes.insert(row_key(&element.owner, &[]), write);
             }
         }
         let position = ConflictPosition { timestamp: row.timestamp, key: row.key };
-        self.restored.entry(region).or_default().push(position);
+        self.restored.push(position);
     }
 
     /// Restores puts and deletes of whole keys.
     async fn restore_keys(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let mut batch = Vec::with_capacity(rows.len());
         for row in rows {
-            let uses_cas = self.is_conditional() && self.is_strong(row.region)?;
+            let uses_cas = self.is_conditional() && self.is_strong()?;
             let (untouched_version, epoch) = self.eventual_condition(&row)?;
             let existing = self.key_state(&row, uses_cas)?;
             match self.op(&row, &existing, uses_cas)? {
@@ -334,13 +332,13 @@ impl Restore<'_> {
         if id.is_empty() {
             return Ok(None);
         }
-        let applied = self.logs.replica(row.region)?.applied_at(self.logs.id(), id)?;
+        let applied = self.logs.replica()?.applied_at(self.logs.id(), id)?;
         Ok(applied.filter(|timestamp| timestamp.0 != row.row.timestamp))
     }
 
     /// The `untouched_version` and `epoch` that make an eventual write conditional. Call it before checking the row.
     fn eventual_condition(&self, row: &MergedRow) -> Result<(Option<u64>, u64), Error> {
-        let (region, id) = (self.logs.replica(row.region)?, self.logs.id());
+        let (region, id) = (self.logs.replica()?, self.logs.id());
         let Some((Mode::Eventual, epoch)) =
             region.mode_and_epoch(id).filter(|_| self.is_conditional())
         else {
@@ -352,8 +350,8 @@ impl Restore<'_> {
         ))
     }
 
-    fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
-        Ok(self.logs.replica(region)?.mode(self.logs.id()) == Some(Mode::Strong))
+    fn is_strong(&self) -> Result<bool, Error> {
+        Ok(self.logs.replica()?.mode(self.logs.id()) == Some(Mode::Strong))
     }
 
     /// Reads the current state of a row's key, if the condition needs it. With `uses_cas`, any other write to the key
@@ -363,8 +361,8 @@ impl Restore<'_> {
             return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.logs.id());
-        let existing = self.logs.replica(row.region)?.current_record(namespace, key)?;
-        let local = self.own_writes.get(&(row.region, key.clone()));
+        let existing = self.logs.replica()?.current_record(namespace, key)?;
+        let local = self.own_writes.get(key);
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
         let local = local.filter(|local| match &existing {
@@ -399,14 +397,14 @@ impl Restore<'_> {
         existing: &KeyState,
         uses_cas: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
-        let MergedRow { region, row, .. } = row;
+        let row = &row.row;
         let why = match self.condition {
             Condition::Always => None,
-            Condition::Tagged(tag) => self.tag_mismatch(*region, row, tag)?,
+            Condition::Tagged(tag) => self.tag_mismatch(row, tag)?,
             // If this restore already overwrote the key, it was checked then.
             Condition::Untouched if existing.is_own && row.quarantined => None,
             Condition::Untouched => self
-                .modification_reason(*region, self.logs.id(), row, existing.before.as_ref())?
+                .modification_reason(self.logs.id(), row, existing.before.as_ref())?
                 .map(unless_overwritten),
         };
         if let Some(why) = why {
@@ -416,7 +414,7 @@ impl Restore<'_> {
         let mut expires_at_ms = row.expires_at_ms;
         // An increment removes no expiry. Without one, a rate limiter would stick.
         if expires_at_ms == 0 && is_lost_increment(row) {
-            let current = self.logs.replica(*region)?.current_record(self.logs.id(), &row.key)?;
+            let current = self.logs.replica()?.current_record(self.logs.id(), &row.key)?;
             expires_at_ms =
                 current.map(|it| it.expires_at_ms).filter(|at| *at > now_ms).unwrap_or(0);
         }
@@ -450,36 +448,26 @@ impl Restore<'_> {
     }
 
     /// Explains why this replica does not know the later writes to a row's key, if the key is not stored here.
-    fn misplacement(
-        &self,
-        region: RegionId,
-        row: &ConflictRow,
-    ) -> Result<Option<&'static str>, Error> {
+    fn misplacement(&self, row: &ConflictRow) -> Result<Option<&'static str>, Error> {
         if row.is_stray {
             return Ok(Some(STRAY));
         }
-        let end = self.logs.replica(region)?.end(self.logs.id());
+        let end = self.logs.replica()?.end(self.logs.id());
         let is_moved = rdb_region::sharding::check_key(&end, &user_key(&row.key)).is_err();
         Ok(is_moved.then_some("a split has moved its key, so later writes are unknown here"))
     }
 
     /// Explains why a row's key or element does not have this change tag. Call it after reading the state that the write
     /// compares.
-    fn tag_mismatch(
-        &self,
-        region: RegionId,
-        row: &ConflictRow,
-        tag: u64,
-    ) -> Result<Option<String>, Error> {
-        if let Some(why) = self.misplacement(region, row)? {
+    fn tag_mismatch(&self, row: &ConflictRow, tag: u64) -> Result<Option<String>, Error> {
+        if let Some(why) = self.misplacement(row)? {
             return Ok(Some(format!("{why}; restore it with `flaredb conflicts` and --overwrite")));
         }
-        let (replica, id, now_ms) =
-            (self.logs.replica(region)?, self.logs.id(), self.router.unix_ms());
+        let (replica, id, now_ms) = (self.logs.replica()?, self.logs.id(), self.router.unix_ms());
         let current = match Element::of_key(&row.key) {
             Some(it) => element::current(&replica, id, &it, now_ms)?.2,
             None => {
-                let is_strong = self.is_strong(region)?;
+                let is_strong = self.is_strong()?;
                 let record = replica.current_record(id, &row.key)?;
                 let record = record.filter(|it| element::is_live(it, now_ms));
                 record.map_or(0, |it| it.compared_tag(is_strong))
@@ -492,12 +480,11 @@ impl Restore<'_> {
     /// quarantined. Returns `None` if this store knows of no modification.
     fn modification_reason(
         &self,
-        region: RegionId,
         namespace: NamespaceId,
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
-        if let Some(why) = self.misplacement(region, row)? {
+        if let Some(why) = self.misplacement(row)? {
             return Ok(Some(why));
         }
         if row.from_backup && !rdb_region::eventual::conflicts::is_copy(row) {
@@ -507,7 +494,7 @@ impl Restore<'_> {
         if conflicts::is_lost_restore(row) {
             return Ok(Some("it was restored before, and lost to a later write"));
         }
-        let region = self.logs.replica(region)?;
+        let region = self.logs.replica()?;
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {
             (true, true) => "the element was written since",

@@ -37,10 +37,6 @@ pub(super) struct Draining {
 impl ForwardedService {
     /// Rejects new requests, tells the other stores, and waits until they need nothing more from this one.
     pub(crate) async fn drain(&self) {
-        // Without placement, every store serves its own clients.
-        if self.namespaces.tables().placement().is_none() {
-            return;
-        }
         self.draining.begun.cancel();
         let (until, mut notices) = (Instant::now() + DRAIN_TIMEOUT, Vec::new());
         for store in self.regions.context().cluster.others() {
@@ -58,7 +54,6 @@ impl ForwardedService {
                 ));
             }
         }
-        // Release 0.3.0 rejects the notice, and hands over when its next request is rejected.
         join_all(notices).await;
         while Arc::strong_count(&self.draining.in_flight) > 1 && Instant::now() < until {
             sleep(POLL_INTERVAL).await;

@@ -160,7 +160,7 @@ impl KeyService {
     ) -> Result<Pages<ExportResponse>, Error> {
         let prefix = &request.prefix;
         let spec = self.spec_of(prefix, request.read.clone())?;
-        let snapshot = self.router.snapshot_at_one_time(shard, &spec, deadline).await?;
+        let snapshot = self.router.snapshot_of(shard, &spec, deadline).await?;
         let mut walk = Some(MergedWalk::new(vec![Walk::new(
             snapshot,
             KeyRange { start: spec.start, end: spec.end },
@@ -190,14 +190,14 @@ pub(in crate::api) fn export_page(walk: &mut MergedWalk) -> Result<(ExportRespon
     let mut page = ExportPage::default();
     let has_more = walk.fill(&mut page)?;
     let receipt =
-        walk.walks.iter().map(|it| it.snapshot.receipt(&[])).max_by_key(|it| it.staleness_bound_ms);
+        walk.walks.iter().map(|it| it.snapshot.receipt()).max_by_key(|it| it.staleness_bound_ms);
     Ok((ExportResponse { parts: page.parts, receipt }, has_more))
 }
 
 fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse, Error> {
     let ReadRequest { key, cursor, limit, .. } = request;
     snapshot.bounds().check_key(key)?;
-    let receipt = Some(snapshot.receipt(key));
+    let receipt = Some(snapshot.receipt());
     let Some(record) = snapshot.get(key)? else {
         return Ok(ReadResponse { receipt, ..ReadResponse::default() });
     };

@@ -133,10 +133,10 @@ impl KeyService {
             let excess = share_of_excess(own, size, limits, vain_rounds, &mut tasks::random());
             is_mine.then(|| Part { row: row.clone(), region, mode, epoch, excess })
         };
-        let regions = |row| {
-            self.regions.of_namespace(row).into_iter().flatten().filter_map(move |it| part(row, it))
-        };
-        tables.shards_of(root).flat_map(regions).collect()
+        tables
+            .shards_of(root)
+            .filter_map(|row| part(row, self.regions.of_namespace(row)?))
+            .collect()
     }
 
     /// Returns the selectors that are still of use.

@@ -95,14 +95,10 @@ impl KeyService {
     }
 
     pub(super) async fn count_expiring_here(&self, row: &NamespaceRow) -> Result<Expiring, Error> {
-        let regions = self.regions.of_namespace(row).unwrap_or_default();
-        let scopes = Vec::from_iter(
-            regions.iter().map(|it| it.scope(NamespaceId(row.id), self.router.unix_ms())),
-        );
+        let Some(region) = self.regions.of_namespace(row) else { return Ok(Expiring::default()) };
+        let scope = region.scope(NamespaceId(row.id), self.router.unix_ms());
         let view = self.regions.context().engine.clone();
-        let count = move || {
-            scopes.iter().try_fold(Expiring::default(), |sum, it| it.count(view.as_ref(), sum))
-        };
+        let count = move || scope.count(view.as_ref(), Expiring::default());
         Ok(tasks::costly(self.gate.default_deadline(), count).await??)
     }
 }

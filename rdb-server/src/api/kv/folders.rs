@@ -183,7 +183,7 @@ impl KeyService {
             with_sizes,
             read,
         };
-        let (receipt, mut unread) = (Some(snapshot.receipt(&request.prefix)), Some(request));
+        let (receipt, mut unread) = (Some(snapshot.receipt()), Some(request));
         let read = move || {
             let Some(request) = unread.take() else { return Ok(None) };
             let page = request.read_page(&snapshot, &within)?;

@@ -2,7 +2,6 @@
 
 use super::KeyService;
 use super::group::Validated;
-use rdb_proto::WIRE_MINOR_LARGE_COMMITS;
 use rdb_proto::kv::TxnRequest;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
@@ -21,13 +20,6 @@ use std::sync::atomic::Ordering::Relaxed;
 const INLINE_ITEMS: usize = 4096;
 
 impl KeyService {
-    /// Whether every store can apply them, and no namespace spans several regions.
-    pub(super) fn has_large_commits(&self) -> bool {
-        let tables = self.namespaces.tables();
-        tables.cluster.as_ref().is_some_and(|it| it.regions.len() <= 2)
-            && tables.require_wire_minor(WIRE_MINOR_LARGE_COMMITS, "").is_ok()
-    }
-
     /// Makes this store's request ids repeatable, for the simulator.
     pub fn seed_request_ids(&self, first: u64) {
         self.next_request.store(first, Relaxed);
@@ -55,7 +47,7 @@ impl KeyService {
         let rows: usize =
             collections.iter().flat_map(|it| &it.writes).map(|it| it.rows.len()).sum();
         let items = request.compare.len() + request.success.len() + rows;
-        let reads_more = items > 1 && self.has_large_commits();
+        let reads_more = items > 1;
         in_place(items > INLINE_ITEMS, move || {
             self.check_txn(context, caller, namespace, &request)?;
             let Some(collections) = collections else {
@@ -80,7 +72,7 @@ impl KeyService {
         shards: ShardSet,
     ) -> Result<(), Error> {
         let (caller, deadline) = self.admit_retrying(context, namespace).await?;
-        if !self.has_large_commits() || !caller.may(&Operation::Delete.on(namespace)) {
+        if !caller.may(&Operation::Delete.on(namespace)) {
             return Ok(());
         }
         let is_eager = self.is_eager();

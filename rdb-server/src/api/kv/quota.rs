@@ -220,17 +220,15 @@ impl KeyService {
 
     /// The size of a namespace in this store's replicas.
     pub(super) fn stored_size(&self, row: &NamespaceRow) -> Size {
-        let regions = self.regions.of_namespace(row).into_iter().flatten();
-        let sizes = regions.filter_map(|region| region.usage(NamespaceId(row.id)));
-        sizes.map(Size::from).fold([0; 2], plus)
+        let usage = self.regions.of_namespace(row).and_then(|it| it.usage(NamespaceId(row.id)));
+        usage.map(Size::from).unwrap_or_default()
     }
 
     pub(super) fn may_shrink(&self, row: &NamespaceRow) -> bool {
         if row.shard.is_some() {
             return self.quotas.0.lock().get(&row.id).is_some_and(|it| it.may_shrink);
         }
-        let mut regions = self.regions.of_namespace(row).into_iter().flatten();
-        regions.any(|region| region.may_shrink(NamespaceId(row.id)))
+        self.regions.of_namespace(row).is_some_and(|region| region.may_shrink(NamespaceId(row.id)))
     }
 
     /// How long the size of a sharded namespace is used.

@@ -16,7 +16,6 @@ use prost::Message;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind as UsageKind;
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
@@ -88,8 +87,7 @@ impl KeyService {
         if let Some((sharded, (one, other))) = crossing {
             return Err(sharding::cross_group(sharded, "a transaction", &one, &other));
         }
-        if request.only_strong
-            && request.is_released_lock()
+        if request.is_lock
             && self
                 .namespaces
                 .tables()
@@ -138,19 +136,6 @@ impl KeyService {
             Some((_, Err(failed))) => Err(failed.error),
             _ => unreachable!("a write has a write's result"),
         }
-    }
-
-    /// Fails while a member has not started since release 0.2.0.
-    pub(super) async fn require_collections(&self, deadline: Instant) -> Result<(), Error> {
-        let check = |tables: &rdb_region::meta::MetaState| {
-            tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection")
-        };
-        let tables = self.namespaces.tables();
-        if tables.cluster.is_some() && check(&tables).is_ok() {
-            return Ok(());
-        }
-        let tables = self.namespaces.refresh_versions(deadline).await;
-        check(&*tables.map_err(|error| error.outcome(Outcome::NotApplied))?)
     }
 
     /// The log entry's form of a checked transaction.

@@ -3,11 +3,10 @@
 use super::MemberService;
 use super::view::View;
 use futures::future::BoxFuture;
-use rdb_proto::WIRE_MAJOR;
+use rdb_proto::WIRE_VERSION;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_region::meta::members::{refused, store_id};
-use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
@@ -57,21 +56,10 @@ impl MemberService {
                 ..call
             };
             let work = |deadline| async move {
-                if request.wire_major != WIRE_MAJOR {
-                    return Err(refused(
-                        "the stores speak different wire versions: upgrade the older one"
-                            .to_owned(),
-                    ));
-                }
+                crate::cluster::check_wire_version("the joining store", request.wire_version)?;
                 let cluster = &self.store.context().cluster;
                 if let Some(salvage) = request.salvage {
                     cluster.check_serving()?;
-                    if inherits {
-                        tables.require_wire_minor(
-                            rdb_proto::WIRE_MINOR_REBUILDS,
-                            "rebuild a store whose certificate names its id",
-                        )?;
-                    }
                     let salvage = Some(Box::pin(self.salvage(&member, salvage, deadline)).await?);
                     return Ok(JoinReply { salvage, ..JoinReply::default() });
                 }
@@ -88,10 +76,11 @@ impl MemberService {
                 Ok(JoinReply { bootstrap, roster, ..JoinReply::default() })
             };
             let reply = self.gate.run(context, call, work).await;
-            reply.unwrap_or_else(|failed| JoinReply {
+            let reply = reply.unwrap_or_else(|failed| JoinReply {
                 error: Some(failed.error.to_wire()),
                 ..JoinReply::default()
-            })
+            });
+            JoinReply { wire_version: WIRE_VERSION, ..reply }
         })
     }
 
@@ -123,31 +112,6 @@ impl MemberService {
             }
         } else if view.tables.has_joined(member)? {
             return Ok(());
-        }
-        let wire_minor = request.store.as_ref().map_or(0, |it| it.wire_minor);
-        crate::cluster::check_release(member.store_id, wire_minor)?;
-        let checked_quotas = rdb_proto::WIRE_MINOR_PROTECTED_QUOTAS;
-        if wire_minor < checked_quotas && view.tables.require_wire_minor(checked_quotas, "").is_ok()
-        {
-            return Err(refused(
-                "every member runs a later release than this store: upgrade it".to_owned(),
-            ));
-        }
-        let is_older = wire_minor < rdb_proto::WIRE_MINOR_CANCELS;
-        if is_older
-            && view.tables.stores.values().any(|row| row.is_draining || row.certificate_id != 0)
-        {
-            return Err(refused(
-                "a store of this release cannot join during a removal, or after a rebuild with TLS: upgrade it".to_owned(),
-            ));
-        }
-        if is_older
-            && view.tables.rows().any(|row| shards::is_automatic(row) || shards::is_merged(row))
-        {
-            return Err(refused(
-                "a store of this release cannot join a cluster whose regions may merge: upgrade it"
-                    .to_owned(),
-            ));
         }
         view.check_address(&member.address)?;
         let replaced = match request.replace {

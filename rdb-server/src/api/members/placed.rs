@@ -1,4 +1,4 @@
-//! The checks and the progress of membership changes with placement, where each region has its own voters. No I/O.
+//! The checks and the progress of membership changes in each region. No I/O.
 
 use super::view::{View, stores_with_verb, why_waiting};
 use rdb_proto::raft::{MemberState, RegionPlan, StoreRow};
@@ -115,21 +115,33 @@ impl View {
 
     /// The warnings for a change that takes a store's votes away.
     pub(super) fn placement_warnings(&self, store: StoreId) -> Vec<String> {
-        let Some(settings) = self.tables.placement() else {
-            return Vec::new();
-        };
-        let mut warnings = Vec::from_iter(settings.is_paused.then(|| PAUSED.to_owned()));
+        let mut warnings =
+            Vec::from_iter(self.tables.placement().is_paused.then(|| PAUSED.to_owned()));
         // Only a lost store can be removed despite these.
         warnings.extend(self.lack_of_space(store));
         warnings.extend(self.tables.check_replicas_without(store).err().map(|error| error.message));
         warnings
     }
 
+    /// What a voting store waits for in the regions that every store holds, while those lack voters.
+    fn awaited_votes(&self, store: StoreId) -> Vec<String> {
+        let everywhere =
+            self.tables.plans.values().filter(|it| it.replicas == ALL && !it.is_splitting);
+        let waits = everywhere.filter_map(|plan| {
+            let (report, id) = (self.newest_report(plan.id)?, store.get().into());
+            let is_due = !report.voters.contains(&id)
+                && report.voters.len() < self.tables.wanted_voters(plan);
+            is_due
+                .then(|| (false, format!("region {}: {}", plan.id, why_waiting(report, id, false))))
+        });
+        summarize(waits.collect())
+    }
+
     /// What each region waits for before a store has the state and role that the table gives it.
     pub(super) fn pending_moves(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
         let (id, state) = (u32::from(store.get()), shown_state(row));
         if state == MemberState::Up && !row.non_voting {
-            return Vec::new();
+            return self.awaited_votes(store);
         }
         let full = self
             .statuses
@@ -141,7 +153,7 @@ impl View {
         );
         let no_space =
             self.lack_of_space(store).filter(|_| state != MemberState::Joining).is_some();
-        let is_paused = self.tables.placement().is_some_and(|settings| settings.is_paused);
+        let is_paused = self.tables.placement().is_paused;
         for plan in self.tables.plans.values().filter(|plan| !plan.is_splitting) {
             let (report, entry) = (self.newest_report(plan.id), placement::member(plan, store));
             let is_replica = report.is_some_and(|it| it.replicas.contains(&id));
@@ -183,7 +195,7 @@ fn summarize(mut pending: Vec<(bool, String)>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rdb_proto::raft::change_placement::{Change, Enable};
+
     use rdb_proto::raft::{
         self, BootstrapConfig, Member, RegionDescriptor, RegionReport, StoreStatus,
     };
@@ -202,13 +214,11 @@ mod tests {
         let (mut tables, member) =
             (MetaState::default(), |store_id| Member { store_id, ..Default::default() });
         tables.init_cluster(&BootstrapConfig {
+            wire_version: rdb_proto::WIRE_VERSION,
             members: (1..=7).map(member).collect(),
             regions: [1, 2].map(|id| RegionDescriptor { id, ..Default::default() }).into(),
             ..Default::default()
         });
-        tables.stores.values_mut().for_each(|row| row.wire_minor = rdb_proto::WIRE_MINOR);
-        let change = Some(Change::Enable(Enable::default()));
-        tables.change_placement(&raft::ChangePlacement { change }).unwrap();
         let create = raft::CreateNamespaceCommand {
             name: "n".into(),
             mode,

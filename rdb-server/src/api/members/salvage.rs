@@ -103,10 +103,7 @@ impl MemberService {
         else {
             return Ok(Received { sequence: u64::MAX, is_sealed: true });
         };
-        let region = match view.tables.placement() {
-            Some(_) => self.regions.region_of(row),
-            None => RegionId(log.home_id),
-        };
+        let region = self.regions.region_of(row);
         let (request, mut asked) = (
             peer_request::Body::Salvage(OwnWrites { origin: store.get().into(), ..log }),
             Vec::new(),

@@ -123,20 +123,7 @@ impl View {
     }
 
     pub(super) fn check_quorum_without(&self, store: StoreId) -> Result<(), Error> {
-        if self.tables.placement().is_some() {
-            return self.check_regions_without(store, !self.responds(store)).map(drop);
-        }
-        let mut voters = self.tables.voters();
-        voters.remove(&store);
-        let down: BTreeSet<StoreId> =
-            voters.iter().copied().filter(|it| !self.responds(*it)).collect();
-        if down.is_empty() || down.len() * 2 < voters.len() {
-            return Ok(());
-        }
-        Err(refused(format!(
-            "without store {store} the cluster would lose its quorum, because {} not respond: restart or remove the unresponsive stores first",
-            stores_with_verb(&down)
-        )))
+        self.check_regions_without(store, !self.responds(store)).map(drop)
     }
 
     /// The stores that share an eventual namespace with `store`, and so take part in the fences for its removal.
@@ -201,12 +188,8 @@ impl View {
         let drop_regions = self.check_regions_without(store, is_lost)?;
         let abandoned = self.tables.stores.iter().filter(|(id, row)| is_abandoned(**id, row));
         missing.extend(abandoned.map(|(id, _)| *id));
-        let can_cancel =
-            self.tables.require_wire_minor(rdb_proto::WIRE_MINOR_CANCELS, "cancel").is_ok();
         Ok(Leave {
-            drains_first: can_cancel
-                && missing.is_empty()
-                && self.tables.has_placed_replicas(store),
+            drains_first: missing.is_empty() && self.tables.has_placed_replicas(store),
             accept_missing: stores_to_wire(&missing),
             silent_since_ms: self.silent_since_ms(store),
             drop_regions,
@@ -270,10 +253,7 @@ impl View {
 
     /// The reasons why a store does not yet have the state and role that the table gives it.
     fn pending(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
-        let mut pending = match self.tables.placement() {
-            Some(_) => self.pending_moves(store, row),
-            None => self.pending_in_first_regions(store, row),
-        };
+        let mut pending = self.pending_moves(store, row);
         let status = self.statuses.get(&store).and_then(|it| it.as_ref().ok());
         match shown_state(row) {
             MemberState::Joining if status.is_some_and(|it| it.snapshot_lacks_space) => {
@@ -286,24 +266,6 @@ impl View {
                 pending.push("the removal is being recorded".to_owned())
             }
             _ => {}
-        }
-        pending
-    }
-
-    fn pending_in_first_regions(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
-        let (id, mut pending) = (u32::from(store.get()), Vec::new());
-        let is_leaving = row.state() == MemberState::Leaving;
-        for region in self.tables.cluster.iter().flat_map(|cluster| &cluster.regions) {
-            // A store of release 0.1.0 reports no members, and then none can be changing.
-            let Some(report) = self.newest_report(region.id).filter(|it| !it.replicas.is_empty())
-            else {
-                continue;
-            };
-            let (is_replica, votes) = (report.replicas.contains(&id), report.voters.contains(&id));
-            if is_replica != is_leaving && (is_leaving || votes != row.non_voting) {
-                continue;
-            }
-            pending.push(format!("region {}: {}", region.id, why_waiting(report, id, is_leaving)));
         }
         pending
     }

@@ -76,7 +76,7 @@ impl Switching {
             };
             let views = self.views(&row, &self.namespaces.tables(), &others);
             let mut change = progress(&row, &views);
-            // The step stays "done", because 0.1.0 clients retry until they see that.
+            // The step stays "done", because clients wait for that.
             if request.cancel && !is_switching(&row) {
                 change.nothing_to_cancel = true;
                 change.why = "no switch is in progress, so nothing was cancelled".to_owned();
@@ -98,9 +98,9 @@ impl Switching {
         Ok(ReceiverStream::new(receiver).boxed())
     }
 
-    /// Checks the regions of a request that would start a switch. Without placement they have the meta region's voters.
+    /// Checks the regions of a request that would start a switch.
     async fn check_quorums(&self, set: &SetTarget, deadline: Instant) -> Result<(), Error> {
-        if set.cancel || self.namespaces.tables().placement().is_none() {
+        if set.cancel {
             return Ok(());
         }
         let tables = self.namespaces.refresh(deadline).await;

@@ -46,7 +46,7 @@ impl RedisStore {
         match replies.await.iter().filter(|it| it.has_paused).count() {
             confirmed if confirmed == stores => Ok(()),
             confirmed => Err(refused(format!(
-                "only {confirmed} of {stores} stores have confirmed it, and they obey it. The others are down, run an older release, or still run a command"
+                "only {confirmed} of {stores} stores have confirmed it, and they obey it. The others are down, or still run a command"
             ))),
         }
     }

@@ -288,9 +288,7 @@ impl RedisStore {
         for (replica, row) in replicas {
             let row = &row;
             let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
-            let own = || {
-                self.regions.of_namespace(row).into_iter().flatten().map(|it| it.report()).collect()
-            };
+            let own = || self.regions.of_namespace(row).into_iter().map(|it| it.report()).collect();
             let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
             // That replica may not be the one that accepted the writes, or may have quarantined them.
             targets.extend(

@@ -7,14 +7,9 @@ use futures::{StreamExt, TryFutureExt, stream};
 use rdb_redis_server::store::{Following, Messages, Pending};
 use rdb_region::history::ring::Keys;
 use rdb_request::context::RequestContext;
-use rdb_runtime::error::Error;
 use tokio::time::Instant;
 
 impl Following for RedisStore {
-    fn require_notices(&self, action: &str) -> Result<(), Error> {
-        self.namespaces.tables().require_wire_minor(rdb_proto::WIRE_MINOR_NOTICES, action)
-    }
-
     fn refresh_metadata(&self, deadline: Instant) -> Pending<'_, ()> {
         Box::pin(self.namespaces.refresh(deadline).map_ok(drop))
     }

@@ -6,10 +6,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::{peer_request, peer_response};
-use rdb_proto::{
-    WIRE_MINOR_COLLECTIONS, WIRE_MINOR_DISCOVERY, WIRE_MINOR_PINS, WIRE_MINOR_PREDECESSORS,
-};
-use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
+use rdb_redis_server::store::{Handler, Namespace, Pending, Routing};
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -41,19 +38,6 @@ impl Routing for RedisStore {
     fn is_within_staleness(&self, shard: &ShardRef) -> bool {
         let (tables, regions) = (self.namespaces.tables(), self.router.regions());
         shard.row(&tables).is_some_and(|row| regions.is_within_staleness(&tables, row))
-    }
-
-    fn support(&self) -> Support {
-        let tables = self.namespaces.tables();
-        let has = |wire_minor| tables.require_wire_minor(wire_minor, "").is_ok();
-        match &tables.cluster {
-            Some(it) if it.regions.len() > 2 && has(WIRE_MINOR_COLLECTIONS) => Support::Waiters,
-            Some(_) if has(WIRE_MINOR_PREDECESSORS) => Support::Predecessors,
-            Some(_) if has(WIRE_MINOR_PINS) => Support::Pins,
-            Some(_) if has(WIRE_MINOR_DISCOVERY) => Support::MessageIds,
-            Some(_) if has(WIRE_MINOR_COLLECTIONS) => Support::Batches,
-            _ => Support::LocalJobs,
-        }
     }
 
     fn leadership(

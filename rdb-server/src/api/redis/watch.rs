@@ -44,9 +44,9 @@ impl Watch for Followed {
         self.metadata_index = self.namespaces.applied_index();
         let tables = self.namespaces.tables();
         let row = self.shard.row(&tables);
-        let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
+        let regions = row.and_then(|row| self.regions.of_namespace(row));
         let id = row.map_or(0, |row| row.id);
-        let source = (id, regions.first().map(|it| (it.id(), it.end(NamespaceId(id)))));
+        let source = (id, regions.as_ref().map(|it| (it.id(), it.end(NamespaceId(id)))));
         if self.source == source && self.feeds.iter_mut().all(|feed| feed.read(visit)) {
             return true;
         }

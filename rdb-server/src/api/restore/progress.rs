@@ -36,15 +36,12 @@ pub(super) fn left_out(id: u64, step: &Step, parts: &[Target]) -> Result<Vec<boo
     };
     let is_in_use = |part: &Target| part.keys > 0 && !part.restoring && part.restore_id != id;
     let (in_use, whole) = (Vec::from_iter(parts.iter().map(is_in_use)), combine(parts));
-    // A store of release 0.3.0 does not report the id.
-    let may_be_finishing =
-        |part: &Target| is_in_use(part) && part.source != 0 && part.restore_id == 0;
     let text = if !in_use.contains(&true) {
         return Ok(in_use);
     } else if !whole.restoring {
         "the namespace holds data"
-    } else if whole.finishing || parts.iter().any(may_be_finishing) {
-        "an interrupted restore has opened a part of the namespace: run that restore again, with this release of flaredb and of every store"
+    } else if whole.finishing {
+        "an interrupted restore has opened a part of the namespace: run that restore again"
     } else if begin.source != 0 {
         "a part of the namespace is open and holds data: `flaredb backup restore --abort` opens the rest"
     } else {
@@ -77,7 +74,6 @@ mod tests {
         let parts = [open(1, SOURCE, 0), open(1, SOURCE, 5), closed(1, SOURCE)];
         assert_eq!(combine(&parts), Target { keys: 6, finishing: true, ..closed(1, SOURCE) });
         assert_eq!((begin(SOURCE, &parts), begin(0, &parts)), (None, None));
-        assert_eq!(begin(0, &[open(0, SOURCE, 5), closed(1, SOURCE)]), None, "an older store");
     }
 
     #[test]

@@ -1,10 +1,8 @@
 //! Runs one step of a restore on this store's replicas of the namespace.
 
-use super::{RestoreService, invalid, progress};
+use super::{RestoreService, invalid};
 use crate::region::Region;
-use bytes::Bytes;
 use rdb_diagnostics::events::kind;
-use rdb_proto::WIRE_MINOR_COPIED_CONFLICTS;
 use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::Step};
 use rdb_proto::events::Event;
 use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};
@@ -12,10 +10,9 @@ use rdb_region::apply::restore;
 use rdb_region::meta::shards::{self, root_id};
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::Error;
+use rdb_types::NamespaceId;
 use rdb_types::collection::{Kind, row_key};
 use rdb_types::element::user_key;
-use rdb_types::{GlobalKey, NamespaceId, RegionId};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,18 +35,18 @@ impl RestoreService {
     ) -> Result<RestoreReply, Error> {
         let RestoreRequest { restore_id: id, step, .. } = request.unwrap_or_default();
         let run =
-            RestoreStep { service: self, row, regions: self.regions.holding(row)?, id, deadline };
+            RestoreStep { service: self, row, region: self.regions.holding(row)?, id, deadline };
         let result = run.run(step).await;
         // What the step has read of a replica that gave the namespace up is void.
-        run.check_still_holds()?;
-        run.regions.iter().try_for_each(|region| region.check_range(row)).and(result)
+        run.region.check_still_holds(row)?;
+        run.region.check_range(row).and(result)
     }
 }
 
 struct RestoreStep<'a> {
     service: &'a RestoreService,
     row: &'a NamespaceRow,
-    regions: Vec<Region>,
+    region: Region,
     id: u64,
     deadline: Instant,
 }
@@ -62,35 +59,25 @@ impl RestoreStep<'_> {
             Some(Step::Records(batch)) => response.expired = self.load(batch.records).await?,
             Some(Step::Conflicts(batch)) => self.load_conflicts(batch.conflicts).await?,
             Some(Step::Finish(_)) => self.finish().await?,
-            None => {
-                for region in &self.regions {
-                    region.barrier(self.deadline).await?;
-                }
-            }
+            None => drop(self.region.barrier(self.deadline).await?),
         }
         Ok(RestoreReply { response: Some(response), target: Some(self.target()) })
     }
 
-    fn check_still_holds(&self) -> Result<(), Error> {
-        self.regions.iter().try_for_each(|region| region.check_still_holds(self.row))
-    }
-
     fn target(&self) -> backup::Target {
-        let part = |region: &Region| {
-            let state = state_in(region, self.row);
-            let restoring = state.as_ref().is_some_and(NamespaceState::is_restoring);
-            let restore = state.and_then(|state| state.restore).unwrap_or_default();
-            backup::Target {
-                mode: self.row.mode,
-                keys: region.usage(NamespaceId(self.row.id)).map_or(0, |(keys, _)| keys),
-                restoring,
-                source: restore.source,
-                replicas: self.row.replicas,
-                restore_id: restore.id,
-                finishing: false,
-            }
-        };
-        progress::combine(&Vec::from_iter(self.regions.iter().map(part)))
+        let region = &self.region;
+        let state = state_in(region, self.row);
+        let restoring = state.as_ref().is_some_and(NamespaceState::is_restoring);
+        let restore = state.and_then(|state| state.restore).unwrap_or_default();
+        backup::Target {
+            mode: self.row.mode,
+            keys: region.usage(NamespaceId(self.row.id)).map_or(0, |(keys, _)| keys),
+            restoring,
+            source: restore.source,
+            replicas: self.row.replicas,
+            restore_id: restore.id,
+            finishing: false,
+        }
     }
 
     /// Returns how many records of an unfinished restore remain to be cleared.
@@ -98,23 +85,21 @@ impl RestoreStep<'_> {
         if begin.revision > MAX_REVISION {
             return Err(invalid("revision", "the revision is too large"));
         }
-        let mut leftover = 0;
-        for region in &self.regions {
-            if state_in(region, self.row).is_none() {
-                region.install(self.row, self.deadline).await?;
-            }
-            let command = command::Kind::BeginRestore(raft::BeginRestore {
-                namespace_id: self.row.id,
-                restore_id: self.id,
-                source: begin.source,
-                min_revision: begin.revision + REVISION_GAP,
-            });
-            region.propose(command, self.deadline).await?;
-            let state = state_in(region, self.row);
-            let clearing = state
-                .filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
-            leftover += clearing.map_or(0, |state| state.keys.max(1));
+        let region = &self.region;
+        if state_in(region, self.row).is_none() {
+            region.install(self.row, self.deadline).await?;
         }
+        let command = command::Kind::BeginRestore(raft::BeginRestore {
+            namespace_id: self.row.id,
+            restore_id: self.id,
+            source: begin.source,
+            min_revision: begin.revision + REVISION_GAP,
+        });
+        region.propose(command, self.deadline).await?;
+        let state = state_in(region, self.row);
+        let clearing =
+            state.filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
+        let leftover = clearing.map_or(0, |state| state.keys.max(1));
         if begin.source != 0 {
             self.record(kind::RESTORE_STARTED, "has started: it is closed to clients");
         }
@@ -140,14 +125,12 @@ impl RestoreStep<'_> {
         let context = self.service.store.context();
         let per_entry = context.max_batch.min(context.max_inflight).max(1);
         // Only the size of the request limits a row, which can be a stream entry with many values.
-        let by_region = self.by_region(records, |record| {
-            (
-                record.key.clone(),
-                if record.kind == Kind::String as u32 { &record.value } else { &[] },
-            )
-        });
-        for (region, records) in by_region? {
-            let epoch = self.check_loading(&region).await?.epoch.0;
+        for record in &records {
+            let value = if record.kind == Kind::String as u32 { &record.value[..] } else { &[] };
+            self.service.keys.check_new_record(&record.key, value)?;
+        }
+        if !records.is_empty() {
+            let (region, epoch) = (&self.region, self.check_loading().await?.epoch.0);
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,
                 epoch,
@@ -173,12 +156,12 @@ impl RestoreStep<'_> {
     }
 
     async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
-        let tables = self.service.regions.tables();
-        let is_restore = tables.require_wire_minor(WIRE_MINOR_COPIED_CONFLICTS, "").is_ok();
-        for (region, conflicts) in
-            self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
-        {
-            self.check_loading(&region).await?;
+        for conflict in &conflicts {
+            self.service.keys.check_new_record(&user_key(&conflict.key), &conflict.value)?;
+        }
+        if !conflicts.is_empty() {
+            let region = &self.region;
+            self.check_loading().await?;
             region.check_range(self.row)?;
             let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
                 key: conflict.key,
@@ -198,7 +181,7 @@ impl RestoreStep<'_> {
                 rows: rows.collect(),
                 // A backup merges the lists of all replicas and shards, and each of those had its own bound.
                 bound_bytes: u64::MAX,
-                is_restore,
+                is_restore: true,
             });
             region.propose(command, self.deadline).await?;
         }
@@ -211,16 +194,14 @@ impl RestoreStep<'_> {
         if before.restore_id == self.id && !before.restoring && !is_last {
             return Ok(());
         }
-        for region in &self.regions {
-            let command = command::Kind::FinishRestore(raft::FinishRestore {
-                namespace_id: self.row.id,
-                restore_id: self.id,
-            });
-            region.propose(command, self.deadline).await?;
-        }
+        let command = command::Kind::FinishRestore(raft::FinishRestore {
+            namespace_id: self.row.id,
+            restore_id: self.id,
+        });
+        self.region.propose(command, self.deadline).await?;
         // `backup restore --abort` supersedes a restore with one that has no source.
         let source = self.target().source;
-        self.check_still_holds()?;
+        self.region.check_still_holds(self.row)?;
         match source {
             0 => self.record(kind::RESTORE_ABORTED, "was aborted: its records are deleted"),
             _ if is_last => self.record(kind::RESTORE_FINISHED, "has finished"),
@@ -238,38 +219,20 @@ impl RestoreStep<'_> {
     }
 
     async fn is_closed_somewhere(&self) -> bool {
-        let (tables, ids) =
-            (self.service.namespaces.tables(), self.regions.iter().map(Region::id).collect());
+        let (tables, ids) = (self.service.namespaces.tables(), [self.region.id()].into());
         let regions = self.service.stores.reports(&tables, ids).await;
         let mut reports = regions.into_iter().flat_map(|region| region.namespaces);
         reports.any(|report| report.namespace_id == root_id(self.row) && report.restoring)
     }
 
     /// The namespace's current state, if this restore may load data into it.
-    async fn check_loading(&self, region: &Region) -> Result<NamespaceState, Error> {
+    async fn check_loading(&self) -> Result<NamespaceState, Error> {
+        let region = &self.region;
         region.barrier(self.deadline).await?;
         let state = state_in(region, self.row);
         let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
         restore::admit(&state, self.id)?;
         Ok(state)
-    }
-
-    /// Checks the size of each item's key and value, and groups the items by region.
-    fn by_region<T>(
-        &self,
-        items: Vec<T>,
-        pair: impl Fn(&T) -> (Bytes, &[u8]),
-    ) -> Result<impl Iterator<Item = (Region, Vec<T>)>, Error> {
-        let mut regions = BTreeMap::<RegionId, _>::new();
-        for item in items {
-            let (key, value) = pair(&item);
-            self.service.keys.check_new_record(&key, value)?;
-            let global = GlobalKey::new(NamespaceId(self.row.id), &key);
-            let region = self.regions.iter().find(|region| region.covers(&global));
-            let region = region.ok_or_else(Error::joining)?;
-            regions.entry(region.id()).or_insert_with(|| (region.clone(), Vec::new())).1.push(item);
-        }
-        Ok(regions.into_values())
     }
 }
 

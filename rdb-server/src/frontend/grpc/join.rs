@@ -9,7 +9,7 @@ use rdb_proto::raft::{JoinReply, JoinRequest};
 use rdb_raft::transport::tcp::{Dial, HANDSHAKE_TIMEOUT};
 use std::sync::Arc;
 use tonic::transport::Endpoint;
-use tonic::{Code, Request, Response};
+use tonic::{Request, Response};
 
 service!(impl Join for Services {
 
@@ -30,10 +30,6 @@ pub fn join_client(dial: Arc<dyn Dial>) -> SendJoin {
             let mut client = JoinClient::new(channel.map_err(|error| error.to_string())?);
             match client.join(request).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Err("that store's release cannot add members: upgrade all stores first"
-                        .to_owned())
-                }
                 Err(status) => {
                     Err(format!("no store's gRPC port responds there ({})", explain(&status)))
                 }

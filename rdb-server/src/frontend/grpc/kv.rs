@@ -42,9 +42,7 @@ type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
     }
 
     async fn txn(services: &Services, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
-        let (context, mut request) = accept(request);
-        // Such a client cannot say that a lock which is atomic on one store is of no use to it.
-        request.only_strong |= request.is_released_lock();
+        let (context, request) = accept(request);
         reply(services.api().keys.txn(&context, request).await)
     }
 

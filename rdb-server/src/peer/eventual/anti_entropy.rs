@@ -255,8 +255,7 @@ pub(super) async fn sync_from(
             vector(parts).ok_or_else(|| Error::invalid("vector", "it contains an invalid store id"))
         };
         let (mut source_vector, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
-        // The source has finished its own sync, or is an older build that does not send `beyond`. Its next report shows
-        // which.
+        // The source has finished its own sync.
         if reason == (SyncReason::CatchUp { source_is_partial: true })
             && initial_vector.is_none()
             && beyond.is_empty()

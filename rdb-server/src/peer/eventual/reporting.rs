@@ -36,7 +36,7 @@ impl Eventual {
                     conflicts_dropped: state.conflicts_dropped,
                     lags,
                     expired_through_ms: state.expired_through_ms,
-                    // A released client knows only `partial`, and must not compare the digest either.
+                    // The digest cannot be compared in either case.
                     partial: !state.partial.is_empty() || state.unswept_rows > 0,
                     unswept_rows: state.unswept_rows,
                     is_beyond_unreplicated: self.0.is_beyond_unreplicated(namespace),

@@ -32,12 +32,7 @@ impl Region {
         let three: BTreeSet<StoreId> = [1, 2, 3].map(store).into();
         Region {
             state: NamespaceState::new(mode),
-            desired: DesiredMode {
-                target,
-                attempt: 1,
-                accept_missing: BTreeSet::new(),
-                may_seal_partial: true,
-            },
+            desired: DesiredMode { target, attempt: 1, accept_missing: BTreeSet::new() },
             members: Members { voters: three.clone(), all: three },
             machine: SwitchMachine::default(),
             polls: Vec::new(),
@@ -467,12 +462,8 @@ fn new_leader_resumes_from_the_committed_state() {
 #[test]
 fn cancel_aborts_the_seal_and_is_recorded_in_every_region() {
     let mut region = sealing();
-    region.desired = DesiredMode {
-        target: Mode::Eventual,
-        attempt: 2,
-        accept_missing: BTreeSet::new(),
-        may_seal_partial: true,
-    };
+    region.desired =
+        DesiredMode { target: Mode::Eventual, attempt: 2, accept_missing: BTreeSet::new() };
     region.advance();
     region.advance();
     assert_eq!(

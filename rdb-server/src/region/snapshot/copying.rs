@@ -13,23 +13,23 @@ use rdb_storage::{KeyRange, StorageError};
 use rdb_types::NamespaceId;
 
 impl Snapshot {
-    /// Like [`Snapshot::take_all`], but each namespace fails alone.
+    /// Takes one snapshot of several namespaces. Each fails alone.
     pub(crate) fn take_each(
-        all: Vec<(NamespaceId, Result<Vec<Part>, Error>)>,
+        all: Vec<(NamespaceId, Result<Part, Error>)>,
     ) -> Vec<Result<Snapshot, Error>> {
-        let first = all.iter().find_map(|(_, parts)| parts.as_ref().ok()?.first());
-        let view = first.map(|part| part.peer.snapshot());
-        let take = |(namespace, parts): (_, Result<Vec<Part>, Error>)| {
-            let (mut parts, view) = (parts?, view.clone().ok_or_else(Error::joining)?);
-            parts.iter_mut().try_for_each(|part| part.bind(&*view))?;
-            Ok(Snapshot::of(namespace, view, parts))
+        let view = all.iter().find_map(|(_, part)| Some(part.as_ref().ok()?.peer.snapshot()));
+        let take = |(namespace, part): (_, Result<Part, Error>)| {
+            let (mut part, view) = (part?, view.clone().ok_or_else(Error::joining)?);
+            part.bind(&*view)?;
+            Ok(Snapshot::of(namespace, view, part))
         };
         all.into_iter().map(take).collect()
     }
 
     /// What a reader of the stored rows must know about the keys in `keys`.
     pub(crate) fn shard(&self, keys: &KeyRange) -> Shard {
-        let extent = |part: &Part| Extent {
+        let part = &self.part;
+        let extent = Extent {
             start: part.range.start.clone(),
             home_id: part.peer.home().0,
             now: part.now.0,
@@ -43,8 +43,8 @@ impl Snapshot {
             start: keys.start.clone().max(self.bounds().start.clone()),
             end: keys.end.clone().unwrap_or_default(),
             // A part's own flag may lag the view.
-            has_rows: self.parts.iter().any(|it| it.has_rows || it.peer.has_rows(self.namespace)),
-            extents: self.parts.iter().map(extent).collect(),
+            has_rows: part.has_rows || part.peer.has_rows(self.namespace),
+            extents: vec![extent],
             ..Shard::default()
         }
     }
@@ -58,16 +58,14 @@ impl Snapshot {
     pub(crate) fn position(&self, shard: &mut Shard) -> Result<Position, Error> {
         let mut position =
             Position { shard_id: self.namespace.0, keys: self.count()?, ..Position::default() };
-        if let [part] = &self.parts[..] {
-            let (region, view) = (part.peer.id(), self.view.as_ref());
-            // The receipt may be from before a switch that the view has.
-            let row = self.checked(namespace_row(region, self.namespace, view))?;
-            if row.mode() == rdb_proto::kv::Mode::Strong && row.split.is_none() {
-                let applied = self.checked(region_row(region, view))?.applied;
-                (position.region_id, position.epoch) = (region.0, row.epoch);
-                position.index = applied.map_or(0, |it| it.index);
-                (shard.digest, shard.expired_through_ms) = (row.digest, row.expired_through_ms);
-            }
+        let (region, view) = (self.part.peer.id(), self.view.as_ref());
+        // The receipt may be from before a switch that the view has.
+        let row = self.checked(namespace_row(region, self.namespace, view))?;
+        if row.mode() == rdb_proto::kv::Mode::Strong && row.split.is_none() {
+            let applied = self.checked(region_row(region, view))?.applied;
+            (position.region_id, position.epoch) = (region.0, row.epoch);
+            position.index = applied.map_or(0, |it| it.index);
+            (shard.digest, shard.expired_through_ms) = (row.digest, row.expired_through_ms);
         }
         Ok(position)
     }
@@ -84,13 +82,14 @@ impl Snapshot {
 
     /// An upper bound on the age of the data.
     pub(crate) fn staleness_ms(&self) -> u64 {
-        self.parts.iter().map(|part| part.receipt.staleness_bound_ms).max().unwrap_or(0)
+        self.part.receipt.staleness_bound_ms
     }
 
     /// Like [`Snapshot::staleness_ms`], but without the eventual writes of stores other than these. It is
     /// `u64::MAX` until this replica has caught up with each voter among them once.
     pub(crate) fn lag_ms(&self, stores: &[u32]) -> u64 {
-        let lag_ms = |part: &Part| match part.receipt.mode() {
+        let part = &self.part;
+        match part.receipt.mode() {
             rdb_proto::kv::Mode::Strong => part.receipt.staleness_bound_ms,
             _ if part.peer.is_asleep() => 0,
             _ => part
@@ -98,12 +97,11 @@ impl Snapshot {
                 .eventual()
                 .lag_behind(self.namespace, stores)
                 .map_or(u64::MAX, |it| it.as_millis() as u64),
-        };
-        self.parts.iter().map(lag_ms).max().unwrap_or(0)
+        }
     }
 
     /// Reports corruption that a reader of this snapshot has met.
     pub(crate) fn checked<T>(&self, read: Result<T, StorageError>) -> Result<T, Error> {
-        self.parts[0].peer.corruption().check(ReadKind::Scan, read)
+        self.part.peer.corruption().check(ReadKind::Scan, read)
     }
 }

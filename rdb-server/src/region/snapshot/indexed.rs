@@ -10,13 +10,13 @@ use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::{Kind, SET_MEMBER, SORTED_BY_SCORE, row_key};
 use rdb_types::key_set::KeySet;
-use rdb_types::{Record, Timestamp};
+use rdb_types::{GlobalKey, Record, Timestamp};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Snapshot {
     fn indexes(&self) -> &RowIndexes {
-        self.parts[0].peer.row_indexes()
+        self.part.peer.row_indexes()
     }
 
     /// The visible subkeys with a tag, if they are indexed.
@@ -105,7 +105,8 @@ impl Snapshot {
 
     /// The key of a range in the cache of small collections, if it may be there.
     fn small_version(&self, owner: &[u8], subkeys: &Range<Bytes>) -> Option<Version> {
-        let (key, part) = self.is_strong().then(|| self.part(owner))?;
+        let (key, part) =
+            (self.is_strong().then(|| GlobalKey::new(self.namespace, owner))?, &self.part);
         let header = self.view.get(Family::Data, key.as_bytes()).ok()??;
         // An eventual period or an installed snapshot may have changed the rows under this header.
         let [epoch, installs] = [part.receipt.epoch, part.installs].map(u64::to_le_bytes);

@@ -10,9 +10,9 @@ use rdb_region::deferred::{self, Deferred};
 use rdb_region::txn::Entries;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange};
-use rdb_types::Record;
 use rdb_types::collection::row_key;
 use rdb_types::key::prefix_end;
+use rdb_types::{GlobalKey, Record};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -21,10 +21,8 @@ const LOOKUP_BYTES: usize = 4 << 10;
 
 impl Snapshot {
     pub(super) fn deferred(&self, owner: &[u8]) -> Option<Deferred<'_>> {
-        self.parts.iter().find_map(|part| {
-            let rows = deferred::of_key(&part.deferred, owner)?;
-            Some(Deferred { region: part.peer.home(), namespace: self.namespace, rows })
-        })
+        let rows = deferred::of_key(&self.part.deferred, owner)?;
+        Some(Deferred { region: self.part.peer.home(), namespace: self.namespace, rows })
     }
 
     /// A row, even if its header hides it or it is due.
@@ -32,9 +30,7 @@ impl Snapshot {
         if let Some(deferred) = self.deferred(owner) {
             self.budget.spend(LOOKUP_BYTES)?;
             let written = deferred.get(self.view.as_ref(), subkey);
-            if let Some(written) =
-                self.parts[0].peer.corruption().check(ReadKind::Record, written)?
-            {
+            if let Some(written) = self.part.peer.corruption().check(ReadKind::Record, written)? {
                 return Ok(written);
             }
         }
@@ -48,7 +44,7 @@ impl Snapshot {
         subkeys: &Range<Bytes>,
         visit: RowVisitor<'_>,
     ) -> Result<(), Error> {
-        let (prefix, part) = self.part(&row_key(owner, &[]));
+        let (prefix, part) = (GlobalKey::new(self.namespace, &row_key(owner, &[])), &self.part);
         let prefix = &prefix.as_bytes()[..];
         let [start, end] = [&subkeys.start, &subkeys.end].map(|it| [prefix, it].concat());
         let mut lend = |key: &[u8], stored: &[u8]| {
@@ -88,7 +84,7 @@ impl Snapshot {
             Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(prefix.len()..), row))));
         let Some(deferred) = self.deferred(owner) else { return stored };
         deferred.overlay(self.view.as_ref(), (subkeys.clone(), is_reverse), stored, |chunk| {
-            let rows: Vec<Row> = self.parts[0].peer.corruption().check(ReadKind::Scan, chunk)?;
+            let rows: Vec<Row> = self.part.peer.corruption().check(ReadKind::Scan, chunk)?;
             rows.iter().try_for_each(|row| self.budget.spend(row.encoded_len())).map(|()| rows)
         })
     }

@@ -64,8 +64,6 @@ pub(super) struct State {
     pub(super) mode: Option<(u64, bool)>,
     /// The highest epoch in a reply.
     pub(super) epoch: u64,
-    /// Whether the last reply came from release 0.3.0, which reports no epoch.
-    pub(super) hides_epoch: bool,
     /// The newest write that `store` may lack.
     pub(super) doubt_ms: u64,
     /// The newest write that any replica may have applied.
@@ -134,7 +132,6 @@ impl State {
             changes: 0,
             mode: None,
             epoch: 0,
-            hides_epoch: false,
             doubt_ms: 0,
             sent_ms,
             unanswered_ms,

@@ -12,16 +12,14 @@ use rdb_region::placement::{self, Role};
 use rdb_types::{RegionId, StoreId};
 use std::fmt;
 
-/// Encodes nothing until placement is enabled. `led` has the reports of the regions that this store leads.
+/// `led` has the reports of the regions that this store leads.
 pub(super) fn encode<'r>(
     encoder: &mut DescriptorEncoder<'_>,
     manager: &PeerManager,
     tables: &MetaState,
     led: impl Iterator<Item = &'r RegionReport>,
 ) -> fmt::Result {
-    let Some(settings) = tables.placement() else {
-        return Ok(());
-    };
+    let settings = tables.placement();
     let me = manager.context().me;
     let responds = |store: &StoreId| *store == me || manager.contact_age(*store) < SILENCE;
     let (mut short, mut moving) = (0, 0);

@@ -1,7 +1,7 @@
 //! `flaredb debug bundle`: what it collects, what it leaves out, and how it writes its file.
 
 use super::fixtures::{self, Store};
-use super::real_stores::{TIMEOUT, endpoints, prepare, start};
+use super::real_stores::{TIMEOUT, endpoints, prepare};
 use super::{flaredb, nowhere, run};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rdb_client::{Client, ClientOptions, NamespaceOptions};
@@ -133,14 +133,6 @@ async fn a_bundle_covers_all_stores_has_no_data_and_needs_no_quorum() {
     bundle.has("manifest.json", "history of store 2");
     bundle.has("stores/1/config.toml", "id = 1");
     bundle.has("events.json", "region.split");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_configuration_has_no_split_keys() {
-    let cluster = start(1, &["--bootstrap-split", &format!("1/{MARKER}")]).await;
-    let bundle = Bundle::unpack(&run(&endpoints(&cluster), &["debug", "bundle", "-"]).out);
-    bundle.has("stores/1/config.toml", "[cluster]");
-    bundle.hides(MARKER);
 }
 
 #[test]

@@ -9,7 +9,6 @@ use rdb_e2e::cluster::Cluster;
 use rdb_e2e::eventual::{NAME, converge, create};
 use rdb_proto::collections::{Element, LoadRequest, element};
 use rdb_proto::kv::kv_client::KvClient;
-use rdb_proto::raft::join_client::JoinClient;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::{convert, raft};
 use rdb_testkit::http;
@@ -84,19 +83,6 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
     refused(service.update_namespace(invalid).await)
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("policies.atomics");
-
-    // A store of 0.2.0 would drop the policy from its rows, so it cannot join.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let store = Some(raft::RegisterStore {
-        member: Some(raft::Member { store_id: 2, store_uuid: "older".into(), address }),
-        wire_minor: rdb_proto::OLDEST_WIRE_MINOR - 1,
-        ..Default::default()
-    });
-    let join = raft::JoinRequest { store, wire_major: rdb_proto::WIRE_MAJOR, ..Default::default() };
-    let reply = JoinClient::new(channel(cluster.addr(0)).await).join(join).await.unwrap();
-    let error = reply.into_inner().error.unwrap();
-    assert!(error.message.contains("a release before 0.3.0"), "{error:?}");
 
     let first = swap(0).await.unwrap();
     let second = swap(0).await.unwrap();

@@ -2,7 +2,7 @@
 
 use rdb_check::convergence::{self, Replica};
 use rdb_client::{Client, ClientOptions, ReadOptions};
-use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, refused, stale, text};
 use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use rdb_e2e::http;
 use rdb_e2e::load::{Workload, WorkloadOptions};
@@ -111,17 +111,13 @@ async fn batch(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_data_regions_in_one_cluster() {
-    let mut cluster =
-        Cluster::start(3, &[&["--bootstrap-split", "1/m"], &SLOW_ELECTIONS[..]].concat()).await;
-    let left = DATA;
-    let right = DATA + 1;
-    let status = cluster.cluster_status(0).await.unwrap();
-    assert_eq!(status.regions.len(), 3, "tables, left, right: {:?}", status.regions);
+async fn two_shards_on_every_store() {
+    let mut cluster = Cluster::start(3, &SLOW_ELECTIONS).await;
+    let [left, right] = cluster.split("default", "m").await;
     let store = Plain::on(&cluster, 0).await;
 
-    // Every key goes to its region. The split key belongs to the right-hand one.
-    for (key, region) in [("a", left), ("lzzz", left), ("m", right), ("z", right)] {
+    // Every key goes to its region. The split key belongs to the right-hand one. Clients know the left one by its home.
+    for (key, region) in [("a", DATA), ("lzzz", DATA), ("m", right), ("z", right)] {
         let put = store.put(key, key).await.unwrap();
         assert_eq!(put.receipt.unwrap().region_id, region, "{key}");
         let got = store.get(key).await.unwrap();
@@ -146,7 +142,7 @@ async fn two_data_regions_in_one_cluster() {
                 other => panic!("{other:?}"),
             })
             .collect();
-        assert_eq!(regions, [left, right, left, right]);
+        assert_eq!(regions, [DATA, right, DATA, right]);
         let read =
             batch(&store, keys.iter().zip(1..).map(|(key, id)| get_op(id, key)).collect()).await;
         for (key, answer) in keys.iter().zip(read.values()) {
@@ -175,7 +171,7 @@ async fn two_data_regions_in_one_cluster() {
         assert_eq!(keys(entries), all);
         assert_eq!(
             receipts.iter().map(|receipt| receipt.region_id).collect::<Vec<_>>(),
-            [left, right]
+            [DATA, right]
         );
         let (entries, _) = store
             .scan(kv::ScanRequest { reverse: true, limit: 8, ..Default::default() })
@@ -191,14 +187,6 @@ async fn two_data_regions_in_one_cluster() {
         let only_right = kv::ScanRequest { prefix: "y".into(), ..Default::default() };
         assert_eq!(keys(store.scan(only_right).await.unwrap().0), ["y-first", "y-second"]);
     }
-    // A namespace created by its first write is usable in both regions at once.
-    let both = Plain::on(&cluster, 2).await.namespace("both");
-    both.put("a", "x").await.unwrap();
-    both.put("z", "x").await.unwrap();
-    assert_eq!(
-        Plain::on(&cluster, 1).await.namespace("both").all("", linearizable()).await.unwrap().len(),
-        2
-    );
 
     // One leader dies. Its region elects another, and the other region is unaffected.
     cluster.kill(1);

@@ -319,7 +319,8 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
 /// Events from different regions interleave, and the token resumes each region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_spans_regions_and_resumes_in_each() {
-    let cluster = Cluster::start(3, &["--bootstrap-split", "1/m"]).await;
+    let cluster = Cluster::start(3, &[]).await;
+    cluster.split("default", "m").await;
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "0").await.unwrap();
     // The watch starts at the store's current state, so make sure that the store has applied the write.

@@ -3,7 +3,7 @@
 use super::*;
 use bytes::Bytes;
 use futures::TryStreamExt;
-use rdb_client::{BackupBlocks, NamespaceOptions, PutOptions, ScanOptions};
+use rdb_client::{BackupBlocks, NamespaceOptions, PutOptions};
 use rdb_proto::backup::{self, CreateRequest, block::Kind, restore_request::Step};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
@@ -214,37 +214,4 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
     let backup::Target { keys, restoring, source, replicas, .. } = found.targets[0];
     assert_eq!((keys, restoring, source, replicas), (u64::from(count) + 1, false, 9, 1));
     assert_eq!(found.max_replicas, 3);
-}
-
-/// Regression: a follower that lagged in one region showed a write without its predecessor.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_of_two_regions_is_one_point_in_time() {
-    let cluster = Cluster::start_meshed(3, &["--bootstrap-split", "1/m"]).await;
-    cluster.move_leader(2, 0).await;
-    cluster.move_leader(3, 1).await;
-    let stores = [1, 2, 3].map(|id| through(&cluster, id));
-    let write = async |value: &'static str| {
-        put(&stores[0], "default", "a", value).await;
-        put(&stores[1], "default", "z", value).await;
-    };
-    let scan = async || {
-        let entries = stores[2].scan("default", ScanOptions::default()).try_collect::<Vec<_>>();
-        entries.await.map_err(|error| error.to_string())
-    };
-    write("1").await;
-    eventually(SETTLE, "store 3 has caught up", scan).await;
-
-    // Store 3 passes the first region's barrier, and waits at the second. It then receives only the second write.
-    // The pauses make that likely, and the assertion holds in any order.
-    let pause = || tokio::time::sleep(Duration::from_millis(100));
-    cluster.mesh().block(0, 2);
-    cluster.mesh().block(2, 1);
-    let (entries, ()) = tokio::join!(eventually(SETTLE, "the scan ends", scan), async {
-        pause().await;
-        write("2").await;
-        cluster.mesh().reconnect(1, 2);
-        pause().await;
-        cluster.mesh().heal();
-    });
-    assert_one_time(&entries[0].value, &entries[1].value);
 }

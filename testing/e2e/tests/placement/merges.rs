@@ -12,8 +12,6 @@ use rdb_proto::kv;
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
-use std::process::Stdio;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tonic::Code;
 
 const NAME: &str = "jobs";
@@ -203,30 +201,6 @@ async fn the_token_of_a_merged_shard_reads_later_writes_or_fails() {
             value => drop(plain.put("k23", value).await.unwrap()),
         }
         "ok".to_owned()
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released client: make upgrade-check OLD=0.3.0"]
-async fn a_session_of_client_0_3_0_reads_its_writes_or_fails() {
-    let stores = emptied(Mode::Eventual).await;
-    let program = std::env::var("RELEASED_BIN_DIR").unwrap() + "/session";
-    let mut command = tokio::process::Command::new(program);
-    command.args([NAME, "k23"]).args(stores.0.endpoints_from(0));
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut input = child.stdin.take().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let mut ask = async |store: usize, action: &str| {
-        input.write_all(format!("{store} {action}\n").as_bytes()).await.unwrap();
-        lines.next_line().await.unwrap().unwrap()
-    };
-    check_old_session(&stores, async |store, action| {
-        let answer = ask(store, action).await;
-        if action == "scan" {
-            assert_eq!(ask(store, "get").await, answer);
-        }
-        answer
     })
     .await;
 }

@@ -15,9 +15,6 @@ async fn has_members(cluster: &Cluster, is_expected: impl Fn(&[u32]) -> bool) {
 
 /// Flips a bit in a table of each of these running stores. Reading `k3` finds it.
 pub(crate) async fn corrupt(cluster: &Cluster, stores: &[usize]) {
-    for store in stores {
-        cluster.wait_for_format(*store).await.unwrap();
-    }
     let (client, mut rng) = (client_of(cluster, 0), Rng::new(1));
     // RocksDB soon compacts a table that overlaps no older one. Its corruption would then stop the store.
     for key in ["k", "l"] {
@@ -49,9 +46,6 @@ pub(crate) async fn find_corruption(cluster: &Cluster, store: usize) {
 
 async fn two_corrupt_stores_keep_their_writes(is_placed: bool) {
     let mut cluster = Cluster::start(5, &ARGS).await;
-    for store in [3, 4] {
-        cluster.wait_for_format(store).await.unwrap();
-    }
     if is_placed {
         cluster.client().enable_placement(Default::default()).await.unwrap();
     }
@@ -100,7 +94,6 @@ async fn two_of_five_running_stores_rebuild_themselves() {
 async fn a_region_keeps_its_quorum_if_its_second_corrupt_voter_stops_during_a_rebuild() {
     let mut cluster = Cluster::start(5, &ARGS[2..]).await;
     let client = cluster.client();
-    cluster.wait_for_format(0).await.unwrap();
     client.enable_placement(Default::default()).await.unwrap();
     client
         .create_namespace("cart", NamespaceOptions::new(Mode::Strong).with_replicas(3))

@@ -61,7 +61,6 @@ async fn outcome(cluster: &mut Cluster) -> &'static str {
 
 async fn run(seed: u64) -> &'static str {
     let (mut cluster, mut rng) = (Cluster::start(3, &ARGS).await, Rng::new(seed));
-    cluster.wait_for_format(2).await.unwrap();
     let stores = [Plain::on(&cluster, 0).await, Plain::on(&cluster, 2).await];
     let (acknowledged, is_done) = (RefCell::new(Vec::new()), Cell::new(false));
     let load = async {

@@ -25,7 +25,6 @@ async fn start_in_1_gib(timeouts: [&str; 4]) -> Option<Redis> {
     cluster.node_mut(0).set_wrapper(wrapper.map(str::to_owned).into());
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
-    cluster.wait_for_format(0).await.unwrap();
     let redis = Redis { cluster, ports };
     assert_eq!(redis.connect(0).await.info("total_system_memory:").await, 1 << 30);
     Some(redis)

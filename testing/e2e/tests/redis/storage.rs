@@ -110,13 +110,6 @@ async fn the_other_interfaces_show_a_collection_once_and_never_as_a_string() {
     let replaced = http::send(addr, "PUT", "/v1/kv/default/h", &if_exists, b"x").await.unwrap();
     assert_eq!(replaced.status, 200, "{}", replaced.body);
     redis.holds(3, |bytes| bytes == "a2hx".len() as u64 + 5).await;
-
-    let file = redis.cluster.node(0).data_dir().join("STORE");
-    eventually(START, "older releases reject the directory", async || {
-        let text = std::fs::read_to_string(&file).unwrap();
-        ensure(text.contains("format_version = 5"), text)
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

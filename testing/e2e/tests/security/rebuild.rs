@@ -9,7 +9,6 @@ async fn only_a_rebuilt_store_inherits_a_certificate() {
     let mut secure = Secure::with_auth(3, &[]).await;
     secure.root().put("shop", "key", "value", PutOptions::default()).await.unwrap();
     for id in [4, 5] {
-        secure.cluster.wait_for_format(2).await.unwrap();
         secure.cluster.stop(2).await;
         std::fs::remove_file(secure.cluster.node(2).data_dir().join("db/CURRENT")).unwrap();
         secure.start(2..3).await;
@@ -20,8 +19,12 @@ async fn only_a_rebuilt_store_inherits_a_certificate() {
     assert_eq!(read.unwrap().value, "value");
 
     secure.cluster.stop(2).await;
-    let replace =
-        |replace| JoinRequest { replace, certificate_id: 3, wire_major: 1, ..Default::default() };
+    let replace = |replace| JoinRequest {
+        replace,
+        certificate_id: 3,
+        wire_version: rdb_proto::WIRE_VERSION,
+        ..Default::default()
+    };
     let inventory = Some(Inventory {
         member: Some(Member { store_id: 5, ..Default::default() }),
         ..Default::default()

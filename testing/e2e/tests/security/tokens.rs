@@ -300,7 +300,6 @@ async fn a_revoked_token_changes_nothing_through_a_store_whose_disk_hangs() {
     secure.start(0..3).await;
     let leaked = secure.with_token(2, &secure.token("leaked", "root").await);
     leaked.create_namespace("before", NamespaceOptions::default()).await.unwrap();
-    secure.cluster.wait_for_format(2).await.unwrap();
     [Io::Sync, Io::Write].into_iter().for_each(|io| disks.hang(2, io));
     secure.cluster.says(2, "gives up leadership").await;
     secure.root().revoke_token("leaked").await.unwrap();

@@ -3,7 +3,7 @@
 use crate::compat::fixture::{
     self, Fixture, SHORT_DOWNTIME, all_read, converged_listing, put, with_id,
 };
-use crate::compat::{client_of, mixed_cluster, switch};
+use crate::compat::{client_of, released_cluster, switch};
 use futures::future::join_all;
 use rdb_client::proto::kv;
 use rdb_client::{
@@ -91,7 +91,7 @@ pub(crate) async fn check_contents(name: &str, clients: &[Client]) {
 #[ignore = "overwrites the fixtures; needs the released binaries"]
 async fn write_fixtures_of_0_1_0() {
     let args = ["--reserve", "0", "--snapshot-after", "100"];
-    let mut cluster = mixed_cluster(&[0, 1, 2], &args).await;
+    let mut cluster = released_cluster(3, &args).await;
     let clients = [0, 1, 2].map(|store| client_of(cluster.addr(store)));
     let [first, _, third] = &clients;
     populate(first).await;

@@ -81,7 +81,7 @@ async fn a_killed_store_reopens_and_its_long_members_mix_with_new_ones() {
     let any_port = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
     let store = fixture.start(&[1], |it| it.resp.addr = any_port).await.unwrap().remove(0);
     let (port, path) = (store.resp_addr().unwrap(), data_dir(&fixture, 1));
-    eventually(TIMEOUT, "format 5", async || ensure(has_format(&path, 5), NAME)).await;
+    assert!(has_format(&path, 6));
     until_shards(store.addr(), |merged| merged == [false, true]).await;
     assert_contents(port).await;
     let [a, b, c, d, f] = ["a", "b", "c", "d", "f"].map(long);

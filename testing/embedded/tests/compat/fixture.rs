@@ -68,9 +68,10 @@ impl Fixture {
             let mut options = StoreOptions::new(config.clone());
             options.clock = self.clock.clone();
             options.listeners = Some((grpc, listen().await));
-            stores.push(Store::start(options).await?);
+            stores.push(Store::start(options));
         }
-        Ok(stores)
+        // Each waits for the others.
+        futures::future::try_join_all(stores).await
     }
 }
 

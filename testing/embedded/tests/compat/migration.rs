@@ -1,22 +1,25 @@
 //! The migration of a released data directory from format 2 to the journal.
 
 use crate::compat::data_dirs::check_contents;
+use crate::compat::data_dirs_0_4::flaredb;
 use crate::compat::fixture::{Fixture, SHORT_DOWNTIME, put};
 use crate::compat::{TIMEOUT, client_of};
 use futures::future::join_all;
+use prost::Message;
+use rdb_e2e::cluster::Cluster;
 use rdb_e2e::process::run_to_exit;
 use rdb_e2e::wait::eventually;
-use rdb_proto::raft::SetQuota;
+use rdb_proto::raft::BootstrapConfig;
 use rdb_runtime::store_keys;
 use rdb_server::server::Store;
 use rdb_server::server::offline::StoppedStore;
-use rdb_storage::{DataDir, Engine, Family, JournalEngine};
+use rdb_storage::{DataDir, Engine, Family, JournalEngine, View, WriteBatch};
 use rdb_testkit::node::journal_segments;
+use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
+use std::collections::BTreeMap;
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// The steps of the migration, in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +41,7 @@ fn kill_after(step: Step, path: &Path, id: u32) {
     let dir = DataDir::open(path, id).unwrap();
     assert_eq!(dir.identity().format_version, 2);
     if step >= Step::RaisedFormat {
-        dir.mark_journal().unwrap();
+        dir.migrate().unwrap();
     }
     let db = dir.db_path();
     let zeros = |name: &str, bytes: usize| fs::write(db.join(name), vec![0; bytes]).unwrap();
@@ -54,6 +57,14 @@ fn kill_after(step: Step, path: &Path, id: u32) {
 pub(crate) fn has_format(path: &Path, version: u32) -> bool {
     let text = fs::read_to_string(path.join("STORE")).unwrap();
     text.contains(&format!("format_version = {version}\n"))
+}
+
+/// The contents of every file under a directory.
+pub(crate) fn files_of(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    if !path.is_dir() {
+        return [(path.to_owned(), fs::read(path).unwrap())].into();
+    }
+    fs::read_dir(path).unwrap().flat_map(|entry| files_of(&entry.unwrap().path())).collect()
 }
 
 #[track_caller]
@@ -82,35 +93,54 @@ async fn a_migration_that_was_killed_after_any_step_finishes_and_loses_nothing()
                 ensure(bytes.any(|byte| byte != 0), format!("store {id} has none"))
             })
             .await;
-            eventually(TIMEOUT, "format 5", async || ensure(has_format(&path, 5), "not yet")).await;
+            assert!(has_format(&path, 6));
         }
         join_all(stores.into_iter().map(Store::shutdown)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_stays_readable_by_0_4_0_while_a_member_has_not_been_upgraded() {
+async fn a_directory_is_migrated_only_beside_a_majority_of_the_voters() {
     let fixture = Fixture::unpack("stopped", SHORT_DOWNTIME);
-    let absent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = absent.local_addr().unwrap().to_string();
+    let absent = [Port::take().unwrap(), Port::take().unwrap()];
+    let path = data_dir(&fixture, 1);
+    let mut alone = Cluster::prepare(1, &[]);
+    let node = alone.node_mut(0);
+    node.set_data_dir(path.clone());
+    node.set_peers(&[node.addr(), absent[0].addr(), absent[1].addr()]);
+    let before = files_of(&path);
+    alone.launch(0);
+    alone.says(0, "only 1 of 3 voters run this release").await;
+    assert!(alone.stop(0).await.success());
+    assert!(files_of(&path) == before);
+
     let started = fixture.start(&[1, 2], |config| {
-        config.cluster.peers.insert(3, address.clone());
+        config.cluster.peers.insert(3, absent[1].addr().to_string());
     });
     let stores = started.await.unwrap();
-    drop(absent);
-    for store in &stores {
-        put(&client_of(store.addr()), "strong", "plain", "new").await;
-    }
-    // The metadata still records release 0.1.0 for store 3, which has no quotas.
-    let quota = SetQuota { namespace: "strong".into(), max_keys: Some(99), ..Default::default() };
-    let limited = client_of(stores[0].addr()).set_quota(quota).await.unwrap();
-    assert_eq!(limited.quota.unwrap().max_keys, 99);
-    // A store considers format 5 four times in this period.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The metadata still records release 0.1.0 for store 3.
+    let (addr, client) = (stores[0].addr(), client_of(stores[0].addr()));
+    put(&client, "strong", "plain", "new").await;
+    flaredb(addr, &["ns", "create", "few", "--replicas", "1", "--protect"]).await;
+    put(&client, "few", "plain", "new").await;
     join_all(stores.into_iter().map(Store::shutdown)).await;
-    for path in [1, 2].map(|id| data_dir(&fixture, id)) {
-        assert!(has_format(&path, 4) && !journal_segments(&path).is_empty());
-    }
+    assert!(has_format(&path, 6));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_was_split_at_bootstrap_is_refused_unchanged() {
+    let fixture = Fixture::unpack("stopped", SHORT_DOWNTIME);
+    let (path, key) = (data_dir(&fixture, 1), store_keys::row("plan"));
+    let engine = JournalEngine::open_default(&path.join("db")).unwrap();
+    let stored = engine.get(Family::Region, &key).unwrap().unwrap();
+    let (mut bootstrap, mut batch) = (BootstrapConfig::decode(stored).unwrap(), WriteBatch::new());
+    bootstrap.regions.push(Default::default());
+    batch.put(Family::Region, key, bootstrap.encode_to_vec());
+    engine.write(&batch).and_then(|()| engine.sync()).unwrap();
+    drop(engine);
+    let error = fixture.start(&[1], |_| {}).await.err().unwrap().to_string();
+    assert!(error.contains("--bootstrap-split") && error.contains("take a backup"), "{error}");
+    assert_unmigrated(&path);
 }
 
 /// The tests of these commands in other modules use the newest format.
@@ -119,8 +149,8 @@ async fn offline_commands_read_format_2_and_keep_it() {
     let fixture = Fixture::unpack("killed", SHORT_DOWNTIME);
     let (first, third) = (data_dir(&fixture, 1), data_dir(&fixture, 3));
     // `--check-config` reads this row.
-    let plan = DataDir::read_row(&third, Family::Region, &store_keys::row("plan"));
-    assert!(plan.unwrap().is_some());
+    let plan = DataDir::read_rows(&third, Family::Region, [&store_keys::row("plan")]);
+    assert!(plan.unwrap()[0].is_some());
 
     let (stopped, mut keys) = (StoppedStore::open(&third).unwrap(), Vec::new());
     stopped.disk.unreplicated(|_, row| keys.push(row.key)).unwrap();

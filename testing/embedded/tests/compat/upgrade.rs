@@ -1,16 +1,18 @@
-//! The released binaries together with this build: the old CLI, a rolling upgrade, and leadership transfer.
+//! The released binaries together with this build: the old CLI, the restart of all stores, and a rolling restart by mistake.
 
-use crate::compat::{TIMEOUT, client_of, mixed_cluster, released, switch};
+use crate::compat::data_dirs_0_4::flaredb;
+use crate::compat::dataset::cli;
+use crate::compat::migration::{files_of, has_format};
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released, released_cluster};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use rdb_client::proto::{kv, raft};
-use rdb_client::{NamespaceOptions, PolicyChange, PutOptions, ReadOptions, ScanOptions};
+use rdb_client::{PutOptions, ReadOptions, ScanOptions};
 use rdb_e2e::cluster::{Cluster, DATA, META};
-use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::load::{Workload, background};
 use rdb_e2e::process::server;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::node::Node;
-use rdb_types::{Mode, Reason};
+use rdb_testkit::wait::ensure;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use tokio::process::Command;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
 async fn the_released_cli_works_with_new_stores() {
-    let cluster = mixed_cluster(&[], &[]).await;
+    let cluster = Cluster::start(3, &LONG_TIMEOUTS).await;
     // Arguments, exit code, and part of the output.
     for (args, code, text) in [
         ("ns create logs --mode eventual", 0, "eventual"),
@@ -56,25 +58,24 @@ async fn the_released_cli_works_with_new_stores() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released binaries: make upgrade-check"]
-async fn a_rolling_upgrade_under_load_loses_nothing() {
-    let mut cluster = mixed_cluster(&[0, 1, 2], &[]).await;
-    let client = cluster.client();
-    client.create_namespace("logs", NamespaceOptions::new(Mode::Eventual)).await.unwrap();
-    let strong = Workload::start(
-        &cluster,
-        WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() },
-    );
+/// Runs `change` while clients write to the strong `default` and the eventual `logs`, and checks that no acknowledged write is lost.
+/// It gets the strong workload.
+async fn under_load(cluster: &mut Cluster, change: impl AsyncFnOnce(&mut Cluster, &Workload)) {
+    let (client, count) = (cluster.client(), cluster.len());
+    let strong = Workload::start(cluster, background());
     let (acknowledged, done) = (RefCell::new(Vec::new()), Cell::new(false));
     let eventual = async {
         let mut pace = tokio::time::interval(Duration::from_millis(20));
         for number in (0..).take_while(|_| !done.get()) {
             pace.tick().await;
-            let key = Bytes::from(format!("key-{number}"));
-            let options = PutOptions::default().with_timeout(Duration::from_secs(3));
-            let store = client.on_endpoint(number % 3);
-            if store.put("logs", key.clone(), key.clone(), options).await.is_ok() {
+            let key = Bytes::from(format!("{}-{number}", ["a", "z"][number % 2]));
+            let options = PutOptions::default().with_timeout(Duration::from_millis(500));
+            if client
+                .on_endpoint(number % count)
+                .put("logs", key.clone(), key.clone(), options)
+                .await
+                .is_ok()
+            {
                 acknowledged.borrow_mut().push(key);
             }
         }
@@ -82,163 +83,174 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     let writes_continue = async || {
         let goal = acknowledged.borrow().len() + 6;
         strong.more(30).await;
-        eventually(TIMEOUT, "eventual writes continue", async || {
-            let count = acknowledged.borrow().len();
-            (count >= goal).then_some(()).ok_or(format!("{count} of {goal}"))
-        })
-        .await;
+        let has_more = async || ensure(acknowledged.borrow().len() >= goal, "too few");
+        eventually(TIMEOUT, "eventual writes continue", has_more).await;
     };
-    let upgrade = async {
-        for store in 0..3 {
-            writes_continue().await;
-            assert!(cluster.stop(store).await.success());
-            writes_continue().await;
-            cluster.node_mut(store).set_program(server());
-            cluster.launch(store);
-            cluster.wait_all_ready().await;
-
-            // Until the last round, the next store runs the release, so each build leads one switch.
-            let upgraded = client_of(cluster.addr(store));
-            for (leader, mode) in [(store, kv::Mode::Strong), ((store + 1) % 3, kv::Mode::Eventual)]
-            {
-                cluster.move_leader(META, leader).await;
-                cluster.move_leader(DATA, leader).await;
-                switch(&upgraded, "logs", mode).await;
-                writes_continue().await;
-            }
-            let name = format!("temporary-{store}");
-            upgraded.put(&name, "k", "v", PutOptions::default()).await.unwrap();
-            upgraded.delete_namespace(&name).await.unwrap();
-            let error = upgraded.describe_namespace(&name).await.unwrap_err();
-            assert_eq!(error.reason, Some(Reason::NamespaceNotFound));
-
-            let counted = upgraded.increment("default", "counter", 1, Default::default()).await;
-            assert_eq!(counted.unwrap(), store as i64 + 1);
-        }
+    tokio::join!(eventual, async {
+        writes_continue().await;
+        change(cluster, &strong).await;
+        writes_continue().await;
         done.set(true);
-    };
-    tokio::join!(eventual, upgrade);
+    });
 
-    strong.stop().await.check(&cluster).await;
-    for args in ["verify default", "verify logs"] {
-        eventually(TIMEOUT, args, async || match released_cli(&cluster, args).await {
-            (Some(0), _) => Ok(()),
-            (_, output) => Err(output),
-        })
-        .await;
-    }
+    strong.stop().await.check(cluster).await;
     let acknowledged = acknowledged.into_inner();
-    for store in 0..3 {
+    for store in 0..count {
         let client = client_of(cluster.addr(store));
         eventually(TIMEOUT, "every acknowledged write is present", async || {
             let rows =
                 client.scan("logs", ScanOptions::default()).map_ok(|row| (row.key, row.value));
-            let rows: BTreeMap<_, _> = rows.try_collect().await.unwrap();
+            let rows: BTreeMap<_, _> = rows.try_collect().await.map_err(|it| it.to_string())?;
             let lost = acknowledged.iter().find(|key| rows.get(*key) != Some(key));
             lost.map_or(Ok(()), |key| Err(format!("store {} lacks {key:?}", store + 1)))
         })
         .await;
         assert!(!cluster.log(store).contains("panicked"));
     }
+    for name in ["default", "logs"] {
+        flaredb(cluster.addr(0), &["verify", name, "--deep"]).await;
+    }
 }
 
-/// Release 0.5.0 applies a quota whatever the protection, so a new replica must not reject it.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released binaries: make upgrade-check"]
-async fn old_and_new_stores_agree_on_a_quota_that_races_with_protection() {
-    let cluster = mixed_cluster(&[2], &[]).await;
-    cluster.move_leader(META, 0).await;
-    let [new, old] = [0, 2].map(|store| client_of(cluster.addr(store)));
-    for round in 0..10 {
-        let name = format!("race-{round}");
-        new.create_namespace(&name, NamespaceOptions::default()).await.unwrap();
-        let (max_keys, is_done) = (Cell::new(1_000_000), Cell::new(false));
-        let shrink = async || {
-            while !is_done.get() {
-                let max_keys = Some(max_keys.replace(max_keys.get() - 1));
-                let quota =
-                    raft::SetQuota { namespace: name.clone(), max_keys, ..Default::default() };
-                let _ = new.set_quota(quota.with_policy("allkeys-lru").unwrap()).await;
-            }
-        };
-        let protect = async {
-            // A release before 0.5.0 rules it out.
-            let _ = new.change_policies(&name, PolicyChange::default().with_protect(true)).await;
-            is_done.set(true);
-        };
-        tokio::join!(protect, futures::future::join_all((0..8).map(|_| shrink())));
-        let (ours, theirs) =
-            tokio::join!(new.describe_namespace(&name), old.describe_namespace(&name));
-        assert_eq!(ours.unwrap().quota, theirs.unwrap().quota, "{name}");
+async fn with_logs(count: usize) -> Cluster {
+    let cluster = released_cluster(count, &[]).await;
+    cli(&cluster, &["ns create logs --mode eventual"]).await;
+    cluster
+}
+
+/// Stops these stores at once, and starts each with this build as soon as it has exited.
+async fn upgrade(cluster: &mut Cluster, stores: &[usize]) {
+    stores.iter().for_each(|store| cluster.node(*store).signal("TERM").unwrap());
+    for store in stores {
+        assert!(cluster.node_mut(*store).wait_exit(TIMEOUT).await.unwrap().success());
+        cluster.node_mut(*store).set_program(server());
+        cluster.launch(*store);
+    }
+    for store in stores {
+        cluster.wait_ready(*store).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
-async fn the_release_cannot_join_once_every_member_is_upgraded() {
-    let mut cluster = mixed_cluster(&[], &[]).await;
-    let mut node = Node::new(&released("rdb-server"), cluster.dir(), 3, &[]).unwrap();
-    node.set_flag("--join", &cluster.addr(0).to_string());
-    cluster.nodes.push(node);
-    cluster.launch(3);
-    cluster.says(3, "every member runs a later release").await;
-}
-
-/// The election timeout is longer than the wait for a new leader, so only a transfer can produce one. Each transfer is
-/// requested once and must take exactly one term.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released binaries: make upgrade-check"]
-async fn leadership_transfers_between_old_and_new_stores() {
-    // Store 0 is old and store 1 is new. Store 2 gives each build the majority in turn.
-    for old in [&[0, 2][..], &[0]] {
-        let mut cluster = mixed_cluster(old, &[]).await;
-        cluster.move_leader(META, 2).await;
-        cluster.move_leader(DATA, 2).await;
-        disable_elections(&mut cluster, 0).await;
-        disable_elections(&mut cluster, 1).await;
-        transfer(&cluster, 2, 0).await;
-        disable_elections(&mut cluster, 2).await;
-        transfer(&cluster, 0, 1).await;
-        transfer(&cluster, 1, 0).await;
-    }
-}
-
-/// Restarts a follower with an election timeout that outlasts the test.
-async fn disable_elections(cluster: &mut Cluster, store: usize) {
-    cluster.kill(store);
-    cluster.node_mut(store).set_flag("--election-min", "10m");
-    cluster.node_mut(store).set_flag("--election-max", "11m");
-    cluster.launch(store);
-    cluster.wait_all_ready().await;
-}
-
-async fn transfer(cluster: &Cluster, from: usize, to: usize) {
-    let client = client_of(cluster.addr(from));
-    let put = client.put("default", "k", "v", PutOptions::default()).await.unwrap();
-    for region in [META, DATA] {
-        // A follower that lags rejects the transfer.
-        let term = caught_up_with(cluster, region, from).await;
-        assert_eq!(client.transfer_leader(region, to as u32 + 1).await.unwrap(), [region]);
-        assert_eq!(caught_up_with(cluster, region, to).await, term + 1);
-    }
-    let got = client.get("default", "k", ReadOptions::linearizable()).await.unwrap();
-    assert_eq!(got.version, put.version);
-}
-
-/// Waits until every store follows `leader` and has applied its log. Returns the term.
-async fn caught_up_with(cluster: &Cluster, region: u64, leader: usize) -> u64 {
-    let id = leader as u32 + 1;
-    eventually(TIMEOUT, &format!("store {id} leads region {region}"), async || {
-        let goal = cluster.report(leader, region).await?;
-        for store in 0..3 {
-            let seen = cluster.report(store, region).await?;
-            if (seen.leader, seen.term, seen.applied_index) != (id, goal.term, goal.last_index) {
-                return Err(format!("{seen:?}"));
-            }
+async fn a_restart_of_all_stores_loses_nothing_and_keeps_the_voters() {
+    for count in [1, 3, 9] {
+        let (mut cluster, all) = (with_logs(count).await, Vec::from_iter(0..count));
+        under_load(&mut cluster, async |cluster, _| upgrade(cluster, &all).await).await;
+        // It needs the map, and makes the allocator look at the voters.
+        flaredb(cluster.addr(0), &["ns", "create", "one", "--replicas", "1"]).await;
+        let status = cluster.cluster_status(0).await.unwrap();
+        for region in [META, DATA] {
+            assert_eq!(cluster.report(0, region).await.unwrap().voters.len(), count);
+            assert_eq!(
+                status.plans.iter().find(|it| it.id == region).unwrap().members.len(),
+                count
+            );
         }
-        Ok(goal.term)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn shards_lose_nothing_when_all_stores_are_killed_for_the_upgrade() {
+    let mut cluster = with_logs(4).await;
+    cli(&cluster, &["cluster enable-placement --yes"]).await;
+    for name in ["default", "logs"] {
+        let lines = [
+            format!("ns update {name} --replicas 3 --yes"),
+            format!("ns update {name} --sharded --yes"),
+            format!("ns split {name} m"),
+        ];
+        cli(&cluster, &lines.each_ref().map(String::as_str)).await;
+    }
+    under_load(&mut cluster, async |cluster, _| {
+        cluster.kill_all(&[0, 1, 2, 3]);
+        (0..4).for_each(|store| cluster.node_mut(store).set_program(server()));
+        cluster.restart_all(&[0, 1, 2, 3]).await;
     })
-    .await
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_store_that_was_down_is_refused_and_named_until_it_is_upgraded() {
+    let mut cluster = with_logs(3).await;
+    under_load(&mut cluster, async |cluster, strong| {
+        cluster.kill(2);
+        upgrade(cluster, &[0, 1]).await;
+        strong.more(30).await;
+        cluster.launch(2);
+        let (new, old) = (client_of(cluster.addr(0)), client_of(cluster.addr(2)));
+        eventually(TIMEOUT, "the old store accepts a write", async || {
+            old.put("logs", "late", "v", PutOptions::default()).await.map_err(|it| it.to_string())
+        })
+        .await;
+        cluster.cli_says(0, &["status"], "wire version").await;
+        assert!(!new.get("logs", "late", ReadOptions::stale()).await.unwrap().found);
+        upgrade(cluster, &[2]).await;
+        crate::compat::fixture::all_read(&[new], "logs", "late", Some("v")).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_rolling_restart_harms_nothing_says_what_to_do_and_can_be_undone() {
+    let mut cluster = with_logs(3).await;
+    let path = cluster.node(0).data_dir().to_owned();
+    under_load(&mut cluster, async |cluster, strong| {
+        assert!(cluster.stop(0).await.success());
+        let before = files_of(&path);
+        cluster.node_mut(0).set_program(server());
+        cluster.launch(0);
+        cluster.says(0, "restart all stores together").await;
+        let probe = rdb_testkit::http::get(cluster.http_addr(0), "/readyz").await.unwrap();
+        assert!(
+            probe.status == 503 && probe.body.contains("the previous release still runs"),
+            "{}",
+            probe.body
+        );
+        strong.more(30).await;
+        let (code, output) = released_cli(cluster, "member can-stop 2").await;
+        assert_ne!(code, Some(0), "{output}");
+        cluster.cli_says(1, &["status"], "waits until all stores are restarted").await;
+        assert!(cluster.stop(0).await.success());
+        assert!(files_of(&path) == before);
+
+        cluster.node_mut(0).set_program(&released("rdb-server"));
+        cluster.restart(0).await;
+        strong.more(30).await;
+        // An operator who keeps rolling completes the upgrade.
+        for store in 0..3 {
+            assert!(cluster.stop(store).await.success());
+            cluster.node_mut(store).set_program(server());
+            cluster.launch(store);
+        }
+        cluster.wait_all_ready().await;
+    })
+    .await;
+
+    cluster.kill(0);
+    cluster.node_mut(0).set_program(&released("rdb-server"));
+    cluster.launch(0);
+    cluster.says(0, "format version 6").await;
+    assert!(has_format(&path, 6));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn neither_version_joins_the_other() {
+    let old = released("rdb-server");
+    for (mut cluster, program) in
+        [(Cluster::start(1, &[]).await, &*old), (released_cluster(1, &[]).await, server())]
+    {
+        let mut node = Node::new(program, cluster.dir(), 1, &[]).unwrap();
+        node.set_flag("--join", &cluster.addr(0).to_string());
+        cluster.nodes.push(node);
+        cluster.launch(1);
+        cluster.says(1, "wire version").await;
+        assert_eq!(cluster.cluster_status(0).await.unwrap().stores.len(), 1);
+    }
 }
 
 /// Runs the released `flaredb` and returns its exit code and output.

@@ -91,7 +91,6 @@ fn every_key_has_a_flag_or_is_named_in_the_help() {
         };
         assert!(named, "{key} is not in --help:\n{help}");
     }
-    assert!(!help.contains("bootstrap-split"), "test-only flags are hidden");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::io;
 
 use rdb_server::config::{Cli, Config, Loaded, Origin, load};
 
-use super::{config, errors, try_load, warnings};
+use super::{errors, try_load, warnings};
 
 /// One case of `errors.txt`.
 #[derive(Default)]
@@ -108,14 +108,6 @@ fn an_unknown_variable_is_a_warning() {
             "FLAREDB_SERVICE_HOST: unknown variable, ignored",
         ]
     );
-}
-
-#[test]
-fn the_split_flag_may_be_given_again() {
-    let config = config("", &[], &["--bootstrap-split", "2/m,n", "--bootstrap-split", "3/x"]);
-    let keys: Vec<&[u8]> =
-        config.cluster.bootstrap_split.iter().map(|split| split.key.as_slice()).collect();
-    assert_eq!(keys, [b"m,n".as_slice(), b"x"]);
 }
 
 #[test]

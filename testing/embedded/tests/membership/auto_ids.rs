@@ -175,7 +175,7 @@ async fn stores_share_one_certificate_and_no_other_can_probe_or_get_an_id() {
     let (addr, app) = (cluster.addr(0), issue("app", Identity::Client("app".to_owned())));
     let assert_denied = async |files: &Files, probe| {
         let request =
-            JoinRequest { probe, wire_major: rdb_proto::WIRE_MAJOR, ..JoinRequest::default() };
+            JoinRequest { probe, wire_version: rdb_proto::WIRE_VERSION, ..JoinRequest::default() };
         eventually(START, "the request is denied", async || {
             let mut client = JoinClient::new(channel(addr, files.clone())?);
             let reply =

@@ -36,7 +36,6 @@ async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
     let old_id = cluster.cluster_status(0).await.unwrap().cluster_id;
     assert!(recover(&cluster, 1, &["--yes"]).await.refused().contains("in use"));
 
-    cluster.wait_for_format(1).await.unwrap();
     // The survivor has the last write in its log, but may not have heard that it was committed.
     cluster.move_leader(DATA, 0).await;
     cluster.kill(2);

@@ -80,7 +80,6 @@ async fn a_partitioned_store_is_replaced_and_its_late_writes_stay_out() {
     let early = cluster.join(0, &["--replace", "3"]).unwrap();
     assert!(rejection(&mut cluster, early).await.contains("store 3 is running"));
 
-    cluster.wait_for_format(2).await.unwrap();
     // One write reaches only store 2, and two reach nobody.
     let doomed = cart(&cluster, 2).await;
     cluster.mesh().partition(0, 1);

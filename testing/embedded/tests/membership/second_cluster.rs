@@ -90,7 +90,7 @@ async fn with_tls_only_the_certificate_of_the_calling_store_can_stop_a_store() {
     };
     let caller = member(2, "127.0.0.1:1".to_owned());
     let hello = Hello {
-        wire_major: rdb_proto::WIRE_MAJOR,
+        wire_version: rdb_proto::WIRE_VERSION,
         from: Some(caller.clone()),
         to_store: 1,
         bootstrap: Some(BootstrapConfig {

@@ -39,7 +39,6 @@ async fn check_config_finds_what_would_stop_a_start() {
     assert!(running.status.success(), "it precedes a reload: {running:?}");
     assert!(running.stderr.contains("is running"), "{running:?}");
 
-    cluster.wait_for_format(0).await.unwrap();
     cluster.kill(0);
     let data_dir = cluster.node(0).data_dir().to_owned();
     let before = files(&data_dir);

@@ -142,8 +142,6 @@ async fn has_kept(cart: &Plain) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_data_directory_is_removed_exits_and_logs_why() {
     let mut cluster = Cluster::start(1, &[]).await;
-    // The switch to the journal rewrites the file.
-    cluster.wait_for_format(0).await.unwrap();
     let node = cluster.node_mut(0);
     // The store recognizes its directory by this file. If the rest were removed too, the database might stop the store
     // first.

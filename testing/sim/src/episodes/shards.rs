@@ -54,7 +54,7 @@ impl Episodes {
         let namespace_id = tables.namespace(name)?.id;
         let shard = tables.last_shard(namespace_id, Bound::Included(key.clone()), |_| true)?;
         Some((
-            *tables.own_regions(shard).first()?,
+            rdb_region::placement::own_region(shard),
             Change::SplitShard(SplitShard { namespace_id, key, is_automatic: false }),
         ))
     }

@@ -245,10 +245,12 @@ impl Merging {
         what: &str,
         job: &str,
     ) -> Option<(Call, Vec<Vec<u64>>)> {
-        let may_be_backdated = client.env.net.running().iter().any(|(id, process)| {
-            (*id == store || process.core.namespaces().tables().placement().is_some())
-                && process.core.manager().context().clock.ttl_start_ms() > 0
-        });
+        let may_be_backdated = client
+            .env
+            .net
+            .running()
+            .iter()
+            .any(|(_, process)| process.core.manager().context().clock.ttl_start_ms() > 0);
         let call =
             Call { store, began_ms: client.now_ms(), acknowledged_ms: None, may_be_backdated };
         match send(client, (self.history.namespace, store), what, job).await {

@@ -32,8 +32,7 @@ pub(super) fn merging_histories(
     options: &RunOptions,
     findings: &Findings,
 ) -> Vec<merging::History> {
-    // A collection and its rows must be in one region.
-    let switches = options.has(Feature::Switches) && !options.bootstrap_split;
+    let switches = options.has(Feature::Switches);
     let names = [MERGED].into_iter().chain(switches.then_some(SWITCHED));
     names
         .filter(|_| options.has(Feature::Merging))

@@ -58,8 +58,8 @@ impl World {
         }
         let tables = self.operator.tables();
         let is_redundant = tables.voters().len() >= 3;
-        let can_forward = is_redundant && tables.placement().is_some() && self.stores.len() > 3;
-        if tables.placement().is_some() {
+        let can_forward = is_redundant && self.operator.is_scaled_out() && self.stores.len() > 3;
+        if self.operator.is_scaled_out() {
             let operator = self.operator.clone();
             self.command(|| operator.change(Change::Pause(true))).await?;
         }
@@ -177,7 +177,7 @@ impl World {
     async fn create_unsharded(&mut self, name: &str, mode: Mode) -> Option<()> {
         self.trace.record(format_args!("drill: {name}"));
         let operator = self.operator.clone();
-        let replicas = operator.tables().placement().map(|_| 3);
+        let replicas = operator.is_scaled_out().then_some(3);
         let policies =
             Policies { atomics: "local".to_owned(), ..policies_to_wire(&Default::default()) };
         self.command(|| operator.create(name, mode, replicas, Some(policies.clone()))).await
@@ -187,7 +187,7 @@ impl World {
     async fn create(&mut self, name: &str, mode: Mode) -> Option<()> {
         self.create_unsharded(name, mode).await?;
         let (operator, store) = (self.operator.clone(), self.ids()[0]);
-        if operator.tables().placement().is_some() && self.has(Shards) {
+        if operator.is_scaled_out() && self.has(Shards) {
             self.command(|| operator.change(Change::MakeSharded(name.to_owned()))).await?;
         }
         for key in KEYS {

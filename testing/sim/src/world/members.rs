@@ -198,8 +198,9 @@ impl World {
             }
             for peer in process.core.manager().peers() {
                 let members = peer.cell().with(Summary::members);
-                if tables.placement().is_none() && (members.voters != voters || members.all != all)
-                {
+                let is_everywhere = tables.plans.get(&peer.id()).is_some_and(|it| it.replicas == 0);
+                let has_all_votes = voters.len() > tables.max_voters() || members.voters == voters;
+                if is_everywhere && (!has_all_votes || members.all != all) {
                     return unfinished(format!(
                         "store {id} has {members:?} in region {}: {waits:?}",
                         peer.id()

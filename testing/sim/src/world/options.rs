@@ -25,8 +25,6 @@ pub struct RunOptions {
     pub load: u64,
     /// Whether the clients of [`Feature::Registers`] only write, at exactly their rate.
     pub only_writes: bool,
-    /// Whether the hidden setting `bootstrap_split` divides three namespaces. It rules out placement.
-    pub bootstrap_split: bool,
     /// The number of namespaces without clients. With six for each store, namespaces with three replicas share regions.
     pub idle: u64,
     /// Whether to measure the traffic of the idle cluster at the end.
@@ -51,7 +49,6 @@ impl RunOptions {
             without: BTreeSet::new(),
             bug: None,
             only_writes: false,
-            bootstrap_split: false,
             idle: 0,
             measures: false,
             fault_s: 10,

@@ -68,7 +68,7 @@ impl World {
             return Some(());
         }
         let mut plans = self.operator.tables().plans.clone();
-        let is_paused = self.operator.tables().placement().is_none_or(|it| it.is_paused);
+        let is_paused = self.operator.tables().placement().is_paused;
         let times = (
             if is_paused { 300 } else { STEADY_MS },
             SETTLED_WITHIN_MS + 1_000 * plans.len() as u64,
@@ -119,7 +119,7 @@ fn has_unreported_quarantine(store: &SimStore) -> bool {
 fn check_settled(operator: &Operator) -> Result<(), String> {
     let tables = operator.tables();
     // A paused allocator does not spread the voters again after an outage.
-    let is_paused = tables.placement().is_some_and(|it| it.is_paused);
+    let is_paused = tables.placement().is_paused;
     let zones = |stores: &BTreeSet<StoreId>| {
         BTreeSet::from_iter(stores.iter().map(|it| tables.zone(*it))).len()
     };

@@ -30,11 +30,11 @@ use crate::workload::waiters::QUEUES;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_proto::raft::Policies;
-use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
+use rdb_proto::raft::change_placement::{Change, SetReplicas};
 use rdb_region::placement::ALL;
-use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
+use rdb_server::config::{ByteSize, Config, NamespaceConfig};
 use rdb_types::Mode::{Eventual, Strong};
-use rdb_types::{Atomics, Durability, Mode, NamespaceId, StoreId};
+use rdb_types::{Atomics, Durability, Mode, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -161,14 +161,6 @@ fn tune(config: &mut Config, options: &RunOptions) {
     config.placement.region_size = ByteSize::from_bytes(2_048 << (seed % 3));
     let declared = namespaces(options).into_iter().filter(|it| it.is_declared);
     config.namespaces.extend(declared.map(|it| (it.name.to_owned(), it.config)));
-    // Ids are assigned in name order, after that of `default`. Keys begin with `b` or `y`.
-    config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
-        .zip(config.namespaces.keys())
-        .filter(|(_, name)| {
-            options.bootstrap_split && [SYNCED, PUTS_NAMESPACE, SWITCHED].contains(&name.as_str())
-        })
-        .map(|(namespace_id, _)| SplitKey { namespace_id, key: b"m".to_vec() })
-        .collect();
 }
 
 /// Does the operator's work that precedes the clients.
@@ -208,11 +200,11 @@ pub(super) async fn create(operator: &Operator, options: &RunOptions) -> Done {
     Ok(())
 }
 
-/// Enables placement, and gives each namespace its replicas.
+/// Sets the default number of replicas, and gives each namespace its own.
 pub(crate) async fn enable_placement(operator: &Operator, options: &RunOptions) -> Done {
     let limit = Duration::from_secs(30);
     let change = |change: Change| eventually(limit, move || operator.change(change.clone()));
-    change(Change::Enable(Enable { default_replicas: 3, voters: Vec::new() })).await?;
+    change(Change::SetDefaultReplicas(3)).await?;
     for name in (0..options.idle).map(|number| format!("idle-{number}")) {
         eventually(limit, || operator.create(&name, Strong, Some(3), None)).await?;
     }

@@ -97,7 +97,7 @@ impl World {
         let (tables, mut all) = (self.operator.tables(), Vec::new());
         for row in tables.namespace(name).into_iter().flat_map(|root| tables.shards_of(root)) {
             let replicas =
-                tables.own_regions(row).into_iter().flat_map(|it| self.operator.replicas(it));
+                self.operator.replicas(rdb_region::placement::own_region(row)).into_iter();
             all.extend(replicas.map(|(store, peer)| (row.clone(), store, peer)));
         }
         all
@@ -177,10 +177,8 @@ impl World {
                 leaks::check(&it.core, world.stores[&id].disk.engine.as_ref())
             })
         };
-        if !self.options.bootstrap_split {
-            let verdict = self.poll((0, liveness::WITHIN_MS), is_clean).await?;
-            self.findings.check(leaks::NAME, verdict);
-        }
+        let verdict = self.poll((0, liveness::WITHIN_MS), is_clean).await?;
+        self.findings.check(leaks::NAME, verdict);
         let running = self.client_net.running();
         for (id, process) in &running {
             let disk = self.stores[id].disk.engine.as_ref();

@@ -1,7 +1,6 @@
 //! Tests that reads within `max_staleness` cost no round trip.
 
 use super::*;
-use rdb_proto::raft::change_placement::{Change, Enable};
 
 const CATALOG: &str = "catalog";
 const ROUND_TRIP_MS: u64 = 40;
@@ -48,16 +47,6 @@ async fn a_distant_replica_reads_locally_under_writes_when_idle_and_asleep() {
         () = cluster.reads_locally("under writes") => {}
         () = writes => {}
     }
-    cluster.reads_locally("when idle").await;
-
-    let process = cluster.stores[0].process().unwrap();
-    let (change, deadline) =
-        (Change::Enable(Enable::default()), Instant::now() + Duration::from_secs(5));
-    process
-        .tasks
-        .enter(process.core.namespaces().change_placement(change, deadline))
-        .await
-        .unwrap();
     cluster.reads_locally("while the region falls asleep").await;
     assert!(cluster.peers(DATA).flatten().all(|peer| peer.is_asleep()));
     cluster.reads_locally("during sleep").await;

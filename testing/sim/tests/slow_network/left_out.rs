@@ -2,7 +2,7 @@
 
 use super::*;
 use rdb_proto::raft::CreateNamespaceCommand;
-use rdb_proto::raft::change_placement::{Change, Enable};
+use rdb_proto::raft::change_placement::Change;
 use rdb_runtime::error::Outcome;
 use rdb_server::store::StoreCore;
 
@@ -72,9 +72,7 @@ async fn a_store_that_has_seen_the_new_epoch_only_in_a_reply_does_not_return_to_
     sleep(Duration::from_secs(1)).await;
     let core = cluster.core(0);
     let catalog = core.namespaces();
-    for change in [Change::Enable(Enable::default()), Change::Pause(true)] {
-        catalog.change_placement(change, deadline()).await.unwrap();
-    }
+    catalog.change_placement(Change::Pause(true), deadline()).await.unwrap();
     let (name, mode) = (NAME.to_owned(), mode_to_wire(Mode::Eventual));
     let create = CreateNamespaceCommand { name, mode, replicas: Some(3), ..Default::default() };
     let region = RegionId(catalog.create(create, deadline()).await.unwrap().region_id);

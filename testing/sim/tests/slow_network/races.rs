@@ -6,7 +6,7 @@ use futures::StreamExt;
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::kv::{ReadOptions, WatchRequest};
 use rdb_proto::raft::CreateNamespaceCommand;
-use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas, SplitShard};
+use rdb_proto::raft::change_placement::{Change, SetReplicas, SplitShard};
 use rdb_redis::reply::Reply;
 use rdb_types::{ClusterTag, Epoch, Reason, SessionToken};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -34,10 +34,7 @@ impl Cluster {
         let cluster = Cluster::start(1, 4, 2).await;
         sleep(Duration::from_secs(1)).await;
         let core = cluster.core(0);
-        core.namespaces()
-            .change_placement(Change::Enable(Enable::default()), deadline())
-            .await
-            .unwrap();
+
         let create = CreateNamespaceCommand {
             name: PLACED.to_owned(),
             mode: mode_to_wire(mode),
@@ -363,7 +360,7 @@ async fn wait_follows_a_namespace_into_its_own_region() {
         sleep(Duration::from_secs(1)).await;
         let core = cluster.core(0);
         let catalog = core.namespaces();
-        catalog.change_placement(Change::Enable(Enable::default()), deadline()).await.unwrap();
+
         for name in ["neighbor", PLACED] {
             let (name, mode, replicas) = (name.to_owned(), mode_to_wire(mode), Some(3));
             let create = CreateNamespaceCommand { name, mode, replicas, ..Default::default() };
@@ -420,7 +417,6 @@ async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token
     let split = SplitShard { namespace_id, key: "m".into(), is_automatic: false };
     let replicas = SetReplicas { namespace: "default".to_owned(), replicas: 3 };
     for change in [
-        Change::Enable(Enable::default()),
         Change::SetReplicas(replicas),
         Change::MakeSharded("default".to_owned()),
         Change::SplitShard(split),
@@ -450,7 +446,7 @@ async fn a_store_that_missed_the_start_of_placement_does_not_call_a_shards_token
         Ok(process.tasks.enter(first).await?.session)
     };
     let token = watch(0, Bytes::new()).await.unwrap();
-    assert!(cluster.core(3).namespaces().tables().placement().is_none());
+    assert!(cluster.core(3).namespaces().tables().namespace("default").unwrap().shard.is_none());
     assert_eq!(watch(3, token.clone()).await.unwrap_err().error.reason, Reason::StaleReplica);
     cluster.disconnect(&[]).await;
     watch(3, token).await.unwrap();

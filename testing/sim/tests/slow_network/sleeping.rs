@@ -1,20 +1,12 @@
 //! Tests idle regions. Simulated time is exact, so these bounds do not depend on the machine.
 
 use super::*;
-use rdb_proto::raft::change_placement::{Change, Enable};
 use std::collections::BTreeSet;
 
 impl Cluster {
-    /// Starts a cluster with placement, and waits until its data region sleeps.
+    /// Starts a cluster, and waits until its data region sleeps.
     async fn asleep(seed: u64, size: u16, round_trip_ms: u64) -> Cluster {
         let cluster = Cluster::start(seed, size, round_trip_ms).await;
-        sleep(Duration::from_secs(3)).await;
-        assert!(!cluster.data().iter().any(|peer| peer.is_asleep()), "placement is off");
-        let process = cluster.stores[0].process().unwrap();
-        let (change, deadline) =
-            (Change::Enable(Enable::default()), Instant::now() + Duration::from_secs(5));
-        let enabled = process.core.namespaces().change_placement(change, deadline);
-        process.tasks.enter(enabled).await.unwrap();
         cluster.until_asleep().await;
         cluster
     }

@@ -89,12 +89,8 @@ fn writes_before_membership_are_caught() {
 fn a_new_store_that_may_be_missing() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
     let mut model = of_two(eventual(&[], 3, left), false);
-    model.desired_modes = vec![DesiredMode {
-        target: Mode::Strong,
-        attempt: 1,
-        accept_missing: [store(2)].into(),
-        may_seal_partial: true,
-    }];
+    model.desired_modes =
+        vec![DesiredMode { target: Mode::Strong, attempt: 1, accept_missing: [store(2)].into() }];
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithJoinerWrite, Reach::Quarantine]);
 }

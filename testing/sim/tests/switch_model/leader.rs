@@ -29,12 +29,8 @@ impl World {
         let Some(leader) = self.leader.filter(|_| !is_idle) else {
             return;
         };
-        let initial = DesiredMode {
-            target: model.mode,
-            attempt: 0,
-            accept_missing: Default::default(),
-            may_seal_partial: true,
-        };
+        let initial =
+            DesiredMode { target: model.mode, attempt: 0, accept_missing: Default::default() };
         let desired =
             self.ordered.map_or(&initial, |desired| &model.desired_modes[usize::from(desired)]);
         let mut drive = self.driving.take();

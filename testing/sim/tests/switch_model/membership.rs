@@ -1,4 +1,4 @@
-//! Membership transitions in the switch model, which runs [`member_steps::next`] or [`planned::next`] in place of the
+//! Membership transitions in the switch model, which runs [`planned::next`] in place of the
 //! reconciliation loop.
 //!
 //! The leader chooses a step from its applied state. The proposal enters the log at any later time, so it races with
@@ -9,10 +9,10 @@ use super::model::SwitchModel;
 use super::placement::plan;
 use super::rules::Rule;
 use super::world::{NAMESPACE, Proposal, STORES, Set, World, replica, store};
-use rdb_proto::raft::{MemberState, RegionDescriptor, StoreRow};
+use rdb_proto::raft::{MemberState, PlannedReplica, RegionDescriptor, RegionPlan, StoreRow};
 use rdb_raft::{Membership, StoredMembership};
 use rdb_region::Summary;
-use rdb_region::member_steps::{self, Health, Region, Step, planned};
+use rdb_region::member_steps::{Health, Region, Step, planned};
 use rdb_region::meta::MetaState;
 use rdb_region::state::RegionState;
 use rdb_types::{RegionId, StoreId};
@@ -86,11 +86,9 @@ impl World {
         // A replica that lags holds up fewer steps than one that does not respond.
         let health = |me| if caught_up.has(me) { Health::CaughtUp } else { Health::Behind(1) };
         region.health = (0..STORES).map(|me| (store(me), health(me))).collect();
-        let planned = self.map.as_ref().map(|map| (map.latest(), RegionId(plan(map.latest()).id)));
-        let next = match planned {
-            Some((tables, id)) => planned::next(tables, id, &region),
-            None => member_steps::next(&self.tables(model), &region),
-        };
+        let tables = self.map.as_ref().map_or_else(|| self.tables(model), |it| it.latest().clone());
+        let id = RegionId(self.map.as_ref().map_or(0, |map| plan(map.latest()).id));
+        let next = planned::next(&tables, id, &region);
         let member = |store, role| Entry::Member { replica: replica(store), role };
         let mut entry = match next.step {
             Some(Step::AddLearner(store) | Step::Demote(store)) => member(store, Role::Learner),
@@ -101,9 +99,7 @@ impl World {
             Some(Step::LeaveJoint) => member(store(outgoing.unwrap()), Role::Learner),
             Some(Step::RemoveLearner(store)) => member(store, Role::Removed),
             Some(Step::Retire(store)) => {
-                let missing =
-                    planned.map(|(tables, id)| planned::may_miss(tables, id, &region, store));
-                let missing = missing.map_or(self.may_miss(model), |it| Set::of_stores(&it));
+                let missing = Set::of_stores(&planned::may_miss(&tables, id, &region, store));
                 Entry::Retire { replica: replica(store), missing }
             }
             Some(Step::TransferLeader(store)) => return self.elect(model, replica(store)),
@@ -120,13 +116,13 @@ impl World {
             }
             None => return,
         };
-        if planned.is_some() {
+        if self.map.is_some() {
             entry = Entry::If { after, entry: entry.into(), is_late: false };
         }
         self.proposals.push(Proposal { entry, awaited: false });
     }
 
-    /// The store table. A removal is recorded as soon as the region no longer lists the store.
+    /// The store table, and the plan of a region that every store holds. A removal is recorded as soon as the region no longer lists the store.
     fn tables(&self, model: &SwitchModel) -> MetaState {
         let id = |replica: u8| u32::from(store(replica).get());
         let mut tables = MetaState::default();
@@ -151,9 +147,16 @@ impl World {
                     row.accept_missing.extend(missing.items().map(id));
                 }
                 Request::Remove { replica, .. } => drop(tables.stores.remove(&store(replica))),
-                Request::Voters(_) | Request::Dedicate => unreachable!("it needs placement"),
+                Request::Voters(_) | Request::Dedicate => unreachable!("it needs the map"),
             }
         }
+        let votes = |row: &StoreRow| !row.non_voting && row.state() != MemberState::Leaving;
+        let voters = tables.stores.iter().filter(|(_, row)| votes(row));
+        let members = voters
+            .map(|(id, _)| PlannedReplica { store_id: id.get().into(), ..Default::default() });
+        tables
+            .plans
+            .insert(RegionId(0), RegionPlan { members: members.collect(), ..Default::default() });
         tables
     }
 

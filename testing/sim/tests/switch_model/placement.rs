@@ -12,10 +12,10 @@ use super::model::{Action, SwitchModel};
 use super::rules::Rule;
 use super::world::{Proposal, Replica, STORES, Set, World, small, store};
 use prost::Message;
-use rdb_proto::raft::change_placement::{Change, Enable, FinishSplit, Removal, SetVoters};
+use rdb_proto::raft::change_placement::{Change, FinishSplit, Removal, SetVoters};
 use rdb_proto::raft::{
-    ChangePlacement, ClusterRow, CreateNamespaceCommand, MemberState, RegionDescriptor, RegionPlan,
-    ReplicaRow, Split, StoreRow,
+    BootstrapConfig, ChangePlacement, CreateNamespaceCommand, Member, MemberState,
+    RegionDescriptor, RegionPlan, ReplicaRow, Split,
 };
 use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
@@ -71,17 +71,17 @@ impl Map {
     /// A cluster whose first `replicas` stores hold the namespace.
     pub fn new(replicas: usize) -> Map {
         let region = |id| RegionDescriptor { id, ..RegionDescriptor::default() };
-        let cluster = ClusterRow {
+        let member = |me| Member { store_id: store(me).get().into(), ..Member::default() };
+        let mut tables = MetaState::default();
+        tables.init_cluster(&BootstrapConfig {
+            members: (0..STORES).map(member).collect(),
             regions: vec![region(1), region(2)],
-            next_namespace_id: 1,
+            wire_version: rdb_proto::WIRE_VERSION,
             ..Default::default()
-        };
-        let row = StoreRow { wire_minor: rdb_proto::WIRE_MINOR, ..StoreRow::default() };
-        let stores = (0..STORES).map(|me| (store(me), row.clone())).collect();
-        let mut tables = MetaState { cluster: Some(cluster), stores, ..MetaState::default() };
-        tables
-            .change_placement(&ChangePlacement { change: Some(Change::Enable(Enable::default())) })
-            .unwrap();
+        });
+        // The model has one namespace, which takes the first id.
+        (tables.namespaces, tables.by_name) = Default::default();
+        tables.cluster.as_mut().unwrap().next_namespace_id = 1;
         let replicas = Some(small(replicas).into());
         let create =
             CreateNamespaceCommand { name: NAME.to_owned(), replicas, ..Default::default() };

@@ -30,7 +30,6 @@ pub fn from(mode: Mode, desired_modes: &[(Mode, &[u8])], entries: u8, left: Budg
         target: *target,
         attempt,
         accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
-        may_seal_partial: true,
     });
     SwitchModel::new(mode, desired_modes.collect(), left, entries)
 }

@@ -152,22 +152,6 @@ impl Storage for Overlay {
         self.stored.check_read(key)
     }
 
-    fn has_large_commits(&self) -> bool {
-        self.stored.has_large_commits()
-    }
-
-    fn require_sketches(&self) -> Result<(), Abort> {
-        self.stored.require_sketches()
-    }
-
-    fn require_field_expiry(&self) -> Result<(), Abort> {
-        self.stored.require_field_expiry()
-    }
-
-    fn merges_deadlines(&self) -> bool {
-        self.stored.merges_deadlines()
-    }
-
     fn time_ms(&self, key: &[u8]) -> u64 {
         self.stored.time_ms(key)
     }
@@ -190,8 +174,8 @@ impl Snapshot for Overlay {
         self.stored.exists()
     }
 
-    fn epoch(&self, key: &[u8]) -> u64 {
-        self.stored.epoch(key)
+    fn epoch(&self) -> u64 {
+        self.stored.epoch()
     }
 
     fn offers(&self, needs: Needs) -> bool {

@@ -11,7 +11,7 @@
 use super::super::atomic;
 use super::{Failure, Job, Reply, Session, direct, is_blocking, may_name_database};
 use crate::jobs::is_contended;
-use crate::store::{Namespace, Support};
+use crate::store::Namespace;
 use bytes::Bytes;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::parse::{self, Args};
@@ -104,7 +104,7 @@ impl Session {
         if namespace.is_some_and(|it| it.quota.max_rate != 0) {
             return Vec::new();
         }
-        let merges_direct = namespace.is_some() && store.support() >= Support::Batches;
+        let merges_direct = namespace.is_some();
         let found = mergeable(commands.iter(), |args| {
             merges_direct || direct::batch_of(args, now_ms).is_none()
         });

@@ -131,7 +131,7 @@ fn update(
                 }
                 Change::Remove(event) => (None, event),
             };
-            let merges = new.is_some() && db.merges() && db.storage.merges_deadlines();
+            let merges = new.is_some() && db.merges();
             let intent = if merges { Intent::SetExpiry } else { Intent::Overwrite };
             db.write_field(&mut hash, name, new, intent)?;
             event = Some(name_of_event);

@@ -166,7 +166,7 @@ impl Request {
     /// Stops as soon as the result cannot be stored at `destination`.
     fn result(&self, db: &Db, destination: Option<&Bytes>) -> Result<Vec<Entry>, Abort> {
         let check = |count, bytes| {
-            destination.map_or(Ok(()), |key| check_result(db, key, Kind::SortedSet, count, bytes))
+            destination.map_or(Ok(()), |key| check_result(key, Kind::SortedSet, count, bytes))
         };
         if self.operation == Operation::Union {
             self.inputs

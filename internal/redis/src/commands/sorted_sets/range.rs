@@ -210,7 +210,7 @@ pub(super) fn store(db: &mut Db, args: &[Bytes]) -> Outcome {
     if let (Selection::Ranks(ranks), Some(set)) = (&query.selection, SortedSet::open(db, &args[2])?)
     {
         let Range { start, end } = ranks.within(set.len());
-        check_result(db, &args[1], Kind::SortedSet, end - start, 0)?;
+        check_result(&args[1], Kind::SortedSet, end - start, 0)?;
     }
     let entries = query.run(db, &args[2])?;
     Ok(SortedSet::store(db, &args[1], &entries)?.into())

@@ -94,6 +94,6 @@ fn a_store_that_would_ignore_acl_rules_cannot_join_a_cluster_with_users() {
         assert!(error.contains("upgrade the new store first"), "{error}");
     }
     let Change::Add(mut new) = add(member(3, "new", "new"), 0) else { unreachable!() };
-    new.request.as_mut().unwrap().store.as_mut().unwrap().wire_minor = rdb_proto::WIRE_MINOR_USERS;
+    new.request.as_mut().unwrap().store.as_mut().unwrap().wire_minor = 9;
     assert_eq!(apply(&mut tables, 3, Change::Add(new)), Ok(MemberState::Joining));
 }

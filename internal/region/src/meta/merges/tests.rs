@@ -3,7 +3,7 @@ use crate::meta::invariants;
 use crate::meta::recovery::shards::is_replaced;
 use crate::sharding::idle::IdleShards;
 use rdb_proto::kv::Mode;
-use rdb_proto::raft::change_placement::{Change, Enable, FinishSplit};
+use rdb_proto::raft::change_placement::{Change, FinishSplit};
 use rdb_proto::raft::recover_cluster::Held;
 use rdb_proto::raft::{self, NamespaceReport, RegionReport};
 use rdb_types::{Epoch, WatchToken};
@@ -38,7 +38,7 @@ fn tables() -> MetaState {
     tables.init_cluster(&raft::BootstrapConfig {
         members: (1..=2).map(|store_id| raft::Member { store_id, ..Default::default() }).collect(),
         regions: [1, 2].map(|id| raft::RegionDescriptor { id, ..Default::default() }).into(),
-        wire_minor: rdb_proto::WIRE_MINOR,
+        wire_version: rdb_proto::WIRE_VERSION,
         ..Default::default()
     });
     let finish = |namespace_id, child_id, shard| {
@@ -46,7 +46,6 @@ fn tables() -> MetaState {
             raft::Split { namespace_id, child_id, shard, voters: vec![1, 2], ..Default::default() };
         Change::FinishSplit(FinishSplit { split: Some(split) })
     };
-    change(&mut tables, Change::Enable(Enable::default()));
     change(&mut tables, Change::MakeSharded("default".into()));
     change(&mut tables, finish(1, 3, None));
     for key in ["b", "d", "f", "h"] {

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The regions in which such a move is possible or running. Their voters must not rebuild themselves yet.
 pub fn awaited_rescues(tables: &MetaState, observed: &Observed) -> BTreeSet<RegionId> {
     let round = Round::new(tables, observed, Limits { dead_after: Duration::MAX, region_bytes: 0 });
-    let is_allowed = tables.placement().is_some_and(|it| !it.is_paused);
+    let is_allowed = !tables.placement().is_paused;
     let is_awaited = |plan: &&RegionPlan| {
         round.endangered(plan).is_some_and(|state| {
             let can_arrive = |it: &StoreId| round.targets.contains(it) && observed.fits(*it, 0);

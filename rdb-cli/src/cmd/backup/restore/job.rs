@@ -297,11 +297,11 @@ impl Job<'_> {
     }
 }
 
-/// The number of replicas to ask for, or `None` for the cluster's default. `max_replicas` is 0 without placement.
+/// The number of replicas to ask for, or `None` for the cluster's default.
 fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32> {
     // It is created strong, but must get the default of an eventual namespace: all stores.
     let default = (namespace.mode() == kv::Mode::Eventual).then_some(0);
-    namespace.replicas.or(default).filter(|_| max_replicas > 0).map(|it| it.min(max_replicas))
+    namespace.replicas.or(default).map(|it| it.min(max_replicas))
 }
 
 /// Keeps the namespace's other libraries, unless the backup has one of their functions.

@@ -20,7 +20,7 @@ use std::time::Duration;
 const CONFIRMED_MS: u64 = 500;
 
 /// A shard, with this store's replicas of its regions.
-type Held = (NamespaceRow, Vec<Region>);
+type Held = (NamespaceRow, Option<Region>);
 
 pub(super) struct Point {
     last: BTreeMap<u32, Position>,
@@ -46,11 +46,11 @@ impl Point {
         regions: &Regions,
         shards: &[Held],
     ) -> Result<(Vec<PinnedChanges>, VecDeque<Reader>), Error> {
-        let all = shards.iter().map(|held| (NamespaceId(held.0.id), parts_of(regions, held)));
+        let all = shards.iter().map(|held| (NamespaceId(held.0.id), part_of(regions, held)));
         let snapshots = Snapshot::take_each(all.collect());
         let listed = regions.listed_changes();
         let (mut pinned, mut readers) = (Vec::new(), VecDeque::new());
-        for (held @ (row, replicas), snapshot) in shards.iter().zip(snapshots) {
+        for (held @ (row, replica), snapshot) in shards.iter().zip(snapshots) {
             match snapshot.and_then(|snapshot| self.describe(regions, held, snapshot, &listed)) {
                 Ok((changes, reader)) => {
                     readers.extend(changes.has_changed.then_some(reader));
@@ -58,7 +58,7 @@ impl Point {
                 }
                 Err(error) => {
                     let mut states =
-                        replicas.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
+                        replica.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
                     let is_restoring = states.any(|state| state.is_restoring());
                     pinned.push(PinnedChanges {
                         position: Some(Position { shard_id: row.id, ..Position::default() }),
@@ -78,17 +78,17 @@ impl Point {
     fn describe(
         &self,
         regions: &Regions,
-        (row, replicas): &Held,
+        (row, replica): &Held,
         snapshot: Snapshot,
         listed: &Listed,
     ) -> Result<(PinnedChanges, Reader), Error> {
-        replicas.iter().try_for_each(|region| region.check_still_holds(row))?;
-        let mut states = replicas.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
+        replica.iter().try_for_each(|region| region.check_still_holds(row))?;
+        let mut states = replica.iter().filter_map(|it| it.namespace(NamespaceId(row.id)));
         if states.any(|state| state.is_restoring()) {
             return Err(Error::new(Reason::NotReady, "a restore has begun"));
         }
         let mut shard = snapshot.shard(&shards::range(row));
-        shard.revision = replicas.iter().map(Region::revision).max().unwrap_or(0);
+        shard.revision = replica.as_ref().map_or(0, Region::revision);
         let position = Position {
             store_id: regions.context().me.get().into(),
             own_mark: self.own_mark,
@@ -120,10 +120,7 @@ impl Point {
     }
 }
 
-fn parts_of(regions: &Regions, (row, replicas): &Held) -> Result<Vec<Part>, Error> {
-    if replicas.is_empty() {
-        return Err(regions.missing(row));
-    }
+fn part_of(regions: &Regions, (row, replica): &Held) -> Result<Part, Error> {
     let keys = global_range(NamespaceId(row.id), &shards::range(row));
-    replicas.iter().map(|region| region.scan_as_is(row, region.part_of(&keys))).collect()
+    replica.as_ref().ok_or_else(|| regions.missing(row))?.scan_as_is(row, keys)
 }

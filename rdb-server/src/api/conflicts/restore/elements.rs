@@ -84,7 +84,7 @@ impl Restore<'_> {
         // The types of the collections that the earlier rows write.
         let mut kinds: BTreeMap<Bytes, Kind> = BTreeMap::new();
         for (merged, element) in rows {
-            let (row, region) = (&merged.row, self.logs.replica(merged.region)?);
+            let (row, region) = (&merged.row, self.logs.replica()?);
             if region.applied_at(self.logs.id(), restore_id(row).as_bytes())?.is_some() {
                 self.finish(merged, None);
                 continue;
@@ -108,7 +108,7 @@ impl Restore<'_> {
                 }
                 _ => match self.condition {
                     Condition::Always => None,
-                    Condition::Tagged(tag) => self.tag_mismatch(merged.region, row, tag)?,
+                    Condition::Tagged(tag) => self.tag_mismatch(row, tag)?,
                     Condition::Untouched => self
                         .element_modification(&merged, &element, stored.as_ref())?
                         .map(unless_overwritten),
@@ -129,7 +129,7 @@ impl Restore<'_> {
                 None => row.clone(),
             };
             // A write for one mode would do harm in the other.
-            let epoch = snapshot.epoch(&element.owner);
+            let epoch = snapshot.epoch();
             if snapshot.is_strong() {
                 let (write, group) = by_owner
                     .entry(element.owner.clone())
@@ -153,8 +153,8 @@ impl Restore<'_> {
         element: &Element,
         visible: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
-        let (id, namespace, row) = (merged.region, self.logs.id(), &merged.row);
-        let own = |key: &Bytes| self.own_writes.get(&(id, key.clone()));
+        let (namespace, row) = (self.logs.id(), &merged.row);
+        let own = |key: &Bytes| self.own_writes.get(key);
         let is_own = match visible {
             Some(visible) => own(&row.key).is_some_and(|it| it.version == visible.timestamp),
             None => own(&row.key).is_some_and(|it| it.deletion) || own(&element.owner).is_some(),
@@ -162,7 +162,7 @@ impl Restore<'_> {
         if is_own {
             return Ok(None);
         }
-        let region = self.logs.replica(id)?;
+        let region = self.logs.replica()?;
         let owner = region.current_record(namespace, &element.owner)?;
         let state = owner.as_ref().and_then(|owner| MergeState::of(owner, Epoch(0)));
         let cleared_at = state.map_or(Timestamp::ZERO, |state| state.hidden_through());
@@ -186,17 +186,17 @@ impl Restore<'_> {
                 tombstone: true,
                 ..Record::default()
             });
-            return self.modification_reason(id, namespace, row, stored.or(delete).as_ref());
+            return self.modification_reason(namespace, row, stored.or(delete).as_ref());
         }
-        let why = self.modification_reason(id, namespace, row, stored.as_ref())?;
+        let why = self.modification_reason(namespace, row, stored.as_ref())?;
         let of_owner = ConflictRow { key: element.owner.clone(), ..row.clone() };
         match owner.as_ref().filter(|it| it.kind == element.kind) {
             _ if why.is_some() => Ok(why),
-            None => self.modification_reason(id, namespace, &of_owner, owner.as_ref()),
+            None => self.modification_reason(namespace, &of_owner, owner.as_ref()),
             Some(_) if stored.is_some() || cleared_at <= checked_through => Ok(None),
             // A strong write has created the collection, so a marker shows whether the key had an earlier one.
             Some(header) if header.create_revision > 0 => {
-                self.modification_reason(id, namespace, &of_owner, None)
+                self.modification_reason(namespace, &of_owner, None)
             }
             Some(_) => Ok(is_newer(cleared_at).then_some(ELEMENT_REMOVED)),
         }

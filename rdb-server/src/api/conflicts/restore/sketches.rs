@@ -4,7 +4,6 @@ use super::{ATTEMPTS, CONTENDED, Restore};
 use crate::api::conflicts::merge::MergedRow;
 use crate::region::Receipts;
 use prost::Message;
-use rdb_proto::WIRE_MINOR_SKETCHES;
 use rdb_proto::kv::txn_op::{Op, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, Edit, WriteOp};
@@ -24,8 +23,6 @@ impl Restore<'_> {
     ) -> Result<Option<MergedRow>, Error> {
         let (router, key, shard) =
             (self.router, merged.row.key.clone(), ShardRef::of(&self.logs.namespace));
-        let increments =
-            router.namespaces().tables().require_wire_minor(WIRE_MINOR_SKETCHES, "").is_ok();
         for _ in 0..ATTEMPTS {
             let snapshot = router.snapshot(&shard, self.deadline).await?;
             if snapshot.bounds().check_key(&key).is_err() {
@@ -54,17 +51,13 @@ impl Restore<'_> {
             let ops = [TxnOp::put(key.clone(), union.encode(), None), Op::SetExpiry(expiry).into()];
             let txn = TxnRequest::when([Compare::version(key.clone(), version)], ops);
             // In an eventual namespace, a put would discard the concurrent additions of other stores.
-            let edits = Vec::from_iter(increments.then(|| Edit {
-                key: key.clone(),
-                increments,
-                ..Edit::default()
-            }));
+            let edits = vec![Edit { key: key.clone(), increments: true, ..Edit::default() }];
             let op = super::element_ops::commit(
                 &key,
                 &txn,
                 &CollectionWrites { edits, ..Default::default() },
             );
-            let ops = vec![(WriteOp { epoch: snapshot.epoch(&key), ..op }, 0)];
+            let ops = vec![(WriteOp { epoch: snapshot.epoch(), ..op }, 0)];
             drop(snapshot);
             let mut written =
                 router.write_with(&shard, ops, Receipts::Omit, Policy::until(self.deadline)).await;

@@ -22,8 +22,8 @@ impl store::Snapshot for Snapshot {
         self.records.is_some()
     }
 
-    fn epoch(&self, key: &[u8]) -> u64 {
-        self.records.as_ref().map_or(0, |records| records.epoch(key))
+    fn epoch(&self) -> u64 {
+        self.records.as_ref().map_or(0, |records| records.epoch())
     }
 
     fn may_lag(&self) -> bool {
@@ -111,28 +111,6 @@ impl Storage for Snapshot {
 
     fn count(&self) -> Result<u64, Abort> {
         self.count().map_err(to_abort)
-    }
-
-    fn has_large_commits(&self) -> bool {
-        self.service.has_large_commits()
-    }
-
-    fn require_sketches(&self) -> Result<(), Abort> {
-        let (tables, what) =
-            (self.service.namespaces.tables(), "write a HyperLogLog in an eventual namespace");
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_SKETCHES, what).map_err(to_abort)
-    }
-
-    fn require_field_expiry(&self) -> Result<(), Abort> {
-        let tables = self.service.namespaces.tables();
-        tables
-            .require_wire_minor(rdb_proto::WIRE_MINOR_FIELD_EXPIRY, "give a field an expiry")
-            .map_err(to_abort)
-    }
-
-    fn merges_deadlines(&self) -> bool {
-        let tables = self.service.namespaces.tables();
-        tables.require_wire_minor(rdb_proto::WIRE_MINOR_MERGED_DEADLINES, "").is_ok()
     }
 
     fn time_ms(&self, key: &[u8]) -> u64 {

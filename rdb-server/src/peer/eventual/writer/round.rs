@@ -16,9 +16,8 @@ use rdb_proto::raft::{
     OriginEntry, OriginPosition, OriginRun, StoredRecord, WriteOp, WriteResult, write_result,
 };
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
-use rdb_region::layout::{covers, holds_txn};
+use rdb_region::layout::covers;
 use rdb_region::txn;
-use rdb_region::txn::spans_regions;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
 use rdb_storage::StorageError;
@@ -302,9 +301,6 @@ impl Round<'_, '_> {
                 format!("region {} does not hold this key; try again", self.shared.region),
             )
             .outcome(Outcome::NotApplied));
-        }
-        if op.is_txn() && !holds_txn(self.shared.core.cell.descriptor(), op) {
-            return Err(spans_regions());
         }
         Ok(served)
     }

@@ -257,9 +257,6 @@ async fn a_long_log_is_restored_and_dismissed_in_steps() {
 async fn long_members_keep_their_order_through_conflicts_files_a_split_and_a_switch() {
     let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
     let at = endpoints(&cluster);
-    for store in 0..cluster.nodes.len() {
-        cluster.wait_for_format(store).await.unwrap();
-    }
     let [a, b, c, d, e] = ["", "b", "ba", "d", "e"].map(|last| "x".repeat(70_000) + last);
     mesh.isolate(2);
     run_all(&mut alone, &[&format!("ZADD z 0 {d} 0 {b}"), &format!("HSET h {a} 1")]).await;

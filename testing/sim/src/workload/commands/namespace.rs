@@ -115,7 +115,7 @@ impl Namespace {
         let rows = tables.namespace(self.name).into_iter().flat_map(|root| tables.shards_of(root));
         let regions = rows
             .filter(|it| shards::span(it).contains(&it.sharding().position(&key.to_owned().into())))
-            .flat_map(|it| tables.own_regions(it));
+            .map(rdb_region::placement::own_region);
         regions.flat_map(|it| tables.holders(it)).collect()
     }
 
@@ -132,7 +132,7 @@ impl Namespace {
             let root = tables.namespace(self.name).filter(|it| it.attempt == attempt)?;
             for row in tables.shards_of(root) {
                 let mut peers =
-                    tables.own_regions(row).into_iter().filter_map(|it| core.manager().peer(it));
+                    core.manager().peer(rdb_region::placement::own_region(row)).into_iter();
                 let is_applied = peers.all(|it| {
                     it.cell().with(|it| {
                         it.namespaces

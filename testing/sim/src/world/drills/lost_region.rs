@@ -39,7 +39,7 @@ impl World {
         let give_up = Instant::now() + WITHIN;
         for row in tables
             .rows()
-            .filter(|row| !row.deleted && tables.own_regions(row).iter().all(has_quorum))
+            .filter(|row| !row.deleted && has_quorum(&rdb_region::placement::own_region(row)))
         {
             let mut keys =
                 (0..=u8::MAX).map(|last| [&shards::start(row)[..], b"\0", &[last]].concat());

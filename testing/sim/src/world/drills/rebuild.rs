@@ -65,7 +65,7 @@ impl World {
 
         self.vote_observer.may_leave(victim);
         self.may_leave_out();
-        if tables.placement().is_some() {
+        if tables.placement().is_paused {
             self.command(|| operator.change(Change::Pause(false))).await?;
         }
         self.command(|| operator.remove(victim, true)).await?;

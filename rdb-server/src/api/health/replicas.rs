@@ -1,6 +1,6 @@
-//! Readiness and the health of namespaces with placement, where a region's outage must not take its stores out of service.
+//! How replicas count toward readiness and the health of namespaces. One region's outage must not take its stores out of service.
 //!
-//! A store is unready if it is cut off from all its regions, if its metadata lags, or if a replica is corrupt or held back by a full disk.
+//! A store is unready if it is cut off from all data, if its metadata lags, or if a replica is corrupt or held back by a full disk.
 //! After a start it also waits for its replicas to catch up, so that a rolling restart does not stop the next voter too early.
 
 use super::{Check, Health, Note};
@@ -31,10 +31,12 @@ impl Health {
             (self.store.context().me, self.has_caught_up.load(Ordering::Relaxed));
         let (mut corrupt, mut behind, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
         let (mut has_healthy, is_disk_full) = (false, self.store.context().disk_levels.is_paused());
+        let can_forward = tables.plans.keys().any(|id| tables.role(*id, me).is_none());
         for region in self.regions.all() {
             let id = region.id();
             let Some(problem) = region.problem() else {
-                has_healthy = true;
+                // The meta region's quorum shows that the store could forward requests.
+                has_healthy |= id != RegionId::META || can_forward;
                 continue;
             };
             let text = format!("region {id}: {}", problem.text);
@@ -65,17 +67,13 @@ impl Health {
     }
 
     /// Warns about the replicas with problems, whether or not they make the store unready.
-    pub(super) fn replica_note(&self) -> Option<Note> {
-        self.namespaces.tables().placement()?;
+    pub(super) fn replica_note(&self) -> Note {
         let regions = self.regions.all();
         let problems = regions
             .iter()
             .filter_map(|it| Some(format!("region {}: {}", it.id(), it.problem()?.text)));
         let text = summarize(&Vec::from_iter(problems));
-        Some(Note {
-            name: "replicas",
-            text: text.map_or(Ok(format!("{} open", regions.len())), Err),
-        })
+        Note { name: "replicas", text: text.map_or(Ok(format!("{} open", regions.len())), Err) }
     }
 
     /// Whether this store has or reaches enough replicas to serve a namespace. Other stores are checked by their last contact.
