@@ -52,6 +52,8 @@ done
 mkdir "$work"/{run,0.5.0}
 git archive d355e74e deploy/helm deploy/prometheus | tar -x -C "$work/0.5.0" \
   || skip "the Helm chart was not installed" "this clone lacks release 0.5.0 (git fetch --unshallow)"
+released=${tools%/*}/released/$(git rev-parse d355e74e)
+[[ -x $released/rdb-server ]] || skipped "the chart's upgrade of stores of 0.5.0 was not tested" "run make upgrade-check first"
 # Processes, mounts and ports disappear with the namespaces, even after a failure.
 "${isolate[@]}" python3 scripts/test-chart/lifecycle.py "$(realpath "${BUILT:-${CARGO_TARGET_DIR:-target}/debug}")" "$work/run" \
-  "$work/0.5.0/deploy/helm/flaredb"
+  "$work/0.5.0/deploy/helm/flaredb" "$released"

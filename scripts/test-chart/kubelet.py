@@ -79,8 +79,10 @@ class Pod:
 
 
 class Kubelet:
-    def __init__(self, api: ControlPlane, built: Path, work: Path) -> None:
+    def __init__(self, api: ControlPlane, built: Path, released: Path, work: Path) -> None:
         self.api, self.work, self.root = api, work, work / "image"
+        # The binaries of the image with the tag `released`.
+        self.released = released
         # Every pod that has run, by uid, oldest first.
         self.pods: dict[str, Pod] = {}
         # The names of pods that are not restarted.
@@ -230,6 +232,8 @@ class Kubelet:
             if (value := self.resolve(pod, variable, env)) is not None:
                 env[variable["name"]] = value
         script = ["set -e"]
+        if container["image"].endswith(":released"):
+            script.append(shlex.join(["mount", "--bind", str(self.released), str(self.root / "usr/local/bin")]))
         for mount in container.get("volumeMounts", []):
             target = self.root / mount["mountPath"].lstrip("/")
             target.mkdir(parents=True, exist_ok=True)

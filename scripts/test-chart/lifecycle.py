@@ -46,7 +46,7 @@ BATCH = f"/apis/batch/v1/namespaces/{NAMESPACE}"
 
 
 class Release:
-    def __init__(self, built: Path, work: Path, old_chart: Path) -> None:
+    def __init__(self, built: Path, work: Path, old_chart: Path, released: Path) -> None:
         self.built, self.work, self.old_chart = built, work, old_chart
         self.api = ControlPlane(work)
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -55,7 +55,7 @@ class Release:
             self.api.define("cert-manager.io", kind)
         for kind in ["ServiceMonitor", "PrometheusRule"]:
             self.api.define("monitoring.coreos.com", kind)
-        self.kubelet = Kubelet(self.api, built, work)
+        self.kubelet = Kubelet(self.api, built, released, work)
         for number, zone in enumerate("aaaabbcc"):
             self.kubelet.add_node(f"{zone}{number}", zone)
         eventually("the controllers run", lambda: self.api.call("GET", f"{CORE}/serviceaccounts/default"))
@@ -67,6 +67,28 @@ class Release:
         self.redis = Client(self.kubelet.root / "etc/hosts", work / "certs/ca.crt", token=secrets.token_hex())
 
     # ---- the steps ----
+
+    def restart_all_stores_of_the_release(self) -> None:
+        self.helm("install", chart=self.old_chart, **SMALL, image={"tag": "released"})
+        self.check([1, 2, 3])
+        self.upgrade_until_the_last_pod_waits()
+        run("helm", "rollback", NAME, f"--namespace={NAMESPACE}")
+        self.check([1, 2, 3])
+        self.upgrade_until_the_last_pod_waits()
+        selector = f"app.kubernetes.io/instance={NAME},app.kubernetes.io/component=store"
+        assert f"kubectl delete pod --selector {selector}" in (CHART / "../../../docs/operate/kubernetes.md").read_text()
+        self.api.call("DELETE", f"{CORE}/pods?labelSelector={selector}")
+        self.check([1, 2, 3])
+        assert {it["spec"]["containers"][0]["image"] for it in self.pods()} == {"flaredb:next"}
+        self.uninstall()
+        self.api.call("DELETE", f"{CORE}/persistentvolumeclaims")
+        eventually("the claims are gone", lambda: not self.api.call("GET", f"{CORE}/persistentvolumeclaims")["items"])
+        self.keys.clear()
+
+    def upgrade_until_the_last_pod_waits(self) -> None:
+        self.helm("upgrade", insecure=True, image={"tag": "next"})
+        eventually("the last pod waits", lambda: "restart all stores together" in self.kubelet.pod(f"{NAME}-2").log())
+        eventually("the others serve", partial(self.flaredb, 0, "put", "key-0", "key-0"))
 
     def refuse_to_upgrade_an_unsecured_release(self) -> None:
         self.helm("install", chart=self.old_chart, **SMALL, env=AS_IN_OLD_RELEASE, zone={"podLabel": "absent"})
@@ -404,7 +426,7 @@ class Release:
 
 
 def main() -> None:
-    built, work, old_chart = map(Path, sys.argv[1:])
+    built, work, old_chart, released = map(Path, sys.argv[1:])
     os.umask(0o022)
     # /run holds the names of the pods' network namespaces.
     for directory in [work, Path("/run")]:
@@ -412,8 +434,9 @@ def main() -> None:
     run("ip", "link", "set", "lo", "up")
     release = None
     try:
-        release = Release(built, work, old_chart)
+        release = Release(built, work, old_chart, released)
         for step in [
+            *([release.restart_all_stores_of_the_release] if (released / "rdb-server").exists() else []),
             release.refuse_to_upgrade_an_unsecured_release,
             release.keep_it_open,
             release.install_again_with_the_defaults,

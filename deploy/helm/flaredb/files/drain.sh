@@ -49,10 +49,6 @@ stores | while read -r ordinal id _; do
 done
 
 if [ "$SKIP_QUORUM_CHECK" = true ] || [ "${CURRENT_CHECKSUM:-}" = "$TARGET_CHECKSUM" ]; then exit 0; fi
-if ! flaredb member can-stop --help >/dev/null 2>&1; then
-  echo "This image cannot check the quorum. Continuing." >&2
-  exit 0
-fi
 
 # A rollout goes below a pod only once that is ready. This change may be the one that repairs the pod, so the check ends at
 # the lowest one that is down. A pod with a new volume is not down: only its former member is.

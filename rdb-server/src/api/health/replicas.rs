@@ -1,12 +1,12 @@
 //! How replicas count toward readiness and the health of namespaces. One region's outage must not take its stores out of service.
 //!
 //! A store is unready if it is cut off from all data, if its metadata lags, or if a replica is corrupt or held back by a full disk.
-//! After a start it also waits for its replicas to catch up, so that a rolling restart does not stop the next voter too early.
+//! After a start it also waits for its replicas to catch up and to vote, so that an operator does not stop the next voter too early.
 
 use super::{Check, Health, Note};
 use crate::stores::SILENCE;
 use rdb_proto::convert;
-use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::{MemberState, NamespaceRow};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::{self, Role};
 use rdb_types::{Mode, RegionId, StoreId};
@@ -55,7 +55,18 @@ impl Health {
             let unopened = voting.filter(|id| self.regions.get(**id).is_none());
             behind.extend(unopened.map(|id| format!("region {id}: it is not open yet")));
         }
-        if has_healthy && behind.is_empty() && self.regions.get(RegionId::META).is_some() {
+        if !has_caught_up && tables.voters().contains(&me) {
+            let lacks_vote = |id: &RegionId| {
+                self.regions.get(*id).zip(tables.plans.get(id)).is_some_and(|(region, plan)| {
+                    let voters = region.voters();
+                    !voters.contains(&me) && voters.len() < tables.wanted_voters(plan)
+                })
+            };
+            let due = [RegionId::META, RegionId::FIRST_DATA].into_iter().filter(lacks_vote);
+            behind.extend(due.map(|id| format!("region {id}: this store does not vote yet")));
+        }
+        let has_joined = tables.stores.get(&me).is_some_and(|it| it.state() != MemberState::Joining);
+        if has_healthy && has_joined && behind.is_empty() && self.regions.get(RegionId::META).is_some() {
             self.has_caught_up.store(true, Ordering::Relaxed);
         }
         let strong = |name, problem| Check { eventual: false, ..Check::new(name, problem) };
