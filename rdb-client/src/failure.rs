@@ -255,7 +255,7 @@ impl Failure {
         Failure {
             stage: if code == Code::DeadlineExceeded { Stage::Deadline } else { Stage::Refused },
             code,
-            reason,
+            reason: reason.or((code == Code::DeadlineExceeded).then_some(Reason::DeadlineExceeded)),
             message,
             metadata,
             retry_after,

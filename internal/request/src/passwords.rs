@@ -42,7 +42,7 @@ pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
 
 /// Formats random bytes as a salt.
 pub fn salt(random: [u8; 16]) -> String {
-    format!("{SCHEME}{}", hex::encode(&random))
+    format!("{SCHEME}{}", hex::encode(random))
 }
 
 /// Hashes the SHA-256 hash of a password. It takes tens of milliseconds.

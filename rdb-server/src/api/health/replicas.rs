@@ -65,8 +65,13 @@ impl Health {
             let due = [RegionId::META, RegionId::FIRST_DATA].into_iter().filter(lacks_vote);
             behind.extend(due.map(|id| format!("region {id}: this store does not vote yet")));
         }
-        let has_joined = tables.stores.get(&me).is_some_and(|it| it.state() != MemberState::Joining);
-        if has_healthy && has_joined && behind.is_empty() && self.regions.get(RegionId::META).is_some() {
+        let has_joined =
+            tables.stores.get(&me).is_some_and(|it| it.state() != MemberState::Joining);
+        if has_healthy
+            && has_joined
+            && behind.is_empty()
+            && self.regions.get(RegionId::META).is_some()
+        {
             self.has_caught_up.store(true, Ordering::Relaxed);
         }
         let strong = |name, problem| Check { eventual: false, ..Check::new(name, problem) };

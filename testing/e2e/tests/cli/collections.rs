@@ -289,7 +289,7 @@ async fn a_load_with_a_condition_keeps_another_clients_write() {
             ..LoadRequest::default()
         };
         let loaded = client.load_collection("default", request, WriteOptions::default()).await;
-        loaded.inspect_err(|it| assert!(it.metadata.contains_key("condition"), "{it}")).is_ok()
+        loaded.unwrap()
     };
     let version = async || {
         Some(client.read_collection("default", "z", PageOptions::default()).await.unwrap().version)

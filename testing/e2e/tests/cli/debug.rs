@@ -136,7 +136,7 @@ async fn a_bundle_covers_all_stores_has_no_data_and_needs_no_quorum() {
 }
 
 #[test]
-fn an_older_store_gives_what_it_has_without_the_keys_in_its_errors() {
+fn a_bundle_has_what_a_store_gives_without_the_keys_in_its_errors() {
     let store = Store::start();
     let error = format!("row {:?} ({MARKER}) is corrupt", MARKER.as_bytes());
     let mut status = fixtures::cluster(&store.address, true, 0);
@@ -172,7 +172,7 @@ fn an_older_store_gives_what_it_has_without_the_keys_in_its_errors() {
     bundle.has("status.json", r#""damage": "[redacted]""#);
     bundle.has("status.json", r#""why": "[redacted]""#);
     bundle.has("events.json", "cannot read region 2: [redacted]");
-    bundle.has("manifest.json", "older release");
+    bundle.has("manifest.json", "GetStoreReport");
 }
 
 #[test]

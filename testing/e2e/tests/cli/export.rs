@@ -18,13 +18,13 @@ fn an_interrupted_export_of_a_strong_namespace_fails_and_keeps_the_old_file() {
     let (store, dir) = (store_with_pages(), tempfile::tempdir().unwrap());
     let file = dir.path().join("export.jsonl");
     std::fs::write(&file, "old").unwrap();
-    for args in [&[file.to_str().unwrap()], &["-"], &["--stale"]] {
+    for args in [&[file.to_str().unwrap()], &["-"], &["--stale"], &["--format=csv"]] {
         store.net.state().scan_breaks.push_back(1);
         let ran = run(&store.address, &[&["export"], &args[..]].concat());
         assert_eq!(ran.code, 4, "{}", ran.err);
         assert!(ran.err.contains("snapshot was lost"), "{}", ran.err);
     }
-    assert_eq!(store.net.state().scans.len(), 3);
+    assert_eq!(store.net.state().scans.len(), 4);
     assert_eq!(std::fs::read(&file).unwrap(), b"old");
 }
 

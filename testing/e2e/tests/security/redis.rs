@@ -277,9 +277,7 @@ async fn prefix_grants_apply_to_the_conflicts_of_elements() {
     let mut parts: Vec<&str> = foreign.split('-').collect();
     parts[2] = own.split('-').nth(2).unwrap();
     assert!(
-        app.restore_conflicts("cart", ConflictSelection::id(&parts.join("-")), false)
-            .await
-            .is_err()
+        app.restore_conflicts("cart", ConflictSelection::id(parts.join("-")), false).await.is_err()
     );
     assert_eq!(
         app.restore_conflicts("cart", ConflictSelection::prefix("app:"), false)

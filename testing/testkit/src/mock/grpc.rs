@@ -125,6 +125,10 @@ impl Store {
                 let scan = move |scan| Ok(stream::iter(self.net.state().scan(scan)).boxed().into());
                 handler(scan)(request).await
             }
+            (_, "Export") => {
+                let export = move |it| Ok(stream::iter(self.net.state().export(it)).boxed().into());
+                handler(export)(request).await
+            }
             (_, "Batch") => {
                 let service = service_fn(move |request| ready(self.clone().batch(request)));
                 grpc().streaming(service, request).await

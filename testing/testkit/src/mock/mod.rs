@@ -2,7 +2,7 @@
 //!
 //! The stores of a [`Net`] share one key space, for all namespaces. Each single-key operation is
 //! recorded and consumes the next [`Act`] of its store's script. An empty script means success.
-//! Scans are built in too. Any other RPC is unimplemented until [`Net::on`] gives it a handler.
+//! Scans and exports are built in too. Any other RPC is unimplemented until [`Net::on`] gives it a handler.
 //!
 //! [`Net::start`] serves in memory, so tests can run on paused time. [`Net::listen`] serves on a
 //! loopback port, for child processes.

@@ -1,6 +1,7 @@
 //! The state behind the mock stores: data, scripts, request logs and a model of mode switches.
 
 use bytes::Bytes;
+use rdb_proto::collections::{ExportRequest, ExportResponse, Part};
 use rdb_proto::kv::compare_and_swap_request::Change;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Reply};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -266,6 +267,25 @@ impl State {
         }
         self.scans.push(scan);
         pages
+    }
+
+    /// An export is recorded and interrupted as a scan.
+    pub(super) fn export(&mut self, export: ExportRequest) -> Vec<tonic::Result<ExportResponse>> {
+        let end = rdb_types::key::prefix_end(&export.prefix).unwrap_or_default();
+        let scan =
+            kv::ScanRequest { start: export.prefix, end, read: export.read, ..Default::default() };
+        let part = |kv::KeyValue { key, value, expires_at_ms, .. }| Part {
+            key,
+            value,
+            expires_at_ms,
+            r#type: "string".into(),
+            ..Default::default()
+        };
+        let page = |kv::ScanResponse { entries, receipt }| ExportResponse {
+            parts: entries.into_iter().map(part).collect(),
+            receipt,
+        };
+        self.scan(scan).into_iter().map(|it| it.map(page)).collect()
     }
 }
 
