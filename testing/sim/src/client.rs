@@ -7,6 +7,7 @@
 //! changes what every seed does, including the seeds in `caught-by`.
 
 use crate::client_network::{CallError, ClientNetwork, Operation};
+use crate::clock::EPOCH_MS;
 use crate::invariants::{Findings, in_time};
 use crate::trace::Trace;
 use bytes::Bytes;
@@ -61,6 +62,8 @@ pub(crate) struct Environment<Net = ClientNetwork> {
     pub(crate) seed: u64,
     /// The simulated time at which the faults end.
     pub(crate) until_ms: u64,
+    /// Whether some stores may lack the replica of a namespace.
+    pub(crate) may_forward: bool,
     pub(crate) net: Net,
     pub(crate) findings: Findings,
     pub(crate) trace: Trace,
@@ -143,6 +146,21 @@ impl<Net> Client<Net> {
     /// Returns the request id for a write, which is sometimes empty.
     pub(crate) fn pick_request_id(&mut self) -> Bytes {
         if (self.profile.sends_id)(&mut self.rng) { self.new_request_id() } else { Bytes::new() }
+    }
+
+    /// Like [`Client::pick_request_id`], for a write that may be eventual. A store forwards one only with a UUIDv7, so few
+    /// ids are of another kind where that can happen.
+    pub(crate) fn pick_eventual_id(&mut self) -> Bytes {
+        let id = self.pick_request_id();
+        if id.is_empty() || !self.env.may_forward || self.requests.is_multiple_of(16) {
+            return id;
+        }
+        let mut unique = [0; 10];
+        unique[0] = self.profile.id_prefix.as_bytes()[0];
+        unique[1] = self.number as u8;
+        unique[3..].copy_from_slice(&self.requests.to_be_bytes()[1..]);
+        let id = uuid::Builder::from_unix_timestamp_millis(EPOCH_MS + self.now_ms(), &unique);
+        Bytes::copy_from_slice(id.as_uuid().as_bytes())
     }
 
     /// Returns an unused request id.

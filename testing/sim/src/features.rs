@@ -25,7 +25,7 @@ pub enum Feature {
     Shards,
     /// Stores run on the real journal.
     Journal,
-    /// Stores use their gRPC transport, and some clients use `rdb-client`.
+    /// Stores use their TCP transport, and some clients use `rdb-client`.
     Grpc,
     /// The cluster forms with `--store-id auto`, under crashes and lost volumes.
     AutoIds,

@@ -1,6 +1,6 @@
 //! Simulated network between stores, with delay, loss, duplication, reordering and one-way partitions.
 //!
-//! It replaces the gRPC transport, including the handshake. A [`Tap`] can inspect or alter messages.
+//! It replaces the TCP transport, including the handshake. A [`Tap`] can inspect or alter messages.
 //!
 //! Invariants:
 //! - Messages on one lane between two stores arrive in order, unless [`Weather`] enables reordering.

@@ -301,6 +301,7 @@ impl World {
         let env = Environment {
             seed: options.seed,
             until_ms: self.trace.now_ms() + options.until_ms(),
+            may_forward: options.has(Feature::Placement),
             net: self.client_net.clone(),
             findings: self.findings.clone(),
             trace: self.trace.clone(),

@@ -213,7 +213,7 @@ pub enum Bug {
     ParentKeepsMovedKeys,
     /// A shard that was split off ignores session tokens.
     ShardIgnoresToken,
-    /// The gRPC transport delivers a response to the wrong call.
+    /// The TCP transport delivers a response to the wrong call.
     AnswerToWrongCall,
     /// A caller of `rdb-client` retries a write with an unknown outcome without a request id.
     RepeatedWithoutId,

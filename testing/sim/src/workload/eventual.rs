@@ -306,7 +306,7 @@ impl Eventual {
     }
 
     async fn write(&mut self, client: &mut Client, ttl_ms: u64) {
-        let (at, id) = (pick_key(client), client.pick_request_id());
+        let (at, id) = (pick_key(client), client.pick_eventual_id());
         let value = {
             let mut shared = self.ledger.shared.lock();
             shared.next_value += 1;
@@ -339,7 +339,7 @@ impl Eventual {
     }
 
     async fn delete(&mut self, client: &mut Client) {
-        let (at, id) = (pick_key(client), client.pick_request_id());
+        let (at, id) = (pick_key(client), client.pick_eventual_id());
         let message = kv::DeleteRequest {
             namespace: at.0.to_owned(),
             key: at.1.clone(),

@@ -292,7 +292,7 @@ impl Switched {
 
     async fn put(&mut self, client: &mut Client, ttl_ms: u64) {
         let (key, id, value) =
-            (pick_key(client, ttl_ms > 0), client.pick_request_id(), self.value());
+            (pick_key(client, ttl_ms > 0), client.pick_eventual_id(), self.value());
         let message = kv::PutRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
@@ -313,7 +313,7 @@ impl Switched {
     }
 
     async fn delete(&mut self, client: &mut Client) {
-        let (key, id) = (pick_key(client, false), client.pick_request_id());
+        let (key, id) = (pick_key(client, false), client.pick_eventual_id());
         let message = kv::DeleteRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
@@ -331,7 +331,7 @@ impl Switched {
     }
 
     async fn swap(&mut self, client: &mut Client) {
-        let (key, id, value) = (pick_key(client, false), client.pick_request_id(), self.value());
+        let (key, id, value) = (pick_key(client, false), client.pick_eventual_id(), self.value());
         let (expected, from) = self.known.get(&key).copied().unwrap_or((0, None));
         let message = kv::CompareAndSwapRequest {
             namespace: SWITCHED.to_owned(),

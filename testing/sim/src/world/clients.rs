@@ -167,8 +167,8 @@ impl World {
         for (at, store) in (0..2).zip(self.stores.keys().cycle()) {
             addresses.rotate_left(1);
             let net = library::connect(addresses.clone(), at > 0, self.network.sockets(*store));
-            let Environment { seed, until_ms, findings, trace, .. } = env.clone();
-            let env = Environment { seed, until_ms, net, findings, trace };
+            let Environment { seed, until_ms, may_forward, findings, trace, .. } = env.clone();
+            let env = Environment { seed, until_ms, may_forward, net, findings, trace };
             for number in 0..3 {
                 let caller = env.client(
                     &library::PROFILE,

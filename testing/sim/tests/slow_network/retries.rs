@@ -159,8 +159,9 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
         }
         sleep(Duration::from_secs(3)).await;
 
-        let retry = cluster.put_once(sender, "k", &id).await.map_err(|it| it.error.reason);
-        assert_eq!(retry, Err(Reason::RequestIdExpired), "{lead_ms} ms, restarts: {restarts}");
+        let retry = cluster.put_once(sender, "k", &id).await.unwrap_err().error;
+        assert_eq!(retry.reason, Reason::RequestIdExpired, "{lead_ms} ms, restarts: {restarts}");
+        assert!(retry.metadata.contains_key(rdb_types::request_id::STORE_TIME_MS), "{retry:?}");
         // After a failed handover, all new writes are in doubt until the newest id has passed, for up to 5 s.
         let api = cluster.stores[sender].process().unwrap().api.clone();
         let fresh = rdb_sim::resp::run_job(&api, PLACED, "SET fresh 1").await;
@@ -170,40 +171,5 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
         for store in &mut cluster.stores {
             store.crash(&cluster.network, &trace, None).await;
         }
-    }
-}
-
-/// The store sent a write to a second replica, whose rejection made `rdb-client` repeat it under a new id.
-#[tokio::test(start_paused = true)]
-async fn a_write_that_a_store_has_sent_twice_is_not_offered_a_new_id() {
-    let began = Instant::now();
-    let (mut cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
-    for holder in &holders {
-        cluster.network.clog(cluster.stores[*holder].id, Lane::Origins, Duration::from_secs(60));
-    }
-    let (old, id) = (request_id(began, 0), request_id(began, 1));
-    let used = cluster.put_once(sender, "old", &old).await.unwrap().receipt.unwrap().store_id;
-    let used = used as usize - 1;
-    cluster.stall_syncs(&[used], Duration::MAX);
-    let process = cluster.stores[sender].process().unwrap().clone();
-    let put = PutRequest {
-        namespace: PLACED.to_owned(),
-        key: "k".into(),
-        request_id: id,
-        ..Default::default()
-    };
-    let context = RequestContext::new(Caller::Local, None);
-    let crash = async {
-        sleep(Duration::from_millis(100)).await;
-        cluster.stores[used].crash(&cluster.network, &Trace::new(false), None).await;
-    };
-    let put = process.tasks.enter(process.api.keys.put(&context, put));
-    let (resent, _) = tokio::join!(biased; put, crash);
-    let retried = cluster.put_once(sender, "old", &old).await;
-    for (error, has_time) in
-        [(resent.unwrap_err().error, false), (retried.unwrap_err().error, true)]
-    {
-        assert_eq!(error.reason, Reason::RequestIdExpired);
-        assert_eq!(error.metadata.contains_key("store_time_ms"), has_time, "{error:?}");
     }
 }

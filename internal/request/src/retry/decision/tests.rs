@@ -162,3 +162,12 @@ fn a_linked_job_is_sent_again_only_while_it_is_in_doubt() {
         assert_eq!(late, Return);
     }
 }
+
+/// A store sent a write to a second replica, whose rejection made `rdb-client` repeat it under a new id.
+#[test]
+fn a_write_that_was_sent_twice_is_not_offered_the_time_for_a_new_id() {
+    use rdb_types::request_id::STORE_TIME_MS;
+    let expired = Error::new(Reason::RequestIdExpired, "").with(STORE_TIME_MS, 7);
+    let has_time = |it: Earlier| it.conclude(expired.clone()).metadata.contains_key(STORE_TIME_MS);
+    assert_eq!([Earlier::NotApplied, Earlier::Unanswered].map(has_time), [true, false]);
+}
