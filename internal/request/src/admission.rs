@@ -337,9 +337,12 @@ mod tests {
         let limiter = AdmissionLimiter::new(3);
         let first = limiter.take(2, 10).unwrap();
         assert_eq!(limiter.take(2, 10).err().unwrap().reason, Reason::Overloaded);
-        assert!(limiter.take(1, QUEUE_BYTES).is_err());
+        assert!(limiter.take(1, QUEUE_BYTES).is_ok(), "the queue is less than half full");
         assert_eq!(limiter.waiting(), 2);
         drop(first);
+        let half = limiter.take(1, QUEUE_BYTES / 2 + 1).unwrap();
+        assert!(limiter.take(1, QUEUE_BYTES).is_err());
+        drop(half);
         assert!(limiter.take(9, 2 * QUEUE_BYTES).is_ok(), "alone, it is let in");
         assert_eq!(limiter.waiting(), 0);
         let _reads = limiter.take_reads(3, 10).unwrap();
