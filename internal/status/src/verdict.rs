@@ -336,6 +336,12 @@ impl Verdict {
                 .degraded
                 .push(format!("store {id} at {address} is corrupt ({why}): {advice}"));
         }
+        // The store is running, and the reason has the remedy.
+        if why.contains("(wire version ") {
+            return self
+                .degraded
+                .push(format!("store {id} at {address} runs another release: {why}"));
+        }
         let replace = match self.lost.is_empty() {
             true => {
                 format!(". If its disk is lost, replace it: {}", members::replacement(answer, id))

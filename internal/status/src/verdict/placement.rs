@@ -76,6 +76,9 @@ impl Verdict {
                 // The first regions have findings of their own.
                 RegionState::NoQuorum if answer.regions.iter().any(|it| it.id == region.id) => {}
                 RegionState::NoQuorum if !region.namespaces.is_empty() => lost.push(region),
+                // No vote can move, so the findings about the stores say it all.
+                RegionState::UnderReplicated
+                    if region.replicas == 0 && region.voters.len() == answer.stores.len() => {}
                 RegionState::NoQuorum | RegionState::UnderReplicated => short.push(region),
                 RegionState::Moving | RegionState::Splitting => moving.push(region),
                 RegionState::Ok => {}

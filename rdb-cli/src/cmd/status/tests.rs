@@ -309,7 +309,8 @@ fn quorum_without_disk_space_is_no_space() {
     let two = Verdict::of(&cluster(vec![one.clone(), other, store(3, &[])]));
     assert_eq!((two.word(), exit_code(&two)), ("no space", ExitCode::from(4)));
     let first = two.findings().next().unwrap();
-    assert!(first.starts_with("2 of 3 stores are out of disk space"), "{first}");
+    assert!(first.starts_with("too many voters of region 2 are out of disk space"), "{first}");
+    assert!(first.contains("free space on stores 1, 2"), "{first}");
     let others = [2, 3].map(|id| store(id, &[(1, 9, 40, true)]));
     let one = Verdict::of(&cluster([vec![one], others.into()].concat()));
     assert_eq!(one.word(), "degraded", "two of three take data");

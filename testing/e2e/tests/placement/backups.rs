@@ -2,7 +2,6 @@
 
 use super::*;
 use bytes::Bytes;
-use futures::TryStreamExt;
 use rdb_client::{BackupBlocks, NamespaceOptions, PutOptions};
 use rdb_proto::backup::{self, CreateRequest, block::Kind, restore_request::Step};
 use rdb_types::Mode;

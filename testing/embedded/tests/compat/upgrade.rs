@@ -185,7 +185,7 @@ async fn a_store_that_was_down_is_refused_and_named_until_it_is_upgraded() {
             old.put("logs", "late", "v", PutOptions::default()).await.map_err(|it| it.to_string())
         })
         .await;
-        cluster.cli_says(0, &["status"], "wire version").await;
+        cluster.cli_says(0, &["status"], "so it is refused: upgrade it\n").await;
         assert!(!new.get("logs", "late", ReadOptions::stale()).await.unwrap().found);
         upgrade(cluster, &[2]).await;
         crate::compat::fixture::all_read(&[new], "logs", "late", Some("v")).await;

@@ -179,10 +179,13 @@ fn a_zone_with_a_majority_is_a_note_and_its_name_stays_text() {
 }
 
 #[test]
-fn placement_is_suggested_for_more_than_five_stores() {
+fn fewer_replicas_are_suggested_for_more_than_five_stores() {
     for (stores, is_suggested) in [(5, false), (6, true)] {
         let answer = cluster((1..=stores).map(|id| store(id, &[(1, 7, 40, true)])).collect());
-        assert_eq!(Verdict::of(&answer).notes.concat().contains("enable-placement"), is_suggested);
+        assert_eq!(
+            Verdict::of(&answer).notes.concat().contains("ns update --replicas"),
+            is_suggested
+        );
     }
 }
 
