@@ -82,7 +82,7 @@ async fn under_load(cluster: &mut Cluster, change: impl AsyncFnOnce(&mut Cluster
     };
     let writes_continue = async || {
         let goal = acknowledged.borrow().len() + 6;
-        strong.more(30).await;
+        strong.more(60).await;
         let has_more = async || ensure(acknowledged.borrow().len() >= goal, "too few");
         eventually(TIMEOUT, "eventual writes continue", has_more).await;
     };
