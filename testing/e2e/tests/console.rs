@@ -159,9 +159,6 @@ async fn play(
                 let args = ["--advertise-addr", &nowhere.addr().to_string()];
                 cluster.join(0, &args).unwrap();
             }
-            ["enable", "placement"] => {
-                drop(client.enable_placement(Default::default()).await.unwrap())
-            }
             ["split", name, key] => {
                 while !client.split_namespace(name, key.to_owned()).await.unwrap().is_finished {}
             }

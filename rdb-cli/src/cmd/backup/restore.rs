@@ -116,7 +116,7 @@ impl Restore {
             ));
         }
         for job in jobs.iter_mut().filter(|job| !job.is_done()) {
-            job.choose_sharding(&client, self.slot_shards, &cluster).await?;
+            job.choose_sharding(&client, self.slot_shards).await?;
         }
         if self.tokens {
             restore_tokens(&client, &contents.header).await?;

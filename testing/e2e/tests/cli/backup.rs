@@ -450,14 +450,6 @@ async fn a_file_of_format_1_restores() {
 async fn a_restore_keeps_the_number_of_replicas_where_the_cluster_can() {
     let (old, new) = tokio::join!(start(2, &[]), start(1, &[]));
     let (from, file) = (endpoints(&old), path(&old, "all.backup"));
-    let enable = async |cluster| {
-        let enabled = async || {
-            let request = rdb_proto::placement::EnablePlacementRequest::default();
-            client(cluster).enable_placement(request).await.map_err(|error| error.to_string())
-        };
-        eventually(TIMEOUT, "placement is enabled", enabled).await.unwrap();
-    };
-    enable(&old).await;
     let source = client(&old);
     source.create_namespace("bank", NamespaceOptions::default().with_replicas(2)).await.unwrap();
     put(&source, "bank", "k", "v").await;
@@ -478,7 +470,5 @@ async fn a_restore_keeps_the_number_of_replicas_where_the_cluster_can() {
     };
     restore(&old, "created", None, 2).await;
     restore(&old, "default", None, 2).await;
-    restore(&new, "everywhere", Some("has not enabled placement"), 0).await;
-    enable(&new).await;
     restore(&new, "fewer", Some("gets 1, the number of voting stores"), 1).await;
 }

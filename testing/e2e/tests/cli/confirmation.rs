@@ -32,16 +32,12 @@ async fn nothing_is_confirmed_without_a_terminal() {
     needs_yes(at, "ns delete bank", "would delete namespace bank and all of its data");
     needs_yes(at, "member remove 3", "would remove store 3");
     assert_eq!(json(at, &["member", "list"])[2]["state"], "up");
-    needs_yes(at, "cluster enable-placement", "would enable placement");
-    assert_eq!(json(at, &["status"])["placement"], Value::Null);
-    json(at, &["cluster", "enable-placement", "--yes"]);
     needs_yes(at, "ns update bank --sharded", "would shard namespace bank");
     assert_eq!(json(at, &["ns", "describe", "bank"])["sharded"], false);
 
     // A change that has already been made needs no confirmation.
     json(at, &["ns", "update", "bank", "--sharded", "--yes"]);
     assert_eq!(json(at, &["ns", "update", "bank", "--sharded"])["sharded"], true);
-    assert_eq!(json(at, &["cluster", "enable-placement"])["was_enabled"], true);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

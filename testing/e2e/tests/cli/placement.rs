@@ -72,24 +72,14 @@ async fn placement_is_enabled_used_and_watched() {
 async fn enable(cluster: &Cluster) {
     let cli = Operator::of(cluster, 1);
     assert_eq!(cli.json("region list -n default")[0]["stores"], json!([1, 2, 3, 4]));
-    for line in [
-        "ns create bank --replicas 3",
-        "ns update default --replicas 3",
-        "region move 2 --from 1 --to 2",
-        "cluster pause-moves",
-        "ns create big --sharded",
-        "ns update default --sharded",
-    ] {
-        cli.expect(line, 1, "run `flaredb cluster enable-placement` first");
-    }
     cli.expect("ns create bank --replicas 0", 2, "expected all, or a number");
     cli.expect("ns update default --replicas 3 --ttl 1h --dry-run", 2, "cannot be used with");
     cli.expect("cluster enable-placement --default-replicas 5", 2, "the cluster has 4");
-    cli.expect("cluster enable-placement --dry-run", 0, "cannot be undone");
-    assert_eq!(cli.json("status")["placement"], Value::Null);
+    cli.expect("cluster enable-placement --dry-run", 0, "nothing was changed");
+    assert_eq!(cli.json("status")["placement"]["default_replicas"], "all");
 
     assert_eq!(cli.json("cluster enable-placement --yes")["default_replicas"], 3);
-    assert_eq!(cli.json("cluster enable-placement")["was_enabled"], true);
+    assert_eq!(cli.json("status")["placement"]["default_replicas"], 3);
     assert_eq!(cli.json("member list")[2]["zone"], "c");
     cli.expect("ns create bank --replicas 5", 2, "5 replicas need as many voting stores");
     cli.expect("region list -n bank", 3, "bank");

@@ -5,15 +5,12 @@ const { api, assert, button, card, cluster, inspect, link, run, sees } = require
 
 run(async (open) => {
   const page = await open(1, "/ui/regions");
-  await sees(page.locator("main"), /Every store holds every region[^]*default/);
+  await sees(page.locator("main"), /2 regions[^]*default\s+ok\s+all/);
   await link(page, "Overview").click();
   await button(page, "New namespace").click();
   const dialog = page.getByRole("dialog");
   await dialog.getByLabel("Name").fill("bank");
   await dialog.getByLabel("Replicas").fill("3");
-  await button(dialog, "Create").click();
-  await sees(dialog, /Placement is not enabled/);
-  await cluster("enable placement");
   await button(dialog, "Create").click();
   await sees(card(page, "Policies"), /Replicas\s+3/);
 

@@ -7,7 +7,7 @@ use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
 use crate::output::Item;
 use rdb_client::{Client, NamespaceOptions, PolicyChange};
-use rdb_proto::backup::{self, InspectResponse, block::Kind, restore_request::Step};
+use rdb_proto::backup::{self, block::Kind, restore_request::Step};
 use rdb_proto::{convert, kv, raft};
 use rdb_status::text::mode;
 use rdb_types::{Mode, Reason, Sharding};
@@ -76,7 +76,6 @@ impl Job<'_> {
         &mut self,
         client: &Client,
         asked: Option<u32>,
-        cluster: &InspectResponse,
     ) -> Result<(), Error> {
         let (saved, name) = (&self.summary.namespace, &self.run.name);
         let wanted = asked.or(saved.sharded.then_some(saved.slot_shards));
@@ -86,7 +85,6 @@ impl Job<'_> {
         };
         let obstacle = match (wanted, existing) {
             (None, _) => return Ok(()),
-            _ if cluster.max_replicas == 0 => "this cluster has not enabled placement",
             (Some(wanted), Some(existing)) if wanted != existing => {
                 "it exists with another sharding, which it keeps"
             }
@@ -101,9 +99,6 @@ impl Job<'_> {
                     "nothing was restored: {name} cannot get {count} shards, because {obstacle}"
                 )));
             }
-            Some(0) if cluster.max_replicas == 0 => format!(
-                "was sharded, and gets one region, because {obstacle}; `flaredb ns update {name} --sharded` changes that later"
-            ),
             Some(0) => format!("is not sharded by key range as in the backup, because {obstacle}"),
             _ => format!(
                 "does not get the {} shards of slots that it has in the backup, because {obstacle}",
@@ -158,16 +153,9 @@ impl Job<'_> {
             .with_atomics(convert::atomics(namespace.policies.as_ref()));
         let replicas = replicas_for(namespace, max_replicas);
         if let Some(wanted) = namespace.replicas.filter(|it| *it > max_replicas) {
-            let (name, why) = (
-                &run.name,
-                match max_replicas {
-                    0 => "gets one on every store, because this cluster has not enabled placement"
-                        .to_owned(),
-                    _ => format!("gets {max_replicas}, the number of voting stores"),
-                },
-            );
+            let name = &run.name;
             exit::note(&format!(
-                "flaredb: {name} had {wanted} replicas, and {why}; `flaredb ns update {name} --replicas {wanted}` changes that later"
+                "flaredb: {name} had {wanted} replicas, and gets {max_replicas}, the number of voting stores; `flaredb ns update {name} --replicas {wanted}` changes that later"
             ));
         }
         let sharded = self.sharding == Some(Sharding::RANGES);
