@@ -24,20 +24,23 @@
 //!   entries still in flight.
 //! - In an eventual namespace each store decides independently, so another store may accept the
 //!   write.
+//! - An eventual write is one batch, which can exceed the whole reserve. At any level, a large one
+//!   must therefore fit in the free space, on its origin and on each replica.
 //!
 //! # Invariants
 //!
 //! - A write rejected here never enters a log. Its outcome is `not_applied`.
-//! - Deletes are rejected only while the committer is stalled on a full disk.
+//! - Deletes are rejected only while the committer is stalled on a full disk, except a large removal of elements.
 //! - Levels are never persisted or written to a replicated log.
 
 use crate::error::{Error, Outcome};
 use parking_lot::Mutex;
-use rdb_proto::raft::{WriteOp, WriteResult, write_op};
+use prost::Message;
+use rdb_proto::raft::{OriginEntry, OriginRun, WriteOp, WriteResult, write_op};
 use rdb_storage::Space;
 use rdb_types::{Mode, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,6 +50,13 @@ const RESERVE_CAP_DIVISOR: u64 = 10;
 const QUARTER: u64 = 4;
 /// Validity of another store's reported level. Stores poll each other every second.
 const FRESH: Duration = Duration::from_secs(5);
+
+/// A write that takes at most this much space is left to the reserve, whose file has this size by default.
+const SMALL_FOOTPRINT: u64 = 64 << 20;
+/// Any eventual write fits in this much free space, so none is decoded to measure it.
+const FITS_ANY_BYTES: u64 = 2 << 30;
+/// What a stored row takes beyond its key, subkey and value.
+const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// The disk space level of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,6 +178,8 @@ pub fn region_has_space(voters: &[Voter]) -> bool {
 pub struct DiskLevels {
     local: AtomicU8,
     stalled: AtomicBool,
+    /// Without the reserve file.
+    free_bytes: AtomicU64,
     others: Mutex<BTreeMap<StoreId, (Level, Instant)>>,
 }
 
@@ -176,6 +188,7 @@ impl Default for DiskLevels {
         DiskLevels {
             local: AtomicU8::new(Level::Normal as u8),
             stalled: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(u64::MAX),
             others: Mutex::default(),
         }
     }
@@ -198,9 +211,34 @@ impl DiskLevels {
     }
 
     /// Records the local disk's state.
-    pub fn set_own(&self, level: Level, stalled: bool) {
+    pub fn set_own(&self, level: Level, stalled: bool, space: Option<Space>) {
         self.local.store(level as u8, Ordering::Relaxed);
         self.stalled.store(stalled, Ordering::Relaxed);
+        self.free_bytes.store(space.map_or(u64::MAX, |it| it.free_bytes), Ordering::Relaxed);
+    }
+
+    /// Whether a client's eventual write fits on the local disk.
+    pub fn fits_write(&self, op: &WriteOp) -> bool {
+        self.fits(|| {
+            let collections = op.collections().unwrap_or_default();
+            footprint(op.encoded_len(), collections.iter().map(|it| (it.key.len(), it.rows.len())))
+        })
+    }
+
+    /// Whether each entry from another replica fits on the local disk.
+    pub fn fits_runs(&self, runs: &[OriginRun]) -> bool {
+        runs.iter().flat_map(|run| &run.entries).all(|encoded| {
+            self.fits(|| {
+                let entry = OriginEntry::decode(encoded.clone()).unwrap_or_default();
+                footprint(encoded.len(), [(entry.key.len(), entry.elements.len())])
+            })
+        })
+    }
+
+    fn fits(&self, footprint: impl FnOnce() -> u64) -> bool {
+        let free = self.free_bytes.load(Ordering::Relaxed);
+        // The write queue holds two of the largest writes, and the measurement shows neither yet.
+        free >= FITS_ANY_BYTES || footprint() <= SMALL_FOOTPRINT.max(free / 2)
     }
 
     /// Records the level that another store reported.
@@ -220,6 +258,13 @@ impl DiskLevels {
         let known = self.others.lock().get(&store).copied();
         known.filter(|(_, at)| at.elapsed() < FRESH).map_or(Level::Normal, |(level, _)| level)
     }
+}
+
+/// The space that an eventual write of `bytes` takes at first. It is in the origin log and in the data, and both are in the
+/// journal and in a table. `rows` has the length of each collection's key, which its rows repeat, and their number.
+fn footprint(bytes: usize, rows: impl IntoIterator<Item = (usize, usize)>) -> u64 {
+    let rows: usize = rows.into_iter().map(|(key, count)| count * (key + ROW_OVERHEAD_BYTES)).sum();
+    2 * (2 * bytes + rows) as u64
 }
 
 /// Why writes are rejected for lack of disk space.
@@ -242,6 +287,14 @@ impl NoSpace {
          store resumes automatically; until then, write to another store. Space held by logs \
          returns within seconds, so a retry may be enough";
         NoSpace::new(region, &[me], &why, next, false)
+    }
+
+    /// This store lacks the space for one large eventual write.
+    pub fn too_large(me: StoreId, region: RegionId) -> NoSpace {
+        let why = format!(
+            "the disk of store {me} is too full for this write, which needs eight times its size in free space"
+        );
+        NoSpace::new(region, &[me], &why, "Divide the write, or free space on that disk", false)
     }
 
     /// This store cannot write even deletes.
@@ -291,7 +344,7 @@ impl NoSpace {
 }
 
 /// Whether a write adds data. Deletes do not count, although a logged one briefly takes a little space.
-fn grows(op: &WriteOp) -> bool {
+pub fn grows(op: &WriteOp) -> bool {
     match op.kind() {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
         write_op::Kind::Delete | write_op::Kind::CasDelete | write_op::Kind::Clear => false,
@@ -324,7 +377,17 @@ pub struct WriteFilter {
 impl WriteFilter {
     /// Removes the rejected writes, and returns the rest to be written.
     pub fn new(ops: Vec<WriteOp>, no_space: NoSpace) -> (WriteFilter, Vec<WriteOp>) {
-        let refused: Vec<bool> = ops.iter().map(|op| no_space.deletes || grows(op)).collect();
+        let deletes = no_space.deletes;
+        WriteFilter::rejecting(ops, no_space, |op| deletes || grows(op))
+    }
+
+    /// Like [`WriteFilter::new`], for the writes that `is_rejected` selects.
+    pub fn rejecting(
+        ops: Vec<WriteOp>,
+        no_space: NoSpace,
+        is_rejected: impl Fn(&WriteOp) -> bool,
+    ) -> (WriteFilter, Vec<WriteOp>) {
+        let refused: Vec<bool> = ops.iter().map(is_rejected).collect();
         let taken = ops
             .into_iter()
             .zip(&refused)

@@ -9,7 +9,7 @@ use super::Peer;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};
 use rdb_raft::{LogRetention, RetentionInputs};
 use rdb_region::leaders;
-use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, region_has_space};
+use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, grows, region_has_space};
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, Reason, StoreId};
 use std::pin::pin;
@@ -55,16 +55,27 @@ impl Peer {
         self.wake();
         self.eventual.await_sweep(&ops, deadline).await;
         self.pass_fences(&ops, deadline).await;
-        let no_space = match self.disk_levels.local() {
-            _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),
-            Level::Normal => {
+        let (disk, me, region) = (&self.disk_levels, self.me, self.id());
+        let is_too_large = |op: &WriteOp| !disk.fits_write(op);
+        let (write_filter, admitted) = match disk.local() {
+            _ if disk.stalled() => {
+                WriteFilter::new(ops, NoSpace::stalled(me, region).of_eventual())
+            }
+            Level::Normal if !ops.iter().any(is_too_large) => {
                 // Only this store could answer a retry, so the reason is one that ends the call.
                 let write = pin!(self.eventual.write(ops, deadline));
                 return self.unless_interrupted(Reason::DeadlineExceeded, write).await;
             }
-            Level::AlmostFull | Level::Full => NoSpace::here(self.me, self.id()),
+            level => {
+                let is_low = level != Level::Normal;
+                let no_space = match is_low && ops.iter().any(grows) {
+                    true => NoSpace::here(me, region),
+                    false => NoSpace::too_large(me, region),
+                };
+                let is_rejected = |op: &WriteOp| is_low && grows(op) || is_too_large(op);
+                WriteFilter::rejecting(ops, no_space.of_eventual(), is_rejected)
+            }
         };
-        let (write_filter, admitted) = WriteFilter::new(ops, no_space.of_eventual());
         let written = match admitted.is_empty() {
             true => Vec::new(),
             false => self.eventual.write(admitted, deadline).await?,
@@ -181,7 +192,10 @@ impl Peer {
             peer_request::Body::Append(append) => {
                 level == Level::Full && append.accepting_data && !append.entries.is_empty()
             }
-            peer_request::Body::PushOrigins(push) => level == Level::Full && push.accepting_data,
+            peer_request::Body::PushOrigins(push) => {
+                level == Level::Full && push.accepting_data
+                    || !self.disk_levels.fits_runs(&push.runs)
+            }
             // Installing a snapshot needs twice the region's size.
             peer_request::Body::SnapshotChunk(_) if level != Level::Normal => {
                 self.inbound.give_up_snapshot();
@@ -192,6 +206,9 @@ impl Peer {
         };
         is_rejected.then(|| {
             let why = match level {
+                Level::Normal if matches!(request, peer_request::Body::PushOrigins(_)) => {
+                    "a large write does not fit on it until space is freed"
+                }
                 Level::Normal => {
                     "a snapshot did not fit on it; the transfer is retried after a few minutes"
                 }

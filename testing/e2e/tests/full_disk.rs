@@ -4,6 +4,7 @@
 //! The full-disk tests are skipped with a message if no small file system can be mounted.
 
 mod churn;
+mod large;
 
 use rdb_client::NamespaceOptions;
 use rdb_e2e::calls::{CallError, Plain};

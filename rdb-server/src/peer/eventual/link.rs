@@ -144,6 +144,9 @@ async fn fetch(shared: Arc<Shared>, from: StoreId, runs: Vec<(Epoch, Run)>) -> C
                 break;
             };
             let runs = vec![OriginRun { namespace_id, epoch, origin, entries }];
+            if !shared.core.disk_levels.fits_runs(&runs) {
+                break;
+            }
             let merged =
                 shared.do_job(|reply| Job::Push { from, runs, reply, _permit: None }).await;
             let applied = shared.durable_state(run.namespace).vector.get(run.origin);
@@ -249,6 +252,12 @@ impl Link {
         match &reply {
             Ok(_) => self.window.answered(size.bytes()),
             Err(_) => self.window.failed(size.bytes()),
+        }
+        if let Err(TransportError::Refused(error)) = &reply
+            && error.reason == rdb_types::Reason::NoSpace
+            && self.backoff == BACKOFF.0
+        {
+            tracing::warn!(%error, "a replica accepts no eventual writes");
         }
         if let Ok(peer_response::Body::PushOrigins(reply)) = reply {
             for part in &reply.vectors {

@@ -1,0 +1,41 @@
+//! One eventual write can be larger than the reserve, so it must fit on the disk of its origin and of each replica.
+
+use super::*;
+use rdb_e2e::resp::{self, Resp};
+
+/// Writes 40 MiB to one hash, and returns the reply to `EXEC`.
+async fn write_large(resp: &mut Resp) -> String {
+    assert_eq!(resp.run("MULTI").await, "+OK");
+    for field in 0..40 {
+        let (name, value) = (field.to_string(), Rng::new(field).bytes(1 << 20));
+        assert_eq!(resp.call(&[&b"HSET"[..], b"h", name.as_bytes(), &value]).await, "+QUEUED");
+    }
+    resp.run("EXEC").await
+}
+
+#[test]
+fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
+    on_a_small_disk(640, async |disk| {
+        let filler = Filler::take(&disk, 560 << 20);
+        let args =
+            ["--reserve", RESERVE, "--namespace-mode", "cart=eventual", "--resp-db", "0=cart"];
+        let mut cluster = Cluster::prepare(2, &args);
+        cluster.node_mut(0).set_data_dir(disk.join("store-1"));
+        let ports = resp::add_ports(&mut cluster);
+        cluster.restart_all(&[0, 1]).await;
+        let mut small = Resp::connect(ports[0].addr()).await;
+        let mut large = Resp::connect(ports[1].addr()).await;
+
+        let reply = write_large(&mut small).await;
+        assert!(reply.starts_with("-NOSPACE") && reply.contains("Divide the write"), "{reply}");
+        assert!(write_large(&mut large).await.starts_with("[:1"));
+        cluster.says(1, "a large write does not fit").await;
+        small.expect(&[("HLEN h", ":0"), ("SET k v", "+OK"), ("DEL k", ":1")]).await;
+
+        filler.give_back();
+        eventually(RECOVERY_TIMEOUT, "the write arrives", async || {
+            ensure(small.run("HLEN h").await == ":40", "it is missing")
+        })
+        .await;
+    });
+}
