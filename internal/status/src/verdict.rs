@@ -337,7 +337,7 @@ impl Verdict {
                 .push(format!("store {id} at {address} is corrupt ({why}): {advice}"));
         }
         // The store is running, and the reason has the remedy.
-        if why.contains("(wire version ") {
+        if is_of_another_release(why) {
             return self
                 .degraded
                 .push(format!("store {id} at {address} runs another release: {why}"));
@@ -573,6 +573,11 @@ fn why_unreachable(store: &StoreSummary) -> &str {
         "" => "no answer",
         error => error.strip_prefix(&known).unwrap_or(error),
     }
+}
+
+/// Whether a store is unreachable because it runs another release. Either release may have written the reason.
+pub fn is_of_another_release(why: &str) -> bool {
+    why.contains("wire version") || why.contains("runs a new release")
 }
 
 /// Quotes a client's text for a command that an operator may paste.

@@ -7,7 +7,7 @@
 //! nothing, because a restarted store often reaches nobody at first.
 
 use rdb_proto::WIRE_VERSION;
-use rdb_proto::raft::{JoinReply, Upgrading};
+use rdb_proto::raft::{BootstrapConfig, JoinReply, Upgrading};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What runs at a member's address.
@@ -17,7 +17,7 @@ pub(crate) enum Seen {
     Pending,
     /// Nothing that belongs to this cluster responds.
     Nothing,
-    /// A store of another wire version.
+    /// A store of another wire version, which may belong to this cluster.
     OtherVersion,
     /// The member with this id, which waits too.
     Waiting(u32),
@@ -28,21 +28,21 @@ pub(crate) enum Seen {
 impl Seen {
     /// Interprets the reply to a probe.
     pub(crate) fn of(reply: &JoinReply, cluster_id: &str) -> Seen {
+        // After a recovery, this store must go ahead to learn that it is no member.
+        let is_ours = |it: &BootstrapConfig| {
+            it.cluster_id == cluster_id
+                || it.recoveries.iter().any(|it| it.from_cluster_id == cluster_id)
+        };
         match reply {
             JoinReply { candidate: Some(_), .. } => Seen::Nothing,
+            JoinReply { bootstrap: Some(it), .. } if !is_ours(it) => Seen::Nothing,
             JoinReply { wire_version, .. } if *wire_version != WIRE_VERSION => Seen::OtherVersion,
             JoinReply { upgrading: Some(Upgrading { cluster_id: theirs, store_id }), .. }
                 if theirs == cluster_id =>
             {
                 Seen::Waiting(*store_id)
             }
-            // After a recovery, this store must go ahead to learn that it is no member.
-            JoinReply { bootstrap: Some(it), .. }
-                if it.cluster_id == cluster_id
-                    || it.recoveries.iter().any(|it| it.from_cluster_id == cluster_id) =>
-            {
-                Seen::Upgraded
-            }
+            JoinReply { bootstrap: Some(_), .. } => Seen::Upgraded,
             _ => Seen::Nothing,
         }
     }
@@ -94,7 +94,7 @@ pub(crate) fn obstacle(
 mod tests {
     use super::Seen::*;
     use super::*;
-    use rdb_proto::raft::{BootstrapConfig, Recovery};
+    use rdb_proto::raft::Recovery;
 
     #[test]
     fn a_store_goes_ahead_only_with_a_majority_and_without_an_older_member() {
@@ -135,6 +135,8 @@ mod tests {
         };
         for (reply, expected) in [
             (JoinReply::default(), OtherVersion),
+            (JoinReply { wire_version: 0, ..member("ours", "") }, OtherVersion),
+            (JoinReply { wire_version: 0, ..member("original", "") }, Nothing),
             (member("ours", ""), Upgraded),
             (member("recovered", "ours"), Upgraded),
             (member("other", ""), Nothing),

@@ -88,9 +88,16 @@ struct Stranger(watch::Receiver<Progress>);
 
 impl Handshake for Stranger {
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
+        let Progress { dialled_at, upgrading, upgraded_member, .. } = self.0.borrow().clone();
         // A probe does not count on a member at this address.
         if hello.to_store != 0 {
-            *self.0.borrow().dialled_at.lock() = Some(Instant::now());
+            *dialled_at.lock() = Some(Instant::now());
+        }
+        // This store may know no current address of the caller.
+        if hello.wire_version == WIRE_VERSION
+            && upgrading.is_some_and(|it| it.cluster_id == hello.cluster_id)
+        {
+            upgraded_member.notify_one();
         }
         // After a transient error, the caller would not try the member's other addresses.
         Err(Error { reason: Reason::Refused, ..not_ready(&self.0) })

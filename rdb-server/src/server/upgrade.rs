@@ -1,6 +1,6 @@
 //! Holds a store back from a data directory of an earlier release, for as long as [`crate::cluster::upgrade`] decides.
 //!
-//! Invariant: no file of the directory changes here.
+//! Invariant: no file of the directory changes here, except its lock.
 
 use super::{StartError, waiting};
 use crate::cluster::upgrade::{Obstacle, Seen, obstacle};
@@ -37,6 +37,8 @@ pub(super) async fn wait_for_cluster(
     if addresses.is_empty() {
         return Ok(());
     }
+    // Offline commands must not run meanwhile, and LOCK must name this process.
+    let _locked = DataDir::open(path, me)?;
     let upgrading = Upgrading { cluster_id: cluster_id.to_string(), store_id: me };
     // This is no news for the operator yet.
     progress.send_if_modified(|it| {
@@ -45,7 +47,11 @@ pub(super) async fn wait_for_cluster(
         false
     });
     let wait = async |send| {
-        probe_until_clear(&send, &upgrading, &addresses, &voters, progress).await;
+        let upgraded_member = progress.borrow().upgraded_member.clone();
+        tokio::select! {
+            () = probe_until_clear(&send, &upgrading, &addresses, &voters, progress) => {}
+            () = upgraded_member.notified() => {}
+        }
         Ok(())
     };
     waiting::serve(config, ports, progress, wait).await?;
@@ -75,13 +81,17 @@ fn members(config: &Config) -> Result<(BTreeSet<String>, BTreeSet<u32>), StartEr
             "this cluster was created with the test flag --bootstrap-split, which no longer exists: take a backup with the previous release, and restore it into a new cluster".to_owned(),
         ));
     }
-    let members = decode(roster).map_or(bootstrap.members, |it: Roster| it.members);
+    let (me, roster) = (config.store.id, decode::<Roster>(roster));
+    // A store that knows of its removal has nobody to wait for. The start then fails with that reason.
+    if roster.iter().flat_map(|it| &it.removed).any(|it| it.store_id == u32::from(me)) {
+        return Ok(Default::default());
+    }
+    let members = roster.map_or(bootstrap.members, |it| it.members);
     let membership = decode(meta).and_then(|it: RegionRow| it.membership?.membership);
     let voters = match membership.and_then(|it| it.configs.into_iter().next_back()) {
         Some(voters) => voters.store_ids.into_iter().filter_map(|id| id.try_into().ok()).collect(),
         None => members.iter().map(|it| it.store_id).collect(),
     };
-    let me = config.store.id;
     let known = members.into_iter().filter(|it| it.store_id != u32::from(me)).map(|it| it.address);
     let peers = config.cluster.peers.iter().filter(|(id, _)| **id != me).map(|(_, it)| it);
     Ok((known.chain(peers.chain(&config.cluster.join).cloned()).collect(), voters))
@@ -103,12 +113,16 @@ async fn probe_until_clear(
         if !is_first {
             sleep(ROUND_INTERVAL).await;
         }
-        let request =
-            JoinRequest { probe: true, wire_version: WIRE_VERSION, ..JoinRequest::default() };
-        match timeout(PROBE_TIMEOUT, send(address, request)).await {
-            Ok(Ok(reply)) => Seen::of(&reply, &me.cluster_id),
-            _ => Seen::Nothing,
+        let ask = async |wire_version| {
+            let request = JoinRequest { probe: true, wire_version, ..JoinRequest::default() };
+            timeout(PROBE_TIMEOUT, send(address, request)).await.ok()?.ok()
+        };
+        let Some(mut reply) = ask(WIRE_VERSION).await else { return Seen::Nothing };
+        // A store names its cluster only in reply to its own version.
+        if reply.wire_version != WIRE_VERSION {
+            reply = ask(reply.wire_version.max(1)).await.unwrap_or(reply);
         }
+        Seen::of(&reply, &me.cluster_id)
     };
     let mut answers = stream::SelectAll::new();
     for address in addresses {

@@ -18,7 +18,7 @@ use rdb_storage::{Engine, StorageError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -40,6 +40,8 @@ pub struct Progress {
     pub candidate: Option<Candidate>,
     /// The answer to probes while it waits for the upgrade of its cluster.
     pub upgrading: Option<Upgrading>,
+    /// Notified when a member of that cluster, which has gone ahead, dials this store. The gRPC port does that.
+    pub upgraded_member: Arc<Notify>,
     /// The reason why it waits.
     pub why: String,
     /// When a member of some cluster last dialled this store. The gRPC port sets it.

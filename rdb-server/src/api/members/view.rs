@@ -154,6 +154,14 @@ impl View {
     }
 
     pub(super) fn removal(&self, store: StoreId, accept_missing: bool) -> Result<Leave, Error> {
+        // It would never learn of its removal, and keep acknowledging eventual writes.
+        if let Some(Err(why)) = self.statuses.get(&store)
+            && rdb_status::verdict::is_of_another_release(why)
+        {
+            return Err(refused(format!(
+                "store {store} is running, with another release: upgrade it, or stop it before you remove it"
+            )));
+        }
         self.check_quorum_without(store)?;
         let mut missing = self.blockers(store);
         if !accept_missing && !missing.is_empty() {
@@ -259,9 +267,10 @@ impl View {
             MemberState::Joining if status.is_some_and(|it| it.snapshot_lacks_space) => {
                 pending.insert(0, "it waits for disk space".to_owned())
             }
-            MemberState::Joining if pending.is_empty() => {
-                pending.push("it is catching up".to_owned())
-            }
+            MemberState::Joining if pending.is_empty() => pending.push(match status {
+                Some(_) => "it is catching up".to_owned(),
+                None => format!("store {store} does not respond"),
+            }),
             MemberState::Leaving if pending.is_empty() => {
                 pending.push("the removal is being recorded".to_owned())
             }

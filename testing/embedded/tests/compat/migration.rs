@@ -61,7 +61,9 @@ pub(crate) fn has_format(path: &Path, version: u32) -> bool {
 
 /// The contents of every file under a directory.
 pub(crate) fn files_of(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    if !path.is_dir() {
+    if path.file_name().is_some_and(|it| it == "LOCK") {
+        return BTreeMap::new();
+    } else if !path.is_dir() {
         return [(path.to_owned(), fs::read(path).unwrap())].into();
     }
     fs::read_dir(path).unwrap().flat_map(|entry| files_of(&entry.unwrap().path())).collect()

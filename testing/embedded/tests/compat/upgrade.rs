@@ -12,6 +12,7 @@ use rdb_e2e::load::{Workload, background};
 use rdb_e2e::process::server;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::node::Node;
+use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -185,7 +186,9 @@ async fn a_store_that_was_down_is_refused_and_named_until_it_is_upgraded() {
             old.put("logs", "late", "v", PutOptions::default()).await.map_err(|it| it.to_string())
         })
         .await;
-        cluster.cli_says(0, &["status"], "so it is refused: upgrade it\n").await;
+        cluster.cli_says(0, &["status"], "runs another release").await;
+        let (code, output) = released_cli(cluster, "member remove 3 --accept-missing --yes").await;
+        assert!(code == Some(1) && output.contains("stop it before you remove it"), "{output}");
         assert!(!new.get("logs", "late", ReadOptions::stale()).await.unwrap().found);
         upgrade(cluster, &[2]).await;
         crate::compat::fixture::all_read(&[new], "logs", "late", Some("v")).await;
@@ -210,6 +213,7 @@ async fn a_rolling_restart_harms_nothing_says_what_to_do_and_can_be_undone() {
             "{}",
             probe.body
         );
+        assert!(rdb_storage::DataDir::open(&path, 1).is_err(), "the directory is not locked");
         strong.more(30).await;
         let (code, output) = released_cli(cluster, "member can-stop 2").await;
         assert_ne!(code, Some(0), "{output}");
@@ -235,6 +239,29 @@ async fn a_rolling_restart_harms_nothing_says_what_to_do_and_can_be_undone() {
     cluster.launch(0);
     cluster.says(0, "format version 6").await;
     assert!(has_format(&path, 6));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn stores_upgrade_at_new_addresses_and_ignore_another_cluster_at_the_old() {
+    let mut cluster = with_logs(3).await;
+    cluster.kill_all(&[0, 1, 2]);
+    let mut other = Cluster::prepare(1, &[]);
+    other.node_mut(0).set_addrs(cluster.addr(1), cluster.http_addr(1));
+    other.node_mut(0).remove_flag("--peer");
+    other.node_mut(0).set_program(&released("rdb-server"));
+    other.restart(0).await;
+
+    // The first store is given no new address, so only the others can tell it that they have gone ahead.
+    let ports = [(); 3].map(|()| [Port::take().unwrap(), Port::take().unwrap()]);
+    for (node, [grpc, http]) in cluster.nodes.iter_mut().zip(&ports) {
+        node.set_addrs(grpc.addr(), http.addr());
+        node.remove_flag("--peer");
+        node.set_flag("--join", &ports[0][0].addr().to_string());
+        node.set_program(server());
+    }
+    cluster.restart_all(&[0, 1, 2]).await;
+    cli(&cluster, &["-n logs put k v", "put k v"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
