@@ -11,15 +11,21 @@ use rdb_region::replicas;
 use rdb_region::sharding::check_range_end;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::request_id::STORE_TIME_MS;
-use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
+use rdb_types::{NamespaceId, Reason, RegionId, RequestId, StoreId};
 
 impl Regions {
     /// The error for a namespace without an open replica on this store.
     pub(crate) fn missing(&self, row: &NamespaceRow) -> Error {
-        match self.manager.tables().cluster {
-            Some(_) => Error::moved(self.region_of(row)),
-            None => Error::joining().outcome(Outcome::NotApplied),
+        match self.is_starting() {
+            true => Error::joining().outcome(Outcome::NotApplied),
+            false => Error::moved(self.region_of(row)),
         }
+    }
+
+    /// Whether the store has yet to open its data. It forwards nothing then: it cannot tell which stores are down, and a
+    /// request would hang at one although its own replica is about to serve.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.manager.peer(RegionId::FIRST_DATA).is_none() || self.manager.tables().cluster.is_none()
     }
 
     /// This store's replica of a namespace's region, if it serves.

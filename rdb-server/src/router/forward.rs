@@ -100,11 +100,10 @@ impl Router {
             return true;
         }
         let state = self.affinities.state(row);
-        self.regions.serving(row).is_ok_and(|it| {
-            // Only a forwarded request carries the epoch. The replica checks the row itself.
-            let is_outdated = state.epoch > 0 && it.is_outdated(row, state.epoch);
-            !is_outdated && (it.is_strong(row) || state.store == self.me)
-        })
+        let Ok(region) = self.regions.serving(row) else { return self.regions.is_starting() };
+        // Only a forwarded request carries the epoch. The replica checks the row itself.
+        let is_outdated = state.epoch > 0 && region.is_outdated(row, state.epoch);
+        !is_outdated && (region.is_strong(row) || state.store == self.me)
     }
 
     /// How often this store has turned to another replica of a namespace.

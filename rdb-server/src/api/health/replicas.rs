@@ -1,6 +1,6 @@
 //! How replicas count toward readiness and the health of namespaces. One region's outage must not take its stores out of service.
 //!
-//! A store is unready if it is cut off from all data, if its metadata lags, or if a replica is corrupt or held back by a full disk.
+//! A store is unready if it is cut off or behind in all data, if its metadata lags, or if a replica is corrupt or held back by a full disk.
 //! After a start it also waits for its replicas to catch up and to vote, so that an operator does not stop the next voter too early.
 
 use super::{Check, Health, Note};
@@ -30,6 +30,7 @@ impl Health {
         let (me, has_caught_up) =
             (self.store.context().me, self.has_caught_up.load(Ordering::Relaxed));
         let (mut corrupt, mut behind, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lagging = Vec::new();
         let (mut has_healthy, is_disk_full) = (false, self.store.context().disk_levels.is_paused());
         let can_forward = tables.plans.keys().any(|id| tables.role(*id, me).is_none());
         for region in self.regions.all() {
@@ -47,7 +48,12 @@ impl Health {
                 cut_off.push(text);
             } else if id == RegionId::META || ((!has_caught_up || is_disk_full) && stays()) {
                 behind.push(text);
+            } else {
+                lagging.push(text);
             }
+        }
+        if !has_healthy {
+            behind.append(&mut lagging);
         }
         if !has_caught_up && self.started.elapsed() < OPENING_TIMEOUT {
             let voting =

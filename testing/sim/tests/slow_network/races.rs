@@ -84,6 +84,31 @@ async fn a_waiter_wakes_after_its_store_has_restarted() {
     assert_eq!(reply, Ok(vec![Reply::bulks(["new".into(), "2".into()])]));
 }
 
+/// A store forwarded requests before it had opened its own replica, and they hung at stores that were cut off.
+#[tokio::test(start_paused = true)]
+async fn a_store_that_starts_alone_forwards_nothing() {
+    let mut cluster = Cluster::start_with(1, 3, 1, |config| {
+        let cart = config.namespaces.get_mut(CART.0).unwrap();
+        cart.max_unreplicated = Some(Duration::from_secs(1));
+    })
+    .await;
+    cluster.disconnect(&[(0, 2), (1, 2)]).await;
+    // This write makes the store reject all later ones.
+    cluster.put(2, CART.0, "k").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    cluster.stores[2].crash(&cluster.network, &Trace::new(false), None).await;
+    cluster.launch(2);
+    let cluster = &cluster;
+    let put = |after_ms: u64| async move {
+        sleep(Duration::from_millis(after_ms)).await;
+        let began = Instant::now();
+        let result = cluster.put(2, CART.0, "k").await.map_err(|it| it.error.reason);
+        let is_prompt = began.elapsed() < Duration::from_secs(1);
+        assert!(is_prompt && result == Err(Reason::NotReady), "{after_ms}: {result:?}");
+    };
+    futures::future::join_all((1..100).map(|it| put(it * 10))).await;
+}
+
 /// While any store was leaving, the waiters of all stores got the errors that they should have outlasted.
 #[tokio::test(start_paused = true)]
 async fn waiters_outlast_a_split_while_another_store_leaves() {
@@ -383,7 +408,7 @@ async fn wait_follows_a_namespace_into_its_own_region() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_that_names_no_shard_needs_no_quorum() {
+async fn a_token_of_another_namespace_or_cluster_needs_no_quorum() {
     let cluster = Cluster::start(1, 3, 1).await;
     cluster.disconnect(&[(0, 2), (1, 2)]).await;
     let process = cluster.stores[2].process().unwrap();
@@ -391,7 +416,7 @@ async fn a_token_that_names_no_shard_needs_no_quorum() {
     for (issuer, region, expected) in
         [(own, DATA, None), (ClusterTag::of("other"), RegionId(9), Some(Reason::InvalidArgument))]
     {
-        let token = SessionToken::new(region, NamespaceId(99), Epoch(1)).issued_by(issuer);
+        let token = SessionToken::new(region, NamespaceId(1), Epoch(1)).issued_by(issuer);
         let read = ReadOptions { session: token.encode(), ..Default::default() };
         let request =
             GetRequest { namespace: CART.0.to_owned(), key: "k".into(), read: Some(read) };
