@@ -95,14 +95,14 @@ fn cluster_id_is_set_once() {
 }
 
 #[test]
-fn raising_the_format_does_not_hide_that_the_directory_was_emptied() {
+fn an_update_does_not_hide_that_the_directory_was_emptied() {
     let parent = used();
     let data = DataDir::open(parent.path(), 1).expect("its own");
     let file = parent.path().join("STORE");
     fs::remove_file(&file).expect("it can be removed");
-    data.mark_initialised().expect_err("STORE is gone");
+    data.set_cluster_id(Uuid::new_v4()).expect_err("STORE is gone");
     assert!(!file.exists());
-    assert!(!data.identity().initialised);
+    assert_eq!(data.identity().cluster_id, None);
 }
 
 #[test]

@@ -58,7 +58,7 @@ struct ShardWatch {
 }
 
 enum Replica {
-    Local(LocalWatch),
+    Local(Box<LocalWatch>),
     Remote(Box<Answer>),
 }
 
@@ -170,7 +170,7 @@ impl ShardWatch {
         let here = |_| router.watch_here(&row, &spec, deadline).map_err(elsewhere);
         let replica =
             match router.read_anywhere((&row, None), here, || request_of(&spec), deadline).await? {
-                Served::Here(local) => Replica::Local(local),
+                Served::Here(local) => Replica::Local(Box::new(local)),
                 Served::There(answer) => Replica::Remote(answer.into()),
             };
         let replica_changes = Some(router.replica_changes(&row));

@@ -74,7 +74,7 @@ async fn corrupt_read_is_reported_and_ends_leadership() {
     let ready = http::get(cluster.http_addr(0), "/readyz").await.unwrap();
     assert_eq!(ready.status, 503);
     assert!(
-        ready.body.contains("[-] region 2: its data on this disk is corrupt"),
+        ready.body.contains("[-] data: region 2: its data on this disk is corrupt"),
         "{}",
         ready.body
     );

@@ -100,7 +100,7 @@ fn a_random_key_can_be_any_of_many() {
 #[test]
 fn input_past_a_limit_is_refused_and_changes_nothing() {
     let (memory, megabyte) = (&mut Memory::default(), "x".repeat(1 << 20));
-    for field in 0..16 {
+    for field in 0..64 {
         assert_eq!(run(memory, &format!("HSET h {field} {megabyte}")), true.into());
     }
     run(memory, &format!("MSET a {megabyte} b {}", &megabyte[..65]));
@@ -118,15 +118,15 @@ fn input_past_a_limit_is_refused_and_changes_nothing() {
         assert_error(run(memory, command), complaint);
     }
     assert_eq!(strings(run(memory, "KEYS *")), ["a", "b", "h"]);
-    assert_eq!(run(memory, "HLEN h"), Reply::Integer(16));
+    assert_eq!(run(memory, "HLEN h"), Reply::Integer(64));
     assert_eq!(strings(run(memory, "GET b")), [&megabyte[..65]]);
     let usage = run(memory, "MEMORY USAGE h");
-    assert!(matches!(usage, Reply::Integer(bytes) if bytes >> 20 == 16), "{usage:?}");
+    assert!(matches!(usage, Reply::Integer(bytes) if bytes >> 20 == 64), "{usage:?}");
 }
 
 #[test]
 fn a_copy_leaves_out_trimmed_items() {
-    let (memory, item) = (&mut Memory::default(), "x".repeat(1 << 17));
+    let (memory, item) = (&mut Memory::default(), "x".repeat(1 << 19));
     for _ in 0..130 {
         run(memory, &format!("RPUSH l {item}"));
     }

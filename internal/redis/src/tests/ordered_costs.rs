@@ -308,7 +308,7 @@ fn an_element_over_the_size_limit_is_refused_with_nothing_applied() {
 
 #[test]
 fn a_result_that_exceeds_a_commit_is_refused_without_reading_all_of_it() {
-    // Each row counts its key, so about 240 rows under this one fill a commit.
+    // Each row counts its key, so about 1,020 rows under this one fill a commit.
     let to = "t".repeat(1 << 16);
     let mut store = Counting::filled("ZADD", 2000);
     store.reply(&format!("SADD s{}", String::from_iter((0..2000).map(|it| format!(" {it}")))));
@@ -318,14 +318,14 @@ fn a_result_that_exceeds_a_commit_is_refused_without_reading_all_of_it() {
         ("SUNIONSTORE TO s missing", 0),
         ("ZUNIONSTORE TO 2 k s", 0),
         ("ZRANGESTORE TO k 0 -1", 0),
-        ("SDIFFSTORE TO s missing", 250),
-        ("ZINTERSTORE TO 2 k s", 250),
+        ("SDIFFSTORE TO s missing", 1030),
+        ("ZINTERSTORE TO 2 k s", 1030),
     ] {
         let (reply, _, changes) = store.attempt(&command.replace(" TO", &format!(" {to}")));
-        assert!(reply.unwrap_err().to_string().contains("15 MiB"), "{command}");
+        assert!(reply.unwrap_err().to_string().contains("64 MiB"), "{command}");
         assert!(store.cost.take().reads <= most_reads && changes.writes.is_empty(), "{command}");
     }
-    assert_eq!(store.reply(&format!("ZRANGESTORE {to} k 0 118")), Reply::Integer(119));
+    assert_eq!(store.reply(&format!("ZRANGESTORE {to} k 0 510")), Reply::Integer(511));
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl MetaState {
     /// The regions that hold a namespace with all its shards, in key order.
     pub fn regions_of(&self, row: &NamespaceRow) -> Vec<RegionId> {
         match row.shard {
-            Some(_) => self.shards_of(row).map(|shard| own_region(shard)).collect(),
+            Some(_) => self.shards_of(row).map(own_region).collect(),
             None => vec![own_region(row)],
         }
     }

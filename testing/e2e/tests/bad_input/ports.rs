@@ -173,7 +173,7 @@ async fn health_reflection_probes_and_metrics_answer() {
     assert_eq!((ready.status, ready.body.as_str()), (200, "ready\n"));
     let verbose = http::get(port, "/readyz?verbose").await.unwrap();
     assert_eq!(verbose.status, 200);
-    for check in ["[+] cluster: ok", "[+] tables: ok", "[+] region 1: ok", "[+] region 2: ok"] {
+    for check in ["[+] cluster: ok", "[+] tables: ok", "[+] quorum: ok", "[+] replicas: ok (2"] {
         assert!(verbose.body.contains(check), "{check} in {}", verbose.body);
     }
     let metrics = http::get(port, "/metrics").await.unwrap();

@@ -3,7 +3,6 @@
 use super::real_stores::{endpoints, json, start};
 use super::terminal::Terminal;
 use super::{run, run_with_input};
-use serde_json::Value;
 use std::process::Command;
 
 /// Checks that a command fails with every input that is not a terminal.

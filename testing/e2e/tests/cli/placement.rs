@@ -56,7 +56,7 @@ fn stores(region: &Value) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn placement_is_enabled_used_and_watched() {
+async fn placement_is_configured_used_and_watched() {
     let mut cluster = prepare(ZONES.len(), &[]);
     for (store, zone) in ZONES.iter().enumerate() {
         cluster.node_mut(store).set_flag("--zone", zone);
@@ -94,11 +94,7 @@ async fn shard_a_namespace(cluster: &Cluster) {
         1,
         "is not sharded: see `flaredb ns update big --sharded --dry-run`",
     );
-    cli.expect(
-        "ns update big --sharded --dry-run",
-        0,
-        "sessions across regions need an rdb-client newer than 0.2.0",
-    );
+    cli.expect("ns update big --sharded --dry-run", 0, "sessions across regions need rdb-client");
     let both = TxnRequest::of([TxnOp::get("a"), TxnOp::get("z")]);
     client.txn("big", both, Default::default()).await.unwrap();
     cli.expect("ns update big --sharded --dry-run -o table", 1, "on several key groups  1");

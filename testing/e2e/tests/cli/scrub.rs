@@ -135,14 +135,6 @@ async fn deep_verify_names_an_unreachable_store_and_an_unknown_namespace() {
     assert!(ran.err.contains("store 3 was not scrubbed"), "{}", ran.err);
 }
 
-#[test]
-fn deep_verify_asks_to_upgrade_a_store_without_the_service() {
-    let store = super::fixtures::Store::start();
-    let ran = run(&store.address, &["verify", "default", "--deep"]);
-    assert_eq!(ran.code, 4, "{}", ran.err);
-    assert!(ran.err.contains("upgrade"), "{}", ran.err);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_background_scrub_finds_a_flipped_bit_without_any_read() {
     let cluster = start(1, &["--scrub-interval", "200ms"]).await;

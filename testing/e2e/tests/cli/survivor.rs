@@ -2,7 +2,7 @@
 
 use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, records, start};
 use super::{run, run_with_input};
-use rdb_proto::backup::{CreateRequest, block::Kind};
+use rdb_proto::backup::CreateRequest;
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::json;
@@ -57,9 +57,8 @@ async fn a_stale_backup_saves_the_local_shards_and_names_the_gaps() {
     // Release 0.3.0 would take a part of a namespace for the whole.
     let old =
         CreateRequest { stale: true, max_format: 2, accepts_absent: true, namespaces: vec![] };
-    let mut blocks = client(&cluster).on_endpoint(0).start_backup(old).await.unwrap();
-    let first = blocks.next().await.unwrap().unwrap().kind;
-    assert!(matches!(first, Some(Kind::Header(it)) if it.absent_namespaces == ["other", "big"]));
+    let error = client(&cluster).on_endpoint(0).start_backup(old).await.unwrap_err();
+    assert!(error.message.contains("upgrade flaredb"), "{error}");
 
     let export = ["export", "-n", "big", "--stale"];
     assert_eq!(run(&at, &[&export[..], &["--timeout", "1s"]].concat()).code, 4);

@@ -14,7 +14,6 @@ use rdb_proto::{convert, raft};
 use rdb_testkit::http;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::{Atomics, Mode, Reason};
-use std::time::Duration;
 use tonic::Code;
 
 async fn add(client: &Client, by: i64) -> i64 {
@@ -97,17 +96,9 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
 
     let error = client.lock(NAME, "job", LockOptions::default()).await.unwrap_err();
     assert_eq!(error.reason, Some(Reason::WrongMode));
-    // The acquisition and the renewal of rdb-client 0.2.0.
-    let (owner, ttl) = ("0b6f3a52-8c1d-4e7a-9f20-5d3c1b7e6a94", Some(Duration::from_secs(15)));
-    let acquire = |value: &'static str| {
-        TxnRequest::when([Compare::exists("job", false)], [TxnOp::put("job", value, ttl)])
-    };
-    let renew = TxnRequest::when([Compare::value("job", owner)], [TxnOp::set_expiry("job", ttl)]);
-    for request in [acquire(owner), renew] {
-        let error = client.txn(NAME, request, WriteOptions::default()).await.unwrap_err();
-        assert_eq!(error.reason, Some(Reason::WrongMode));
-    }
-    assert!(client.txn(NAME, acquire("ada"), WriteOptions::default()).await.unwrap().succeeded);
+    let acquire =
+        TxnRequest::when([Compare::exists("job", false)], [TxnOp::put("job", "ada", None)]);
+    assert!(client.txn(NAME, acquire, WriteOptions::default()).await.unwrap().succeeded);
 }
 
 /// A client that takes the namespace for strong retries on any store, so it must hear of the switch first.

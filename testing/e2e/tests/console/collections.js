@@ -60,6 +60,7 @@ async function editElements(page) {
   await link(list, "stream").click();
   await remove("ada");
   await gives("XLEN stream", ":0");
+  await sees(panel, /Elements\s+0/);
   await button(panel, "Delete key").click();
   await button(dialog, "Delete").click();
   await sees(panel, /does not exist/);

@@ -121,7 +121,7 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         ("store --audit-file good.conf", "is a .conf file"),
         ("store --tls-ciphers good.conf", "is a .conf file"),
         ("store '--masterauth ' good.conf", "is a .conf file"),
-        ("echo 'auth.requirepass = hunter2' >a.toml; store --config a.toml", "text needs quotes"),
+        ("echo 'auth.requirepass = hunter2' >a.toml; store --config a.toml", "must be quoted"),
         ("store --bind 127.0.0.1 good.conf", "must be addresses"),
         (
             "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --check-config",

@@ -56,7 +56,7 @@ async fn the_level_changes_at_run_time_and_a_reload_restores_the_configured_one(
         ensure(now.level == "info", now.level)
     })
     .await;
-    configured("warn,rdb_server::store=debug");
+    configured("warn,rdb_server::reload=debug");
     cluster.node(0).signal("HUP").unwrap();
     eventually(LONG_TIMEOUT, "a reload takes up a changed level", async || {
         let now = set(&cluster, "").await.map_err(|status| status.to_string())?;

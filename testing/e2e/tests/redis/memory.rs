@@ -38,11 +38,10 @@ async fn assert_fits(redis: &Redis) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_10_mb_fit_in_1_gib() {
-    // An eventual commit has 15 MiB, and a member counts twice.
-    for (database, bytes) in [("0", 10_000_000), ("1", 7_000_000)] {
+    for database in ["0", "1"] {
         let Some(redis) = start_in_1_gib(TIMEOUTS).await else { return };
         let mut resp = redis.select(0, database).await;
-        let members = ["d", "b", "a", "c"].map(|last| "x".repeat(bytes) + last);
+        let members = ["d", "b", "a", "c"].map(|last| "x".repeat(10_000_000) + last);
         for member in &members {
             assert_eq!(resp.call(&["ZADD", "z", "0", member]).await, ":1");
         }

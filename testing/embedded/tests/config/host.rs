@@ -97,15 +97,14 @@ fn data_at_the_literal_path_is_never_abandoned() {
     let stores = &["/cwd/data", "/cwd/~/data", "/cwd/$HOME", "/both/data"];
     for written in ["data", "~/data", "$HOME"] {
         let file = format!("store.data_dir = {written:?}");
-        let (loaded, _) = load(stores, "--config /etc/f.toml", &file).unwrap();
-        assert_eq!(loaded.config.store.data_dir, Path::new("/cwd").join(written));
-        assert!(loaded.warnings[0].contains("absolute path"), "{loaded:?}");
+        let error = load(stores, "--config /etc/f.toml", &file).unwrap_err().to_string();
+        assert!(error.contains(&format!("/cwd/{written}, which holds data")), "{error}");
     }
     let file = "store.data_dir = 'data'";
     let (same, _) = load(stores, "--config /cwd/f.toml", file).unwrap();
     assert_eq!(same.warnings, [""; 0]);
     let error = load(stores, "--config /both/f.toml", file).unwrap_err();
-    assert!(error.to_string().contains("both /cwd/data and /both/data"), "{error}");
+    assert!(error.to_string().contains("/cwd/data, which holds data"), "{error}");
 }
 
 #[test]

@@ -134,7 +134,7 @@ async fn a_survivor_that_missed_a_removal_quarantines_its_writes() {
 
     // Now stores 1 and 2 are both needed.
     let rejection = remove(&client, 1, true).await.unwrap_err().message;
-    assert!(rejection.contains("would lose its quorum"), "{rejection}");
+    assert!(rejection.contains("would have no quorum"), "{rejection}");
 
     cluster.mesh().heal();
     eventually(START, "the write is quarantined", async || {

@@ -66,23 +66,22 @@ async fn check_config_finds_what_would_stop_a_start() {
 }
 
 #[test]
-fn a_relative_data_dir_follows_its_file_unless_the_working_directory_has_the_data() {
+fn a_relative_data_dir_follows_its_file_and_stops_if_the_working_directory_has_the_data() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [etc, cwd] = dirs.each_ref().map(|dir| dir.path().canonicalize().unwrap());
     let file = etc.join("flaredb.toml");
     fs::write(&file, "[store]\ndata_dir = './data'\n").unwrap();
-    let assert_uses = |dir: &Path| {
-        let mut command = clean(server());
-        command.current_dir(&cwd).arg("--print-config").arg("--config");
-        let output = command.arg(&file).output().unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        let line = printed.lines().find(|line| line.starts_with("data_dir")).unwrap();
-        assert!(line.contains(&format!("{:?}", dir.join("data"))), "{line}");
-        assert!(line.ends_with("flaredb.toml:2"), "{line}");
-    };
-    assert_uses(&etc);
+    let mut command = clean(server());
+    command.current_dir(&cwd).arg("--print-config").arg("--config").arg(&file);
+    let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let line = printed.lines().find(|line| line.starts_with("data_dir")).unwrap();
+    assert!(line.contains(&format!("{:?}", etc.join("data"))), "{line}");
+    assert!(line.ends_with("flaredb.toml:2"), "{line}");
+
     rdb_storage::DataDir::open(&cwd.join("data"), 1).unwrap();
-    assert_uses(&cwd);
+    let output = command.output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && error.contains("write the absolute path"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -87,6 +87,8 @@ impl Map {
             CreateNamespaceCommand { name: NAME.to_owned(), replicas, ..Default::default() };
         tables.create_namespace(&create).unwrap();
         assert_eq!(plan(&tables).id, PARENT.0);
+        // The model starts once the region is founded.
+        tables.plans.values_mut().for_each(|plan| plan.founders.clear());
         Map { versions: Arc::new(vec![Arc::new(tables)]), commands: Arc::default(), hash: 0 }
     }
 

@@ -176,5 +176,5 @@ fn a_removal_that_relies_on_an_aborted_seal_is_caught() {
 #[test]
 fn a_drain_without_the_leaving_store_is_caught() {
     let model = with(&[LIVE], eventual(&[], 3, PARTITION));
-    caught(Rule::LeaverTakesPart, model);
+    caught(Rule::LeaverTakesPart, learner(model));
 }
