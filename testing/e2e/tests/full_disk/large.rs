@@ -1,17 +1,15 @@
 //! One eventual write can be larger than the reserve, so it must fit on the disk of its origin and of each replica.
 
 use super::*;
+use rdb_client::{Atomics, PolicyChange};
 use rdb_e2e::resp::{self, Resp};
 
-/// Writes 40 MiB to one hash, and returns the reply to `EXEC`.
-async fn write_large(resp: &mut Resp) -> String {
-    assert_eq!(resp.run("MULTI").await, "+OK");
-    for field in 0..40 {
-        let (name, value) = (field.to_string(), Rng::new(field).bytes(1 << 20));
-        assert_eq!(resp.call(&[&b"HSET"[..], b"h", name.as_bytes(), &value]).await, "+QUEUED");
-    }
-    resp.run("EXEC").await
-}
+/// Writes 40 MiB to one hash.
+const WRITE: [&str; 3] = [
+    "EVAL",
+    "for i = 1, 40 do redis.call('HSET', 'h', i, string.rep('x', 2^20)) end return 1",
+    "0",
+];
 
 #[test]
 fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
@@ -23,12 +21,21 @@ fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
         cluster.node_mut(0).set_data_dir(disk.join("store-1"));
         let ports = resp::add_ports(&mut cluster);
         cluster.restart_all(&[0, 1]).await;
+        let atomics = PolicyChange::default().with_atomics(Atomics::Local);
+        cluster.client().change_policies("cart", atomics).await.unwrap();
         let mut small = Resp::connect(ports[0].addr()).await;
         let mut large = Resp::connect(ports[1].addr()).await;
 
-        let reply = write_large(&mut small).await;
+        for resp in [&mut small, &mut large] {
+            eventually(RECOVERY_TIMEOUT, "scripts run", async || {
+                let reply = resp.call(&["EVAL", "return redis.call('INCR', 'n')", "0"]).await;
+                ensure(reply.starts_with(':'), reply)
+            })
+            .await;
+        }
+        let reply = small.call(&WRITE).await;
         assert!(reply.starts_with("-NOSPACE") && reply.contains("Divide the write"), "{reply}");
-        assert!(write_large(&mut large).await.starts_with("[:1"));
+        assert_eq!(large.call(&WRITE).await, ":1");
         cluster.says(1, "a large write does not fit").await;
         small.expect(&[("HLEN h", ":0"), ("SET k v", "+OK"), ("DEL k", ":1")]).await;
 

@@ -15,7 +15,7 @@ impl Cluster {
         self.stores[store].process().unwrap().core.clone()
     }
 
-    fn lists_as_strong(&self, store: usize, name: &str) -> bool {
+    pub(super) fn lists_as_strong(&self, store: usize, name: &str) -> bool {
         self.core(store).namespaces().tables().namespace(name).unwrap().mode
             == mode_to_wire(Mode::Strong)
     }

@@ -40,55 +40,37 @@ impl Cluster {
     }
 }
 
-/// A store that had missed a switch forwarded a write as a strong one, and restarted. Its own replica then took the retry
+/// A store that had missed a switch forwarded a write as a strong one, and restarted. Another replica then took the retry
 /// for a new eventual write.
 #[tokio::test(start_paused = true)]
 async fn a_write_is_applied_once_if_its_store_missed_a_switch_and_restarts() {
-    let mut applied_before_crash = 0;
-    for uptime_ms in [4, 6, 8, 16, 64, 256] {
-        let began = Instant::now();
-        let (mut cluster, holders, _) = Cluster::with_placed(Mode::Strong).await;
-        let (victim, trace) = (holders[2], Trace::new(false));
-        cluster.stores[victim].crash(&cluster.network, &trace, None).await;
-        sleep(Duration::from_secs(2)).await;
-        let (name, mode) = (PLACED.to_owned(), mode_to_wire(Mode::Eventual));
-        let target = SetTarget { name, mode, ..SetTarget::default() };
-        cluster.core(holders[0]).namespaces().set_target(target, deadline()).await.unwrap();
-        sleep(Duration::from_secs(2)).await;
-        // The write must not reach the victim's replica before the retry does.
-        for other in &holders[..2] {
-            cluster.network.clog(cluster.stores[*other].id, Lane::Origins, Duration::from_secs(60));
-        }
-
-        let id = request_id(began, 100);
-        cluster.launch(victim);
-        let first = async {
-            while cluster.put_once(victim, "k", &id).await.is_err() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        let _ = tokio::time::timeout(Duration::from_millis(uptime_ms), first).await;
-        cluster.stores[victim].crash(&cluster.network, &trace, Some(0)).await;
-        sleep(Duration::from_secs(1)).await;
-
-        let mut version = 0;
-        for other in &holders[..2] {
-            version = version.max(cluster.version_at(*other).await);
-        }
-        if version != 0 {
-            applied_before_crash += 1;
-            cluster.launch(victim);
-            sleep(Duration::from_secs(2)).await;
-            match cluster.put_once(victim, "k", &id).await {
-                Ok(retry) => assert_eq!(retry.version, version, "after {uptime_ms} ms"),
-                Err(it) => assert_eq!(it.error.reason, Reason::RequestIdExpired),
-            }
-        }
-        for store in &mut cluster.stores {
-            store.crash(&cluster.network, &trace, None).await;
-        }
+    let began = Instant::now();
+    let (mut cluster, holders, victim) = Cluster::with_placed(Mode::Strong).await;
+    let (trace, long) = (Trace::new(false), Duration::from_secs(60));
+    cluster.stores[victim].crash(&cluster.network, &trace, None).await;
+    sleep(Duration::from_secs(2)).await;
+    let (name, mode) = (PLACED.to_owned(), mode_to_wire(Mode::Eventual));
+    let target = SetTarget { name, mode, ..SetTarget::default() };
+    cluster.core(holders[0]).namespaces().set_target(target, deadline()).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    // The victim must not learn of the switch, and the write must stay on one replica.
+    for holder in &holders {
+        cluster.network.clog(cluster.stores[*holder].id, Lane::Append, long);
+        cluster.network.clog(cluster.stores[*holder].id, Lane::Origins, long);
     }
-    assert!(applied_before_crash > 0, "no write reached another replica before the crash");
+    cluster.launch(victim);
+    sleep(Duration::from_secs(4)).await;
+    assert!(cluster.lists_as_strong(victim, PLACED));
+
+    let id = request_id(began, 100);
+    let first = cluster.put_once(victim, "k", &id).await.unwrap();
+    let served_by = first.receipt.unwrap().store_id as usize - 1;
+    cluster.stores[victim].crash(&cluster.network, &trace, Some(0)).await;
+    cluster.disconnect(&[(victim, served_by)]).await;
+    cluster.launch(victim);
+    sleep(Duration::from_secs(6)).await;
+    let retry = cluster.put_once(victim, "k", &id).await;
+    assert_eq!(retry.map_err(|it| it.error.reason), Err(Reason::RequestIdExpired));
 }
 
 /// A replica with a hung disk reported a write as timed out. A handover took that for an answer, so the new replica applied
