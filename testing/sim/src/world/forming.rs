@@ -267,13 +267,15 @@ impl Host {
             .map_or(Ok(()), |why| Err(format!("{} stopped: {why}", self.store.address)))
     }
 
-    /// The directories that vote in every region, as this store sees them, unless a change is in progress.
+    /// The directories that may vote, as this store sees them, once every region has them all, and as many votes as it takes.
     fn voters(&self) -> Option<BTreeSet<String>> {
         let core = &self.store.process()?.core;
         let (tables, peers) = (core.namespaces().tables(), core.manager().peers());
         let voters = tables.voters();
+        let votes = voters.len().min(tables.max_voters());
+        let mut members = peers.iter().map(|peer| peer.cell().with(Summary::members));
         let is_settled = tables.stores.values().all(|row| row.state() == MemberState::Up)
-            && peers.iter().all(|peer| peer.cell().with(Summary::members).voters == voters);
+            && members.all(|it| it.all == voters && it.voters.len() == votes);
         let uuid = |id| Some(tables.member(id).ok()?.member.clone()?.store_uuid);
         voters.iter().copied().map(uuid).collect::<Option<_>>().filter(|_| is_settled)
     }
