@@ -275,7 +275,11 @@ impl Host {
         let votes = voters.len().min(tables.max_voters());
         let mut members = peers.iter().map(|peer| peer.cell().with(Summary::members));
         let is_settled = tables.stores.values().all(|row| row.state() == MemberState::Up)
-            && members.all(|it| it.all == voters && it.voters.len() == votes);
+            && members.all(|it| {
+                it.all.is_superset(&voters)
+                    && it.voters.is_subset(&voters)
+                    && it.voters.len() == votes
+            });
         let uuid = |id| Some(tables.member(id).ok()?.member.clone()?.store_uuid);
         voters.iter().copied().map(uuid).collect::<Option<_>>().filter(|_| is_settled)
     }
