@@ -76,7 +76,8 @@ class Release:
         self.check([1, 2, 3])
         self.upgrade_until_the_last_pod_waits()
         selector = f"app.kubernetes.io/instance={NAME},app.kubernetes.io/component=store"
-        assert f"kubectl delete pod --selector {selector}" in (CHART / "../../../docs/operate/kubernetes.md").read_text()
+        manual = (CHART / "../../../docs/operate/kubernetes.md").read_text()
+        assert f"kubectl delete pod --selector {selector}" in manual
         self.api.call("DELETE", f"{CORE}/pods?labelSelector={selector}")
         self.check([1, 2, 3])
         assert {it["spec"]["containers"][0]["image"] for it in self.pods()} == {"flaredb:next"}

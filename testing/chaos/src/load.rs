@@ -26,7 +26,7 @@ impl Deref for Load {
 }
 
 impl Load {
-    /// Like [`Workload::on`].
+    /// Starts gRPC clients of these endpoints.
     pub fn on(endpoints: &[String], options: WorkloadOptions) -> Result<Load, Error> {
         let clients = workload::clients(endpoints, &options)?.into_iter();
         Ok(Load::start(clients.map(|grpc| Slot::new(grpc, None)).collect(), options))
