@@ -82,10 +82,9 @@ impl MetaState {
         if replicas as usize <= stores {
             return Ok(());
         }
-        let text = format!(
+        Err(refused(format!(
             "{replicas} replicas need as many voting stores, but the cluster has {stores}: add stores, or use `all`"
-        );
-        Err(Error::invalid("replicas", text).with("limit", stores).outcome(Outcome::NotApplied))
+        )))
     }
 
     /// Checks that every namespace can keep its replicas if a store no longer votes.

@@ -74,14 +74,14 @@ async fn enable(cluster: &Cluster) {
     assert_eq!(cli.json("region list -n default")[0]["stores"], json!([1, 2, 3, 4]));
     cli.expect("ns create bank --replicas 0", 2, "expected all, or a number");
     cli.expect("ns update default --replicas 3 --ttl 1h --dry-run", 2, "cannot be used with");
-    cli.expect("cluster enable-placement --default-replicas 5", 2, "the cluster has 4");
+    cli.expect("cluster enable-placement --default-replicas 5", 1, "the cluster has 4");
     cli.expect("cluster enable-placement --dry-run", 0, "nothing was changed");
     assert_eq!(cli.json("status")["placement"]["default_replicas"], "all");
 
     assert_eq!(cli.json("cluster enable-placement --yes")["default_replicas"], 3);
     assert_eq!(cli.json("status")["placement"]["default_replicas"], 3);
     assert_eq!(cli.json("member list")[2]["zone"], "c");
-    cli.expect("ns create bank --replicas 5", 2, "5 replicas need as many voting stores");
+    cli.expect("ns create bank --replicas 5", 1, "5 replicas need as many voting stores");
     cli.expect("region list -n bank", 3, "bank");
 }
 
