@@ -133,7 +133,7 @@ impl raft::NamespaceRow {
 }
 
 /// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics`,
-/// `reads`, `protect` and the bounds only if `new` has them, because older clients do not know those fields.
+/// `reads`, `protect` and the bounds only if `new` has them, so that a caller who names no field cannot weaken them by omission.
 ///
 /// # Errors
 /// Returns the first name that is not a policy.

@@ -317,7 +317,7 @@ impl Namespaces {
     /// Changes the map of regions. The change is in the local metadata when this returns.
     ///
     /// # Errors
-    /// The change is impossible, a store is too old for it, or the meta region has no quorum.
+    /// The change is impossible, or the meta region has no quorum.
     pub async fn change_placement(
         &self,
         change: raft::change_placement::Change,
@@ -444,7 +444,7 @@ impl Namespaces {
             .namespace(&name)
             .filter(|row| name != NamespaceName::DEFAULT && !row.is_protected());
         if let Some(row) = deletable.filter(|row| is_rolling_back(row)) {
-            // The rollback may wait for a region that is lost, and every release rejects a deletion until it has ended. If the
+            // The rollback may wait for a region that is lost, and apply rejects a deletion until it has ended. If the
             // deletion then fails, the regions still follow the row's target, and serve nothing until they have.
             let (namespace_id, attempt) = (row.id, row.attempt);
             let end = raft::SettleTarget { namespace_id, attempt, ..Default::default() };

@@ -465,12 +465,9 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { Ok(peer_response::Body::SyncEvents(reply)) });
         }
         if let peer_request::Body::LogLevel(body) = &request {
-            let mut reply = raft::LogLevelReply::default();
-            match self.reloader.set_log_level(&body.level) {
-                Ok(levels) => (reply.before, reply.level) = levels,
-                Err(error) => reply.error = Some(error.to_wire()),
-            }
-            return Box::pin(async move { Ok(peer_response::Body::LogLevel(reply)) });
+            let levels = self.reloader.set_log_level(&body.level);
+            let reply = levels.map(|(before, level)| raft::LogLevelReply { before, level });
+            return Box::pin(async move { reply.map(peer_response::Body::LogLevel) });
         }
         if let peer_request::Body::RunJobs(_)
         | peer_request::Body::SyncWaiters(_)

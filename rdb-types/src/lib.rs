@@ -42,8 +42,6 @@ pub use request_id::RequestId;
 pub use session::{ClusterTag, SessionToken};
 pub use sharding::{ShardSet, Sharding};
 pub use skipped::Skipped;
-/// Another name for [`mod@timestamp`], for compatibility.
-pub use timestamp as stamp;
-pub use timestamp::{HybridClock, Stamp, Timestamp};
+pub use timestamp::{HybridClock, Timestamp};
 pub use vector::{Dot, VersionVector};
 pub use watch_token::{WatchCursor, WatchToken};

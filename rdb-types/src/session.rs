@@ -16,8 +16,8 @@
 //! last 10      optional: cluster tag u64, zero u16
 //! ```
 //!
-//! Integers are big endian. The cluster tag has the shape of an empty period, which release 0.1.0
-//! reads and ignores. A token without a tag is accepted by any cluster.
+//! Integers are big endian. The cluster tag has the shape of an empty period.
+//! A token without a tag is accepted by any cluster.
 //!
 //! Strong writes and mode switches go through the region's Raft log and are never lost. One epoch
 //! and one revision describe them, and a join takes the maximum of each.

@@ -27,9 +27,6 @@ const MAX_TICK: u64 = u64::MAX >> STORE_BITS;
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
-/// Another name for [`Timestamp`], for compatibility.
-pub use Timestamp as Stamp;
-
 impl Timestamp {
     /// The absent timestamp, which is smaller than all others.
     pub const ZERO: Timestamp = Timestamp(0);

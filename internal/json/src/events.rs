@@ -48,17 +48,11 @@ pub struct ClusterEvent {
 pub struct MissingStore {
     store_id: u32,
     error: String,
-    /// It runs a release that keeps no events.
-    unsupported: bool,
 }
 
 impl From<events::ListEventsResponse> for ClusterEvents {
     fn from(it: events::ListEventsResponse) -> ClusterEvents {
-        let missing = |events::MissingStore { store_id, error, unsupported }| MissingStore {
-            store_id,
-            error,
-            unsupported,
-        };
+        let missing = |events::MissingStore { store_id, error }| MissingStore { store_id, error };
         ClusterEvents {
             events: it.events.into_iter().map(ClusterEvent::from).collect(),
             omitted: it.omitted,

@@ -25,7 +25,7 @@ pub mod txn;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rdb_proto::kv::Mode as WireMode;
-use rdb_proto::{convert, raft};
+use rdb_status::text::{mode as mode_name, state as state_name};
 use serde::de::value::MapAccessDeserializer;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -80,20 +80,6 @@ pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),
-    }
-}
-
-/// The name of a mode, or `unspecified` if it is unset or known only to a newer store.
-pub fn mode_name(wire: i32) -> &'static str {
-    convert::mode(wire).map_or("unspecified", |mode| mode.as_str())
-}
-
-fn state_name(wire: i32) -> &'static str {
-    match raft::State::try_from(wire) {
-        Ok(raft::State::Stable) => "stable",
-        Ok(raft::State::Switching) => "switching",
-        Ok(raft::State::Sealing) => "sealing",
-        Ok(raft::State::Unspecified) | Err(_) => "unspecified",
     }
 }
 

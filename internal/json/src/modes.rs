@@ -133,7 +133,6 @@ pub struct Plan {
     clock_skew_us: Digits,
     stops_working: Vec<String>,
     starts_working: Vec<String>,
-    /// Null if the store is too old to report it.
     usage: Option<Usage>,
 }
 
@@ -161,8 +160,6 @@ pub struct Usage {
     impacts: Vec<Impact>,
     shortest_window_ms: Digits,
     longest_window_ms: Digits,
-    /// Stores whose release does not count operations.
-    outdated_stores: Vec<u32>,
     /// Stores that served too many namespaces to count everything.
     incomplete_stores: Vec<u32>,
     /// The caller lacks the grant monitor, so only its own token is named.
@@ -177,7 +174,6 @@ impl From<raft::Usage> for Usage {
             impacts: it.impacts.into_iter().map(Impact::from).collect(),
             shortest_window_ms: it.shortest_window_ms.into(),
             longest_window_ms: it.longest_window_ms.into(),
-            outdated_stores: it.outdated_stores,
             incomplete_stores: it.incomplete_stores,
             tokens_hidden: it.tokens_hidden,
             coverage: it.coverage,

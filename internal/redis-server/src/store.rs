@@ -355,7 +355,7 @@ pub trait Operations {
     /// The other stores that have been heard from lately, by id.
     fn other_stores(&self) -> Vec<StoreId>;
 
-    /// Calls [`crate::Redis::serve_caches`] on another store. Returns `None` if it fails or is too old.
+    /// Calls [`crate::Redis::serve_caches`] on another store. Returns `None` if it fails.
     fn share_caches(
         &self,
         store: StoreId,

@@ -9,7 +9,7 @@ use crate::meta::{MetaState, Rows, not_initialised, spread};
 use crate::sharding::Bounds;
 use rdb_proto::raft::change_member::Add;
 use rdb_proto::raft::change_placement::Enable;
-use rdb_proto::raft::{BootstrapConfig, RegisterStore, WriteOp};
+use rdb_proto::raft::{BootstrapConfig, RegisterStore, SetQuotaCommand, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::BTreeSet;
@@ -27,6 +27,11 @@ pub(crate) fn starts_without_map(bootstrap: &BootstrapConfig) -> bool {
 /// The bounds that a shard checks a write against, unless those are all of its own. Releases up to 0.4.0 checked neither its start nor listings.
 pub(crate) fn looser_bounds(bounds: &Bounds, op: &WriteOp) -> Option<Bounds> {
     (!op.checks_start).then(|| Bounds { start: Default::default(), ..bounds.clone() })
+}
+
+/// Whether a quota applies although it makes a protected namespace evict.
+pub(crate) fn ignores_protection(command: &SetQuotaCommand) -> bool {
+    !command.respects_protection
 }
 
 impl MetaState {

@@ -25,7 +25,7 @@ pub(crate) fn key_prefix(key: &[u8]) -> &[u8] {
     &key[..key.len().min(KEY_PREFIX_BYTES)]
 }
 
-/// The fingerprint of a write that a seal may have kept or quarantined. Older releases reject its retry as a reused id.
+/// The fingerprint of a write that a seal may have kept or quarantined.
 pub(crate) const IN_DOUBT: u64 = u64::MAX;
 
 /// Whether a lookup has found a write that a seal may have kept or quarantined.
@@ -106,7 +106,7 @@ pub(crate) fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow,
 }
 
 impl IdentifiedWrite<'_> {
-    /// Whether a stored fingerprint is this write's. One from before wire minor 8 includes the default TTL.
+    /// Whether a stored fingerprint is this write's. One that release 0.3.0 or older stored includes the default TTL.
     fn matches(&self, stored: u64) -> bool {
         stored == self.fingerprint
             || self.op.is_some_and(|op| stored == fingerprint_with(op, op.ttl_ms))

@@ -76,7 +76,7 @@ impl Level {
         self as u32
     }
 
-    /// Decodes a level. Unknown levels from newer builds count as `Full`.
+    /// Decodes a level. An unknown one counts as `Full`.
     pub fn from_wire(level: u32) -> Level {
         match level {
             0 => Level::Normal,

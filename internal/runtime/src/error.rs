@@ -297,8 +297,7 @@ impl Error {
         raft::WriteResult { outcome: Some(raft::write_result::Outcome::Error(self.to_wire())) }
     }
 
-    /// Decodes another store's error. An unknown reason from a newer build becomes `NOT_READY`, with its message
-    /// intact.
+    /// Decodes another store's error. An unknown reason becomes `NOT_READY`, with its message intact.
     pub fn from_wire(wire: raft::PeerError) -> Error {
         let raft::PeerError { reason, message, mut metadata } = wire;
         let reason = reason.parse().unwrap_or(Reason::NotReady);

@@ -1,6 +1,6 @@
 //! Formats sizes, durations, times and modes.
 
-use rdb_proto::{convert, kv};
+use rdb_proto::{convert, raft};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A size in binary units.
@@ -47,10 +47,16 @@ pub fn utc(unix_ms: u64) -> String {
 
 /// The name of a mode.
 pub fn mode(wire: i32) -> &'static str {
-    match (convert::mode(wire), kv::Mode::try_from(wire)) {
-        (Some(mode), _) => mode.as_str(),
-        (None, Ok(_)) => "unspecified",
-        (None, Err(_)) => "unknown to this build",
+    convert::mode(wire).map_or("unspecified", |mode| mode.as_str())
+}
+
+/// The name of a namespace's state in a mode switch.
+pub fn state(wire: i32) -> &'static str {
+    match raft::State::try_from(wire).unwrap_or_default() {
+        raft::State::Stable => "stable",
+        raft::State::Switching => "switching",
+        raft::State::Sealing => "sealing",
+        raft::State::Unspecified => "unspecified",
     }
 }
 

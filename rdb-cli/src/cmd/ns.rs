@@ -1,7 +1,6 @@
 //! `flaredb ns`: manages namespaces and their modes.
 //!
-//! The JSON is that of the HTTP API, except that a mode or state from a newer store is "unknown to
-//! this build" instead of "unspecified". Those fields are therefore set here.
+//! The JSON is that of the HTTP API.
 
 pub(super) mod replicas;
 mod set_mode;
@@ -18,7 +17,7 @@ use rdb_proto::{convert, raft};
 use rdb_region::eviction;
 use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
-use rdb_status::text::mode;
+use rdb_status::text::{mode, state};
 use rdb_types::keyspace::Classes;
 use rdb_types::sharding::SLOT_SHARDS;
 use rdb_types::{Atomics, Durability, Mode, Reads, Reason};
@@ -535,9 +534,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
         (1.., _) if namespace.missing_regions > 0 => format!("{count}+"),
         _ => count.to_string(),
     };
-    let mut json = json!(json::Namespace::from(namespace.clone()));
-    json["mode"] = mode(namespace.mode).into();
-    json["state"] = state(namespace.state).into();
+    let json = json!(json::Namespace::from(namespace.clone()));
     Item {
         row: vec![
             namespace.name.clone(),
@@ -582,31 +579,9 @@ fn show_modes(shared: &Shared, namespaces: Vec<raft::NamespaceMode>) -> Result<(
                     (false, given_up) => format!("none; {given_up}"),
                 },
             ],
-            json: modes_json(namespace),
+            json: json!(json::NamespaceMode::from(namespace.clone())),
             raw: format!("{}\t{}", namespace.namespace, mode(namespace.mode)).into_bytes(),
         })?;
     }
     out.end()
-}
-
-fn modes_json(namespace: &raft::NamespaceMode) -> Value {
-    let mut json = json!(json::NamespaceMode::from(namespace.clone()));
-    json["mode"] = mode(namespace.mode).into();
-    json["target"] = mode(namespace.target).into();
-    json["state"] = state(namespace.state).into();
-    for (at, store) in namespace.stores.iter().enumerate() {
-        json["stores"][at]["declared"] = mode(store.declared).into();
-        json["stores"][at]["applied"] = mode(store.applied).into();
-    }
-    json
-}
-
-fn state(wire: i32) -> &'static str {
-    match raft::State::try_from(wire) {
-        Ok(raft::State::Stable) => "stable",
-        Ok(raft::State::Switching) => "switching",
-        Ok(raft::State::Sealing) => "sealing",
-        Ok(raft::State::Unspecified) => "unspecified",
-        Err(_) => "unknown to this build",
-    }
 }

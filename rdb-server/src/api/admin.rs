@@ -303,16 +303,9 @@ impl AdminService {
         let request = raft::peer_request::Body::LogLevel(raft::LogLevelRequest { level });
         let transport = &self.store.context().transport;
         match transport.call(store, Lane::Control, RegionId(0), request, RELAY_TIMEOUT).await {
-            Ok(raft::peer_response::Body::LogLevel(reply)) => match reply.error {
-                Some(error) => Err(Error::from_wire(error)),
-                None => Ok((reply.before, reply.level)),
-            },
-            Ok(_) | Err(TransportError::Refused(_)) => {
-                let text = format!(
-                    "store {store} does not accept a relayed log level: connect to it directly, or upgrade it"
-                );
-                Err(Error::new(Reason::Unimplemented, text))
-            }
+            Ok(raft::peer_response::Body::LogLevel(reply)) => Ok((reply.before, reply.level)),
+            Ok(_) => Err(Error::new(Reason::NotReady, "unexpected response")),
+            Err(TransportError::Refused(error)) => Err(error),
             Err(error) => Err(Error::new(Reason::NotReady, error.to_string())),
         }
     }

@@ -372,6 +372,6 @@ fn stream_of<Page: Send + 'static>(pages: Pages<Page>) -> impl Stream<Item = Res
 }
 
 fn unknown_request() -> Error {
-    let text = "this store does not know that request; upgrade it";
+    let text = "this store does not know that request";
     Error::new(Reason::Unimplemented, text).outcome(Outcome::NotApplied)
 }

@@ -13,11 +13,11 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use rdb_proto::raft::{PollScrub, ScrubProgress, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
-use rdb_raft::transport::{Lane, TransportError};
+use rdb_raft::transport::Lane;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
-use rdb_types::{NamespaceId, Reason, StoreId};
+use rdb_types::{NamespaceId, StoreId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,12 +105,7 @@ impl ScrubService {
         match response {
             Ok(peer_response::Body::Scrub(progress)) => scrub.progress = Some(progress),
             Ok(_) => scrub.error = "unexpected response".to_owned(),
-            Err(error) => {
-                // A store rejects a peer request of an unknown kind as an invalid argument.
-                scrub.unsupported = matches!(&error, TransportError::Refused(error)
-                    if matches!(error.reason, Reason::InvalidArgument | Reason::Unimplemented));
-                scrub.error = error.to_string();
-            }
+            Err(error) => scrub.error = error.to_string(),
         }
         scrub
     }

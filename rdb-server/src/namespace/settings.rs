@@ -54,7 +54,7 @@ impl Namespaces {
             }
         }
         // Apply decides, but a change that it would reject should not reach the log.
-        let command = raft::SetQuotaCommand { respects_protection: true, ..request.into() };
+        let command = raft::SetQuotaCommand::from(request);
         self.tables().check_quota(&command)?;
         self.regions
             .require(RegionId::META)?

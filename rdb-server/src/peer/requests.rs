@@ -91,10 +91,9 @@ impl Peer {
                         outcome: outcome.encode_to_vec().into(),
                     }))
                 }
-                _ => Err(Error::new(
-                    Reason::Unimplemented,
-                    "this store does not know that request; upgrade it",
-                )),
+                _ => {
+                    Err(Error::new(Reason::Unimplemented, "this store does not know that request"))
+                }
             }
         })
     }

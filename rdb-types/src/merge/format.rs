@@ -4,7 +4,7 @@
 //! state       newest, assigned write, added write, kind u8, cleared_at u64, expiry timestamp u64, expiry u64,
 //!             expiry of the assigned value u64, assigned value, count u16, (origin u16, sequence u64)...,
 //!             count u16, increment..., and optionally an earlier change tag u64
-//! kind        with the top bit set, `deadline_set_at` u64 follows (wire version 1.9)
+//! kind        with the top bit set, `deadline_set_at` u64 follows
 //! write       timestamp u64, sequence u64
 //! value       0: none; 1: the same as the record's; 2, length u32, bytes
 //! increment   began u64, write, integer i128, float u64, basis u64, length u32, result

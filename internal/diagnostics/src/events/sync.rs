@@ -7,7 +7,7 @@ use futures::future::join_all;
 use rdb_proto::events::MissingStore;
 use rdb_proto::raft::{EventCursor, SyncEvents, SyncEventsReply, peer_request, peer_response};
 use rdb_raft::transport::{Lane, Transport, TransportError};
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{RegionId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,14 +41,7 @@ impl EventLog {
     ) -> Vec<MissingStore> {
         let pulls = stores.into_iter().map(async |store| {
             let error = self.pull_from(transport, store, deadline).await.err()?;
-            // A store rejects a request of an unknown kind as an invalid argument.
-            let unsupported = matches!(&error, TransportError::Refused(error)
-                if error.reason == Reason::InvalidArgument);
-            let error = match unsupported {
-                true => format!("store {store} runs a release that keeps no events"),
-                false => error.to_string(),
-            };
-            Some(MissingStore { store_id: store.get().into(), error, unsupported })
+            Some(MissingStore { store_id: store.get().into(), error: error.to_string() })
         });
         join_all(pulls).await.into_iter().flatten().collect()
     }

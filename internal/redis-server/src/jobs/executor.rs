@@ -198,7 +198,7 @@ impl Redis {
                 }
                 outcome_of(match Work::decode(from, shard, mode, job) {
                     Ok(work) => self.run_work(namespace, work).await,
-                    // A newer store may know more commands.
+                    // The sender runs it itself, and reports what is wrong with it.
                     Err(_) => (moved(Placement::Local, 0), Phases::default()),
                 })
             };

@@ -39,8 +39,6 @@ pub(super) enum Response {
     NotSent,
     /// It may have arrived.
     Lost,
-    /// The store does not know the request.
-    Rejected,
 }
 
 struct Queued {
@@ -82,7 +80,6 @@ pub(super) struct Link {
     changed: BTreeSet<Topic>,
     /// The start of the current run of failures.
     failed_since: Option<Instant>,
-    is_rejected: bool,
     /// The incarnation and sequence number of the other store's last request.
     received: Option<(u64, u64)>,
     /// Whether the table has a copy of that incarnation's counts, and its version, or 0 while it is incomplete.
@@ -105,9 +102,6 @@ impl Link {
         has_receivers: bool,
         now: Instant,
     ) -> u64 {
-        if self.is_rejected {
-            return 0;
-        }
         let message = relay::Message {
             namespace: namespace.to_owned(),
             id,
@@ -193,7 +187,6 @@ impl Link {
         let Some(InFlight { version, mut messages, .. }) = self.in_flight.take() else {
             return 0;
         };
-        self.is_rejected = response == Response::Rejected;
         if let Response::Acknowledged { wants_reset } = response {
             self.failed_since = None;
             match wants_reset {
@@ -209,9 +202,6 @@ impl Link {
                 self.queued_bytes += queued.size();
                 self.queue.push_front(queued);
             }
-        }
-        if self.is_rejected {
-            (self.queue, self.queued_bytes) = Default::default();
         }
         messages.iter().filter(|queued| queued.has_receivers).count() as u64 + self.trim(now)
     }
@@ -231,7 +221,6 @@ impl Link {
             _ => {}
         }
         self.received = Some((request.incarnation, request.sequence));
-        self.is_rejected = false;
         if request.reset || (self.has_copy() && request.version > 0) {
             self.copy_version = Some(request.version);
         }
@@ -270,9 +259,9 @@ impl Link {
             && self.in_flight.as_ref().is_none_or(|it| now < it.since + STALL_TIMEOUT)
     }
 
-    /// Whether the store supports pub/sub and was heard from recently, and since any failure.
+    /// Whether the store was heard from recently, and since any failure.
     pub(super) fn is_reachable(&self, contact_age: Option<Duration>, now: Instant) -> bool {
         let max_age = self.failed_since.map_or(MAX_CONTACT_AGE, |at| MAX_CONTACT_AGE.min(now - at));
-        !self.is_rejected && contact_age.is_some_and(|age| age < max_age)
+        contact_age.is_some_and(|age| age < max_age)
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the members are checked, and a store that is down or too old is tried again.
+/// How often the members are checked, and a store that is down is tried again.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Hub {
@@ -65,9 +65,7 @@ impl Hub {
                     Response::Acknowledged { wants_reset }
                 }
                 Err(TransportError::Unreachable { .. }) => Response::NotSent,
-                Err(TransportError::NoAnswer { .. }) => Response::Lost,
-                Err(TransportError::Refused(error)) if error.is_transient() => Response::Lost,
-                Ok(_) | Err(TransportError::Refused(_)) => Response::Rejected,
+                Ok(_) | Err(_) => Response::Lost,
             };
             let dropped = self.with_link(store, |link| link.finish(response, Instant::now()));
             self.lock().stats.dropped += dropped.unwrap_or(0);

@@ -13,7 +13,7 @@ use super::{MetaState, Rows, not_found, spread};
 use prost::Message;
 use rdb_proto::raft::change_placement::{Change, Removal, SetReplicas, SetVoters};
 use rdb_proto::raft::{self, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 

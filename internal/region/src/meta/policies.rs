@@ -57,7 +57,7 @@ impl MetaState {
     /// Changes the given limits of a namespace.
     pub(crate) fn set_quota(&mut self, command: &raft::SetQuotaCommand) -> Result<Rows, Error> {
         let row = with_quota(self.existing(&command.namespace)?, command);
-        self.change_policies(row, command.respects_protection)
+        self.change_policies(row, !crate::legacy::ignores_protection(command))
     }
 
     /// Fails if protection would reject the change now. A namespace that does not exist has none.

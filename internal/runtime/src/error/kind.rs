@@ -87,7 +87,7 @@ impl Kind {
         FORMS.iter().find(|form| form.kind == self)
     }
 
-    /// Removes a kind's marker from `metadata`. The marker of a newer build stays, and so reaches the client.
+    /// Removes a kind's marker from `metadata`.
     pub(super) fn take_from(metadata: &mut BTreeMap<String, String>) -> Option<Kind> {
         let form = FORMS.iter().find(|form| super::take(metadata, form.marker))?;
         Some(form.kind)

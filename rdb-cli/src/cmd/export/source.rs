@@ -1,7 +1,7 @@
 //! Reads the records of an export, a page at a time.
 //!
 //! A strong namespace is read with the `Export` call, whose one snapshot covers the elements of collections. A scan
-//! serves the other cases: it resumes in an eventual namespace, and every release has it.
+//! serves the other cases, because it resumes in an eventual namespace.
 
 use crate::exit::{self, Error};
 use crate::records::{Part, Record};

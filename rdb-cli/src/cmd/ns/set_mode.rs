@@ -397,9 +397,7 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
 }
 
 pub(super) fn usage_summary(usage: Option<&Usage>) -> String {
-    let Some(usage) = usage else {
-        return "unknown: this store's release does not count operations".to_owned();
-    };
+    let Some(usage) = usage else { return "0".to_owned() };
     let total = usage.impacts.iter().map(|impact| impact.count).fold(0, u64::saturating_add);
     format!("{total} in {}", usage.coverage)
 }

@@ -59,10 +59,7 @@ pub(super) async fn plan(shared: &Shared, client: &Client, name: &str) -> Result
     let mut out = Output::one(shared.output, &["NAME", "RECENT OPERATIONS THAT WOULD FAIL"]);
     let is_table = out.is_table();
     out.add(Item {
-        row: vec![
-            name.to_owned(),
-            plan.usage.as_ref().map_or("0".to_owned(), |it| usage_summary(Some(it))),
-        ],
+        row: vec![name.to_owned(), usage_summary(plan.usage.as_ref())],
         json: json!({
             "name": name,
             "was_sharded": plan.was_sharded,

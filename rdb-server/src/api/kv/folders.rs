@@ -154,12 +154,7 @@ impl KeyService {
         let folder = &Folder { end: shards::range(&shard).end, ..folder.clone() };
         let here = |at| async move { self.serve_folder(&at, folder.clone(), deadline).await };
         let remote = || Request::Folder(folder.clone());
-        let part: FolderPage =
-            self.router.read_anywhere((&shard, None), here, remote, deadline).await?.only().await?;
-        if folder.with_sizes && part.sizes.len() != part.entries.len() {
-            return Err(Error::new(Reason::NotReady, "a search needs this release on every store"));
-        }
-        Ok(part)
+        self.router.read_anywhere((&shard, None), here, remote, deadline).await?.only().await
     }
 
     /// Reads a page from this store's replica.

@@ -4,7 +4,7 @@
 
 use super::dry_run::TimedStatuses;
 use rdb_diagnostics::usage::Kind;
-use rdb_proto::raft::{Impact, Usage};
+use rdb_proto::raft::{Impact, StoreStatus, Usage};
 use rdb_request::access::Principal;
 use rdb_request::operation::Operation;
 use rdb_types::{Atomics, Mode};
@@ -55,12 +55,8 @@ fn sum(
     let (mut windows, mut unreachable) = (Vec::new(), Vec::new());
     for (store, (status, _)) in statuses {
         let store = u32::from(store.get());
-        let Ok(status) = status else {
+        let Ok(StoreStatus { usage: Some(counted), .. }) = status else {
             unreachable.push(store);
-            continue;
-        };
-        let Some(counted) = &status.usage else {
-            usage.outdated_stores.push(store);
             continue;
         };
         windows.push(counted.window_ms);
@@ -113,7 +109,7 @@ fn describe(kind: Kind) -> &'static str {
             "transactions, MULTI, scripts and atomic commands on several key groups"
         }
         Kind::CrossGroupWatch => "watches of several key groups from a revision",
-        Kind::Unspecified => "operations that only a newer store knows",
+        Kind::Unspecified => "other operations",
     }
 }
 
@@ -126,8 +122,6 @@ fn in_eventual(kind: Kind, atomics: Atomics) -> (&'static str, &'static str) {
         (Kind::Watch, _) => (WEAKENED, "lose exactly-once delivery"),
         (Kind::Write, _) => (WEAKENED, "the last write wins"),
         (Kind::ElementWrite, _) => (WEAKENED, "the last write of each element wins"),
-        (Kind::Unspecified, _) => (WEAKENED, "unknown: repeat the dry run on the newest store"),
-        (Kind::Multi, Atomics::Reject) => (WEAKENED, "not atomic"),
         (Kind::Increment, Atomics::Reject) => {
             (REJECTED, "rejected; with `--atomics local`, merged by addition")
         }
@@ -141,10 +135,10 @@ fn in_eventual(kind: Kind, atomics: Atomics) -> (&'static str, &'static str) {
         (Kind::Transaction, Atomics::Local) => {
             (WEAKENED, "atomic only on the receiving store, but locks are rejected")
         }
+        (Kind::Multi, _) | (_, Atomics::Local) => (WEAKENED, "atomic only on the receiving store"),
         (_, Atomics::Reject) => {
             (REJECTED, "rejected; with `--atomics local`, atomic only on the receiving store")
         }
-        (_, Atomics::Local) => (WEAKENED, "atomic only on the receiving store"),
     }
 }
 
@@ -160,7 +154,6 @@ fn coverage(usage: &Usage, unreachable: &[u32]) -> String {
     }];
     for (stores, why) in [
         (unreachable, "did not answer"),
-        (&usage.outdated_stores[..], "runs a release that does not count operations"),
         (&usage.incomplete_stores[..], "served too many namespaces to count everything"),
     ] {
         parts.extend(stores.iter().map(|store| format!("store {store} {why}")));
@@ -174,11 +167,11 @@ fn coverage(usage: &Usage, unreachable: &[u32]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rdb_proto::raft::{StoreStatus, StoreUsage, TokenRow, store_usage::Count};
+    use rdb_proto::raft::{StoreUsage, TokenRow, store_usage::Count};
     use rdb_types::StoreId;
     use std::time::Duration;
 
-    /// Stores 1 and 2 count, store 3 is too old, and store 4 is down.
+    /// Stores 1 and 2 count, and store 3 is down.
     fn statuses() -> TimedStatuses {
         let counted = |window_ms, is_incomplete, rows: &[(Kind, &str, u64)]| {
             let rows = rows.iter().map(|&(kind, token, count)| Count {
@@ -194,7 +187,6 @@ mod tests {
         let answers = [
             counted(3_900_000, false, &first),
             counted(45_000, true, &second),
-            Ok(StoreStatus::default()),
             Err("down".to_owned()),
         ];
         (1..).filter_map(StoreId::new).zip(answers.map(|it| (it, Duration::ZERO))).collect()
@@ -219,6 +211,7 @@ mod tests {
         assert_eq!(effects(Some(Mode::Strong), Atomics::Local).matches(NEEDS_QUORUM).count(), 4);
         assert_eq!(effects(None, Atomics::Reject), "");
         for atomics in [Atomics::Reject, Atomics::Local] {
+            assert_eq!(in_eventual(Kind::Multi, atomics).1, "atomic only on the receiving store");
             let (_, consequence) = in_eventual(Kind::Transaction, atomics);
             assert!(consequence.contains("locks are") && consequence.ends_with("rejected"));
         }
@@ -228,8 +221,8 @@ mod tests {
     fn coverage_names_the_window_and_the_missing_stores() {
         let usage = report(None, Atomics::Reject, &Principal::Unrestricted, &statuses());
         assert_eq!((usage.shortest_window_ms, usage.longest_window_ms), (45_000, 3_900_000));
-        assert_eq!((usage.outdated_stores, usage.incomplete_stores), (vec![3], vec![2]));
-        for part in ["45 s to 65 min", "store 4 did not", "store 3 runs", "store 2 served"] {
+        assert_eq!(usage.incomplete_stores, [2]);
+        for part in ["45 s to 65 min", "store 3 did not", "store 2 served"] {
             assert!(usage.coverage.contains(part), "{}", usage.coverage);
         }
     }

@@ -79,7 +79,7 @@ async fn the_dry_run_sums_the_operations_of_all_stores_by_kind_and_token() {
         r#"weakened read 2 {"jobs": 2}"#,
     ];
     assert_eq!(lines(&usage), expected, "{}", usage.coverage);
-    assert!(usage.shortest_window_ms > 0 && usage.outdated_stores.is_empty(), "{usage:?}");
+    assert!(usage.shortest_window_ms > 0 && usage.incomplete_stores.is_empty(), "{usage:?}");
     let usage = dry_run(&secure.root(), "cart", Mode::Strong).await;
     assert_eq!(lines(&usage), [r#"needs_quorum write 2 {"web": 2}"#]);
 
