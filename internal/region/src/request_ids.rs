@@ -33,6 +33,13 @@ pub fn is_in_doubt(error: &Error) -> bool {
     error.metadata.contains_key("in_doubt")
 }
 
+/// Whether a write was rejected because its request id belongs to a different one.
+pub fn is_reused(error: &Error) -> bool {
+    error.metadata.contains_key(REUSED)
+}
+
+const REUSED: &str = "reused";
+
 /// Maximum ids per generation. Each takes about 70 bytes on disk, and two generations are kept.
 pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
 
@@ -209,6 +216,7 @@ impl IdTable {
                     "request_id",
                     "this request id was already used for another write; use a fresh id for every write, and reuse one only to retry the same request",
                 )
+                .with(REUSED, true)
                 .outcome(Outcome::NotApplied)));
             }
             return Ok(Ok(Known::AlreadyApplied(Applied {

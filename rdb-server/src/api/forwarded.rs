@@ -16,7 +16,7 @@ use super::conflicts::ConflictService;
 use super::handles::Handles;
 use super::kv::KeyService;
 use crate::namespace::Namespaces;
-use crate::region::{Read, Receipts, Region, Regions, Waits};
+use crate::region::{Read, Receipts, Regions, Waits};
 use crate::router::{PageTimeout, Pages, Router, ScanSpec};
 use crate::stores::Stores;
 use bytes::Bytes;
@@ -181,7 +181,7 @@ impl ForwardedService {
         // A replica that has yet to apply a switch to eventual would neither catch up nor check a retry.
         let follows_other = match request {
             Request::CatchUp(_) => true,
-            Request::Writes(_) => forward.doubt_through_ms > 0,
+            Request::Writes(_) | Request::LocalJob(_) => forward.doubt_through_ms > 0,
             _ => false,
         };
         let is_eventual =
@@ -192,11 +192,13 @@ impl ForwardedService {
         if follows_other && (is_eventual(row) || was_sent_as_eventual()) && region.is_strong(row) {
             region.barrier(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
         }
+        let bounds = (forward.doubt_through_ms, forward.latest_id_ms);
+        let check_seen = |id: &Bytes| region.check_seen(row, id, bounds, router.request_id_ms());
         Ok(match request {
             Request::Reads(reads) => Cursor::only(self.serve_reads(row, reads, deadline).await?),
             Request::Writes(writes) => {
-                let doubt_ms = forward.doubt_through_ms;
-                Cursor::only(self.serve_writes(row, &region, writes, doubt_ms, deadline).await?)
+                let errors = writes.ops.iter().map(|op| check_seen(&op.request_id).err()).collect();
+                Cursor::only(self.serve_writes(row, writes, errors, deadline).await?)
             }
             Request::Scan(scan) => {
                 let spec = ScanSpec::from_wire(scan);
@@ -242,6 +244,7 @@ impl ForwardedService {
             }
             Request::SyncWaiters(sync) => Cursor::only(self.redis.lead_waiters(from, sync).await?),
             Request::LocalJob(job) => {
+                job.request_id.as_ref().map_or(Ok(()), check_seen)?;
                 Cursor::only(self.redis.serve_job(shard, job, deadline).await?)
             }
             Request::Mark(it) => {
@@ -301,17 +304,14 @@ impl ForwardedService {
         })
     }
 
+    /// Applies the writes that have no error yet.
     async fn serve_writes(
         &self,
         row: &NamespaceRow,
-        region: &Region,
         writes: forward::Writes,
-        doubt_ms: u64,
+        errors: Vec<Option<Error>>,
         deadline: Instant,
     ) -> Result<forward::Results, Error> {
-        let (bounds, now_ms) = ((doubt_ms, writes.latest_id_ms), self.router.request_id_ms());
-        let check = |op| region.check_seen(row, op, bounds, now_ms).err();
-        let errors = Vec::from_iter(writes.ops.iter().map(check));
         let with_epoch = |op: rdb_proto::raft::WriteOp| {
             let seen_epoch = op.seen_epoch;
             (op, seen_epoch)

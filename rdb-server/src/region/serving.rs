@@ -3,8 +3,7 @@
 use super::route::{capture_visibility, resolve_route};
 use super::{Region, Regions};
 use bytes::Bytes;
-use rdb_proto::raft::write_op::Kind::Collections;
-use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_proto::raft::NamespaceRow;
 use rdb_region::eventual::conflicts::restored_by;
 use rdb_region::meta::shards;
 use rdb_region::replicas;
@@ -112,12 +111,11 @@ impl Region {
     pub(crate) fn check_seen(
         &self,
         row: &NamespaceRow,
-        op: &WriteOp,
+        request_id: &Bytes,
         (doubt_ms, latest_id_ms): (u64, Option<u64>),
         now_ms: u64,
     ) -> Result<(), Error> {
-        let Some(id) = RequestId::new(op.request_id.clone()).filter(|_| !self.is_strong(row))
-        else {
+        let Some(id) = RequestId::new(request_id.clone()).filter(|_| !self.is_strong(row)) else {
             return Ok(());
         };
         let invalid = |why| {
@@ -127,8 +125,8 @@ impl Region {
             );
             Error::invalid("request_id", text).outcome(Outcome::NotApplied)
         };
-        // A store derives the id of an import's commit and of a restored conflict from their contents.
-        let is_of_client = op.kind() != Collections && restored_by(&op.request_id).is_none();
+        // A store derives the id of a restored conflict from its contents.
+        let is_of_client = restored_by(request_id).is_none();
         let rejection = match (id.made_at_ms(), latest_id_ms) {
             (None, Some(_)) if is_of_client => invalid("use a UUIDv7"),
             (Some(ms), Some(latest_ms)) if ms > latest_ms => {
@@ -141,7 +139,7 @@ impl Region {
             }
             _ => return Ok(()),
         };
-        let applied = self.applied_at(NamespaceId(row.id), &op.request_id);
+        let applied = self.applied_at(NamespaceId(row.id), request_id);
         applied.map_err(|error| error.outcome(Outcome::Unknown))?.map(drop).ok_or(rejection)
     }
 }

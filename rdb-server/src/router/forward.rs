@@ -16,6 +16,7 @@ pub(crate) use answer::Answer;
 use super::Router;
 use crate::region::Search;
 use affinity::{Affinity, Sent};
+use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
@@ -35,9 +36,18 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request id that is further in the future is rejected, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
-/// The time in a write's request id, if it has one.
-fn id_time_ms(op: &WriteOp) -> Option<u64> {
-    RequestId::new(op.request_id.clone())?.made_at_ms()
+/// The time in a request id, if it has one.
+fn id_time_ms(id: &Bytes) -> Option<u64> {
+    RequestId::new(id.clone())?.made_at_ms()
+}
+
+/// The request ids with which a client may send these writes again.
+fn request_ids(request: &Request) -> Vec<&Bytes> {
+    match request {
+        Request::Writes(writes) => writes.ops.iter().map(|op| &op.request_id).collect(),
+        Request::LocalJob(job) => job.request_id.iter().collect(),
+        _ => Vec::new(),
+    }
 }
 
 /// The properties of a request that decide where it goes, and whether it may be sent again.
@@ -117,7 +127,8 @@ impl Router {
         let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
-        doubt_ms > 0 && ops.iter().any(|op| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
+        doubt_ms > 0
+            && ops.iter().any(|op| id_time_ms(&op.request_id).is_some_and(|ms| ms <= doubt_ms))
     }
 
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
@@ -177,23 +188,22 @@ impl Router {
         if is_sticky && state.store != store {
             return Ok(Delivery::Unsent);
         }
-        let ops = if let Request::Writes(writes) = &request { &writes.ops[..] } else { &[] };
         let now_ms = self.request_id_ms();
         let latest_id_ms = now_ms + MAX_ID_LEAD_MS;
-        let id_ms = ops.iter().filter_map(id_time_ms).filter(|ms| *ms <= latest_id_ms).max();
-        let id_ms = id_ms.unwrap_or(0);
+        let times = request_ids(&request).into_iter().filter_map(id_time_ms);
+        let id_ms = times.filter(|ms| *ms <= latest_id_ms).max().unwrap_or(0);
         let doubt_ms = match unanswered.iter().any(|other| *other != store) {
             true => u64::MAX,
             false => state.doubt_ms,
         };
-        if is_sticky && store != self.me {
+        // A job runs in whichever mode it finds.
+        let is_job = matches!(request, Request::LocalJob(_));
+        if (is_sticky || is_job) && store != self.me {
             let stored =
                 affinity.store_bound(&self.regions.context().committer, row, id_ms, now_ms);
             timeout_at(deadline, stored).await.map_err(|_| late())??;
         }
-        if let Request::Writes(writes) = &mut request {
-            writes.latest_id_ms = (store != self.me).then_some(latest_id_ms);
-        }
+        let bounds = (doubt_ms, (store != self.me).then_some(latest_id_ms));
         let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
         // No bound is stored for a strong write, so a switch must not turn it into an eventual one. All writes of the
         // message name the epoch, or the others would overtake those that are rejected.
@@ -211,7 +221,7 @@ impl Router {
         }
         let result = tokio::select! {
             biased;
-            result = self.send(row, &affinity, store, request, doubt_ms, deadline) => result,
+            result = self.send(row, &affinity, store, request, bounds, deadline) => result,
             leader = affinity.until_replaced(store), if shape.needs_leader => {
                 if follows_leader {
                     affinity.state.lock().follow(leader, state.epoch);
@@ -222,7 +232,7 @@ impl Router {
         };
         match result {
             Ok((answer, leader)) => {
-                sent.is_answered = id_ms == 0 || answer.decides_all_writes();
+                sent.is_answered = id_ms == 0 || is_job || answer.decides_all_writes();
                 drop(sent);
                 if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
                     affinity.state.lock().follow(leader, state.epoch);
@@ -276,7 +286,9 @@ impl Router {
         }
         let ask = async |store, request| {
             let until = deadline.min(Instant::now() + HANDOVER_TIMEOUT);
-            self.send(row, affinity, store, request, 0, until).await.map(|(answer, _)| answer)
+            self.send(row, affinity, store, request, (0, None), until)
+                .await
+                .map(|(answer, _)| answer)
         };
         let position = Request::Inspect(Inspect { subject: Subject::Position.into() });
         let position = match self.regions.is_silent(from) {
@@ -317,7 +329,7 @@ impl Router {
         affinity: &Arc<Affinity>,
         store: StoreId,
         request: Request,
-        doubt_through_ms: u64,
+        (doubt_through_ms, latest_id_ms): (u64, Option<u64>),
         deadline: Instant,
     ) -> Result<(Answer, Option<StoreId>), TransportError> {
         let shape = Shape::of(&request);
@@ -327,6 +339,7 @@ impl Router {
             row: row.encode_to_vec().into(),
             metadata_index: self.namespaces.applied_index(),
             doubt_through_ms,
+            latest_id_ms,
             min_epoch: affinity.state.lock().epoch,
             request: Some(request),
             ..Forward::default()

@@ -152,12 +152,7 @@ impl Operation for Writes<'_> {
             ops.push(WriteOp { skips_id_row: false, ..op.clone() });
         }
         let (count, omits_receipts) = (ops.len(), self.receipts == Receipts::Omit);
-        let writes = forward::Writes {
-            ops,
-            omits_receipts,
-            is_within_quota: self.is_within_quota,
-            latest_id_ms: None,
-        };
+        let writes = forward::Writes { ops, omits_receipts, is_within_quota: self.is_within_quota };
         Ok((Request::Writes(writes), count))
     }
 

@@ -1,7 +1,7 @@
 //! Loads collections, and edits keys and elements, as jobs whose commands are in no table.
 //!
 //! Invariant: a load's id is a digest of the whole request, so a retry is applied at most once. In an eventual
-//! namespace, that holds on the stores that have received the first attempt.
+//! namespace, that holds on the stores that have received the first attempt, and through the store that forwarded it.
 
 use super::{Client, Done, Job};
 use crate::Redis;
@@ -15,11 +15,12 @@ use rdb_redis::db::Db;
 use rdb_redis::elements::{self, Batch, Element};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::{self, Abort, Reply};
+use rdb_region::request_ids::is_reused;
 use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind as ErrorKind};
 use rdb_types::collection::Kind;
-use rdb_types::{Expiry, Reason};
+use rdb_types::{Expiry, Reason, RequestId, request_id};
 use std::sync::Arc;
 
 /// Its arguments are the key and an encoded request. Without fixed keys, it runs on a blocking thread.
@@ -48,8 +49,8 @@ impl Redis {
                 )
             });
             let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
-            let job = Job { request_id: id.clone(), ..job };
-            let loaded = self.run_alone(&client, Arc::new(job), id).await;
+            let request_id = id.as_ref().map(|it| with_time_of(request.request_id, it));
+            let loaded = self.run_alone(&client, Arc::new(Job { request_id, ..job }), id).await;
             loaded.and_then(|done| match done.into_reply() {
                 Reply::Error(_) => {
                     let text = format!("the key holds another type than {}", request.r#type);
@@ -96,13 +97,19 @@ impl Redis {
                 snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())
             }
             // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
-            Reason::InvalidArgument => {
-                error.metadata.get("field").is_some_and(|it| it == "request_id")
-            }
-            _ => false,
+            _ => is_reused(&error),
         };
         if is_applied { Ok(Done::default()) } else { Err(error) }
     }
+}
+
+/// The request id of an eventual load's commit. It keeps the time of the client's id, by which a store tells whether another
+/// replica may have applied it.
+fn with_time_of(given: Bytes, digest: &Bytes) -> Bytes {
+    let made_ms = RequestId::new(request_id::of_client(given)).and_then(|it| it.made_at_ms());
+    let Some((made_ms, bits)) = made_ms.zip(digest.first_chunk()) else { return digest.clone() };
+    let id = uuid::Builder::from_unix_timestamp_millis(made_ms, bits).into_uuid();
+    Bytes::copy_from_slice(id.as_bytes())
 }
 
 /// The type of value that a request names.

@@ -99,8 +99,9 @@ impl Redis {
         job: &Arc<Job>,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        match (self.run_locally(client, job, sent_as).await, &job.request_id) {
-            (Err(error), Some(id)) => Box::pin(self.find_earlier_load(client, id, error)).await,
+        let load_id = sent_as.clone().filter(|_| job.request_id.is_some());
+        match (self.run_locally(client, job, sent_as).await, load_id) {
+            (Err(error), Some(id)) => Box::pin(self.find_earlier_load(client, &id, error)).await,
             (result, _) => result,
         }
     }

@@ -27,6 +27,7 @@ use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, Wr
 use rdb_redis_server::Redis;
 use rdb_region::eventual::applier::is_lost_increment;
 use rdb_region::eventual::conflicts;
+use rdb_region::request_ids::is_reused;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -160,11 +161,6 @@ fn warn(warnings: &mut Vec<String>, text: String) {
     if warnings.len() < MAX_WARNINGS {
         warnings.push(text);
     }
-}
-
-/// Whether a write was rejected because its request id belongs to a different one.
-fn is_id_taken(error: &Error) -> bool {
-    error.metadata.get("field").is_some_and(|field| field == "request_id")
 }
 
 /// A restore in progress.
@@ -316,7 +312,7 @@ impl Restore<'_> {
                 // compare-and-swap, which may have lost.
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
-                        && is_id_taken(&error) =>
+                        && is_reused(&error) =>
                 {
                     self.finish(row, None);
                 }

@@ -4,7 +4,7 @@
 
 use super::KeyService;
 use super::group::{Group, OpOutput};
-use super::validate::{check_key, check_len, check_range, check_ttl};
+use super::validate::{check_key, check_range, check_request_id, check_ttl};
 use crate::api::bounds::Readable;
 use crate::api::{ApiError, ApiResult};
 use crate::config::LARGEST_KEY;
@@ -189,7 +189,7 @@ impl KeyService {
     }
 
     fn validate_txn(&self, request: &TxnRequest) -> Result<(), Error> {
-        check_len("request_id", &request.request_id, request_id::MAX_BYTES as u64)?;
+        check_request_id(&request.request_id)?;
         request.compare.iter().try_for_each(validate_compare)?;
         request
             .success

@@ -11,6 +11,7 @@ use crate::router::{PageTimeout, ScanSpec};
 use bytes::Bytes;
 use rdb_proto::kv::{self, batch_request, compare_and_swap_request};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_region::eventual::conflicts::restored_by;
 use rdb_region::history::ring::Keys;
 use rdb_region::session;
 use rdb_runtime::error::{Error, Outcome};
@@ -18,6 +19,13 @@ use rdb_types::key::prefix_end;
 use rdb_types::namespace::MAX_TTL_MS;
 use rdb_types::request_id;
 use std::time::Duration;
+
+/// Rejects the form of id by which every replica recognizes the restore of a conflict.
+pub(super) fn check_request_id(id: &[u8]) -> Result<(), Error> {
+    check_len("request_id", id, request_id::MAX_BYTES as u64)?;
+    let text = "ids that start with restore/ and 16 hex digits are reserved: use another";
+    restored_by(id).map_or(Ok(()), |_| Err(Error::invalid("request_id", text)))
+}
 
 pub(super) fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Error> {
     if bytes.len() as u64 > limit {
@@ -101,7 +109,7 @@ impl KeyService {
         let checked = check_key(&key, max_key.as_bytes()).and_then(|()| {
             check_len("value", &value, self.max_value_bytes())?;
             check_ttl(ttl_ms)?;
-            check_len("request_id", &request_id, request_id::MAX_BYTES as u64)
+            check_request_id(&request_id)
         });
         checked.map_err(|error| error.outcome(Outcome::NotApplied))?;
         Ok(WriteOp {

@@ -50,6 +50,21 @@ pub(super) fn identified(key: &'static str) -> kv::PutRequest {
     kv::PutRequest { key: key.into(), value: "v".into(), request_id, ..Default::default() }
 }
 
+fn identified_load(namespace: &str, key: &'static str) -> LoadRequest {
+    LoadRequest {
+        namespace: namespace.to_owned(),
+        key: key.into(),
+        r#type: "set".to_owned(),
+        elements: vec![Element { kind: Some(element::Kind::Member("m".into())) }],
+        request_id: identified(key).request_id,
+        ..Default::default()
+    }
+}
+
+async fn load(cluster: &Cluster, store: usize, load: LoadRequest) -> Result<(), tonic::Status> {
+    CollectionsClient::new(channel(cluster.addr(store)).await).load(load).await.map(drop)
+}
+
 async fn check_grpc(plain: &Plain, region: &RegionInfo) {
     let put = identified("k");
     let written = plain.put_as(put.clone()).await.unwrap();
@@ -108,14 +123,7 @@ async fn check_redis(addr: SocketAddr, namespace: &str) {
 
 async fn check_collections(cluster: &Cluster, store: usize, namespace: &str) {
     let mut collections = CollectionsClient::new(channel(cluster.addr(store)).await);
-    let load = LoadRequest {
-        namespace: namespace.to_owned(),
-        key: "s".into(),
-        r#type: "set".to_owned(),
-        elements: vec![Element { kind: Some(element::Kind::Member("m".into())) }],
-        request_id: "load".into(),
-        ..Default::default()
-    };
+    let load = identified_load(namespace, "s");
     for _ in 0..2 {
         collections.load(load.clone()).await.unwrap();
     }
@@ -346,6 +354,7 @@ async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_resta
     Plain::on(&cluster, store).await.namespace("cart").put("forwarded", "v").await.unwrap();
     // Neither store can tell these from writes whose replies were lost.
     let (doubted, trusted) = (identified("doubted"), identified("trusted"));
+    let doubted_load = identified_load("cart", "s");
     move_replica(&admin, "cart", 5 - to, to).await;
     for restarted in [store, 1] {
         cluster.kill(restarted);
@@ -356,6 +365,8 @@ async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_resta
     refused(plain.put_as(doubted).await)
         .is(Code::FailedPrecondition, "REQUEST_ID_EXPIRED")
         .outcome("unknown");
+    refused(load(&cluster, store, doubted_load).await)
+        .is(Code::FailedPrecondition, "REQUEST_ID_EXPIRED");
     plain.put_as(identified("fresh")).await.unwrap();
     Plain::on(&cluster, 1).await.namespace("cart").put_as(trusted).await.unwrap();
 }
@@ -370,6 +381,9 @@ async fn a_forwarded_eventual_write_needs_the_current_time_in_its_request_id() {
     let region = settled(&admin, "cart").await;
     let store = outsider(&cluster, &region) as usize - 1;
     let plain = Plain::on(&cluster, store).await.namespace("cart");
+    let as_restore = "restore/0123456789abcdef".into();
+    refused(plain.put_as(kv::PutRequest { request_id: as_restore, ..identified("k") }).await)
+        .is(Code::InvalidArgument, "INVALID_ARGUMENT");
     let in_2096 = uuid::Builder::from_unix_timestamp_millis(4_000_000_000_000, &[7; 10]);
     let ids = ["order-7".to_owned(), in_2096.as_uuid().to_string()];
     for (id, key) in ids.into_iter().zip(["untimed", "early"]) {
@@ -385,6 +399,37 @@ async fn a_forwarded_eventual_write_needs_the_current_time_in_its_request_id() {
         let written = replica.put_as(put.clone()).await.unwrap();
         assert_eq!(plain.put_as(put).await.unwrap().version, written.version);
     }
+}
+
+/// A load lost the time of its request id, so another replica applied its retry again, over later writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_eventual_load_is_applied_at_most_once() {
+    let (mut cluster, admin) = start(4, &[], true).await;
+    admin
+        .create_namespace("cart", NamespaceOptions::new(Mode::Eventual).with_replicas(3))
+        .await
+        .unwrap();
+    let store = outsider(&cluster, &settled(&admin, "cart").await) as usize - 1;
+    // The store cannot tell the first from a load that only a lost replica has.
+    let (doubted, applied) = (identified_load("cart", "a"), identified_load("cart", "b"));
+    load(&cluster, store, applied.clone()).await.unwrap();
+    let plain = Plain::on(&cluster, store).await.namespace("cart");
+    let replica = plain.get("a").await.unwrap().receipt.unwrap().store_id as usize - 1;
+    let deleted = Plain::on(&cluster, replica).await.namespace("cart").delete("b", "").await;
+    assert!(deleted.unwrap().existed);
+    load(&cluster, store, applied).await.unwrap();
+    assert_eq!(text(&plain.get("b").await.unwrap()), None);
+
+    cluster.kill(store);
+    cluster.restart(store).await;
+    refused(load(&cluster, store, doubted).await)
+        .is(Code::FailedPrecondition, "REQUEST_ID_EXPIRED")
+        .outcome("unknown");
+    let untimed = LoadRequest { request_id: "order-7".into(), ..identified_load("cart", "a") };
+    refused(load(&cluster, store, untimed).await)
+        .is(Code::InvalidArgument, "INVALID_ARGUMENT")
+        .outcome("not_applied");
+    load(&cluster, store, identified_load("cart", "a")).await.unwrap();
 }
 
 /// The store forwards its first write for an epoch that has ended, and must send it again.

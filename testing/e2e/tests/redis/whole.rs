@@ -51,6 +51,17 @@ async fn a_size_quota_admits_all_keys_of_a_command_or_none() {
     .await;
 }
 
+/// The keys that fit counted as written until the shards reported their sizes again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejected_command_uses_none_of_a_sharded_quota() {
+    let (redis, mut resp) = with_quota(SetQuota { max_keys: Some(1), ..Default::default() }).await;
+    redis.cluster.client().shard_namespace("cart", false).await.unwrap();
+    for _ in 0..3 {
+        resp.expect(&[("MSET {k}a 1 {k}b 1", "-QUOTAEXCEEDED")]).await;
+    }
+    resp.expect(&[("SET {k}a 1", "+OK")]).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rate_quota_admits_all_keys_of_a_command_or_none() {
     let (_redis, mut resp) =

@@ -59,10 +59,9 @@ impl World {
         let tables = self.operator.tables();
         let is_redundant = tables.voters().len() >= 3;
         let can_forward = is_redundant && self.operator.is_scaled_out() && self.stores.len() > 3;
-        if self.operator.is_scaled_out() {
-            let operator = self.operator.clone();
-            self.command(|| operator.change(Change::Pause(true))).await?;
-        }
+        // A drill injects one fault at a time. A namespace that outgrows its region would add an election.
+        let operator = self.operator.clone();
+        self.command(|| operator.change(Change::Pause(true))).await?;
         if can_forward && self.has(Keys) {
             self.fail_sleeping_leader().await?;
         }

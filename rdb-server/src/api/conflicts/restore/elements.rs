@@ -3,7 +3,7 @@
 //! Invariant: a key that holds another type is left as it is. The check is atomic with the write.
 
 use super::element_ops::{StrongWrite, eventual_op};
-use super::{ATTEMPTS, CONTENDED, ELEMENT_REMOVED, Restore, is_id_taken, unless_overwritten};
+use super::{ATTEMPTS, CONTENDED, ELEMENT_REMOVED, Restore, unless_overwritten};
 use crate::api::conflicts::condition::Condition;
 use crate::api::conflicts::element::is_visible;
 use crate::api::conflicts::merge::MergedRow;
@@ -15,6 +15,7 @@ use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{ConflictRow, WriteOp};
 use rdb_region::eventual::applier::is_lost_increment;
 use rdb_region::eventual::conflicts::{TOUCHED, restore_id};
+use rdb_region::request_ids::is_reused;
 use rdb_region::txn::Records;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
@@ -57,7 +58,7 @@ impl Restore<'_> {
                     }
                     // The collection or the mode has changed, or another restore came first.
                     Ok(_) => rows.extend(group),
-                    Err(error) if error.reason == Reason::ModeChanged || is_id_taken(&error) => {
+                    Err(error) if error.reason == Reason::ModeChanged || is_reused(&error) => {
                         rows.extend(group);
                     }
                     // The key's type or the element has changed. The next plan skips the element.

@@ -46,18 +46,23 @@ pub(super) fn first_doubtful(
     None
 }
 
-/// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.
+/// Admits operations in order, each with all its puts. Returns their total growth, and for each rejected one the index of the
+/// limit that it exceeds.
 pub(super) fn admit_in_order(
     growth: &[(usize, Size)],
     used: Size,
     limit: Size,
 ) -> (Size, BTreeMap<usize, usize>) {
-    let (mut total, mut rejected) = ([0; 2], BTreeMap::new());
+    let mut by_op = BTreeMap::<usize, Size>::new();
     for (op, size) in growth {
+        let sum = by_op.entry(*op).or_default();
+        *sum = plus(*sum, *size);
+    }
+    let (mut total, mut rejected) = ([0; 2], BTreeMap::new());
+    for (op, size) in by_op {
         match (0..2).find(|at| size[*at] > 0 && used[*at] + total[*at] + size[*at] > limit[*at]) {
-            _ if rejected.contains_key(op) => {}
-            Some(limit_index) => drop(rejected.insert(*op, limit_index)),
-            None => total = plus(total, *size),
+            Some(limit_index) => drop(rejected.insert(op, limit_index)),
+            None => total = plus(total, size),
         }
     }
     (total, rejected)
