@@ -25,7 +25,7 @@
 //! - In an eventual namespace each store decides independently, so another store may accept the
 //!   write.
 //! - An eventual write is one batch, which can exceed the whole reserve. At any level, a large one
-//!   must therefore fit in the free space, on its origin and on each replica.
+//!   must therefore fit in the available space, on its origin and on each replica.
 //!
 //! # Invariants
 //!
@@ -51,9 +51,9 @@ const QUARTER: u64 = 4;
 /// Validity of another store's reported level. Stores poll each other every second.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// A write that takes at most this much space is left to the reserve, whose file has this size by default.
-const SMALL_FOOTPRINT: u64 = 64 << 20;
-/// Any eventual write fits in this much free space, so none is decoded to measure it.
+/// A write that takes at most this much space is not checked, so that ordinary deletes work until the committer stalls.
+const SMALL_FOOTPRINT: u64 = 1 << 20;
+/// Any eventual write fits in this much available space, so none is decoded to measure it.
 const FITS_ANY_BYTES: u64 = 2 << 30;
 /// What a stored row takes beyond its key, subkey and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
@@ -178,8 +178,7 @@ pub fn region_has_space(voters: &[Voter]) -> bool {
 pub struct DiskLevels {
     local: AtomicU8,
     stalled: AtomicBool,
-    /// Without the reserve file.
-    free_bytes: AtomicU64,
+    available_bytes: AtomicU64,
     others: Mutex<BTreeMap<StoreId, (Level, Instant)>>,
 }
 
@@ -188,7 +187,7 @@ impl Default for DiskLevels {
         DiskLevels {
             local: AtomicU8::new(Level::Normal as u8),
             stalled: AtomicBool::new(false),
-            free_bytes: AtomicU64::new(u64::MAX),
+            available_bytes: AtomicU64::new(u64::MAX),
             others: Mutex::default(),
         }
     }
@@ -210,11 +209,12 @@ impl DiskLevels {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Records the local disk's state.
-    pub fn set_own(&self, level: Level, stalled: bool, space: Option<Space>) {
+    /// Records the local disk's state. `held` is the size of the reserve file.
+    pub fn set_own(&self, level: Level, stalled: bool, space: Option<Space>, held: u64) {
         self.local.store(level as u8, Ordering::Relaxed);
         self.stalled.store(stalled, Ordering::Relaxed);
-        self.free_bytes.store(space.map_or(u64::MAX, |it| it.free_bytes), Ordering::Relaxed);
+        let available = space.map_or(u64::MAX, |it| it.free_bytes.saturating_add(held));
+        self.available_bytes.store(available, Ordering::Relaxed);
     }
 
     /// Whether a client's eventual write fits on the local disk.
@@ -236,9 +236,9 @@ impl DiskLevels {
     }
 
     fn fits(&self, footprint: impl FnOnce() -> u64) -> bool {
-        let free = self.free_bytes.load(Ordering::Relaxed);
+        let available = self.available_bytes.load(Ordering::Relaxed);
         // The write queue holds two of the largest writes, and the measurement shows neither yet.
-        free >= FITS_ANY_BYTES || footprint() <= SMALL_FOOTPRINT.max(free / 2)
+        available >= FITS_ANY_BYTES || footprint() <= SMALL_FOOTPRINT.max(available / 2)
     }
 
     /// Records the level that another store reported.
@@ -261,10 +261,11 @@ impl DiskLevels {
 }
 
 /// The space that an eventual write of `bytes` takes at first. It is in the origin log and in the data, and both are in the
-/// journal and in a table. `rows` has the length of each collection's key, which its rows repeat, and their number.
+/// journal and in a table. `rows` has the length of each collection's key, which its rows repeat, and their number. Each
+/// row may have another in an index.
 fn footprint(bytes: usize, rows: impl IntoIterator<Item = (usize, usize)>) -> u64 {
     let rows: usize = rows.into_iter().map(|(key, count)| count * (key + ROW_OVERHEAD_BYTES)).sum();
-    2 * (2 * bytes + rows) as u64
+    4 * (bytes + rows) as u64
 }
 
 /// Why writes are rejected for lack of disk space.
@@ -292,7 +293,7 @@ impl NoSpace {
     /// This store lacks the space for one large eventual write.
     pub fn too_large(me: StoreId, region: RegionId) -> NoSpace {
         let why = format!(
-            "the disk of store {me} is too full for this write, which needs eight times its size in free space"
+            "the disk of store {me} is too full for this write, which needs eight times its stored size in free space"
         );
         NoSpace::new(region, &[me], &why, "Divide the write, or free space on that disk", false)
     }

@@ -127,7 +127,7 @@ impl DiskMonitor {
         let stalled = self.committer.is_stalled();
         let (level, action) = self.monitor.look(space, held, stalled, context.reserve_bytes);
         let level = if self.is_over_quota { level.max(Level::AlmostFull) } else { level };
-        context.disk_levels.set_own(level, stalled, space);
+        context.disk_levels.set_own(level, stalled, space, held);
         self.log_change(level, stalled, space, held);
         self.check_stuck_writes(stalled, space).await;
         match action {

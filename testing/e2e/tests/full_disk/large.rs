@@ -46,3 +46,33 @@ fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
         .await;
     });
 }
+
+/// It counted as small, and stalled the store, which then rejected deletes too.
+#[test]
+fn a_removal_of_many_short_members_must_fit_too() {
+    on_a_small_disk(640, async |disk| {
+        let args =
+            ["--reserve", RESERVE, "--namespace-mode", "cart=eventual", "--resp-db", "0=cart"];
+        let mut cluster = Cluster::prepare(1, &args);
+        cluster.node_mut(0).set_data_dir(disk.join("store-1"));
+        let ports = resp::add_ports(&mut cluster);
+        cluster.restart(0).await;
+        let mut resp = Resp::connect(ports[0].addr()).await;
+        for first in (0..100_000).step_by(10_000) {
+            let members = first..first + 10_000;
+            assert_eq!(resp.run_with("ZADD z", members, |at| format!("{at} {at}")).await, ":10000");
+        }
+
+        occupy(&disk, 4);
+        let _filler = Filler::take_all(&disk);
+        std::fs::remove_file(disk.join("occupied")).unwrap();
+        eventually(RECOVERY_TIMEOUT, "the store rejects only new data", async || {
+            let reply = resp.run("SET k v").await;
+            ensure(reply.contains("deletes are still accepted"), reply)
+        })
+        .await;
+        let reply = resp.run("ZREMRANGEBYRANK z 0 -2").await;
+        assert!(reply.starts_with("-NOSPACE") && reply.contains("Divide the write"), "{reply}");
+        resp.expect(&[("ZREMRANGEBYRANK z 0 999", ":1000"), ("DEL z", ":1")]).await;
+    });
+}
