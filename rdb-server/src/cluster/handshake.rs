@@ -68,6 +68,13 @@ impl HandshakeInfo {
         removed.any(|removed| removed.store_id == id)
     }
 
+    /// Whether this store's cluster has removed `other`, or is another than its own.
+    pub(super) fn excludes(&self, other: &HandshakeInfo) -> bool {
+        let clusters = self.bootstrap.as_ref().zip(other.bootstrap.as_ref());
+        self.has_removed(other.member.store_id)
+            || clusters.is_some_and(|(own, other)| own.cluster_id != other.cluster_id)
+    }
+
     fn is_coordinator(&self) -> bool {
         self.coordinator() == Some(self.member.store_id)
     }

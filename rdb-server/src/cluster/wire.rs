@@ -123,8 +123,14 @@ impl Handshake for Cluster {
         if !is_starting {
             self.yield_to_rival(&them);
         }
-        let served = is_addressee && self.process_handshake(&them, End::Called)?;
+        // A store that is no member must learn so, whichever release it runs, or it would keep acknowledging eventual writes.
+        let is_dismissed = them.wire_version != WIRE_VERSION
+            && self.handshake_for(them.member.store_id).excludes(&them);
+        let served = is_addressee && !is_dismissed && self.process_handshake(&them, End::Called)?;
         let mut reply = self.reply_to(them.member.store_id);
+        if is_dismissed {
+            reply.wire_version = them.wire_version;
+        }
         if let Some(bootstrap) = reply.bootstrap.as_mut().filter(|_| is_starting) {
             // This store may turn out to be a clone, or have to yield.
             bootstrap.recoveries.clear();

@@ -108,12 +108,10 @@ impl Reader<'_> {
                 other if section == NAMESPACES => {
                     self.error(key, NAMESPACES, value(other).wrong_type(NAMESPACES_TABLE));
                 }
-                other => {
-                    self.error(
-                        key,
-                        section,
-                        value(other).wrong_type("a section ([NAME] and keys below it)"),
-                    );
+                // The value is not shown, because `auth = "..."` may be meant as a password.
+                _ => {
+                    let expected = "a section ([NAME] and keys below it)";
+                    self.error(key, section, Value::Other("value").wrong_type(expected));
                 }
             }
         }

@@ -94,6 +94,15 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
+    /// Whether nothing speaks against a store, so that [`Search::next`] returns it if it is preferred.
+    pub(crate) fn may_offer(&self, region: RegionId, store: StoreId) -> bool {
+        self.regions.candidates(region).contains(&store)
+            && !self.regions.is_silent(store)
+            && !self.failures.contains_key(&store)
+            && self.avoided != Some(store)
+            && self.leader.is_none()
+    }
+
     /// The error of a failed attempt.
     pub(crate) fn error_of(&self, failure: &TransportError) -> Error {
         match failure {

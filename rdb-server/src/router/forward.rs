@@ -33,6 +33,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// The longest that a handover waits for the old replica to open, for its position, and for the new one to catch up.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time until a store tries again to turn to its own replica, which has not caught up. Each try delays its requests.
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(10);
 /// A request id that is further in the future is rejected, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
@@ -164,19 +166,20 @@ impl Router {
         let corrupt = affinity.state.lock().corrupt.take();
         search.avoided = corrupt.or_else(|| self.affinities.stopping());
         let is_strong = self.is_strong(row);
-        let current = affinity.state.lock().store;
+        let (region, current) = (self.regions.region_of(row), affinity.state.lock().store);
+        let may_stay = || !is_strong && search.may_offer(region, current);
         let preferred = match self.regions.serving(row) {
+            Ok(_) if affinity.state.lock().is_staying() && may_stay() => Some(current),
             Ok(_) => Some(self.me),
             Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
             Err(_) => Some(current),
         };
-        let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
+        let Some(store) = search.next(region, preferred).await? else {
             return Ok(Delivery::Unsent);
         };
         let is_sticky = !is_strong && !shape.needs_leader;
         if is_sticky && store != current {
-            let is_patient = search.started.elapsed() < HANDOVER_TIMEOUT;
-            let change = self.hand_over(row, &affinity, (current, store), is_patient, deadline);
+            let change = self.hand_over(row, &affinity, (current, store), search, deadline);
             let failed = |failure| Delivery::Failed(store, Source::Replica, failure);
             return Ok(change.await.map_or_else(failed, |()| Delivery::Unsent));
         }
@@ -270,18 +273,22 @@ impl Router {
     }
 
     /// Changes the replica of an eventual namespace, once the requests in flight have ended. If the old replica
-    /// answers, the new one catches up with it first, and clients notice nothing.
+    /// answers, the new one catches up with it first, and clients notice nothing. A store keeps a healthy replica until its
+    /// own has caught up.
     async fn hand_over(
         &self,
         row: &NamespaceRow,
         affinity: &Arc<Affinity>,
         (from, to): (StoreId, StoreId),
-        is_patient: bool,
+        search: &Search<'_>,
         deadline: Instant,
     ) -> Result<(), TransportError> {
+        let is_patient = search.started.elapsed() < HANDOVER_TIMEOUT;
+        let is_optional = to == self.me && search.may_offer(self.regions.region_of(row), from);
         let exclusive = timeout_at(deadline, affinity.gate.write()).await;
         let _exclusive = exclusive.map_err(|_| TransportError::Refused(late()))?;
-        if affinity.state.lock().store != from {
+        let state = *affinity.state.lock();
+        if state.store != from || (is_optional && state.is_staying()) {
             return Ok(());
         }
         let ask = async |store, request| {
@@ -314,6 +321,10 @@ impl Router {
             Err(failure) => return Err(failure),
         };
         let state = &mut *affinity.state.lock();
+        if is_optional && position.is_some() && !has_caught_up {
+            state.stays_until = Some(Instant::now() + HANDOVER_INTERVAL);
+            return Ok(());
+        }
         // Writes to this store's own replica are not recorded.
         if from == self.me && position.as_ref().is_none_or(|token| !token.is_empty()) {
             state.sent_ms = state.sent_ms.max(self.request_id_ms());

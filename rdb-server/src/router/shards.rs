@@ -148,7 +148,6 @@ impl Router {
         session: &[u8],
         deadline: Instant,
     ) -> Result<(), Error> {
-        // This store may even have missed that placement was enabled.
         if session.is_empty() {
             return Ok(());
         }

@@ -87,6 +87,8 @@ fn members(config: &Config) -> Result<(BTreeSet<String>, BTreeSet<u32>), StartEr
         return Ok(Default::default());
     }
     let members = roster.map_or(bootstrap.members, |it| it.members);
+    // A store that cannot start must not count toward the majority, or lose its way back.
+    crate::security::check_peers(config, &members).map_err(StartError::Disk)?;
     let membership = decode(meta).and_then(|it: RegionRow| it.membership?.membership);
     let voters = match membership.and_then(|it| it.configs.into_iter().next_back()) {
         Some(voters) => voters.store_ids.into_iter().filter_map(|id| id.try_into().ok()).collect(),

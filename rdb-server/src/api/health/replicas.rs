@@ -8,7 +8,7 @@ use crate::stores::SILENCE;
 use rdb_proto::convert;
 use rdb_proto::raft::{MemberState, NamespaceRow};
 use rdb_region::meta::MetaState;
-use rdb_region::placement::{self, Role};
+use rdb_region::placement::{self, ALL, Role};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -37,7 +37,8 @@ impl Health {
             let id = region.id();
             let Some(problem) = region.problem() else {
                 // The meta region's quorum shows that the store could forward requests.
-                has_healthy |= id != RegionId::META || can_forward;
+                has_healthy =
+                    has_healthy || can_forward || tables.namespaces_in(id).any(|row| !row.deleted);
                 continue;
             };
             let text = format!("region {id}: {}", problem.text);
@@ -68,7 +69,8 @@ impl Health {
                     !voters.contains(&me) && voters.len() < tables.wanted_voters(plan)
                 })
             };
-            let due = [RegionId::META, RegionId::FIRST_DATA].into_iter().filter(lacks_vote);
+            let on_all = tables.plans.iter().filter(|(_, plan)| plan.replicas == ALL);
+            let due = on_all.map(|(id, _)| *id).filter(lacks_vote);
             behind.extend(due.map(|id| format!("region {id}: this store does not vote yet")));
         }
         let has_joined =

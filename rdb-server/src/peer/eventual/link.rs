@@ -253,11 +253,15 @@ impl Link {
             Ok(_) => self.window.answered(size.bytes()),
             Err(_) => self.window.failed(size.bytes()),
         }
+        let mut pause = self.backoff;
         if let Err(TransportError::Refused(error)) = &reply
             && error.reason == rdb_types::Reason::NoSpace
-            && self.backoff == BACKOFF.0
         {
-            tracing::warn!(%error, "a replica accepts no eventual writes");
+            // The replica receives a push before it rejects it, so a large one would keep the link full.
+            pause *= (1 + size.bytes() / TIMED_BYTES) as u32;
+            if self.backoff == BACKOFF.0 {
+                tracing::warn!(%error, "a replica accepts no eventual writes");
+            }
         }
         if let Ok(peer_response::Body::PushOrigins(reply)) = reply {
             for part in &reply.vectors {
@@ -277,7 +281,7 @@ impl Link {
         if self.outbox.answered(runs) {
             self.backoff = BACKOFF.0;
         } else {
-            self.paused_until = Some(Instant::now() + self.backoff);
+            self.paused_until = Some(Instant::now() + pause);
             // Doubles the backoff once for all pushes that were in flight together.
             if self.outbox.is_open() {
                 self.backoff = (self.backoff * 2).min(BACKOFF.1);

@@ -76,6 +76,8 @@ pub(super) struct State {
     ahead_ms: u64,
     /// A replica whose stream has ended with `CORRUPTION`. The next request looks for another.
     pub(super) corrupt: Option<StoreId>,
+    /// Until when the store keeps to `store`, although it has a replica of its own.
+    pub(super) stays_until: Option<Instant>,
     /// The leader that has announced itself last.
     pub(super) announced: Option<StoreId>,
 }
@@ -138,8 +140,13 @@ impl State {
             stored_ms: 0,
             ahead_ms: 0,
             corrupt: None,
+            stays_until: None,
             announced: None,
         }
+    }
+
+    pub(super) fn is_staying(&self) -> bool {
+        self.stays_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// The epoch for a write that is forwarded as strong. If no reply has named a strong one, the first epoch is a guess.

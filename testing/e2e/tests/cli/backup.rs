@@ -470,5 +470,5 @@ async fn a_restore_keeps_the_number_of_replicas_where_the_cluster_can() {
     };
     restore(&old, "created", None, 2).await;
     restore(&old, "default", None, 2).await;
-    restore(&new, "fewer", Some("gets 1, the number of voting stores"), 1).await;
+    restore(&new, "fewer", Some("gets one on every store"), 0).await;
 }

@@ -122,6 +122,7 @@ async fn input_that_may_have_lost_a_password_stops_the_start() {
         ("store --tls-ciphers good.conf", "is a .conf file"),
         ("store '--masterauth ' good.conf", "is a .conf file"),
         ("echo 'auth.requirepass = hunter2' >a.toml; store --config a.toml", "must be quoted"),
+        (r#"echo 'auth = "hunter2"' >a.toml; store --config a.toml"#, "expected a section"),
         ("store --bind 127.0.0.1 good.conf", "must be addresses"),
         (
             "FLAREDB_PASSWORD=hunter2 store --insecure --http-addr 0.0.0.0:0 --check-config",

@@ -41,3 +41,16 @@ async fn a_forgotten_zone_is_kept_and_a_misspelled_one_is_reported() {
     let zones = client.list_members().await.unwrap().into_iter().map(|it| it.zone);
     assert_eq!(Vec::from_iter(zones), ["a", "b", "A"]);
 }
+
+/// It waited for its vote only in the first regions, so stopping the next store could cost a later region its quorum.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacement_is_ready_only_once_it_votes_in_every_region() {
+    let mut cluster = Cluster::start(3, &["--region-size", "4KiB"]).await;
+    let client = client_of(&cluster, &[0, 1]);
+    client.put("default", "k", vec![7; 64 << 10], Default::default()).await.unwrap();
+    let region = region_where(&client, "default", |it| it.id > 2 && is_settled(it)).await;
+    cluster.kill(2);
+    let new = cluster.join(0, &["--replace", "3"]).unwrap();
+    cluster.wait_ready(new).await;
+    assert!(cluster.report(new, region.id).await.unwrap().voters.contains(&4));
+}

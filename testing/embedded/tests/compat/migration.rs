@@ -145,6 +145,19 @@ async fn a_cluster_that_was_split_at_bootstrap_is_refused_unchanged() {
     assert_unmigrated(&path);
 }
 
+/// A store without `--peer` and `--join` failed this check only after its migration, and then could not go back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_lacks_tls_for_its_members_is_refused_unchanged() {
+    let fixture = Fixture::unpack("stopped", SHORT_DOWNTIME);
+    let start = fixture.start(&[1], |config| {
+        config.cluster.peers.clear();
+        config.store.advertise_addr = Some("192.0.2.1:50051".to_owned());
+    });
+    let error = tokio::time::timeout(TIMEOUT, start).await.unwrap().err().unwrap().to_string();
+    assert!(error.contains("not a loopback address"), "{error}");
+    assert_unmigrated(&data_dir(&fixture, 1));
+}
+
 /// The tests of these commands in other modules use the newest format.
 #[tokio::test(flavor = "multi_thread")]
 async fn offline_commands_read_format_2_and_keep_it() {

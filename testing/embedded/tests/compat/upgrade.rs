@@ -196,6 +196,19 @@ async fn a_store_that_was_down_is_refused_and_named_until_it_is_upgraded() {
     .await;
 }
 
+/// It was refused for its version before it could learn of its removal, and kept acknowledging eventual writes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_removed_store_that_returns_with_the_old_release_stops() {
+    let mut cluster = with_logs(3).await;
+    cluster.kill(2);
+    upgrade(&mut cluster, &[0, 1]).await;
+    flaredb(cluster.addr(0), &["member", "remove", "3", "--accept-missing", "--yes"]).await;
+    cluster.launch(2);
+    cluster.says(2, "was removed").await;
+    cluster.node_mut(2).wait_exit(TIMEOUT).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
 async fn a_rolling_restart_harms_nothing_says_what_to_do_and_can_be_undone() {

@@ -4,6 +4,7 @@ use super::left_out::deadline;
 use super::races::PLACED;
 use super::*;
 use rdb_proto::kv::PutResponse;
+use rdb_proto::raft::change_placement::{Change, SetReplicas};
 use rdb_types::Reason;
 
 /// A UUIDv7 that is ahead of the stores' clocks. An id from before a store's start would be in doubt anyway.
@@ -154,4 +155,27 @@ async fn a_write_is_applied_once_if_the_clock_of_its_client_is_ahead() {
             store.crash(&cluster.network, &trace, None).await;
         }
     }
+}
+
+/// A store turned to its new replica although that lagged, and its clients no longer saw their own writes.
+#[tokio::test(start_paused = true)]
+async fn a_store_keeps_a_healthy_replica_until_its_own_has_caught_up() {
+    let began = Instant::now();
+    let (cluster, _, sender) = Cluster::with_placed(Mode::Eventual).await;
+    let (id, catalog) = (cluster.stores[sender].id, cluster.core(sender));
+    cluster.network.clog(id, Lane::Origins, Duration::from_secs(30));
+    let replicas = SetReplicas { namespace: PLACED.to_owned(), replicas: 4 };
+    catalog.namespaces().change_placement(Change::SetReplicas(replicas), deadline()).await.unwrap();
+    let mut served_by = Vec::new();
+    for round in 0..600 {
+        if round == 200 {
+            cluster.network.unclog();
+        }
+        let put = cluster.put_once(sender, "k", &request_id(began, 0)).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(cluster.version_at(sender).await, put.version, "after {:?}", began.elapsed());
+        served_by.push(put.receipt.unwrap().store_id);
+    }
+    served_by.dedup();
+    assert_eq!(served_by[1..], [u32::from(id.get())]);
 }

@@ -155,7 +155,7 @@ impl Job<'_> {
         if let Some(wanted) = namespace.replicas.filter(|it| *it > max_replicas) {
             let name = &run.name;
             exit::note(&format!(
-                "flaredb: {name} had {wanted} replicas, and gets {max_replicas}, the number of voting stores; `flaredb ns update {name} --replicas {wanted}` changes that later"
+                "flaredb: {name} had {wanted} replicas, and gets one on every store, because the cluster has {max_replicas} voting stores; `flaredb ns update {name} --replicas {wanted}` changes that later"
             ));
         }
         let sharded = self.sharding == Some(Sharding::RANGES);
@@ -289,7 +289,8 @@ impl Job<'_> {
 fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32> {
     // It is created strong, but must get the default of an eventual namespace: all stores.
     let default = (namespace.mode() == kv::Mode::Eventual).then_some(0);
-    namespace.replicas.or(default).map(|it| it.min(max_replicas))
+    // With a smaller number, it would not gain replicas as the cluster grows again.
+    namespace.replicas.or(default).map(|it| if it > max_replicas { 0 } else { it })
 }
 
 /// Keeps the namespace's other libraries, unless the backup has one of their functions.
