@@ -43,13 +43,13 @@ fn not_ready(progress: &watch::Receiver<Progress>) -> Error {
 
 /// Decides which callers may be stores.
 #[derive(Clone, Copy)]
-struct Trust {
-    has_tls: bool,
-    is_insecure: bool,
+pub(crate) struct Trust {
+    pub(crate) has_tls: bool,
+    pub(crate) is_insecure: bool,
 }
 
 impl Trust {
-    fn check(self, connection: Option<&Arc<Permit>>) -> Result<(), Error> {
+    pub(super) fn check(self, connection: Option<&Arc<Permit>>) -> Result<(), Error> {
         let origin = connection.and_then(|permit| permit.origin()).map(Arc::as_ref);
         match origin.and_then(Origin::identity) {
             Some(Identity::Store(_)) => Ok(()),

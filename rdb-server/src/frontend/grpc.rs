@@ -17,6 +17,7 @@ mod kv;
 mod lists;
 mod middleware;
 mod migrations;
+pub(crate) mod old_handshake;
 mod placement;
 mod request_body;
 mod scrub;

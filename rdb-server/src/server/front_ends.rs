@@ -8,9 +8,10 @@
 
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
+use crate::frontend::candidate::Trust;
 use crate::frontend::grpc::{
-    AdmissionLayer, ClientLayer, ClusterIdLayer, health_service, join_client, report_health,
-    services,
+    AdmissionLayer, ClientLayer, ClusterIdLayer, health_service, join_client, old_handshake,
+    report_health, services,
 };
 use crate::frontend::http;
 use crate::raft_service;
@@ -148,12 +149,14 @@ impl FrontEnds {
             let clients = clients.clone();
             move |connection| clients.meter(connection)
         });
+        let trust = Trust { has_tls: self.tls().is_some(), is_insecure: config.auth.insecure };
+        let routes = services::routes(self.api.clone(), max_request);
         let server = crate::frontend::grpc::server()
             .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(clients)
             .layer(AdmissionLayer::new(self.api.clone()))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
-            .add_routes(services::routes(self.api.clone(), max_request))
+            .add_routes(old_handshake::route(routes, core.cluster().clone(), trust))
             .add_service(health)
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {

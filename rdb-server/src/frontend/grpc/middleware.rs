@@ -9,11 +9,10 @@
 //! - A call rejected before a handler accepted it is `not_applied`.
 //! - A write that times out after a handler accepted it is `unknown`.
 //! - With TLS, every call on a plaintext connection is rejected.
-//! - Otherwise the peer stream passes through unchanged.
 
 mod metering;
 
-use super::request_body;
+use super::{old_handshake, request_body};
 use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::PROBE_HEADER;
@@ -181,13 +180,13 @@ where
         let path = request.uri().path();
         let method = client_method(path);
         let rejectable = method.is_some_and(|method| LARGE_READS.contains(&method));
-        let may_join = || {
+        let is_of_store = || {
             let identity = origin.and_then(|origin| origin.identity());
-            service_of(path) == Some(join_server::SERVICE_NAME)
+            (service_of(path) == Some(join_server::SERVICE_NAME) || path == old_handshake::PATH)
                 && (!self.has_tls || matches!(identity, Some(Identity::Store(_))))
         };
         // tonic enforces the limit of the other calls.
-        let max_bytes = match method.is_some() || may_join() {
+        let max_bytes = match method.is_some() || is_of_store() {
             true => usize::MAX,
             false => MAX_ANONYMOUS_BYTES,
         };
@@ -212,7 +211,6 @@ where
     S::Error: Send + 'static,
     S::Future: Send + 'static,
 {
-    /// Serves any call but the peer stream.
     fn call_client(
         &mut self,
         mut request: Request<Body>,

@@ -54,7 +54,6 @@ async fn every_rpc_authenticates_before_its_message_arrives() {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 let expected = match service.name() {
-                    "Peer" => Code::PermissionDenied,
                     // Without a store's certificate, its message may have only 4 KiB.
                     "Join" => Code::InvalidArgument,
                     _ => Code::Unauthenticated,
@@ -64,6 +63,8 @@ async fn every_rpc_authenticates_before_its_message_arrives() {
             }
         }
     }
+    let handshake = send("/flaredb.raft.v1.Peer/Exchange", &[0, 0, 0x10, 0, 0]).await;
+    assert_eq!(handshake, Code::PermissionDenied);
 
     let records = secure.audit(0);
     let get = records.iter().find(|it| it["operation"] == "Get").unwrap();

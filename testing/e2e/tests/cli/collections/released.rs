@@ -44,7 +44,7 @@ async fn a_file_of_format_2_restores() {
         ("default", json!(["strong", "all", false, "8"])),
         ("cart", json!(["eventual", "all", false, "6"])),
         ("solo", json!(["strong", 1, false, "2"])),
-        ("big", json!(["strong", 1, true, "8"])),
+        ("big", json!(["strong", "all", true, "8"])),
         ("wide", json!(["eventual", "all", true, "6"])),
     ] {
         let it = json(&at, &["ns", "describe", name]);
