@@ -341,17 +341,24 @@ impl PeerManager {
     /// Transfers leadership of all regions that this store leads, so that its shutdown causes no election.
     pub async fn hand_over(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
+        self.transfer_all(deadline).await;
+        // Another leader may not know yet that this store stops, and hand it a region meanwhile.
+        while Instant::now() < deadline && self.leads_others() {
+            self.transfer_all(deadline).await;
+        }
+    }
+
+    fn leads_others(&self) -> bool {
+        self.peers().iter().any(|it| it.quorum().is_leader() && it.quorum().voters().len() > 1)
+    }
+
+    async fn transfer_all(&self, deadline: Instant) {
         for peer in self.peers() {
             if let Err(error) = peer.transfer_leader(None).await {
                 tracing::warn!(region = peer.id().0, %error, "could not transfer leadership");
             }
         }
-        while Instant::now() < deadline
-            && self
-                .peers()
-                .iter()
-                .any(|peer| peer.quorum().is_leader() && peer.quorum().voters().len() > 1)
-        {
+        while Instant::now() < deadline && self.leads_others() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // Answer accepted requests before the streams close.
