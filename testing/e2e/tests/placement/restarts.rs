@@ -47,10 +47,13 @@ async fn a_forgotten_zone_is_kept_and_a_misspelled_one_is_reported() {
 async fn a_replacement_is_ready_only_once_it_votes_in_every_region() {
     let mut cluster = Cluster::start(3, &["--region-size", "4KiB"]).await;
     let client = client_of(&cluster, &[0, 1]);
-    client.put("default", "k", vec![7; 64 << 10], Default::default()).await.unwrap();
-    let region = region_where(&client, "default", |it| it.id > 2 && is_settled(it)).await;
+    for name in ["default", "a", "b", "c"] {
+        client.put(name, "k", vec![7; 64 << 10], Default::default()).await.unwrap();
+        region_where(&client, name, |it| it.id > 2 && is_settled(it)).await;
+    }
     cluster.kill(2);
     let new = cluster.join(0, &["--replace", "3"]).unwrap();
     cluster.wait_ready(new).await;
-    assert!(cluster.report(new, region.id).await.unwrap().voters.contains(&4));
+    let regions = cluster.status(new).await.unwrap().regions;
+    assert_eq!(regions.iter().filter(|it| it.voters.contains(&4)).count(), 6, "{regions:?}");
 }

@@ -13,8 +13,10 @@ use rdb_storage::{Family, Op, View, WriteBatch};
 use rdb_types::{Record, RegionId};
 use std::collections::BTreeMap;
 
-/// The highest region id in any layout.
+/// The highest region id that a joining store's bugs affect.
 const LAST_REGION: u64 = 5;
+/// The highest one in a forged report. Moves need regions of their own.
+const LAST_FORGED_REGION: u64 = 32;
 
 /// Rewrites a batch before it reaches `disk`.
 pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBatch {
@@ -77,7 +79,7 @@ impl Tap for Forger {
         match (self.bug, &envelope.body, answer) {
             (Bug::PromotedEarly, _, Ok(peer_response::Body::Status(status))) => {
                 // Only the first report of a region is used, so genuine reports take precedence.
-                status.regions.extend((1..=LAST_REGION).map(|region_id| RegionReport {
+                status.regions.extend((1..=LAST_FORGED_REGION).map(|region_id| RegionReport {
                     region_id,
                     applied_index: u64::MAX,
                     ..RegionReport::default()

@@ -24,6 +24,8 @@ impl Bug {
             JournalWatermarkIgnored => &[Registers, Journal, Corruption],
             _ if self.is_about_journal() => &[Registers, Journal],
             AbandonedCountsAsDrained => &[Sessions, Members, AcceptMissing],
+            // A store that joins gets its votes only after it has caught up, so only a move depends on the leader's check.
+            PromotedEarly => &[Registers, Moves],
             _ if self.is_about_members() => &[Sessions, Members],
             OlderEpochServed => &[Placement, AcceptMissing],
             ParentServesChildReads => &[Registers, Moves],
@@ -41,7 +43,7 @@ impl Bug {
         };
         let stores = match self {
             BackupHoldUnconfirmed => 7,
-            FeedResumesFromNow | ReadNotTracked => 5,
+            FeedResumesFromNow | ReadNotTracked | PromotedEarly => 5,
             _ if self.is_about_placement() => 5,
             _ => 3,
         };

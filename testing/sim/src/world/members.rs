@@ -10,12 +10,13 @@ use crate::plan::Keep;
 use crate::plan::members::Change;
 use crate::store::SimStore;
 use crate::workload::requests::context;
+use parking_lot::Mutex;
 use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
 use rdb_proto::raft::MemberState;
 use rdb_region::{Summary, layout};
 use rdb_runtime::store_keys;
 use rdb_storage::{Family, View};
-use rdb_types::StoreId;
+use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub(super) struct Fleet {
     pub(super) former: Vec<SimStore>,
     /// The highest id of the initial stores.
     last_initial: u16,
+    /// The learners of each region, as its leader on a store last listed them.
+    learners: Mutex<BTreeMap<(StoreId, RegionId), BTreeSet<StoreId>>>,
 }
 
 impl Fleet {
@@ -52,6 +55,7 @@ impl Fleet {
             spares: ids.filter_map(|id| setup::store(options, id, began)).collect(),
             former: Vec::new(),
             last_initial,
+            learners: Mutex::default(),
         }
     }
 }
@@ -153,18 +157,27 @@ impl World {
         true
     }
 
-    /// Checks that the stores that joined vote only in regions that they hold.
+    /// Checks that the stores that joined, and the learners that a leader has just promoted, hold the regions in which they vote.
     pub(super) fn check_voters(&self) {
-        let running = self.stores.values().filter_map(SimStore::process);
-        for peer in running.flat_map(|process| process.core.manager().peers()) {
-            // A replica of another region may not know yet that a voter has moved away.
-            if peer.id().0 > 2 {
-                continue;
+        let running = self.stores.iter().filter_map(|(id, store)| Some((*id, store.process()?)));
+        let peers = running.flat_map(|(id, process)| {
+            process.core.manager().peers().into_iter().map(move |peer| (id, peer))
+        });
+        let mut learners = self.fleet.learners.lock();
+        let before = std::mem::take(&mut *learners);
+        for (id, peer) in peers {
+            let (key, listed) = ((id, peer.id()), peer.cell().with(Summary::members));
+            let is_leader = peer.quorum().is_leader();
+            if is_leader {
+                learners.insert(key, &listed.all - &listed.voters);
             }
-            let voters = peer.cell().with(Summary::members).voters.into_iter();
-            for voter in voters.filter(|voter| {
-                voter.get() > self.fleet.last_initial && !self.corrupted.contains(voter)
-            }) {
+            // A follower of a later region may not know yet that a voter has moved away.
+            let is_checked = |voter: &StoreId| {
+                (peer.id().0 <= 2 && voter.get() > self.fleet.last_initial)
+                    || (is_leader && before.get(&key).is_some_and(|it| it.contains(voter)))
+            };
+            let voters = listed.voters.into_iter().filter(is_checked);
+            for voter in voters.filter(|voter| !self.corrupted.contains(voter)) {
                 let Some(store) = self.stores.get(&voter) else {
                     continue;
                 };

@@ -109,7 +109,7 @@ impl World {
             self.replicas.observe(&process.core, disk);
         }
         self.replicas.observe_map(&self.operator.tables());
-        if self.has(Feature::Members) {
+        if self.has(Feature::Members) || self.has(Feature::Moves) {
             self.check_voters();
         }
         self.planted.act();
