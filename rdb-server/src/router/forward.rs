@@ -22,6 +22,7 @@ use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, WriteOp, peer_request};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_region::placement::Role;
 use rdb_request::locate::is_moved;
 use rdb_request::retry::{Effect, Source};
 use rdb_runtime::error::{Error, Outcome};
@@ -309,17 +310,26 @@ impl Router {
                 Err(_) => None,
             },
         };
-        let has_caught_up = match ask(to, Request::CatchUp(position.clone().unwrap_or_default()))
-            .await
-        {
-            Ok(_) => true,
-            Err(TransportError::Refused(error)) if error.reason == Reason::StaleReplica => false,
-            // The caller's request was not sent.
-            Err(TransportError::NoAnswer { to, why }) => {
-                return Err(TransportError::Unreachable { to, why });
-            }
-            Err(failure) => return Err(failure),
+        // The writes of a replica that leaves do reach the others, so a request fails instead of missing them.
+        let must_catch_up = || {
+            let role = self.namespaces.tables().role(self.regions.region_of(row), from);
+            position.as_ref().is_some_and(|token| !token.is_empty())
+                && role.is_none_or(|role| role >= Role::Leaving)
         };
+        let has_caught_up =
+            match ask(to, Request::CatchUp(position.clone().unwrap_or_default())).await {
+                Ok(_) => true,
+                Err(TransportError::Refused(error))
+                    if error.reason == Reason::StaleReplica && !must_catch_up() =>
+                {
+                    false
+                }
+                // The caller's request was not sent.
+                Err(TransportError::NoAnswer { to, why }) => {
+                    return Err(TransportError::Unreachable { to, why });
+                }
+                Err(failure) => return Err(failure),
+            };
         let state = &mut *affinity.state.lock();
         if is_optional && position.is_some() && !has_caught_up {
             state.stays_until = Some(Instant::now() + HANDOVER_INTERVAL);

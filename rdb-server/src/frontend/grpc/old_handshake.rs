@@ -3,7 +3,7 @@
 //! A store that was removed can return with that release. Unless it learns of its removal, it keeps acknowledging eventual
 //! writes that reach no member.
 //!
-//! Invariant: nothing is served here. A member gets the refusal of its wire version.
+//! Invariant: nothing is served here. A member gets an error that names its wire version.
 
 use crate::cluster::Cluster;
 use crate::frontend::candidate::Trust;
