@@ -491,11 +491,11 @@ check_renewal() {
   ok "running stores pick up a renewed certificate"
 }
 
-# is_unhealthy CONTAINER: whether its check fails, and the engine has recorded a region as the reason
+# is_unhealthy CONTAINER: whether its check fails, and the engine has recorded the quorum as the reason
 is_unhealthy() {
   local state
   ! podman healthcheck run "$1" && state=$(podman inspect --format '{{json .State}}' "$1") && echo "$state" \
-    && [[ $state == *'is not ready:\n[-] '*region* ]]
+    && [[ $state == *'is not ready:\n'*'[-] quorum: '* ]]
 }
 
 check_health() {
