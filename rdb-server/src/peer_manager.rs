@@ -341,18 +341,6 @@ impl PeerManager {
     /// Transfers leadership of all regions that this store leads, so that its shutdown causes no election.
     pub async fn hand_over(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
-        self.transfer_all(deadline).await;
-        // Another leader may not know yet that this store stops, and hand it a region meanwhile.
-        while Instant::now() < deadline && self.leads_others() {
-            self.transfer_all(deadline).await;
-        }
-    }
-
-    fn leads_others(&self) -> bool {
-        self.peers().iter().any(|it| it.quorum().is_leader() && it.quorum().voters().len() > 1)
-    }
-
-    async fn transfer_all(&self, deadline: Instant) {
         for peer in self.peers() {
             if let Err(error) = peer.transfer_leader(None).await {
                 tracing::warn!(region = peer.id().0, %error, "could not transfer leadership");
@@ -366,6 +354,11 @@ impl PeerManager {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+
+    /// Whether this store leads a region that has other voters.
+    pub(crate) fn leads_others(&self) -> bool {
+        self.peers().iter().any(|it| it.quorum().is_leader() && it.quorum().voters().len() > 1)
     }
 
     /// Stops all peers.

@@ -406,8 +406,13 @@ pub fn drain<'a>(core: &'a StoreCore, api: &'a Api) -> BoxFuture<'a, ()> {
         api.probes.health().begin_shutdown();
         // The store may have been re-elected since an earlier transfer.
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
+        let has_handed_over = !core.manager().leads_others();
         api.primary.await_successor().await;
         api.forwarded.drain().await;
+        // A leader that did not know of the shutdown yet may have handed this store a region meanwhile.
+        if has_handed_over && core.manager().leads_others() {
+            core.manager().hand_over(TRANSFER_TIMEOUT).await;
+        }
     })
 }
 

@@ -22,7 +22,6 @@ use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, WriteOp, peer_request};
 use rdb_raft::transport::{Lane, TransportError};
-use rdb_region::placement::Role;
 use rdb_request::locate::is_moved;
 use rdb_request::retry::{Effect, Source};
 use rdb_runtime::error::{Error, Outcome};
@@ -273,9 +272,9 @@ impl Router {
         futures::future::join_all(handovers).await;
     }
 
-    /// Changes the replica of an eventual namespace, once the requests in flight have ended. If the old replica
-    /// answers, the new one catches up with it first, and clients notice nothing. A store keeps a healthy replica until its
-    /// own has caught up.
+    /// Changes the replica of an eventual namespace, once the requests in flight have ended. While the old replica
+    /// answers, the store turns only to one that has caught up with it, so clients keep seeing their own writes. Until
+    /// then it stays with the old one, or fails the request if that one no longer serves.
     async fn hand_over(
         &self,
         row: &NamespaceRow,
@@ -310,36 +309,26 @@ impl Router {
                 Err(_) => None,
             },
         };
-        // The writes of a replica that leaves do reach the others, so a request fails instead of missing them.
-        let must_catch_up = || {
-            let role = self.namespaces.tables().role(self.regions.region_of(row), from);
-            position.as_ref().is_some_and(|token| !token.is_empty())
-                && role.is_none_or(|role| role >= Role::Leaving)
-        };
-        let has_caught_up =
-            match ask(to, Request::CatchUp(position.clone().unwrap_or_default())).await {
-                Ok(_) => true,
-                Err(TransportError::Refused(error))
-                    if error.reason == Reason::StaleReplica && !must_catch_up() =>
-                {
-                    false
-                }
-                // The caller's request was not sent.
-                Err(TransportError::NoAnswer { to, why }) => {
-                    return Err(TransportError::Unreachable { to, why });
-                }
-                Err(failure) => return Err(failure),
-            };
-        let state = &mut *affinity.state.lock();
-        if is_optional && position.is_some() && !has_caught_up {
-            state.stays_until = Some(Instant::now() + HANDOVER_INTERVAL);
-            return Ok(());
+        match ask(to, Request::CatchUp(position.clone().unwrap_or_default())).await {
+            Ok(_) => {}
+            Err(TransportError::Refused(it))
+                if it.reason == Reason::StaleReplica && is_optional =>
+            {
+                affinity.state.lock().stays_until = Some(Instant::now() + HANDOVER_INTERVAL);
+                return Ok(());
+            }
+            // The caller's request was not sent.
+            Err(TransportError::NoAnswer { to, why }) => {
+                return Err(TransportError::Unreachable { to, why });
+            }
+            Err(failure) => return Err(failure),
         }
+        let state = &mut *affinity.state.lock();
         // Writes to this store's own replica are not recorded.
         if from == self.me && position.as_ref().is_none_or(|token| !token.is_empty()) {
             state.sent_ms = state.sent_ms.max(self.request_id_ms());
         }
-        state.move_to(to, position.is_some() && has_caught_up);
+        state.move_to(to, position.is_some());
         Ok(())
     }
 

@@ -34,10 +34,14 @@ impl Cluster {
     }
 
     async fn version_at(&self, store: usize) -> u64 {
+        self.try_version_at(store).await.unwrap()
+    }
+
+    async fn try_version_at(&self, store: usize) -> ApiResult<u64> {
         let process = self.stores[store].process().unwrap();
         let request = GetRequest { namespace: PLACED.to_owned(), key: "k".into(), read: None };
         let context = RequestContext::new(Caller::Local, None);
-        process.tasks.enter(process.api.keys.get(&context, request)).await.unwrap().version
+        Ok(process.tasks.enter(process.api.keys.get(&context, request)).await?.version)
     }
 }
 
@@ -178,4 +182,46 @@ async fn a_store_keeps_a_healthy_replica_until_its_own_has_caught_up() {
     }
     served_by.dedup();
     assert_eq!(served_by[1..], [u32::from(id.get())]);
+}
+
+/// A store turned from a replica that was shutting down to one that lagged, with the same result.
+#[tokio::test(start_paused = true)]
+async fn a_read_fails_instead_of_missing_a_write_of_a_replica_that_still_answers() {
+    let began = Instant::now();
+    let (cluster, holders, sender) = Cluster::with_placed(Mode::Eventual).await;
+    for holder in &holders {
+        cluster.network.clog(cluster.stores[*holder].id, Lane::Origins, Duration::from_secs(60));
+    }
+    let put = cluster.put_once(sender, "k", &request_id(began, 0)).await.unwrap();
+    let old = put.receipt.unwrap().store_id as usize - 1;
+    let process = cluster.stores[old].process().unwrap().clone();
+    process.tasks.enter(rdb_server::server::drain(&process.core, &process.api)).await;
+
+    assert_eq!(cluster.try_version_at(sender).await.ok(), None);
+    cluster.network.unclog();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(cluster.version_at(sender).await, put.version);
+}
+
+/// A leader that did not know of a shutdown yet handed a region to that store, so writes waited for an election.
+#[tokio::test(start_paused = true)]
+async fn a_store_that_becomes_a_leader_late_in_its_shutdown_hands_over_again() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    let leader = cluster.leader().await;
+    let (stopping, third) = (&cluster.stores[(leader + 1) % 3], &cluster.stores[(leader + 2) % 3]);
+    // The shutdown waits until the third store has answered its notice.
+    cluster.network.clog(third.id, Lane::Forward, Duration::from_secs(2));
+    let process = stopping.process().unwrap();
+    let leads = || process.core.manager().peer(DATA).unwrap().quorum().is_leader();
+    let transfer = async {
+        sleep(Duration::from_secs(1)).await;
+        let peer = cluster.core(leader).manager().peer(DATA).unwrap();
+        peer.transfer_leader(Some(stopping.id)).await.unwrap();
+        until("the stopping store leads", leads).await;
+    };
+    let drain = process.tasks.enter(rdb_server::server::drain(&process.core, &process.api));
+    tokio::join!(transfer, async {
+        drain.await;
+        assert!(!leads());
+    });
 }
