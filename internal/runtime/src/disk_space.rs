@@ -225,13 +225,16 @@ impl DiskLevels {
         })
     }
 
-    /// Whether each entry from another replica fits on the local disk.
-    pub fn fits_runs(&self, runs: &[OriginRun]) -> bool {
-        runs.iter().flat_map(|run| &run.entries).all(|encoded| {
-            self.fits(|| {
+    /// The sequence number of the first entry from another replica that does not fit on the local disk.
+    pub fn first_unfit(&self, run: &OriginRun) -> Option<u64> {
+        run.entries.iter().find_map(|encoded| {
+            let mut sequence = 0;
+            let fits = self.fits(|| {
                 let entry = OriginEntry::decode(encoded.clone()).unwrap_or_default();
+                sequence = entry.sequence;
                 footprint(encoded.len(), [(entry.key.len(), entry.elements.len())])
-            })
+            });
+            (!fits).then_some(sequence)
         })
     }
 

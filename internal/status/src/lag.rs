@@ -32,6 +32,8 @@ pub struct Replica {
     pub differs: bool,
     /// Whether it rejects writes because of `max_unreplicated`.
     pub rejects_writes: bool,
+    /// Whether another replica's write does not fit on its disk.
+    pub lacks_space: bool,
 }
 
 /// The namespaces that are eventual, each with its replicas.
@@ -95,6 +97,7 @@ fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> 
             replica.conflicts += report.conflicts;
             replica.conflicts_dropped += report.conflicts_dropped;
             replica.rejects_writes |= report.is_beyond_unreplicated;
+            replica.lacks_space |= report.lacks_space;
             replica.held.extend(report.held.iter().cloned());
             replica.differs |= reports.values().any(|other| differ(report, other));
         }

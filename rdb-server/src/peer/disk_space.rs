@@ -193,8 +193,7 @@ impl Peer {
                 level == Level::Full && append.accepting_data && !append.entries.is_empty()
             }
             peer_request::Body::PushOrigins(push) => {
-                level == Level::Full && push.accepting_data
-                    || !self.disk_levels.fits_runs(&push.runs)
+                level == Level::Full && push.accepting_data || !self.eventual.fits(&push.runs)
             }
             // Installing a snapshot needs twice the region's size.
             peer_request::Body::SnapshotChunk(_) if level != Level::Normal => {

@@ -27,6 +27,7 @@ mod past_responses;
 mod reporting;
 mod requests;
 mod sealing;
+mod unfit;
 mod unreplicated;
 mod writer;
 
@@ -192,6 +193,8 @@ struct Shared {
     arrivals: Mutex<BTreeMap<NamespaceId, Arrivals>>,
     /// When `max_unreplicated` rejected the last write of each namespace.
     rejected_at: Mutex<BTreeMap<NamespaceId, Instant>>,
+    /// For each origin, the sequence number of the last entry that did not fit on the disk.
+    unfit: Mutex<BTreeMap<(NamespaceId, StoreId), u64>>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
     write_limiter: AdmissionLimiter,
@@ -273,6 +276,7 @@ impl Eventual {
             reports: Mutex::default(),
             arrivals: Mutex::default(),
             rejected_at: Mutex::default(),
+            unfit: Mutex::default(),
             held: Mutex::default(),
             sender,
             write_limiter,
@@ -513,6 +517,7 @@ impl Shared {
             self.reports.lock().drop_namespace(namespace);
             self.arrivals.lock().remove(&namespace);
             self.rejected_at.lock().remove(&namespace);
+            self.unfit.lock().retain(|(id, _), _| *id != namespace);
         }
         self.held.lock().retain(|(id, _), hold| {
             let served = self.serving_state(*id);

@@ -234,16 +234,17 @@ impl Cluster {
         self.wait_for_log_after(store, 0, words).await
     }
 
-    /// Runs `flaredb` against a store until it prints `words`, wherever it breaks the lines.
-    pub async fn cli_says(&self, store: usize, args: &[&str], words: &str) {
+    /// Runs `flaredb` against a store until it prints `words`, wherever it breaks the lines. Returns the output in one line.
+    pub async fn cli_says(&self, store: usize, args: &[&str], words: &str) -> String {
         eventually(START, words, async || {
             let mut command = tokio::process::Command::new(crate::process::cli());
             command.args(args).args(["--endpoints", &self.addr(store).to_string()]);
             let output = command.output().await.unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            ensure(Vec::from_iter(text.split_whitespace()).join(" ").contains(words), text)
+            let line = Vec::from_iter(text.split_whitespace()).join(" ");
+            if line.contains(words) { Ok(line) } else { Err(text) }
         })
-        .await;
+        .await
     }
 
     /// Like [`Self::says`], but ignores the first `before` bytes of the log.

@@ -20,6 +20,7 @@ pub(super) enum Kind {
     Stuck,
     Differs,
     Unreplicated,
+    LacksSpace,
     Held,
     Lags,
     QuotaFull,
@@ -57,6 +58,7 @@ impl Kind {
             Kind::Stuck => "namespaces with a stuck switch: `flaredb ns modes`",
             Kind::Differs => "replicas that have diverged: `flaredb verify NAME`",
             Kind::Unreplicated => "replicas that reject writes because of max_unreplicated",
+            Kind::LacksSpace => "replicas that lack the disk space for a large write",
             Kind::Held => "replication streams that are held back: `flaredb status -o json`",
             Kind::Lags => "replicas that are further behind than max_lag: `flaredb status -o json`",
             Kind::QuotaFull => "quotas that are reached: `flaredb ns describe NAME`",
@@ -204,6 +206,15 @@ pub(super) fn replica_findings(row: &NamespaceRow, replica: &lag::Replica) -> Fi
                 "store {store} rejects writes in namespace {name}, because it holds an older one than \
                  max_unreplicated that no other zone has: restore replication, or run \
                  `flaredb ns update {name} --max-unreplicated off`"
+            ),
+        ));
+    }
+    if replica.lacks_space {
+        found.push((
+            Kind::LacksSpace,
+            format!(
+                "store {store} lacks the disk space for a large write to namespace {name}, and \
+                 falls behind: free space on that disk, and it catches up by itself"
             ),
         ));
     }

@@ -144,7 +144,7 @@ async fn fetch(shared: Arc<Shared>, from: StoreId, runs: Vec<(Epoch, Run)>) -> C
                 break;
             };
             let runs = vec![OriginRun { namespace_id, epoch, origin, entries }];
-            if !shared.core.disk_levels.fits_runs(&runs) {
+            if !shared.fits(&runs) {
                 break;
             }
             let merged =

@@ -40,6 +40,7 @@ impl Eventual {
                     partial: !state.partial.is_empty() || state.unswept_rows > 0,
                     unswept_rows: state.unswept_rows,
                     is_beyond_unreplicated: self.0.is_beyond_unreplicated(namespace),
+                    lacks_space: self.0.lacks_space(namespace, &written.vector),
                     held: held_streams(&held, namespace, now),
                     sealing: !served.open,
                     checkpoint: state.checkpoint.as_ref().map(Checkpoint::to_wire),

@@ -37,6 +37,7 @@ fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
         assert!(reply.starts_with("-NOSPACE") && reply.contains("Divide the write"), "{reply}");
         assert_eq!(large.call(&WRITE).await, ":1");
         cluster.says(1, "a large write does not fit").await;
+        cluster.cli_says(1, &["status"], "store 1 lacks the disk space for a large write").await;
         small.expect(&[("HLEN h", ":0"), ("SET k v", "+OK"), ("DEL k", ":1")]).await;
 
         filler.give_back();
@@ -44,6 +45,8 @@ fn a_large_eventual_write_waits_for_space_instead_of_using_up_the_reserve() {
             ensure(small.run("HLEN h").await == ":40", "it is missing")
         })
         .await;
+        let status = cluster.cli_says(1, &["status"], "cart").await;
+        assert!(!status.contains("lacks the disk space"), "{status}");
     });
 }
 
