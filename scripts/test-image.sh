@@ -357,7 +357,11 @@ services:
     read_only: true
     cap_drop: [ALL]
     volumes: ["own:/data"]
-volumes: {first: {}, second: {}, own: {}}
+  moved:
+    <<: *service
+    working_dir: /var/lib/redis
+    volumes: ["moved:/var/lib/redis"]
+volumes: {first: {}, second: {}, own: {}, moved: {}}
 END
 }
 
@@ -391,6 +395,8 @@ check_redis_image() {
   prints OK in_service file valkey-cli -p 6390 SET greeting from-file
   prints OK remote shell -p 6391 -a 'two words' SET greeting from-shell
   prints OK remote flags -a x SET greeting from-flags
+  prints OK remote moved SAVE
+  prints 999 in_service moved find /var/lib/redis/dump.rdb -printf '%U\n'
   prints $'timeout\n300' remote flags -a x CONFIG GET timeout
   [[ $(remote file -p 6390 GET greeting 2>&1) == *DENIED* ]]
   [[ $(remote shell -p 6391 GET greeting) == NOAUTH* && $(remote flags GET greeting) == NOAUTH* ]]

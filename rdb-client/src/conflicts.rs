@@ -11,6 +11,8 @@ use tonic::{Request, Response, Streaming};
 
 /// The response header that lists the stores whose conflict logs are missing from the listing.
 const MISSING_STORES: &str = "flaredb-missing-stores";
+/// The one with the number of conflicts that the log had no space for.
+const DROPPED: &str = "flaredb-dropped-conflicts";
 /// The header that divides a restore or a dismissal into steps.
 const CURSOR: &str = "flaredb-cursor";
 const LISTING: &str = "listing conflicts";
@@ -19,6 +21,7 @@ const LISTING: &str = "listing conflicts";
 #[derive(Debug)]
 pub struct Conflicts {
     missing_stores: Vec<u32>,
+    dropped: u64,
     rows: Streaming<raft::Conflict>,
 }
 
@@ -26,6 +29,11 @@ impl Conflicts {
     /// The stores that did not respond. Conflicts recorded only there are not listed.
     pub fn missing_stores(&self) -> &[u32] {
         &self.missing_stores
+    }
+
+    /// The namespace's conflicts that the log had no space for, since [`Client::acknowledge_dropped_conflicts`].
+    pub fn dropped(&self) -> u64 {
+        self.dropped
     }
 
     /// Returns the next conflict, or `None` at the end.
@@ -120,7 +128,9 @@ impl Client {
                     let missing = response.metadata().get(MISSING_STORES);
                     let missing = missing.and_then(|stores| stores.to_str().ok());
                     let missing_stores = missing.unwrap_or_default().split(',');
+                    let dropped = response.metadata().get(DROPPED);
                     Ok(Response::new(Conflicts {
+                        dropped: dropped.and_then(|it| it.to_str().ok()?.parse().ok()).unwrap_or(0),
                         missing_stores: missing_stores.filter_map(|id| id.parse().ok()).collect(),
                         rows: response.into_inner(),
                     }))
@@ -169,6 +179,7 @@ impl Client {
             id: selection.id.clone().unwrap_or_default(),
             all: selection.is_all(),
             prefix: selection.prefix.clone(),
+            dropped: false,
         };
         let call = Call::anonymous("dismissing conflicts", namespace);
         let response = self.raft(call, request, |mut client, request| {
@@ -177,6 +188,20 @@ impl Client {
         });
         let (raft::DismissConflictsResponse { dismissed, warnings }, next) = response.await?;
         Ok(Resolved { count: dismissed, skipped: 0, warnings, rest: selection.rest_from(next) })
+    }
+
+    /// Ends the reports of the conflicts that the log has had no space for so far, and returns their number.
+    pub async fn acknowledge_dropped_conflicts(&self, namespace: &str) -> Result<u64, ClientError> {
+        let request = raft::DismissConflictsRequest {
+            namespace: namespace.to_owned(),
+            dropped: true,
+            ..Default::default()
+        };
+        let call = Call::anonymous("acknowledging dropped conflicts", namespace);
+        let response = self.raft(call, request, |mut client, request| async move {
+            client.dismiss_conflicts(request).await
+        });
+        Ok(response.await?.dismissed)
     }
 }
 

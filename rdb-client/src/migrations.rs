@@ -6,7 +6,9 @@ use crate::error::ClientError;
 use rdb_proto::migrations::migrations_client::MigrationsClient;
 use rdb_proto::migrations::{
     ListDatabasesRequest, ListDatabasesResponse, RecordMigrationRequest, RecordMigrationResponse,
+    SetDatabasesRequest, SetDatabasesResponse,
 };
+use std::collections::BTreeMap;
 
 impl Client {
     /// Returns the namespace of each Redis database.
@@ -18,6 +20,19 @@ impl Client {
             ListDatabasesRequest {},
             |mut client, request| async move { client.list_databases(request).await },
         )
+        .await
+    }
+
+    /// Maps Redis database numbers to namespaces, on all stores. An empty name gives a number its usual meaning.
+    pub async fn set_databases(
+        &self,
+        namespaces: BTreeMap<u32, String>,
+    ) -> Result<SetDatabasesResponse, ClientError> {
+        let (call, request) =
+            (Call::declaration("mapping the databases", ""), SetDatabasesRequest { namespaces });
+        self.call_service(call, MigrationsClient::new, request, |mut client, request| async move {
+            client.set_databases(request).await
+        })
         .await
     }
 

@@ -116,15 +116,20 @@ pub use flaredb::scrub::v1 as scrub;
 pub use flaredb::slowlog::v1 as slowlog;
 
 pub mod convert;
+mod databases;
+mod dropped;
 mod migration;
 #[doc(hidden)]
 pub mod policies;
 mod quota;
 mod sharding;
-
-pub use quota::EVICTION_POLICIES;
+mod shifted;
 mod slow_request;
 mod txn;
+
+pub use quota::EVICTION_POLICIES;
+#[doc(hidden)]
+pub use shifted::Shifted;
 
 /// The paths of the methods that are declared with `NO_SIDE_EFFECTS`. Their timeouts report no outcome.
 pub const READ_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/read_methods.rs"));

@@ -19,7 +19,7 @@ pub static POLICIES: &[Policy] = &[
     row("durability",         "sync",   Some(Eventual), InPolicies(|it| Word(it.durability.clone()), |to, it| to.durability.clone_from(&it.durability))),
     row("max_lag_ms",         "none",   Some(Eventual), InPolicies(|it| Millis(it.max_lag_ms), |to, it| to.max_lag_ms = it.max_lag_ms)),
     row("ttl_ms",             "none",   None,           InPolicies(|it| Millis(it.ttl_ms), |to, it| to.ttl_ms = it.ttl_ms)),
-    row("conflict_log_bytes", "64MiB",  None,           InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
+    row("conflict_log_bytes", "auto",   None,           InPolicies(|it| Count(it.conflict_log_bytes), |to, it| to.conflict_log_bytes = it.conflict_log_bytes)),
     row("atomics",            "reject", Some(Eventual), InPolicies(|it| Word(it.atomics.clone()), |to, it| to.atomics = atomics_to_row(atomics(Some(it))))),
     row("reads",              "quorum", Some(Strong),   InPolicies(|it| Word(it.reads.clone()), |to, it| to.reads = reads_to_row(reads(Some(it))))),
     row("max_staleness_ms",   "off",    Some(Strong),   InPolicies(|it| named(it.max_staleness_ms), |to, it| to.max_staleness_ms = bound_to_row(it.max_staleness_ms))),

@@ -66,6 +66,7 @@ mod slow;
 mod strays;
 mod tokens;
 mod walk;
+mod wall_time;
 
 pub use conflicts::element_of;
 pub use error::{ApiError, ApiResult, ApiStream};
@@ -110,6 +111,8 @@ pub struct Api {
     pub(crate) forwarded: Arc<forwarded::ForwardedService>,
     /// Runs Redis commands.
     pub redis: Arc<Redis>,
+    saver: Arc<rdb::Saver>,
+    clock: Arc<rdb_runtime::clock::StoreClock>,
     /// The peer manager has only a weak reference.
     _dispatcher: Arc<Dispatcher>,
 }
@@ -145,7 +148,7 @@ impl Api {
             &keys,
             &slow_log,
             &primary,
-            (&tokens, saver),
+            (&tokens, saver.clone()),
         );
         let redis = Redis::new(
             core.me(),
@@ -178,10 +181,15 @@ impl Api {
             Some(weak.upgrade()?.handle(from, request, timeout))
         }));
         core.tasks().spawn_vital(keys.clone().run_caches());
+        core.tasks().spawn_vital(namespaces::follow_databases(handles.clone(), redis.clone()));
         if gate.config().auth.declares_users() || core.has_stored_users() {
             handles.access.startup().require(crate::startup::Step::Users);
         }
-        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core, directives);
+        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core, directives, saver.clone());
+        // A simulated store writes no files.
+        if core.has_data_dir() || gate.config().resp.directives.rdb_file.is_some() {
+            core.tasks().spawn_vital(saver.clone().follow_rules());
+        }
         // Only a simulated store has no data directory, and its configuration is never reloaded.
         if core.has_data_dir() || gate.config().auth.declares_users() {
             core.tasks().spawn(tokens.clone().keep_declared_users(handles.reloader.clone()));
@@ -214,8 +222,15 @@ impl Api {
             forwarded,
             redis,
             primary,
+            saver,
+            clock: core.manager().context().clock.clone(),
             _dispatcher: dispatcher,
         })
+    }
+
+    /// Writes the RDB file if `SHUTDOWN`, `choice` or the rules of `save` ask for it, in that order.
+    pub(crate) async fn save_at_exit(&self, choice: Option<bool>) {
+        self.saver.save_at_exit(self.redis.saves_at_exit().or(choice)).await;
     }
 
     /// Takes part in announcing a primary to Redis clients. A store without addresses only helps to choose it. Call it once.

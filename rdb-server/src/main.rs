@@ -376,7 +376,8 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let _pid_file = daemon::PidFile::write(&loaded.config.resp.directives);
     service_manager::ready();
     daemon::report_started("");
-    let mut cause = None;
+    let [on_terminate, on_interrupt] = loaded.config.resp.directives.saves_on_signal;
+    let (mut cause, mut saves) = (None, Some(false));
     let fatal_error = {
         let mut rebuild_due = store.rebuild_due(has_tried);
         let mut status_updates = pin!(service_manager::report_status(|| store.missing()));
@@ -393,14 +394,17 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
                 }
                 _ = terminate.recv() => {
                     tracing::info!(signal = "SIGTERM", "leaving");
+                    saves = on_terminate;
                     break None;
                 }
                 _ = interrupt.recv() => {
                     tracing::info!(signal = "SIGINT", "leaving");
+                    saves = on_interrupt;
                     break None;
                 }
                 () = &mut shutdown_requested => {
                     tracing::info!(command = "SHUTDOWN", "leaving");
+                    saves = None;
                     break None;
                 }
                 _ = hangup.recv() => {
@@ -428,7 +432,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
             _ = interrupt.recv() => cause = None,
         }
     }
-    store.shutdown().await;
+    store.shutdown_saving(saves).await;
     tracing::info!("stopped");
     // The next process would not know of a signal that has arrived meanwhile.
     let is_signalled =

@@ -15,7 +15,6 @@ use rdb_proto::policies::Bounds;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
-use rdb_redis_server::store::Databases;
 use rdb_region::meta::modes::is_rolling_back;
 use rdb_region::meta::{self, MetaState, WriteRules};
 use rdb_runtime::disk_space::Level;
@@ -477,13 +476,23 @@ impl Namespaces {
     }
 }
 
-/// The Redis databases of a store.
-pub(crate) fn databases(config: &Config, tables: &MetaState) -> Databases {
-    let of_cluster = tables.cluster.as_ref().map(|it| it.numbered_databases);
-    Databases {
+/// What a store's configuration says about the Redis databases.
+pub(crate) fn declared_databases(config: &Config, store: StoreId) -> raft::DeclareDatabases {
+    raft::DeclareDatabases {
+        store_id: store.get().into(),
         mapped: config.resp.databases.clone(),
-        has_numbered: config.resp.numbered_databases.or(of_cluster),
+        has_numbered: config.resp.numbered_databases,
     }
+}
+
+/// The namespace of each Redis database. `None` until the store has the cluster's metadata.
+pub(crate) fn databases(
+    config: &Config,
+    store: StoreId,
+    tables: &MetaState,
+) -> Option<BTreeMap<u32, String>> {
+    let cluster = tables.with_declared(&declared_databases(config, store))?;
+    Some(meta::databases::namespaces_of(&cluster))
 }
 
 /// Whether a namespace is eventual, or is switching.

@@ -265,10 +265,14 @@ impl PeerManager {
         let config = self.context.config.load();
         let directives = config.database_directives();
         let databases = (!directives.is_empty())
-            .then(|| crate::namespace::databases(&config, &self.tables()).namespaces());
+            .then(|| crate::namespace::databases(&config, self.context.me, &self.tables()));
         raft::StoreStatus {
             directives,
-            databases: databases.unwrap_or_default().into_values().collect(),
+            databases: databases.flatten().unwrap_or_default().into_values().collect(),
+            declared_databases: Some(crate::namespace::declared_databases(
+                &config,
+                self.context.me,
+            )),
             usage: None,
             security: Some(self.security.status(&config, auth_enabled)),
             contact_age_ms: contact_ages.collect(),
@@ -319,6 +323,7 @@ impl PeerManager {
             unconfirmed: matches!(skew_state, SkewState::Unconfirmed(_)),
             skew_ms: clock.skew().map(|skew| skew.0),
             hybrid_unix_ms: clock.hybrid_ms(),
+            lead_ms: clock.lead().0,
         }
     }
 
@@ -398,11 +403,17 @@ impl PeerHandler for PeerManager {
         request: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        self.contacts.record_contact(from);
+        match from == self.context.me {
+            true => self.contacts.record_answer(from, Instant::now()),
+            false => self.contacts.record_contact(from),
+        }
         // Also for a removed store, which learns of its removal from the roster.
         if let peer_request::Body::ClockReading(body) = request {
+            let clock = self.context.clock.report();
             let mut reading = raft::ClockReading {
-                unix_ms: self.context.clock.unix_ms(),
+                unix_ms: clock.unix_ms,
+                wall_unix_ms: clock.wall_unix_ms,
+                lead_ms: clock.lead_ms,
                 disk_level: self.context.disk_levels.local().to_wire(),
                 roster: self.cluster.roster_after(body.roster_revision),
                 moved: self.cluster.moved(),

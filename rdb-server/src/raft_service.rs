@@ -19,6 +19,8 @@ use tonic::{Request, Response};
 
 /// Response header of a conflict listing: the stores whose logs are missing, such as `1,3`.
 const MISSING_STORES: &str = "flaredb-missing-stores";
+/// Another: the number of conflicts that the log had no space for, since the last acknowledgement.
+const DROPPED: &str = "flaredb-dropped-conflicts";
 /// The header that divides a restore or a dismissal of conflicts into steps.
 const CURSOR: &str = "flaredb-cursor";
 
@@ -135,9 +137,10 @@ type ListConflictsStream = ReplyStream<raft::Conflict>;
         request: Request<raft::ListConflictsRequest>,
     ) -> Reply<ReplyStream<raft::Conflict>> {
         let (context, request) = accept(request);
-        let (rows, missing) = services.api().conflicts.list_conflicts(&context, &request).await?;
-        let mut response = Response::new(rows.err_into());
-        let missing: Vec<String> = missing.iter().map(StoreId::to_string).collect();
+        let (rows, omitted) = services.api().conflicts.list_conflicts(&context, &request).await?;
+        let mut response = Response::new(services.api().pages_in_wall_time(rows).err_into());
+        response.metadata_mut().insert(DROPPED, omitted.dropped.into());
+        let missing: Vec<String> = omitted.stores.iter().map(StoreId::to_string).collect();
         if !missing.is_empty()
             && let Ok(value) = MetadataValue::try_from(missing.join(","))
         {

@@ -114,17 +114,33 @@ impl Router {
         &self.namespaces
     }
 
-    /// The current time. If this store's clock is skewed, it is that of the other stores.
+    /// The wall time. If this store's clock is skewed, it is that of the other stores.
     pub fn unix_ms(&self) -> u64 {
         self.regions.context().clock.corrected_ms()
     }
 
-    /// The time for the request ids that this store makes. A region rejects those that are too old by its own time, so this
-    /// is never far behind the hybrid clock. It does not follow that clock's brief leads, which would put later ids in doubt.
+    /// Cluster time, in which records have their deadlines.
+    pub fn cluster_ms(&self) -> u64 {
+        self.regions.context().clock.cluster_ms()
+    }
+
+    /// Turns wall time into cluster time.
+    pub fn clock_lead(&self) -> rdb_types::Shift {
+        self.regions.context().clock.lead()
+    }
+
+    /// The wall time for the request ids that this store makes.
     pub(crate) fn request_id_ms(&self) -> u64 {
+        self.clock_lead().back().unsigned(self.id_clock_ms())
+    }
+
+    /// The same in cluster time. A region rejects those that are too old by its own time, so this
+    /// is never far behind the hybrid clock. It does not follow that clock's brief leads, which would put later ids in doubt.
+    fn id_clock_ms(&self) -> u64 {
         const MAX_LAG_MS: u64 = 10_000;
         let clock = &self.regions.context().clock;
-        let now_ms = clock.unix_ms().max(clock.hybrid_ms().saturating_sub(MAX_LAG_MS));
+        let now_ms = clock.lead().unsigned(clock.unix_ms());
+        let now_ms = now_ms.max(clock.hybrid_ms().saturating_sub(MAX_LAG_MS));
         now_ms.max(self.affinities.first_id_ms)
     }
 

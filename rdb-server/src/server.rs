@@ -341,10 +341,21 @@ impl Store {
 
     /// Shuts down gracefully.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.run_shutdown())
+        self.shutdown_saving(None)
     }
 
-    async fn run_shutdown(mut self) {
+    /// Like [`Store::shutdown`]. `saves` overrides the rules of `save` on whether to write the RDB file.
+    #[doc(hidden)]
+    pub fn shutdown_saving(self, saves: Option<bool>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_shutdown(saves))
+    }
+
+    async fn run_shutdown(mut self, saves: Option<bool>) {
+        // A lone store saves after its last client. One of several needs the others for that, and their clients go on anyway.
+        let is_alone = self.front_ends.core().cluster().others().is_empty();
+        if !is_alone {
+            self.front_ends.api().save_at_exit(saves).await;
+        }
         drain(self.front_ends.core(), self.front_ends.api()).await;
         self.main_task.abort();
         // Start the probe server before the main HTTP server stops, so that the port is always served.
@@ -363,6 +374,9 @@ impl Store {
             tracing::info!("closing streams that did not finish in time");
         }
         self.tasks.shutdown().await;
+        if is_alone {
+            self.front_ends.api().save_at_exit(saves).await;
+        }
         if let Some((path, _)) = &self.front_ends.core().config().load().resp.directives.unix_socket
         {
             let _ = std::fs::remove_file(path); // the next start replaces it otherwise

@@ -40,6 +40,8 @@ pub(crate) struct Startup {
     changed: Notify,
     /// Set once the store has tried to learn what became of the users while it was down.
     pub(crate) users_refreshed: OnceCell<()>,
+    /// The same for the mapping of the Redis databases.
+    pub(crate) databases_refreshed: OnceCell<()>,
 }
 
 impl Startup {

@@ -12,6 +12,7 @@
 //! - A field that is due stays stored and counted until a write removes it. Readers hide it.
 //! - A hash whose fields are all due has [expired](crate::Record::is_expired).
 
+use crate::Shift;
 use crate::collection::{HASH_FIELD, member_subkey};
 use bytes::Bytes;
 use std::ops::Range;
@@ -59,6 +60,13 @@ impl Deadlines {
         self.count += u64::from(new_ms != 0);
     }
 
+    /// The summary after all deadlines have moved.
+    #[must_use]
+    pub fn shifted(self, by: Shift) -> Deadlines {
+        let [first_ms, last_ms] = [self.first_ms, self.last_ms].map(|ms| by.unsigned(ms));
+        Deadlines { first_ms, last_ms, ..self }
+    }
+
     /// Makes the bounds exact. `seek` returns the first visible subkey of a range, or the last if it is given `true`.
     pub fn tighten<E>(
         &mut self,
@@ -100,6 +108,14 @@ pub fn is_due(deadline_ms: u64, now_ms: u64) -> bool {
 /// The subkey of an index row.
 pub fn subkey(deadline_ms: u64, field: &[u8]) -> Bytes {
     [&[BY_DEADLINE], &deadline_ms.to_be_bytes()[..], field].concat().into()
+}
+
+/// Moves the deadline in an index subkey. Any other subkey stays as it is.
+pub fn shift_subkey(index: &Bytes, by: Shift) -> Bytes {
+    match index.strip_prefix(&[BY_DEADLINE]).and_then(<[u8]>::split_first_chunk) {
+        Some((deadline, field)) => subkey(by.unsigned(u64::from_be_bytes(*deadline)), field),
+        None => index.clone(),
+    }
 }
 
 /// The deadline in an index subkey, and the subkey of its field. `None` for any other subkey.

@@ -48,6 +48,11 @@ impl RequestId {
         let is_version_7 = raw[6] >> 4 == 7 && raw[8] >> 6 == 0b10;
         is_version_7.then(|| raw[..6].iter().fold(0, |ms, byte| (ms << 8) | u64::from(*byte)))
     }
+
+    /// The same in cluster time, given the clock lead.
+    pub fn cluster_ms(&self, lead: crate::Shift) -> Option<u64> {
+        self.made_at_ms().map(|ms| lead.unsigned(ms))
+    }
 }
 
 fn parse_text(text: &[u8]) -> Option<[u8; 16]> {

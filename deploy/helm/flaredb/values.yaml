@@ -65,6 +65,8 @@ redis:
     name: mymaster
     # With auth: whether discovery works without a token.
     anonymous: false
+    # Whether it also lists the names of the zones, which redis-py needs to use one.
+    listZones: false
   cluster:
     # Serve Redis Cluster clients on port 7379.
     enabled: false

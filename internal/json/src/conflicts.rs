@@ -120,6 +120,8 @@ pub struct ConflictList {
     more: bool,
     /// Unreachable stores, whose logs are not included.
     missing_stores: Vec<u32>,
+    /// The namespace's conflicts that the log had no space for, since the last acknowledgement.
+    dropped: Digits,
 }
 
 /// The conflicts to restore. Set `id` or `all`, or neither if the query has a `prefix`.
@@ -160,7 +162,7 @@ impl From<raft::RestoreConflictResponse> for Restored {
     }
 }
 
-/// The conflicts to dismiss. Set `id` or `all`, or neither if the query has a `prefix`.
+/// The conflicts to dismiss. Set `id`, `all` or `dropped`, or none if the query has a `prefix`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Dismiss {
@@ -171,6 +173,10 @@ pub struct Dismiss {
     #[serde(default)]
     #[schema(required = false)]
     pub all: bool,
+    /// Acknowledges the conflicts that the log had no space for, and removes none.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub dropped: bool,
 }
 
 /// The result of a dismissal.

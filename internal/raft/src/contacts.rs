@@ -1,6 +1,9 @@
 //! Tracks the last contact with each other store, and the round-trip time to it.
 //!
 //! Every request and response updates it, and reachability checks read it.
+//!
+//! Reachability has a direction: a firewall, a name server or a limit on files may let a store accept connections, but open none. A
+//! store's request therefore counts as contact only for as long as its answer to the next probe may take.
 
 use crate::transport::{Lane, SharedTransport, Transport, TransportError};
 use futures::future::BoxFuture;
@@ -18,11 +21,33 @@ const PROBES: usize = 5;
 /// Contact with a store is steady again this long after its last failed probe.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 
+/// A store that has sent requests for this long without answering any is unreachable. It is probed at least every two seconds.
+const ONE_WAY_AFTER_MS: u64 = 3000;
+
+/// Times in milliseconds since `started`, plus one; 0: never.
+#[derive(Default)]
+struct Contact {
+    answered_ms: AtomicU64,
+    asked_ms: AtomicU64,
+    /// The first of its requests since the last pause.
+    asking_since_ms: AtomicU64,
+}
+
+impl Contact {
+    /// If its requests no longer count, the time at which they stopped to.
+    fn one_way_since_ms(&self) -> Option<u64> {
+        let [answered_ms, asked_ms, asking_since_ms] =
+            [&self.answered_ms, &self.asked_ms, &self.asking_since_ms]
+                .map(|it| it.load(Ordering::Relaxed));
+        let since_ms = answered_ms.max(asking_since_ms);
+        (asked_ms > since_ms + ONE_WAY_AFTER_MS).then_some(since_ms)
+    }
+}
+
 /// The time of the last contact with each store.
 pub struct Contacts {
     started: Instant,
-    /// Milliseconds since `started`, plus one; 0: never.
-    last_contact_ms: Vec<AtomicU64>,
+    stores: Vec<Contact>,
     round_trips: Mutex<BTreeMap<StoreId, Probes>>,
     /// The last failed probe of each store that had been in contact before.
     interrupted_at: Mutex<BTreeMap<StoreId, Instant>>,
@@ -40,7 +65,7 @@ impl Contacts {
     pub fn new() -> Contacts {
         Contacts {
             started: Instant::now(),
-            last_contact_ms: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
+            stores: (0..=StoreId::MAX).map(|_| Contact::default()).collect(),
             round_trips: Mutex::default(),
             interrupted_at: Mutex::default(),
             sent_requests: AtomicU64::new(0),
@@ -85,19 +110,40 @@ impl Contacts {
         Some(self.round_trips.lock().get(&store)?.median)
     }
 
-    /// Records a request or a response from `store`.
+    /// Records a request from `store`.
     pub fn record_contact(&self, store: StoreId) {
-        self.record_contact_at(store, Instant::now());
+        let (contact, now_ms) = (self.of(store), self.ms_at(Instant::now()));
+        let last_ms = contact.asked_ms.load(Ordering::Relaxed);
+        if last_ms == 0 || now_ms > last_ms + ONE_WAY_AFTER_MS {
+            contact.asking_since_ms.fetch_max(now_ms, Ordering::Relaxed);
+        }
+        contact.asked_ms.fetch_max(now_ms, Ordering::Relaxed);
     }
 
-    fn record_contact_at(&self, store: StoreId, at: Instant) {
-        let at_ms = (at - self.started).as_millis() as u64 + 1;
-        self.last_contact_ms[usize::from(store.get())].fetch_max(at_ms, Ordering::Relaxed);
+    /// Records a response from `store`.
+    pub fn record_answer(&self, store: StoreId, at: Instant) {
+        self.of(store).answered_ms.fetch_max(self.ms_at(at), Ordering::Relaxed);
+    }
+
+    fn of(&self, store: StoreId) -> &Contact {
+        &self.stores[usize::from(store.get())]
+    }
+
+    fn ms_at(&self, at: Instant) -> u64 {
+        (at - self.started).as_millis() as u64 + 1
+    }
+
+    /// Whether `store` reaches this one, but not the other way round.
+    pub fn is_one_way(&self, store: StoreId) -> bool {
+        self.of(store).one_way_since_ms().is_some()
     }
 
     /// The time since the last contact with `store`, or `None` if there has been none since startup.
     pub fn age(&self, store: StoreId) -> Option<Duration> {
-        match self.last_contact_ms[usize::from(store.get())].load(Ordering::Relaxed) {
+        let contact = self.of(store);
+        let [answered_ms, asked_ms] =
+            [&contact.answered_ms, &contact.asked_ms].map(|it| it.load(Ordering::Relaxed));
+        match contact.one_way_since_ms().unwrap_or(answered_ms.max(asked_ms)) {
             0 => None,
             at => Some(self.started.elapsed().saturating_sub(Duration::from_millis(at - 1))),
         }
@@ -139,7 +185,7 @@ impl Transport for ContactTracker {
             let response = response.await;
             if matches!(response, Ok(_) | Err(TransportError::Refused(_))) {
                 // The caller may poll long after the response arrived.
-                contacts.record_contact_at(to, deadline.min(Instant::now()));
+                contacts.record_answer(to, deadline.min(Instant::now()));
             }
             response
         })

@@ -14,9 +14,10 @@ use parking_lot::Mutex;
 use rdb_types::ShardSet;
 
 use crate::jobs::Job;
+use rdb_proto::raft::cache_entries::Script;
 use rdb_proto::raft::{CacheEntries, ScanCursor, ShareCaches};
 use rdb_redis::cursors::{MAX_OPEN, recognize};
-use rdb_redis::script_cache::Scripts;
+use rdb_redis::script_cache::{Retention, Scripts};
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +40,11 @@ pub(crate) struct Caches {
     cursors: Mutex<cursors::Cursors>,
 }
 
+fn to_wire((source, retention): (Bytes, Retention)) -> Script {
+    let kept_for = if let Retention::Kept(owner) = retention { Some(owner) } else { None };
+    Script { source, kept_for }
+}
+
 impl Redis {
     /// Serves another store's request.
     pub fn serve_caches(&self, request: ShareCaches) -> CacheEntries {
@@ -51,9 +57,10 @@ impl Redis {
         let found = listed
             .map(Bytes::from)
             .chain(request.wanted_scripts)
-            .filter_map(|it| scripts.find(&it));
+            .filter_map(|it| scripts.entry(&it))
+            .map(to_wire);
         let mut bytes = 0;
-        let fits = |source: &Bytes| {
+        let fits = |Script { source, .. }: &Script| {
             bytes += source.len();
             bytes - source.len() < REPLY_BYTES
         };
@@ -68,7 +75,10 @@ impl Redis {
         if let Some(cursor) = entries.cursor {
             self.caches.cursors.lock().add(cursor, Instant::now());
         }
-        entries.scripts.iter().fold(None, |_, source| self.caches.scripts.adopt(source))
+        entries.scripts.iter().fold(None, |_, script| {
+            let retention = script.kept_for.map_or(Retention::Evictable, Retention::Kept);
+            self.caches.scripts.adopt(&script.source, retention)
+        })
     }
 
     fn ask_others(
@@ -83,9 +93,10 @@ impl Redis {
     }
 
     /// Adds a script to the other stores, or with `None` removes all of theirs.
-    pub(crate) async fn push_script(&self, source: Option<Bytes>) {
+    pub(crate) async fn push_script(&self, source: Option<(Bytes, Retention)>) {
         let flush_scripts = source.is_none();
-        let add = source.map(|it| CacheEntries { scripts: vec![it], cursor: None });
+        let script = source.map(to_wire);
+        let add = script.map(|it| CacheEntries { scripts: vec![it], cursor: None });
         let replies = self.ask_others(&ShareCaches { flush_scripts, add, ..Default::default() });
         let wait = if flush_scripts { TIMEOUT } else { PUSH_WAIT };
         let _ = timeout(wait, self.tasks.spawn(replies.count())).await; // a store that lacks a script asks for it

@@ -1,4 +1,7 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
+//!
+//! Numbered databases share their channels, as in Redis. A message crosses from one to another if the publisher may write the
+//! channel in both, and the subscriber may read it in both, so tenants stay apart.
 
 use crate::Redis;
 use crate::pubsub::{Guard, Mailbox, Topic};
@@ -98,21 +101,39 @@ impl Channels<'_> {
         check_size("channel", name, self.redis.store.settings().max_key_bytes)
     }
 
-    fn check_message(&self, message: &Message) -> Result<(), Error> {
-        self.check(Operation::Publish, Kind::Channel, &message.channel)?;
-        check_size("message", &message.payload, self.redis.store.settings().max_value_bytes)
+    /// The other databases that have subscribers.
+    fn others(&self) -> BTreeSet<String> {
+        let mut others = self.redis.hub.namespaces(|it| it != self.namespace);
+        if !others.is_empty() {
+            let databases = self.redis.other_databases(self.namespace);
+            others.retain(|it| databases.contains(it));
+        }
+        others
     }
 
-    /// Checks a message without sending it, and counts its receivers.
-    pub(crate) fn check_publish(&self, message: &Message) -> Result<u64, Error> {
-        self.check_message(message).map(|()| self.redis.hub.receivers(self.namespace, message))
+    fn may(&self, operation: Operation, namespace: &str, kind: Kind, name: &Bytes) -> bool {
+        self.caller.may(&operation.on(namespace).prefix(&scope(kind, name)))
+    }
+
+    fn address(&self, message: &mut Message) -> Result<(), Error> {
+        self.check(Operation::Publish, Kind::Channel, &message.channel)?;
+        check_size("message", &message.payload, self.redis.store.settings().max_value_bytes)?;
+        let may_write =
+            |it: &String| self.may(Operation::Publish, it, Kind::Channel, &message.channel);
+        message.also_in = self.others().into_iter().filter(may_write).collect();
+        Ok(())
+    }
+
+    /// Checks and addresses a message without sending it, and counts its receivers.
+    pub(crate) fn check_publish(&self, message: &mut Message) -> Result<u64, Error> {
+        self.address(message).map(|()| self.redis.hub.receivers(self.namespace, message))
     }
 
     /// Sends a message and returns the number of its receivers.
-    pub(crate) fn publish(&self, message: &Message) -> Result<u64, Error> {
-        self.check_message(message)?;
+    pub(crate) fn publish(&self, mut message: Message) -> Result<u64, Error> {
+        self.address(&mut message)?;
         self.redis.store.check_rate(self.namespace)?;
-        Ok(self.redis.hub.publish(self.namespace, message))
+        Ok(self.redis.hub.publish(self.namespace, &message))
     }
 
     /// A topic that the caller may read.
@@ -127,15 +148,26 @@ impl Channels<'_> {
 
     pub(crate) fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Error> {
         self.check(Operation::Subscribe, kind, name)?;
-        Ok(self.redis.hub.subscribers(&self.topic(kind, name)?, self.counts_locally))
+        let own = self.topic(kind, name)?;
+        let others =
+            self.others().into_iter().filter(|it| self.may(Operation::Subscribe, it, kind, name));
+        let others = others.map(|namespace| Topic { namespace, ..own.clone() });
+        let count = |topic: Topic| self.redis.hub.subscribers(&topic, self.counts_locally);
+        Ok(others.chain([own.clone()]).map(count).sum())
     }
 
     /// The channels or patterns that have subscribers and that the caller may read.
     pub(crate) fn names(&self, kind: Kind) -> Vec<Bytes> {
-        let mut names = self.redis.hub.names(self.namespace, kind, self.counts_locally);
-        let call = || Operation::Subscribe.on(self.namespace);
-        names.retain(|name| self.caller.may(&call().prefix(&scope(kind, name))));
-        names
+        let mut names = BTreeSet::new();
+        for namespace in self.others().iter().map(String::as_str).chain([self.namespace]) {
+            let found = self.redis.hub.names(namespace, kind, self.counts_locally).into_iter();
+            names.extend(found.filter(|name| {
+                [namespace, self.namespace]
+                    .iter()
+                    .all(|it| self.may(Operation::Subscribe, it, kind, name))
+            }));
+        }
+        names.into_iter().collect()
     }
 }
 

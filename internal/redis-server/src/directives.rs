@@ -109,6 +109,7 @@ pub fn check(name: &str, treatment: Treatment, values: &[&str]) -> Result<(), St
             };
             expect(!values.iter().any(is_misplaced), "addresses")
         }
+        _ if name == "save" => values.join(" ").parse::<SaveRules>().map(drop),
         _ if name == "user" => Ok(()),
         (_, [] | [_, _, ..]) => Err("it takes one value".to_owned()),
         (_, [word]) if name == "supervised" => choose(&["no", "auto", "systemd", "upstart"], word),
@@ -146,6 +147,51 @@ pub enum Setting {
     Policy(String),
     /// `notify-keyspace-events`, likewise.
     Events(Classes),
+    /// `save`.
+    Save(SaveRules),
+}
+
+/// When a store writes its RDB file by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SaveRules(pub Vec<SaveRule>);
+
+/// A save is due once both of these have been reached since the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SaveRule {
+    /// The time.
+    pub after: Duration,
+    /// The number of writes.
+    pub writes: u64,
+}
+
+impl SaveRules {
+    /// The rules of Redis without a `save` directive.
+    pub const DEFAULT: &str = "3600 1 300 100 60 10000";
+}
+
+impl std::str::FromStr for SaveRules {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<SaveRules, String> {
+        let numbers = text.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>();
+        match numbers.as_ref().map(|it| it.as_chunks()) {
+            Ok((pairs, [])) if pairs.iter().all(|[seconds, _]| *seconds > 0) => {
+                let rule = |&[seconds, writes]: &[u64; 2]| SaveRule {
+                    after: Duration::from_secs(seconds),
+                    writes,
+                };
+                Ok(SaveRules(pairs.iter().map(rule).collect()))
+            }
+            _ => Err("argument(s) must be numbers: pairs of seconds and writes".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for SaveRules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rules = self.0.iter().map(|it| format!("{} {}", it.after.as_secs(), it.writes));
+        f.write_str(&Vec::from_iter(rules).join(" "))
+    }
 }
 
 /// Parses a size with the units of Redis, where `k` is 1,000 and `kb` 1,024.
@@ -216,6 +262,7 @@ impl Setting {
                 }
             },
             "notify-keyspace-events" => Setting::Events(text.parse::<Classes>()?),
+            "save" => Setting::Save(text.parse()?),
             _ => return Ok(None),
         }))
     }

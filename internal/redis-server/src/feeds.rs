@@ -129,7 +129,7 @@ impl Redis {
                 sleep(TICK).await;
                 redis.start_notifications();
                 let (state, now_ms) =
-                    (&mut *redis.feeds.state.lock(), redis.store.unix_ms().unsigned_abs());
+                    (&mut *redis.feeds.state.lock(), redis.store.cluster_ms().unsigned_abs());
                 let max_bytes = redis.hub.max_frame_bytes / state.feeds.len().max(1);
                 state.feeds.values().for_each(|feed| feed.lock().tracked.trim(now_ms, max_bytes));
                 if state.feeds.is_empty() && state.listeners.is_empty() {

@@ -61,6 +61,8 @@ pub struct Redis {
     needless: parking_lot::Mutex<std::collections::BTreeMap<&'static str, String>>,
     /// Cancelled by `SHUTDOWN`. Unset unless the process obeys that.
     shutdown: std::sync::OnceLock<CancellationToken>,
+    /// Whether `SHUTDOWN` has asked for a last save, or for none.
+    saves_at_exit: std::sync::OnceLock<bool>,
 }
 
 impl Redis {
@@ -92,12 +94,18 @@ impl Redis {
             arrivals: Default::default(),
             needless: Default::default(),
             shutdown: Default::default(),
+            saves_at_exit: Default::default(),
         })
     }
 
     /// Allows `SHUTDOWN`, which cancels the token.
     pub fn allow_shutdown(&self) -> CancellationToken {
         self.shutdown.get_or_init(CancellationToken::new).clone()
+    }
+
+    /// Whether `SHUTDOWN` has asked for a last save, or for none.
+    pub fn saves_at_exit(&self) -> Option<bool> {
+        self.saves_at_exit.get().copied()
     }
 
     /// The deadline of a command that starts now.

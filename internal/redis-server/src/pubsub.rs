@@ -2,7 +2,8 @@
 //!
 //! Each store sends every message to every other store, so delivery does not depend on what it knows about their
 //! subscribers. Each store also reports the number of its subscribers to the others. `PUBLISH` and `PUBSUB` therefore
-//! count locally, and it is `SUBSCRIBE` that waits for a round trip.
+//! count locally, and it is `SUBSCRIBE` that waits for a round trip. Only the other databases that a message goes to
+//! are chosen by what the publisher's store knows.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -38,7 +39,7 @@ use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_runtime::tasks::in_place;
 use rdb_types::StoreId;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -205,7 +206,7 @@ impl Hub {
     fn broadcast(&self, state: &mut State, namespace: &str, message: &Message, id: u64) -> u64 {
         let now = Instant::now();
         let (mut receivers, mut stores) = (0, Vec::new());
-        for (_, subscribers) in state.table.matching(namespace, message) {
+        for subscribers in state.table.addressed(namespace, message) {
             receivers += self.count(&state.links, subscribers);
             stores.extend(subscribers.remote.keys().copied());
         }
@@ -225,7 +226,12 @@ impl Hub {
     /// The number of receivers that a message would have.
     pub(crate) fn receivers(&self, namespace: &str, message: &Message) -> u64 {
         let State { table, links, .. } = &*self.lock();
-        table.matching(namespace, message).map(|(_, it)| self.count(links, it)).sum()
+        table.addressed(namespace, message).map(|it| self.count(links, it)).sum()
+    }
+
+    /// The namespaces that have subscribers, and pass a test.
+    pub(crate) fn namespaces(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeSet<String> {
+        self.lock().table.namespaces().filter(|it| is_wanted(it)).cloned().collect()
     }
 
     pub(crate) fn subscribers(&self, topic: &Topic, only_local: bool) -> u64 {
@@ -285,7 +291,7 @@ impl Hub {
         version: u64,
     ) {
         let State { table, seen, .. } = state;
-        if id != 0 && table.matching(namespace, message).any(|(_, it)| it.count(|_| false) > 0) {
+        if id != 0 && table.addressed(namespace, message).any(|it| it.count(|_| false) > 0) {
             if seen[1].contains(&id) || !seen[0].insert(id) {
                 return;
             }
@@ -293,12 +299,22 @@ impl Hub {
                 seen[1] = std::mem::take(&mut seen[0]);
             }
         }
-        let guard = crate::channels::is_reserved(&message.channel).then(|| Guard {
+        let is_reserved = crate::channels::is_reserved(&message.channel);
+        let guard = (is_reserved || !message.also_in.is_empty()).then(|| Guard {
             namespace: namespace.into(),
             prefix: Bytes::copy_from_slice(&message.channel),
             is_event: false,
         });
-        self.fill_mailboxes(state, namespace, (message, guard.as_ref()), version);
+        self.fill_mailboxes(
+            state,
+            namespace,
+            (message, guard.as_ref().filter(|_| is_reserved)),
+            version,
+        );
+        // A subscriber in another database must be allowed to read the channel in the publisher's too.
+        for other in &message.also_in {
+            self.fill_mailboxes(state, other, (message, guard.as_ref()), version);
+        }
     }
 
     fn fill_mailboxes(

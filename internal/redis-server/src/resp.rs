@@ -104,8 +104,12 @@ struct Shared {
 }
 
 impl Server for Shared {
-    fn unix_ms(&self) -> i64 {
-        self.redis.store.unix_ms()
+    fn cluster_ms(&self) -> i64 {
+        self.redis.store.cluster_ms()
+    }
+
+    fn clock_lead(&self) -> rdb_types::Shift {
+        self.redis.store.clock_lead()
     }
 
     fn seed(&self) -> u64 {

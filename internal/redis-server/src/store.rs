@@ -7,7 +7,7 @@ mod types;
 mod written;
 
 pub use snapshot::{Snapshot, Watch};
-pub use types::{Copies, Databases, Namespace, Save, Saves, Settings, UserChange};
+pub use types::{Copies, Namespace, Save, Saves, Settings, UserChange};
 pub use written::WrittenRanges;
 
 use crate::directives::Setting;
@@ -81,14 +81,25 @@ pub trait Environment {
     /// The configuration in force.
     fn settings(&self) -> Settings;
 
-    /// The namespaces behind the database numbers.
-    fn databases(&self) -> Databases;
+    /// The namespace of each database number. `None` until the store has the cluster's metadata.
+    fn databases(&self) -> Option<std::collections::BTreeMap<u32, String>>;
+
+    /// Changes whenever those do. It is cheap.
+    fn databases_revision(&self) -> Option<u64>;
 
     /// The store's zone. Empty if it has none.
     fn zone(&self) -> String;
 
-    /// The store's clock.
-    fn unix_ms(&self) -> i64;
+    /// Cluster time in milliseconds, in which deadlines are stored. It never steps.
+    fn cluster_ms(&self) -> i64;
+
+    /// Turns wall time, which clients use, into cluster time.
+    fn clock_lead(&self) -> rdb_types::Shift;
+
+    /// Wall time in Unix milliseconds.
+    fn unix_ms(&self) -> i64 {
+        self.clock_lead().back().signed(self.cluster_ms())
+    }
 
     /// An id that no other request in the cluster has.
     fn new_request_id(&self) -> Bytes;
@@ -430,7 +441,7 @@ pub trait Administration {
         context: &'a RequestContext,
         databases: BTreeMap<u32, String>,
         only_functions: bool,
-    ) -> Pending<'a, std::fs::File>;
+    ) -> Pending<'a, std::sync::Arc<std::fs::File>>;
 
     /// Replaces the store's RDB file. Returns false if the save has only been scheduled.
     fn save<'a>(
@@ -442,6 +453,9 @@ pub trait Administration {
 
     /// The state of those saves.
     fn saves(&self) -> Saves;
+
+    /// When the store saves by itself.
+    fn save_rules(&self) -> crate::directives::SaveRules;
 }
 
 /// The messages of a watch. They are at most a few seconds apart.

@@ -34,6 +34,8 @@ pub struct Topology {
     pub primary: Primary,
     /// Each zone, and the store that serves it. Sentinel clients ask for `NAME-ZONE`.
     pub zones: BTreeMap<String, Option<StoreId>>,
+    /// Whether Sentinel lists those names. Some clients require that it lists exactly one.
+    pub lists_zones: bool,
     /// Set if database 0 is sharded by slot.
     pub slots: Option<SlotMap>,
     /// Grows with each announcement.
@@ -174,6 +176,15 @@ impl Topology {
         self.names().filter_map(|name| self.master(name.as_bytes())?.ok().map(|node| (name, node)))
     }
 
+    pub(crate) fn is_listed(&self, name: &str) -> bool {
+        self.lists_zones || name == self.name
+    }
+
+    /// Those that Sentinel lists.
+    pub(crate) fn listed_masters(&self) -> impl Iterator<Item = (String, &Node)> {
+        self.masters().filter(|(name, _)| self.is_listed(name))
+    }
+
     fn names_other_than(&self, me: StoreId) -> bool {
         matches!(self.primary, Primary::Store(store) if store != me)
             && self.slots.as_ref().is_none_or(|it| !it.owners.contains(&Some(me)))
@@ -199,7 +210,9 @@ impl Discovery {
         if old.owners == new.owners || !old.owners.contains(&Some(me)) {
             return;
         }
-        if new.owners.iter().any(|it| it.is_some() && !old.owners.contains(it)) {
+        // A store that has become a replica would repeat the masters' keys to a client that still takes it for one.
+        let is_replica = !new.owners.contains(&Some(me));
+        if is_replica || new.owners.iter().any(|it| it.is_some() && !old.owners.contains(it)) {
             *self.newest_master_at.lock() = Some(Instant::now());
             self.new_masters.fetch_add(1, Ordering::Relaxed);
         }
@@ -289,7 +302,7 @@ impl Redis {
     }
 
     fn publish_event(&self, channel: &'static str, text: String) {
-        let message = Message { is_shard: false, channel: channel.into(), payload: text.into() };
+        let message = Message::new(false, channel.into(), text.into());
         self.hub.publish_locally(SENTINEL_NAMESPACE, &message);
     }
 

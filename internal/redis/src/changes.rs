@@ -83,9 +83,16 @@ pub struct Message {
     pub channel: Bytes,
     /// The content.
     pub payload: Bytes,
+    /// The namespaces of the other databases whose subscribers get it too.
+    pub also_in: Vec<String>,
 }
 
 impl Message {
+    /// A message for the subscribers in one namespace.
+    pub fn new(is_shard: bool, channel: Bytes, payload: Bytes) -> Message {
+        Message { is_shard, channel, payload, also_in: Vec::new() }
+    }
+
     /// The approximate size in memory.
     pub fn size(&self) -> usize {
         size_of::<Message>() + self.channel.len() + self.payload.len()

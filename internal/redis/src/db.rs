@@ -4,6 +4,7 @@ mod listing;
 
 pub(crate) use listing::PageSize;
 
+use crate::Now;
 use crate::acl::Rules;
 use crate::changes::{Changes, Intent, Needs, Read};
 use crate::cursors::Cursors;
@@ -37,7 +38,7 @@ pub struct Db<'a> {
     pub(crate) storage: &'a dyn Storage,
     pub(crate) budget: &'a dyn Budget,
     /// This store's clock when the transaction started.
-    pub(crate) now_ms: i64,
+    pub(crate) now: Now,
     pub(crate) changes: &'a mut Changes,
     pub(crate) rng: SmallRng,
     /// Set by a blocking command that replied as after a timeout. Only a command outside `MULTI` and scripts then waits.
@@ -86,7 +87,7 @@ impl<'a> Db<'a> {
     ) -> Db<'a> {
         changes.savepoint();
         Db {
-            now_ms: server.unix_ms(),
+            now: Now::of(server),
             rng: SmallRng::seed_from_u64(server.seed()),
             inherited_bytes: changes.written_bytes(),
             server,
@@ -150,7 +151,7 @@ impl<'a> Db<'a> {
     }
 
     fn note_expiry(&mut self, key: &Bytes, record: &Record) {
-        let (now_ms, fields) = (self.now_ms.unsigned_abs(), record.deadlines());
+        let (now_ms, fields) = (self.now.ms.unsigned_abs(), record.deadlines());
         if fields.count > 0 {
             self.changes.timed_keys.insert(key.clone());
         }
@@ -251,7 +252,7 @@ impl<'a> Db<'a> {
     }
 
     fn store(&mut self, key: &Bytes, value: Value, intent: Intent) -> Result<(), Abort> {
-        if self.expires_at(value.expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
+        if self.expires_at(value.expiry).is_some_and(|at_ms| at_ms <= self.now.ms) {
             return self.delete(key);
         }
         self.write(key, Some(value), intent)
@@ -300,10 +301,10 @@ impl<'a> Db<'a> {
     pub(crate) fn expires_at(&self, expiry: Expiry) -> Option<i64> {
         match expiry {
             Expiry::Default => {
-                self.storage.default_ttl_ms().map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
+                self.storage.default_ttl_ms().map(|ttl_ms| self.now.ms.saturating_add(ttl_ms))
             }
             Expiry::Never => None,
-            Expiry::After(ttl_ms) => Some(self.now_ms.saturating_add(ttl_ms)),
+            Expiry::After(ttl_ms) => Some(self.now.ms.saturating_add(ttl_ms)),
             Expiry::At(at_ms) => Some(at_ms),
         }
     }

@@ -23,7 +23,7 @@ impl Collection {
 impl Db<'_> {
     /// The Unix time from which a field's TTL counts.
     pub(crate) fn field_clock_ms(&self, key: &[u8]) -> u64 {
-        self.storage.time_ms(key).max(self.now_ms.unsigned_abs())
+        self.storage.time_ms(key).max(self.now.ms.unsigned_abs())
     }
 
     /// Whether a field with this deadline is visible. If so, the commit must come before the deadline.

@@ -35,10 +35,12 @@ pub mod elements;
 mod fields;
 pub mod float;
 pub mod glob;
+mod long_double;
 mod members;
 pub mod memory;
 pub mod monitoring;
 pub mod notices;
+mod now;
 pub mod output;
 pub mod packed;
 pub mod parse;
@@ -48,6 +50,8 @@ pub mod script;
 pub mod script_cache;
 pub mod storage;
 pub mod table;
+
+pub use now::Now;
 
 #[cfg(test)]
 mod tests;

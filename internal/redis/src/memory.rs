@@ -158,7 +158,7 @@ impl Storage for Memory {
 
 /// Nobody is subscribed.
 impl Channels for Memory {
-    fn check_publish(&self, _: &Message) -> Result<u64, Abort> {
+    fn check_publish(&self, _: &mut Message) -> Result<u64, Abort> {
         Ok(0)
     }
 
@@ -186,7 +186,11 @@ impl Budget for Memory {
 }
 
 impl Server for Memory {
-    fn unix_ms(&self) -> i64 {
+    fn clock_lead(&self) -> rdb_types::Shift {
+        rdb_types::Shift(0)
+    }
+
+    fn cluster_ms(&self) -> i64 {
         self.now_ms
     }
 

@@ -22,7 +22,7 @@ pub(crate) static COMMANDS: &[Command] = &[
 ];
 
 const HELP: [&str; 7] = [
-    "PUBSUB <subcommand> [<arg> ...]. Each covers this database on all reachable stores:",
+    "PUBSUB <subcommand> [<arg> ...]. Each covers the numbered databases, or else this namespace, on all reachable stores:",
     "CHANNELS [<pattern>]: the channels that have subscribers.",
     "NUMSUB [<channel> ...]: the number of subscribers of each channel, without patterns.",
     "NUMPAT: the number of distinct patterns.",
@@ -44,8 +44,8 @@ pub enum Kind {
 
 /// The channels of one namespace on all reachable stores, as one caller may see them.
 pub trait Channels {
-    /// Checks the grant and the sizes of a message without sending it, and counts its receivers.
-    fn check_publish(&self, message: &Message) -> Result<u64, Abort>;
+    /// Checks the grant and the sizes of a message without sending it, addresses it, and counts its receivers.
+    fn check_publish(&self, message: &mut Message) -> Result<u64, Abort>;
     /// The number of subscribers of a channel, if the caller may read it.
     fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Abort>;
     /// The channels or patterns that have subscribers and that the caller may read.
@@ -67,16 +67,13 @@ pub fn message_of(args: &[Bytes]) -> Option<Message> {
         return None;
     };
     let is_shard = name.eq_ignore_ascii_case(b"spublish");
-    (is_shard || name.eq_ignore_ascii_case(b"publish")).then(|| Message {
-        is_shard,
-        channel: channel.clone(),
-        payload: payload.clone(),
-    })
+    (is_shard || name.eq_ignore_ascii_case(b"publish"))
+        .then(|| Message::new(is_shard, channel.clone(), payload.clone()))
 }
 
 fn publish(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let message = message_of(args).map_or_else(|| wrong_arity("publish"), Ok)?;
-    let receivers = channels_of(db)?.check_publish(&message)?;
+    let mut message = message_of(args).map_or_else(|| wrong_arity("publish"), Ok)?;
+    let receivers = channels_of(db)?.check_publish(&mut message)?;
     db.hold(message.size())?;
     db.changes.publish(message);
     Ok(receivers.into())
@@ -144,8 +141,7 @@ mod tests {
     #[test]
     fn one_encoding_serves_both_protocols_and_a_large_one_is_shared() {
         for (payload, is_copied) in [("x".to_owned(), true), ("x".repeat(1000), false)] {
-            let message =
-                Message { is_shard: false, channel: "c".into(), payload: payload.clone().into() };
+            let message = Message::new(false, "c".into(), payload.clone().into());
             let encoded = encode(&message, Some(&"*".into()));
             for is_resp3 in [false, true] {
                 let (mut shared, mut plain) = (Output::default(), Output::default());

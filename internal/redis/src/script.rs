@@ -34,7 +34,7 @@ use crate::args::{integer, word};
 use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Failure, Outcome, Reply, err, unknown_subcommand};
-use crate::script_cache::Scripts;
+use crate::script_cache::{Retention, Scripts};
 use bytes::Bytes;
 use sandbox::{Call, Find};
 
@@ -68,15 +68,15 @@ pub(crate) fn eval(db: &mut Db, args: &[Bytes], find: Find) -> Outcome {
     sandbox::run(db, &Call { digest: &digest, body, is_library, keys, arguments, may_write, find })
 }
 
-/// Checks a script and caches it, and returns its digest. [`Scripts::find`] is the inverse.
+/// Checks the script of an `EVAL` and caches it, and returns its digest. [`Scripts::find`] is the inverse.
 pub fn load(scripts: &Scripts, source: &Bytes) -> Outcome<String> {
-    scripts.load(source, sandbox::check)
+    scripts.load(source, Retention::Evictable, sandbox::check)
 }
 
-/// Runs `SCRIPT`.
-pub fn manage(scripts: &Scripts, args: &[Bytes]) -> Outcome {
+/// Runs `SCRIPT`. `kept` is the retention for `LOAD`.
+pub fn manage(scripts: &Scripts, kept: Retention, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
-        ("load", [source]) => load(scripts, source).map(Reply::text),
+        ("load", [source]) => scripts.load(source, kept, sandbox::check).map(Reply::text),
         ("exists", digests @ [_, ..]) => Ok(Reply::Array(
             digests.iter().map(|digest| scripts.find(digest).is_some().into()).collect(),
         )),

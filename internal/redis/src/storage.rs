@@ -131,8 +131,10 @@ pub trait Budget {
 
 /// The state and settings that all connections share.
 pub trait Server {
-    /// The clock, in Unix milliseconds.
-    fn unix_ms(&self) -> i64;
+    /// Cluster time in milliseconds, in which deadlines are stored.
+    fn cluster_ms(&self) -> i64;
+    /// Turns wall time, which clients use, into cluster time.
+    fn clock_lead(&self) -> rdb_types::Shift;
     /// A seed for the random choices of one transaction.
     fn seed(&self) -> u64;
     /// The size limit of a value, and of an element.

@@ -101,6 +101,7 @@ static GENERAL: &[Command] = &[
     other("readwrite", 1, Handler::Session),
     other("asking", 1, Handler::Session),
     other("cluster", -2, Handler::Session),
+    other("sentinel", -2, Handler::Session),
     other("role", 1, Handler::Session),
     other("quit", -1, Handler::Control),
     other("reset", 1, Handler::Control),
@@ -177,6 +178,9 @@ pub fn subcommands(command: &Command) -> impl Iterator<Item = &'static str> {
         "object" => "encoding freq help idletime refcount",
         "pubsub" => "channels help numpat numsub shardchannels shardnumsub",
         "script" => "exists flush kill load show",
+        "sentinel" => {
+            "ckquorum failover get-master-addr-by-name get-primary-addr-by-name help master masters myid primaries primary replicas sentinels slaves"
+        }
         "slowlog" => "get help len reset",
         "xgroup" => "create createconsumer delconsumer destroy help setid",
         "xinfo" => "consumers groups help stream",

@@ -268,6 +268,15 @@ impl<'a> Applier<'a> {
             Some(command::Kind::ChangeAuth(change)) => {
                 self.meta(|meta| meta.change_auth(change).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::DeclareDatabases(declared)) => {
+                self.meta(|meta| meta.declare_databases(declared).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::SetDatabases(request)) => {
+                self.meta(|meta| meta.set_databases(request).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::AcknowledgeDropped(dropped)) => {
+                self.meta(|meta| Ok((done(), meta.acknowledge_dropped(dropped))))?
+            }
             Some(command::Kind::SetKeyspaceEvents(set)) => {
                 self.meta(|meta| meta.set_keyspace_events(set).map(|rows| (done(), rows)))?
             }

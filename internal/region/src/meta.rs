@@ -12,6 +12,7 @@
 
 mod archives;
 pub mod auth;
+pub mod databases;
 pub(crate) mod invariants;
 mod libraries;
 pub mod map;
@@ -265,6 +266,7 @@ impl MetaState {
             default_mode: bootstrap.default_mode,
             last_backup_ms: 0,
             numbered_databases: bootstrap.numbered_databases,
+            databases: bootstrap.databases.clone(),
             placement: None,
             redis_primary: None,
             slot_owners: None,

@@ -14,7 +14,7 @@ use prost::Message;
 use rdb_proto::raft::{self, write_result::Applied};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
+use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Shift, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 /// A request id's row holds this much of its key.
@@ -188,13 +188,13 @@ impl IdTable {
         Ok(None)
     }
 
-    /// Looks up an id, first in the current batch and then on disk.
+    /// Looks up an id, first in the current batch and then on disk. The time in an id is wall time, which `lead` converts.
     pub fn look_up(
         &self,
         view: &dyn View,
         batch_ids: &FreshIds,
         write: IdentifiedWrite<'_>,
-        retention_ms: u64,
+        (retention_ms, lead): (u64, Shift),
     ) -> Result<Result<Known, Error>, StorageError> {
         let IdentifiedWrite { region, id, now, .. } = write;
         for generation in self.retained_generations() {
@@ -224,7 +224,7 @@ impl IdTable {
                 ..row.applied.unwrap_or_default()
             })));
         }
-        let too_old = id.made_at_ms().is_some_and(|created_ms| {
+        let too_old = id.cluster_ms(lead).is_some_and(|created_ms| {
             created_ms <= self.evicted_through_ms
                 || created_ms.saturating_add(retention_ms) < now.unix_ms()
         });

@@ -119,6 +119,7 @@ operations! {
     EnablePlacement: Need::Root, audited;
     SetPlacementPaused: Need::Root, audited;
     PreferZones: Need::Root, audited;
+    SetDatabases: Need::Root, audited;
     SetReplicas: Need::Keys(Admin), audited;
     ShardNamespace: Need::Keys(Admin), audited;
     SplitNamespace: Need::Keys(Admin), audited;

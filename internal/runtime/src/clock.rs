@@ -1,19 +1,20 @@
 //! The store's clock, its only source of wall time and HLC timestamps.
 //!
-//! It maintains the hybrid clock, a persisted upper bound on issued timestamps, and the offset from
-//! monotonic to wall time. The caller supplies readings of other stores' clocks, and [`skew`]
-//! evaluates them.
+//! It maintains the hybrid clock, a persisted upper bound on issued timestamps, the offset from
+//! monotonic to wall time, and the clock lead. The caller supplies readings of
+//! other stores' clocks, and [`skew`] evaluates them.
 //!
 //! # Invariants
 //!
 //! - A timestamp is issued only after a higher bound is synced. None is reused, even if the wall
 //!   clock changes while the store is down.
-//! - The offset changes only in agreement with a majority of the stores.
+//! - The offset changes only in agreement with a majority of the stores. Cluster time never follows it back.
 //! - With three or more stores, local time is used for the bound and for a strong region's
 //!   timestamps only after a majority has agreed with it, and never while a majority disagrees.
 //! - A majority's agreement holds until the machine reboots, even for a process that restarts
 //!   without its peers.
 
+mod lead;
 mod physical;
 pub mod skew;
 
@@ -24,8 +25,8 @@ use crate::store_keys as layout;
 use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::timestamp::ClockWait;
-use rdb_types::{HybridClock, Reason, StoreId, Timestamp};
-use skew::{Readings, Skew, Verdict};
+use rdb_types::{HybridClock, Reason, Shift, StoreId, Timestamp};
+use skew::{Readings, Report, Skew, Verdict};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -46,6 +47,8 @@ const CONFIRM_WRITES: Duration = Duration::from_millis(500);
 
 /// The agreed time is persisted again when it has moved by more than this.
 const AGREED_WITHIN_MS: u64 = 20;
+/// The row of a recent cluster time. With a lead, a reboot would otherwise go back to the last timestamp.
+const TIME_ROW: &str = "cluster-time";
 
 /// The last known skew state. It changes only on new evidence, so a skewed store that is then
 /// partitioned stays skewed.
@@ -59,7 +62,7 @@ pub enum SkewState {
     Skewed(Skew),
 }
 
-/// The persisted time that a majority last agreed to, as the Unix time at which the machine booted.
+/// The persisted cluster time that a majority last agreed to, as the time at which the machine booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Agreed {
     run: u128,
@@ -94,8 +97,51 @@ struct Comparison {
     agreed: Option<Agreed>,
     /// Adjustment added to monotonic time since startup, in milliseconds.
     offset_ms: i64,
+    /// Cluster time minus wall time, in milliseconds.
+    lead_ms: i64,
+    /// The value of [`TIME_ROW`].
+    stored_time_ms: u64,
     /// Whether an ignored wall clock step was already logged.
     step_logged: bool,
+}
+
+impl Comparison {
+    /// The offset of wall time, which is that of the other stores if this one is skewed.
+    fn corrected_offset_ms(&self) -> i64 {
+        match self.skew_state {
+            SkewState::Skewed(Skew(ms)) => self.offset_ms.saturating_sub(ms),
+            _ => self.offset_ms,
+        }
+    }
+
+    fn cluster_offset_ms(&self) -> i64 {
+        self.corrected_offset_ms().saturating_add(self.lead_ms)
+    }
+
+    fn change_state(&mut self, skew_state: SkewState) {
+        match (self.skew_state, skew_state) {
+            (SkewState::Skewed(_), SkewState::Skewed(_)) => {}
+            (_, SkewState::Skewed(skew)) => tracing::warn!(
+                skew_ms = skew.0,
+                "the clock of this store is {skew} (a majority of the stores); it rejects \
+                 eventual writes and transfers leadership until the system clock is corrected \
+                 (NTP)"
+            ),
+            (SkewState::Skewed(_), _) => {
+                tracing::info!("the clock of this store agrees with the others again");
+            }
+            _ => {}
+        }
+        self.skew_state = skew_state;
+    }
+}
+
+/// Reads a row with a time. A missing one is 0.
+fn time_in(engine: &dyn Engine, row: &str, what: &'static str) -> Result<u64, StorageError> {
+    let Some(stored) = engine.get(Family::Region, &layout::row(row))? else { return Ok(0) };
+    let corrupt =
+        |_| StorageError::corruption(what, format!("{} bytes instead of 8", stored.len()));
+    stored.as_ref().try_into().map(u64::from_be_bytes).map_err(corrupt)
 }
 
 /// Issues HLC timestamps.
@@ -105,7 +151,7 @@ pub struct StoreClock {
     compared: Mutex<Comparison>,
     /// Notified when the skew state becomes known.
     confirmed: Notify,
-    /// A lower bound on the Unix time at monotonic time zero. The store uses it until its clock is confirmed.
+    /// A lower bound on cluster time at monotonic time zero. The store uses it until its clock is confirmed.
     known_since_ms: i64,
     /// Whether that bound is an agreed time, rather than derived from the last timestamps.
     knows_time: bool,
@@ -126,15 +172,8 @@ impl StoreClock {
         committer: Committer,
         max_clock_skew: Duration,
     ) -> Result<Arc<StoreClock>, StorageError> {
-        let bound_ms = match engine.get(Family::Region, &layout::row("clock"))? {
-            None => 0,
-            Some(stored) => stored.as_ref().try_into().map(u64::from_be_bytes).map_err(|_| {
-                StorageError::corruption(
-                    "the clock's bound",
-                    format!("{} bytes instead of 8", stored.len()),
-                )
-            })?,
-        };
+        let bound_ms = time_in(engine, "clock", "the clock's bound")?;
+        let stored_time_ms = time_in(engine, TIME_ROW, "the last cluster time")?;
         let max_skew_ms = max_clock_skew.as_millis() as u64;
         let agreed = engine
             .get(Family::Region, &layout::row("agreed-time"))?
@@ -161,8 +200,9 @@ impl StoreClock {
         } else {
             bound_ms
         };
-        let known_since_ms = (known_ms as i64).saturating_sub_unsigned(physical.unix_ms());
-        Ok(Arc::new(StoreClock {
+        let known_since_ms =
+            (known_ms.max(stored_time_ms) as i64).saturating_sub_unsigned(physical.unix_ms());
+        let clock = StoreClock {
             store,
             physical,
             compared: Mutex::new(Comparison {
@@ -170,6 +210,8 @@ impl StoreClock {
                 skew_state: SkewState::Fine,
                 agreed,
                 offset_ms: 0,
+                lead_ms: 0,
+                stored_time_ms,
                 step_logged: false,
             }),
             confirmed: Notify::new(),
@@ -179,7 +221,10 @@ impl StoreClock {
             committer,
             raising: Arc::default(),
             made: Mutex::new(bound_ms),
-        }))
+        };
+        let starting = (SkewState::Unconfirmed(Instant::now()), 0);
+        clock.update_lead(&mut clock.compared.lock(), starting, clock.monotonic_ms());
+        Ok(Arc::new(clock))
     }
 
     /// Sets the cluster size. With three or more stores, the clock must be confirmed before timestamps use local time.
@@ -202,7 +247,7 @@ impl StoreClock {
         self.store
     }
 
-    /// Physical time, in milliseconds since the Unix epoch. It may be wrong, so do not use it for timestamps.
+    /// Wall time, in milliseconds since the Unix epoch. It may be wrong, so do not use it for timestamps.
     pub fn unix_ms(&self) -> u64 {
         self.unix_ms_at(self.compared.lock().offset_ms)
     }
@@ -221,46 +266,45 @@ impl StoreClock {
         self.physical.lease_time()
     }
 
-    /// Records another store's time, `its_unix_ms`, from a response that has just arrived. `asked_ms` is the
-    /// [`StoreClock::monotonic_ms`] at which the request was sent.
-    pub fn record_reading(&self, store: StoreId, asked_ms: u64, its_unix_ms: u64) {
-        let answered_ms = self.monotonic_ms();
-        let readings = &mut self.compared.lock().readings;
-        readings.note(store, asked_ms, answered_ms, its_unix_ms);
+    /// What this store tells the others about its clock.
+    pub fn report(&self) -> Report {
+        let compared = self.compared.lock();
+        Report {
+            unix_ms: self.unix_ms_at(compared.offset_ms),
+            wall_unix_ms: self.physical.wall_unix_ms(),
+            lead_ms: (compared.skew_state == SkewState::Fine).then_some(compared.lead_ms),
+        }
     }
 
-    /// Adopts a wall clock step if a majority agrees with it, and updates the skew state.
+    /// Records another store's report, from a response that has just arrived. `asked_ms` is the
+    /// [`StoreClock::monotonic_ms`] at which the request was sent.
+    pub fn record_reading(&self, store: StoreId, asked_ms: u64, report: Report) {
+        let answered_ms = self.monotonic_ms();
+        let readings = &mut self.compared.lock().readings;
+        readings.note(store, asked_ms, answered_ms, report);
+    }
+
+    /// Adopts a wall clock step if a majority agrees with it, and updates the skew state and the clock lead.
     pub fn compare(&self) {
         // Read in this order, so that a delay between the two reads never puts the agreed time ahead.
         let (before_ms, uptime) = (self.physical.unix_ms(), self.physical.uptime());
         let mut compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
+        let before = (compared.skew_state, compared.cluster_offset_ms());
         self.check_wall_clock(&mut compared, now_ms);
-        let skew_state = match compared.readings.evaluate_skew(now_ms, compared.offset_ms) {
-            Verdict::Unknown => return,
-            Verdict::Fine => SkewState::Fine,
-            Verdict::Skewed(skew) => SkewState::Skewed(skew),
-        };
-        match (compared.skew_state, skew_state) {
-            (SkewState::Skewed(_), SkewState::Skewed(_)) => {}
-            (_, SkewState::Skewed(skew)) => tracing::warn!(
-                skew_ms = skew.0,
-                "the clock of this store is {skew} (a majority of the stores); it rejects \
-                 eventual writes and transfers leadership until the system clock is corrected \
-                 (NTP)"
-            ),
-            (SkewState::Skewed(_), _) => {
-                tracing::info!("the clock of this store agrees with the others again");
-            }
-            _ => {}
+        let verdict = compared.readings.evaluate_skew(now_ms, compared.offset_ms);
+        match verdict {
+            Verdict::Unknown => {}
+            Verdict::Fine => compared.change_state(SkewState::Fine),
+            Verdict::Skewed(skew) => compared.change_state(SkewState::Skewed(skew)),
         }
-        compared.skew_state = skew_state;
+        self.update_lead(&mut compared, before, now_ms);
         let agreed = uptime
-            .filter(|_| skew_state == SkewState::Fine)
+            .filter(|_| verdict == Verdict::Fine)
             .map(|uptime| Agreed {
                 run: uptime.run,
                 began_unix_ms: before_ms
-                    .saturating_add_signed(compared.offset_ms)
+                    .saturating_add_signed(compared.cluster_offset_ms())
                     .saturating_sub(uptime.ms),
             })
             .filter(|now| !compared.agreed.is_some_and(|before| before.is_near(*now)));
@@ -272,7 +316,39 @@ impl StoreClock {
             // No sync is needed: a lost value is determined again.
             self.committer.submit(batch, Durability::Written, Box::new(drop));
         }
-        self.confirmed.notify_waiters();
+        if verdict != Verdict::Unknown {
+            self.confirmed.notify_waiters();
+        }
+    }
+
+    /// Takes the skew state and the offset of cluster time from before the comparison.
+    fn update_lead(&self, compared: &mut Comparison, before: (SkewState, i64), now_ms: u64) {
+        let (wall_ms, is_fine) =
+            (compared.corrected_offset_ms(), compared.skew_state == SkewState::Fine);
+        let (continued_ms, usual_ms) = match before {
+            (SkewState::Unconfirmed(_), _) => (self.known_since_ms.saturating_sub(wall_ms), 0),
+            (_, offset_ms) => (offset_ms.saturating_sub(wall_ms), compared.lead_ms),
+        };
+        let ahead_ms = self.last_ms().checked_signed_diff(now_ms.saturating_add_signed(wall_ms));
+        let evidence = lead::Evidence {
+            continued_ms,
+            usual_ms,
+            others_ms: compared.readings.lead_ms(now_ms, wall_ms),
+            is_trusted: is_fine && before.0 == SkewState::Fine,
+            observed_ms: ahead_ms.filter(|_| is_fine),
+        };
+        // A timestamp may be twice the skew ahead, and a restart continues above the bound.
+        let lead_ms = evidence.lead_ms(2 * (compared.readings.max_skew_ms() + BOUND_WINDOW_MS));
+        if std::mem::replace(&mut compared.lead_ms, lead_ms) != lead_ms && is_fine {
+            tracing::info!(lead_ms, "the clock lead has changed");
+        }
+        let time_ms = now_ms.saturating_add_signed(wall_ms.saturating_add(lead_ms));
+        if is_fine && lead_ms > 0 && time_ms > compared.stored_time_ms + BOUND_WINDOW_MS {
+            compared.stored_time_ms = time_ms;
+            let mut batch = WriteBatch::new();
+            batch.put(Family::Region, layout::row(TIME_ROW), time_ms.to_be_bytes());
+            self.committer.submit(batch, Durability::Written, Box::new(drop));
+        }
     }
 
     fn check_wall_clock(&self, compared: &mut Comparison, now_ms: u64) {
@@ -327,21 +403,24 @@ impl StoreClock {
         self.hybrid.lock().observe(seen);
     }
 
-    /// The hybrid clock's current time, in milliseconds since the Unix epoch: the later of the largest timestamp seen
-    /// and [`StoreClock::corrected_ms`].
+    /// The hybrid clock's current time: the later of the largest timestamp seen and [`StoreClock::cluster_ms`].
     pub fn hybrid_ms(&self) -> u64 {
-        self.last_ms().max(self.corrected_ms())
+        self.last_ms().max(self.cluster_ms())
     }
 
-    /// Physical time in milliseconds since the Unix epoch, corrected to the other stores' time if this one is skewed.
-    /// Ages and deadlines use it.
+    /// Wall time in milliseconds since the Unix epoch, corrected to the other stores' time if this one is skewed.
     pub fn corrected_ms(&self) -> u64 {
-        let compared = self.compared.lock();
-        let wrong_by_ms = match compared.skew_state {
-            SkewState::Skewed(Skew(ms)) => ms,
-            _ => 0,
-        };
-        self.unix_ms_at(compared.offset_ms.saturating_sub(wrong_by_ms))
+        self.unix_ms_at(self.compared.lock().corrected_offset_ms())
+    }
+
+    /// Cluster time, in milliseconds. Compare timestamps and the deadlines of records with it.
+    pub fn cluster_ms(&self) -> u64 {
+        self.unix_ms_at(self.compared.lock().cluster_offset_ms())
+    }
+
+    /// Turns wall time into cluster time.
+    pub fn lead(&self) -> Shift {
+        Shift(self.compared.lock().lead_ms)
     }
 
     fn last_ms(&self) -> u64 {
@@ -360,9 +439,10 @@ impl StoreClock {
     /// be. Observed timestamps are ignored, or clients could push the clock forward.
     pub fn is_near(&self, seen: Timestamp) -> bool {
         let compared = self.compared.lock();
+        let offset_ms = compared.offset_ms.saturating_add(compared.lead_ms);
         let offset_ms = match compared.skew_state {
-            SkewState::Unconfirmed(_) => compared.offset_ms.max(self.known_since_ms),
-            _ => compared.offset_ms,
+            SkewState::Unconfirmed(_) => offset_ms.max(self.known_since_ms),
+            _ => offset_ms,
         };
         let skew_ms = 2 * compared.readings.max_skew_ms();
         seen.unix_ms() <= self.unix_ms_at(offset_ms) + skew_ms
@@ -380,17 +460,17 @@ impl StoreClock {
     /// arrive. It then has only its wall clock to rely on.
     pub fn ttl_start_ms(&self) -> u64 {
         match self.skew_state() {
-            SkewState::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
+            SkewState::Unconfirmed(_) if !self.knows_time => self.cluster_ms(),
             _ => 0,
         }
     }
 
-    /// Local time, if strong regions may use it for timestamps. Until a majority confirms the clock, this is the
+    /// Cluster time, if strong regions may use it for timestamps. Until a majority confirms the clock, this is the
     /// previously agreed time or a lower bound on the present.
     fn own_time_ms(&self) -> Option<u64> {
         let compared = self.compared.lock();
         match compared.skew_state {
-            SkewState::Fine => Some(self.unix_ms_at(compared.offset_ms)),
+            SkewState::Fine => Some(self.unix_ms_at(compared.cluster_offset_ms())),
             SkewState::Unconfirmed(_) => {
                 drop(compared);
                 Some(self.unix_ms_at(self.known_since_ms).max(self.last_ms()))

@@ -217,6 +217,11 @@ impl DiskLevels {
         self.available_bytes.store(available, Ordering::Relaxed);
     }
 
+    /// The available space on the local disk, if it is known.
+    pub fn available_bytes(&self) -> Option<u64> {
+        Some(self.available_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes != u64::MAX)
+    }
+
     /// Whether a client's eventual write fits on the local disk.
     pub fn fits_write(&self, op: &WriteOp) -> bool {
         self.fits(|| {

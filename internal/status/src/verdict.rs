@@ -15,6 +15,7 @@
 //! - no archive is far behind;
 //! - no namespace is at or near a quota, and no token or certificate is about to expire.
 
+mod databases;
 mod discovery;
 mod members;
 mod namespaces;
@@ -96,6 +97,8 @@ impl Verdict {
         verdict.note_migrations(answer);
         verdict.check_discovery(answer);
         verdict.note_unmet_preference(answer);
+        verdict.note_clock_lead(answer);
+        verdict.note_declared_databases(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let quotas = rows.clone().map(|row| of_quota(answer, row));
         let modes: Vec<Findings> = rows.map(|row| mode_findings(answer, row)).collect();
@@ -469,6 +472,19 @@ impl Verdict {
             self.degraded.push(format!(
                 "the clock of store {id} at {address} is {seconds:.1} s {side} the others: it \
                  rejects eventual writes; correct that machine's clock (NTP)"
+            ));
+        }
+    }
+
+    /// All stores converge on one lead.
+    fn note_clock_lead(&mut self, answer: &ClusterStatusResponse) {
+        let clocks = answer.stores.iter().filter_map(|it| it.status.as_ref()?.clock);
+        let leads = clocks.filter(|it| !it.off && !it.unconfirmed).map(|it| it.lead_ms);
+        if let Some(lead_ms) = leads.max().filter(|ms| *ms != 0) {
+            self.notes.push(format!(
+                "cluster time is {} ahead of the stores' clocks, which have been set back: lifetimes \
+                 and deadlines are converted, but the times in versions are off by that much",
+                age(lead_ms.unsigned_abs())
             ));
         }
     }

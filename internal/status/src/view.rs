@@ -119,7 +119,11 @@ pub(crate) fn now_ms(answer: &ClusterStatusResponse) -> u64 {
     let mut stores = answer.stores.iter();
     let local = stores.find(|store| name(store).0 == answer.answered_by);
     let clock = local.and_then(|store| store.status.as_ref()?.clock);
-    clock.map_or(0, |clock| clock.hybrid_unix_ms)
+    clock.as_ref().map_or(0, wall_ms)
+}
+
+pub(crate) fn wall_ms(clock: &rdb_proto::raft::ClockStatus) -> u64 {
+    rdb_types::Shift(clock.lead_ms).back().unsigned(clock.hybrid_unix_ms)
 }
 
 /// The number of keys in a namespace.

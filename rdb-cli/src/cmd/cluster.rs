@@ -1,4 +1,7 @@
-//! `flaredb cluster`: sets the default number of replicas, pauses and resumes moves, and sets the preferred zones.
+//! `flaredb cluster`: sets the default number of replicas, pauses and resumes moves, and sets the preferred zones
+//! and the Redis databases.
+
+mod databases;
 
 use super::ns::replicas;
 use crate::args::Shared;
@@ -30,6 +33,11 @@ pub(crate) enum Cluster {
     /// They move in the background, and return after an outage once the zone has been healthy for 30 s. `flaredb status`
     /// says why any are elsewhere. Without arguments, shows the list.
     PreferZones(PreferZones),
+    /// Map Redis database numbers to namespaces, on all stores
+    ///
+    /// No key moves. The connections to a database that changes are closed, so that their clients select it again. Without
+    /// arguments, shows the mapping.
+    Databases(databases::Databases),
 }
 
 #[derive(Args, Debug)]
@@ -62,6 +70,7 @@ impl Cluster {
             Cluster::PauseMoves => set_paused(shared, true).await,
             Cluster::ResumeMoves => set_paused(shared, false).await,
             Cluster::PreferZones(prefer) => prefer.run(shared).await,
+            Cluster::Databases(databases) => databases.run(shared).await,
         }
     }
 }

@@ -62,11 +62,14 @@ enum Action {
     /// The losing value cannot be restored afterwards.
     Dismiss {
         /// The conflict's id, as listed
-        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        #[arg(required_unless_present_any = ["all", "dropped"], conflicts_with = "all")]
         id: Option<String>,
         /// Dismiss all conflicts, or all that match --prefix
         #[arg(long)]
         all: bool,
+        /// Acknowledge the conflicts that the log had no space for, so that they are no longer reported
+        #[arg(long, conflicts_with_all = ["id", "all", "prefix"])]
+        dropped: bool,
     },
 }
 
@@ -102,6 +105,11 @@ impl Conflicts {
                 if id.is_some() && restored.restored == 0 {
                     return Ok(ExitCode::from(exit::ERROR));
                 }
+            }
+            Some(Action::Dismiss { dropped: true, .. }) => {
+                let dismissed = shared.client()?.acknowledge_dropped_conflicts(&self.name).await?;
+                let dismissed = DismissConflictsResponse { dismissed, warnings: Vec::new() };
+                show(shared, DISMISSED, dismissed_item(&dismissed), &[])?;
             }
             Some(Action::Dismiss { id, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
@@ -161,6 +169,13 @@ impl Conflicts {
             }
         }
         out.end()?;
+        if listing.dropped() > 0 {
+            exit::note(&format!(
+                "flaredb: the log had no space for {} more, which cannot be restored: raise --conflict-log, and acknowledge this with `flaredb conflicts {} dismiss --dropped`",
+                listing.dropped(),
+                self.name
+            ));
+        }
         let missing = listing.missing_stores();
         if !missing.is_empty() {
             let missing: Vec<String> = missing.iter().map(u32::to_string).collect();

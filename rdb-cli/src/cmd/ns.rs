@@ -82,6 +82,7 @@ fn classes_or_none(text: &str) -> Result<Classes, &'static str> {
 /// Parses a conflict log size. Zero is rejected because it means "not set" on the wire.
 fn log_size(text: &str) -> Result<ByteSize, String> {
     match text.parse::<ByteSize>() {
+        Err(_) if text == "auto" => Ok(ByteSize::from_mib(0)),
         Err(why) => Err(format!("{why} (examples: 4096, 512KiB, 64MiB, 1GB)")),
         Ok(size) if size.as_bytes() == 0 => {
             Err("the conflict log cannot be switched off; use 1KiB for a minimal log".to_owned())
@@ -209,7 +210,7 @@ pub(crate) struct PolicyArgs {
     /// counted
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none, allow_hyphen_values = true)]
     max_lag: Option<Duration>,
-    /// Size limit of the conflict log in each region: 512KiB, 1GiB or bytes (64MiB unless set)
+    /// Size limit of the conflict log in each region: 512KiB, 1GiB, bytes, or auto for the default, a tenth of the free disk space
     #[arg(long, value_name = "SIZE", value_parser = log_size)]
     conflict_log: Option<ByteSize>,
     /// While eventual, fail conditions, increments and transactions (reject), or run them

@@ -285,7 +285,10 @@ impl Side for Cluster {
         let mut pages =
             self.client.scanner(&pair.namespace, ScanOptions::default().with_keys_only(true));
         while let Some(page) = or_empty(wait(pages.next()).transpose())? {
-            page.entries.into_iter().for_each(|it| visit(it.key, Timestamp(it.version).unix_ms()));
+            for entry in page.entries {
+                let written_ms = Timestamp(entry.version).unix_ms();
+                visit(entry.key, self.numbering.to_wall_time.unsigned(written_ms));
+            }
         }
         Ok(())
     }
@@ -405,7 +408,7 @@ impl Side for Cluster {
         changes.lose();
         let (mut watch, changes, database) =
             (stream::iter([Ok(first)]).chain(watch), changes.clone(), pair.database);
-        let offset_ms = self.numbering.clock_offset_ms;
+        let offset_ms = self.numbering.clock_offset_ms - self.numbering.to_wall_time.0;
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = watch.next().await {
                 for event in message.events {

@@ -23,6 +23,8 @@ pub(crate) struct Numbering {
     selectable: BTreeMap<u32, String>,
     /// How far the store's clock is ahead of this machine's.
     pub(crate) clock_offset_ms: i64,
+    /// Turns the time in a version into that of the stores' clocks.
+    pub(crate) to_wall_time: rdb_types::Shift,
 }
 
 fn usual_name(database: u32) -> String {
@@ -37,7 +39,7 @@ pub(crate) fn usual_number(namespace: &str) -> Option<u32> {
 
 pub(crate) fn collision([one, other]: [u32; 2], namespace: &str) -> Error {
     Error::Usage(format!(
-        "databases {one} and {other} would overwrite each other in namespace {namespace}. Change the stores' --resp-db, or copy one database at a time, with -n"
+        "databases {one} and {other} would overwrite each other in namespace {namespace}. Map one elsewhere with `flaredb cluster databases`, or copy one database at a time, with -n"
     ))
 }
 
@@ -76,7 +78,8 @@ impl Numbering {
             listed.now_ms.wrapping_sub(listed.now_ms.max(asked_ms).min(now_ms())).cast_signed();
         let clock_offset_ms =
             if offset_ms.unsigned_abs() < MIN_CLOCK_OFFSET_MS { 0 } else { offset_ms };
-        Ok(Numbering { selectable: listed.namespaces, clock_offset_ms })
+        let to_wall_time = rdb_types::Shift(listed.clock_lead_ms).back();
+        Ok(Numbering { selectable: listed.namespaces, clock_offset_ms, to_wall_time })
     }
 
     pub(crate) fn namespace_of(&self, database: u32) -> Result<String, Error> {
@@ -109,7 +112,7 @@ impl Numbering {
     /// Says why `SELECT` does not find a database that is imported to this namespace.
     pub(crate) fn misplacement(&self, database: u32, namespace: &str) -> Option<String> {
         (!self.selectable.is_empty() && self.numbers_of(namespace).all(|it| it != database)).then(|| {
-            format!("its keys go to namespace {namespace}, which SELECT {database} finds only once every store has --resp-db {database}={namespace}")
+            format!("its keys go to namespace {namespace}, which SELECT {database} finds only after `flaredb cluster databases {database}={namespace}`")
         })
     }
 

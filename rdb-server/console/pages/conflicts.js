@@ -36,12 +36,13 @@ export function conflictsPage(namespace) {
   async function load() {
     for (const mine = ++turn; mine === turn; await sleep(2000), await visible()) {
       try {
-        /** @type {{ conflicts: Conflict[], more: boolean, missing_stores: number[] }} */
-        const { conflicts, more, missing_stores } = await call(`/v1/namespaces/${namespace}/conflicts?limit=${limit}&prefix=${toUrl(prefix)}`);
+        /** @type {{ conflicts: Conflict[], more: boolean, missing_stores: number[], dropped: string }} */
+        const { conflicts, more, missing_stores, dropped } = await call(`/v1/namespaces/${namespace}/conflicts?limit=${limit}&prefix=${toUrl(prefix)}`);
         const cards = await Promise.all(conflicts.map((conflict) => conflictCard(namespace, conflict, finish)));
         if (mine !== turn) return;
         show(list,
           missing_stores.length > 0 && notice("warn", `Conflicts from ${stores(missing_stores)} are missing. They appear once all stores can reach each other.`),
+          dropped !== "0" && notice("warn", prose(`The log had no space for ${dropped} more, which cannot be restored. Acknowledge that with \`flaredb conflicts ${namespace} dismiss --dropped\`.`)),
           cards.length ? cards : h("div", { class: "card" }, empty(prefix.length ? "No conflicts under this prefix. " : "No conflicts. ", "When stores of an eventual namespace accept different writes to one key, the losing write appears here.")),
           more && h("p", { class: "row muted" }, prose(`These are the oldest. To handle many at once, use \`flaredb conflicts ${namespace}\`.`), button("Show more", showMore)));
         if (cards.length) return;

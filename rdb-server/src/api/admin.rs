@@ -120,6 +120,8 @@ impl AdminService {
         let migrations = tables.migrations.values().filter(|it| it.is_running(now_ms));
         admin::ClusterStatusResponse {
             token_expiries: expiries.collect(),
+            databases: rdb_region::meta::databases::namespaces_of(&cluster),
+            first_databases: cluster.databases.clone().unwrap_or_default().first,
             migrations: migrations.map(super::migrations::redacted).collect(),
             archives: tables.archives_at(now_ms).collect(),
             cluster_id: cluster.cluster_id,

@@ -6,6 +6,7 @@
 //! Invariant: a listing holds at most one page per replica in memory.
 
 mod condition;
+mod dropped;
 mod element;
 mod id;
 mod merge;
@@ -60,6 +61,14 @@ const FORWARDED_ROWS: usize = 32;
 
 type Rows = BoxStream<'static, Result<raft::Conflict, Error>>;
 
+/// What a listing lacks.
+pub(crate) struct Omissions {
+    /// The stores whose logs are missing.
+    pub(crate) stores: BTreeSet<StoreId>,
+    /// The conflicts that the logs had no space for, since the last acknowledgement.
+    pub(crate) dropped: u64,
+}
+
 /// Lists, restores and dismisses conflicts.
 pub struct ConflictService {
     gate: Arc<Gate>,
@@ -67,6 +76,7 @@ pub struct ConflictService {
     router: Router,
     regions: Regions,
     namespaces: Namespaces,
+    stores: crate::stores::Stores,
     access: Arc<Access>,
     redis: Arc<Redis>,
     paused_restores: PausedRestores,
@@ -85,34 +95,41 @@ impl ConflictService {
             router: handles.router.clone(),
             regions: handles.regions.clone(),
             namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
             access: handles.access.clone(),
             redis: redis.clone(),
             paused_restores: PausedRestores::default(),
         })
     }
 
-    /// Streams the conflicts of a namespace. Also returns the stores whose logs are missing.
+    /// Streams the conflicts of a namespace.
     pub(crate) async fn list_conflicts(
         &self,
         context: &RequestContext,
         request: &raft::ListConflictsRequest,
-    ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
+    ) -> ApiResult<(ApiStream<raft::Conflict>, Omissions)> {
         let work = |deadline| async move {
             let row = self.catalog.find_namespace(&request.namespace, deadline).await?;
             let at = &ShardRef::whole(&request.namespace);
             let here = self.list_conflicts_here(at, request, deadline);
-            let (rows, missing) = match row.shard {
-                Some(_) => {
-                    shards::list(self.router.clone(), row, request.clone(), deadline).await?
+            let listing = async {
+                match row.shard {
+                    Some(_) => {
+                        shards::list(self.router.clone(), row.clone(), request.clone(), deadline)
+                            .await
+                    }
+                    None => match try_here(&self.router, at, || here).await {
+                        Some(listed) => listed,
+                        None => list_remotely(&self.router, &row, request, deadline)
+                            .await
+                            .map_err(give_up),
+                    },
                 }
-                None => match try_here(&self.router, at, || here).await {
-                    Some(listed) => listed?,
-                    None => list_remotely(&self.router, &row, request, deadline)
-                        .await
-                        .map_err(give_up)?,
-                },
             };
-            Ok((rows.map_err(ApiError::idempotent).boxed(), missing))
+            let (listed, totals) =
+                futures::future::join(listing, self.dropped_by_replica(&row)).await;
+            let ((rows, stores), dropped) = (listed?, row.unacknowledged(&totals));
+            Ok((rows.map_err(ApiError::idempotent).boxed(), Omissions { stores, dropped }))
         };
         let call = Operation::ListConflicts.on(&request.namespace).prefix(&request.prefix);
         let (caller, (rows, missing)) = self.gate.run_as(context, call, work).await?;
@@ -231,6 +248,16 @@ impl ConflictService {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
+            if request.dropped {
+                if request.all || !request.id.is_empty() || !request.prefix.is_empty() {
+                    return Err(Error::invalid("dropped", "dropped excludes id, all and prefix"));
+                }
+                let dismissed = self.acknowledge_dropped(&request.namespace, deadline).await?;
+                return Ok((
+                    raft::DismissConflictsResponse { dismissed, warnings: Vec::new() },
+                    None,
+                ));
+            }
             if self.catalog.is_sharded(&request.namespace) {
                 return self
                     .dismiss_in_shards(&request.namespace, &selection?, cursor, deadline)
@@ -242,7 +269,10 @@ impl ConflictService {
         };
         let call = Operation::DismissConflicts
             .on(&request.namespace)
-            .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
+            .detail(format!(
+                "id={} all={} prefix={:?} dropped={}",
+                request.id, request.all, request.prefix, request.dropped
+            ))
             .prefix(&prefix);
         self.gate.run(context, call, work).await
     }
@@ -387,7 +417,7 @@ fn to_wire(row: MergedRow, router: &Router, logs: &ConflictLogs) -> raft::Confli
         (row.key, row.value, row.deletion) = Default::default();
         let region = logs.replica();
         let now =
-            region.and_then(|it| element::current(&it, logs.id(), &element, router.unix_ms()));
+            region.and_then(|it| element::current(&it, logs.id(), &element, router.cluster_ms()));
         let (current_type, current_value, current_change_tag) = now.unwrap_or_default();
         let current_type = current_type.to_owned();
         raft::ConflictElement { current_type, current_value, current_change_tag, ..shown }

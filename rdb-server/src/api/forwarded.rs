@@ -193,7 +193,9 @@ impl ForwardedService {
             region.barrier(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
         }
         let bounds = (forward.doubt_through_ms, forward.latest_id_ms);
-        let check_seen = |id: &Bytes| region.check_seen(row, id, bounds, router.request_id_ms());
+        let check_seen = |id: &Bytes| {
+            region.check_seen(row, id, bounds, (router.request_id_ms(), router.clock_lead()))
+        };
         Ok(match request {
             Request::Reads(reads) => Cursor::only(self.serve_reads(row, reads, deadline).await?),
             Request::Writes(writes) => {

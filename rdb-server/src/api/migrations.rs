@@ -68,7 +68,12 @@ impl MigrationService {
                 name.clear();
             }
         }
-        Ok(ListDatabasesResponse { namespaces, now_ms: self.regions.context().clock.unix_ms() })
+        let clock = &self.regions.context().clock;
+        Ok(ListDatabasesResponse {
+            namespaces,
+            now_ms: clock.unix_ms(),
+            clock_lead_ms: clock.lead().0,
+        })
     }
 
     pub(crate) async fn record_migration(

@@ -1,8 +1,10 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
+mod databases;
 mod directives;
 mod redis_settings;
 
+pub(super) use databases::follow_databases;
 pub(super) use directives::DirectiveService;
 
 use super::gate::Gate;

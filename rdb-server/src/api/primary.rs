@@ -26,7 +26,7 @@ use rdb_region::meta::MetaState;
 use rdb_request::operation::Operation;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
-use rdb_types::{Mode, NamespaceName, Reads, RegionId, StoreId};
+use rdb_types::{Mode, Reads, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -242,9 +242,7 @@ impl PrimaryService {
     }
 
     fn database_0<'t>(&self, tables: &'t MetaState) -> Option<&'t NamespaceRow> {
-        let config = self.regions.context().config.load();
-        tables
-            .namespace(config.resp.databases.get(&0).map_or(NamespaceName::DEFAULT, String::as_str))
+        tables.namespace(tables.database_0())
     }
 
     fn is_cut_off(&self) -> bool {
@@ -258,6 +256,7 @@ impl PrimaryService {
             if is_eventual { self.health.serves_eventual() } else { self.health.ready() };
         let reaches_data = row.is_none_or(|row| self.health.reaches_region(tables, row));
         let is_degraded = !reaches_data
+            || (is_eventual && self.is_cut_off())
             || tables.stores.get(&self.me).is_some_and(|row| row.is_draining)
             || context.disk_levels.local() != Level::Normal
             || context.clock.excess_skew().is_some();
@@ -341,10 +340,12 @@ impl PrimaryService {
             let uuid = row.member.as_ref()?.store_uuid.clone();
             Some(Node { store: it.store, uuid, addresses: row.redis.clone()?, is_up: it.serves() })
         });
+        let config = self.regions.context().config.load();
         Topology {
             slots: self.slot_map(tables, &all, &primary, is_cut_off),
             zones: zone_primaries(tables, &all, is_cut_off, is_withdrawn),
-            name: self.regions.context().config.load().resp.sentinel_name.clone(),
+            name: config.resp.sentinel_name.clone(),
+            lists_zones: config.resp.sentinel_list_zones,
             primary,
             epoch: tables.primary_epoch(),
             nodes: nodes.collect(),

@@ -3,12 +3,14 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`first_load`] | whether a starting store must load a file, and the marker of an unfinished load |
+//! | [`known_files`] | which files are the store's own |
 //! | [`loader`] | loads that file |
-//! | [`saver`] | `SAVE`, `BGSAVE` and `SYNC` |
+//! | [`saver`] | `SAVE`, `BGSAVE`, `SYNC` and the rules of `save` |
 //! | [`encoder`] | turns the pages of an export into a file, in bounded memory |
 
 mod encoder;
 mod first_load;
+mod known_files;
 mod loader;
 mod saver;
 

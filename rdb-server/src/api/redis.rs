@@ -39,8 +39,8 @@ use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_redis_server::Reservation;
 use rdb_redis_server::store::{
-    Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Settings,
-    Snapshot, Store, Watch, WrittenRanges,
+    Admission, Copies, Environment, Keys, Operations, Pending, Replica, Settings, Snapshot, Store,
+    Watch, WrittenRanges,
 };
 use rdb_region::change::Removals;
 use rdb_region::expiring::Expiring;
@@ -151,16 +151,28 @@ impl Environment for RedisStore {
         }
     }
 
-    fn databases(&self) -> Databases {
-        crate::namespace::databases(&self.config.load(), &self.namespaces.tables())
+    fn databases(&self) -> Option<std::collections::BTreeMap<u32, String>> {
+        self.access.startup().databases_refreshed.get()?;
+        let me = self.regions.context().me;
+        crate::namespace::databases(&self.config.load(), me, &self.namespaces.tables())
+    }
+
+    fn databases_revision(&self) -> Option<u64> {
+        self.access.startup().databases_refreshed.get()?;
+        let tables = self.namespaces.tables();
+        Some(tables.cluster.as_ref()?.databases.as_ref().map_or(0, |it| it.revision))
     }
 
     fn zone(&self) -> String {
         self.regions.zone()
     }
 
-    fn unix_ms(&self) -> i64 {
-        i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
+    fn cluster_ms(&self) -> i64 {
+        i64::try_from(self.router.cluster_ms()).unwrap_or(i64::MAX)
+    }
+
+    fn clock_lead(&self) -> rdb_types::Shift {
+        self.router.clock_lead()
     }
 
     fn new_request_id(&self) -> Bytes {

@@ -95,6 +95,7 @@ impl RestoreService {
                 max_key_bytes: config.limits.max_key.as_bytes(),
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),
+                clock_lead_ms: self.router.clock_lead().0,
                 max_replicas: tables.voters().len() as u32,
             })
         };

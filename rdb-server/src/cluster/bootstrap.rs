@@ -14,10 +14,16 @@ pub(crate) fn new_config(
     members: Vec<Member>,
     config: &Config,
 ) -> BootstrapConfig {
+    let databases = rdb_proto::raft::RedisDatabases {
+        mapped: config.resp.databases.clone(),
+        undeclared_stores: members.iter().map(|it| it.store_id).collect(),
+        ..Default::default()
+    };
     BootstrapConfig {
         cluster_id: cluster_id.to_string(),
         members,
-        numbered_databases: true,
+        numbered_databases: config.resp.numbered_databases.unwrap_or(true),
+        databases: Some(databases),
         wire_version: rdb_proto::WIRE_VERSION,
         regions: first_regions(),
         namespaces: declared_namespaces(config),
@@ -46,7 +52,7 @@ pub(crate) fn declared_namespaces(config: &Config) -> Vec<raft::DeclaredNamespac
                     durability: namespace.durability,
                     max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),
                     ttl_ms: namespace.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
-                    conflict_log_bytes: namespace.conflict_log.as_bytes(),
+                    conflict_log_bytes: namespace.conflict_log.map_or(0, |size| size.as_bytes()),
                 })
             }),
         })

@@ -44,7 +44,7 @@ pub(crate) enum Step {
     /// Ask the members at these addresses for an id.
     Join(Vec<String>),
     /// Start as a member: the cluster names this directory.
-    Adopt(Admission),
+    Adopt(Box<Admission>),
 }
 
 /// The entry of a directory among a cluster's members.
@@ -89,7 +89,7 @@ fn join(me: &Candidate, clusters: &[(&String, &Admission)]) -> Step {
     if let Some((_, cluster)) =
         clusters.iter().find(|(_, it)| member_with(it, uuid_of(me)).is_some())
     {
-        return Step::Adopt((*cluster).clone());
+        return Step::Adopt(Box::new((*cluster).clone()));
     }
     let id = |cluster: &Admission| cluster.bootstrap.as_ref().map(|it| it.cluster_id.clone());
     match clusters.windows(2).find(|pair| id(pair[0].1) != id(pair[1].1)) {

@@ -102,7 +102,7 @@ pub enum Verdict {
     /// Like `Agree`, and this store may promise itself to the other, which is the coordinator.
     Promise(Member),
     /// Like `Wait`, and this store joins the other's cluster.
-    Adopt(BootstrapConfig, Option<Roster>),
+    Adopt(Box<BootstrapConfig>, Option<Roster>),
     /// The other store is not a member of this cluster. It receives the bootstrap config, which makes it stop.
     NotMember(Error),
     /// The other belongs to another cluster. A caller gets a reply, from which it may learn of a recovery.
@@ -169,7 +169,7 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
         },
         (None, Some(bootstrap)) => match check_listed_member(bootstrap, them, me) {
             Ok(()) => check_incarnations(me, them, end)
-                .unwrap_or_else(|| Verdict::Adopt(bootstrap.clone(), them.roster.clone())),
+                .unwrap_or_else(|| Verdict::Adopt(bootstrap.clone().into(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
                 message: format!("{} (reported by store {theirs}, a member)", error.message),
                 ..error
@@ -427,7 +427,7 @@ mod tests {
         assert!(matches!(validate(&me, &new, End::Called), Verdict::Wait));
         assert!(matches!(
             validate(&new, &me, End::Caller),
-            Verdict::Adopt(adopted, _) if adopted == one
+            Verdict::Adopt(adopted, _) if *adopted == one
         ));
     }
 

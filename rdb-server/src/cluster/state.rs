@@ -165,7 +165,7 @@ impl State {
             }
             Verdict::Adopt(bootstrap, roster) => {
                 let step_changed = self.offered_bootstrap.is_none();
-                self.offered_bootstrap.get_or_insert((bootstrap, roster));
+                self.offered_bootstrap.get_or_insert((*bootstrap, roster));
                 (Ok(false), step_changed)
             }
             Verdict::NotMember(error) if end == End::Called => {

@@ -248,11 +248,12 @@ pub struct Cli {
     /// Serve the Redis protocol on this address, such as 127.0.0.1:6379 [default: off]
     #[arg(long, value_name = "ADDR", help_heading = "Redis protocol")]
     pub resp_addr: Option<String>,
-    /// Map a database number to a namespace, such as 1=cart; repeatable. 0 is `default` unless mapped
+    /// Map a database number to a namespace, such as 1=cart, in a new cluster; repeatable. 0 is `default` unless mapped.
+    /// `flaredb cluster databases` changes the mapping later
     #[arg(long, value_name = "NUMBER=NAMESPACE", help_heading = "Redis protocol")]
     pub resp_db: Vec<String>,
-    /// Whether unmapped databases 1 to 15 are the namespaces db1 to db15: true or false [default: true,
-    /// unless release 0.2.0 or older created the cluster]
+    /// Whether unmapped databases 1 to 15 are the namespaces db1 to db15, in a new cluster: true or false
+    /// [default: true]
     #[arg(long, value_name = "BOOL", help_heading = "Redis protocol")]
     pub numbered_databases: Option<String>,
     /// How long a Lua script may run [default: 5s]
@@ -267,6 +268,9 @@ pub struct Cli {
     /// Whether Sentinel clients may find the primary without a token [default: false]
     #[arg(long, value_name = "BOOL", help_heading = "Redis protocol")]
     pub sentinel_anonymous: Option<String>,
+    /// Whether SENTINEL MASTERS also lists the names of the zones, which redis-py needs to use one [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = "Redis protocol")]
+    pub sentinel_list_zones: Option<String>,
     /// Serve Redis Cluster clients on this address, such as 127.0.0.1:7379 [default: off]
     #[arg(long, value_name = "ADDR", help_heading = "Redis protocol")]
     pub resp_cluster_addr: Option<String>,

@@ -244,6 +244,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(resp.sentinel_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
     key!(resp.sentinel_name, Restart, Value::sentinel_name, text),
     key!(resp.sentinel_anonymous, Live, Value::boolean, bare),
+    key!(resp.sentinel_list_zones, Live, Value::boolean, bare),
     key!(
         resp.cluster_addr as resp_cluster_addr,
         Restart,
@@ -304,7 +305,7 @@ pub(crate) static NAMESPACE_KEYS: &[Key<NamespaceConfig>] = &[
     ),
     namespace_key!(max_lag, |v: &Value| v.duration(MS..=MONTH).map(Some), optional_duration),
     namespace_key!(ttl, |v: &Value| v.duration(MS..=CENTURY).map(Some), optional_duration),
-    namespace_key!(conflict_log, |v: &Value| v.size(KIB..=TIB), text),
+    namespace_key!(conflict_log, |v: &Value| v.size(KIB..=TIB).map(Some), optional_text),
     namespace_key!(
         atomics,
         |v: &Value| v.word(parse_atomics, "an atomics policy (reject or local)"),

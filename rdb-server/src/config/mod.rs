@@ -126,6 +126,7 @@ pub fn load_on<T: AsRef<[u8]>>(
     builder.apply(env::read(&variables));
     redis.iter().for_each(|it| it.apply(&mut builder, host));
     builder.apply(flags::read(cli));
+    redis.iter().for_each(|it| it.drop_default_saves(&mut builder));
     // `--resp-addr` replaces every address of `bind`, including the default ones.
     if cli.resp_addr.is_some() {
         builder.config.resp.directives.more_addrs.clear();

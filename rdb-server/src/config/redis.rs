@@ -17,7 +17,7 @@ use super::layer::Builder;
 use super::secret::Secret;
 use super::value::Value;
 use file::{Line, Reader};
-use rdb_redis_server::directives::{self, MAX_SCRIPT_TIMEOUT, Setting};
+use rdb_redis_server::directives::{self, MAX_SCRIPT_TIMEOUT, SaveRules, Setting};
 use rdb_runtime::units::ByteSize;
 use rdb_types::keyspace::Classes;
 use std::io;
@@ -36,8 +36,12 @@ pub struct Directives {
     pub more_addrs: Vec<(SocketAddr, bool)>,
     /// `unixsocket` and `unixsocketperm`, which is 0 to follow the umask.
     pub unix_socket: Option<(PathBuf, u32)>,
-    /// `dbfilename` in `dir`. A new store loads it, and `SAVE` writes it.
+    /// `dbfilename` in `dir`. A new store loads it, and saves write it.
     pub rdb_file: Option<PathBuf>,
+    /// `save`.
+    pub save: SaveRules,
+    /// Whether `shutdown-on-sigterm` and `shutdown-on-sigint` ask for a last save, or for none.
+    pub saves_on_signal: [Option<bool>; 2],
     /// Where Redis would keep its append-only files.
     pub aof_paths: Vec<PathBuf>,
     /// With `dir`: the data directory of the same start there without it.
@@ -95,6 +99,7 @@ pub(crate) fn apply_setting(config: &mut Config, setting: Setting) -> &'static s
         }
         Setting::MaxMemory(it) => (resp.directives.max_memory = Some(it), "").1,
         Setting::Policy(it) => (resp.directives.policy = Some(it), "").1,
+        Setting::Save(it) => (resp.directives.save = it, "").1,
         Setting::Events(it) => (resp.directives.events = Some(it), "").1,
     }
 }
@@ -177,6 +182,25 @@ impl Start {
         }
     }
 
+    /// The lines of `save` add up, and an empty one removes those before it.
+    fn save_rules(&self) -> SaveRules {
+        let lines = self.0.iter().filter(|it| it.name == "save").map(|it| it.values.join(" "));
+        let text = lines.reduce(|all, line| if line.is_empty() { line } else { all + " " + &line });
+        // An invalid line has been reported.
+        text.as_deref().unwrap_or(SaveRules::DEFAULT).parse().unwrap_or_default()
+    }
+
+    /// A store that has its own `data_dir`, and names no place for an RDB file, does not write one into the working directory.
+    /// Other stores may share that.
+    pub(super) fn drop_default_saves(&self, builder: &mut Builder) {
+        let wants_file = ["dir", "dbfilename", "save"].iter().any(|it| self.last(it).is_some());
+        let [given, usual] = [&builder.config.store.data_dir, &self.data_dir()]
+            .map(|it| std::path::absolute(it).ok());
+        if !wants_file && builder.origins.0.contains_key("store.data_dir") && given != usual {
+            builder.config.resp.directives.save = SaveRules::default();
+        }
+    }
+
     pub(super) fn apply_defaults(&self, builder: &mut Builder) {
         let (config, port) = (&mut builder.config, self.port());
         config.limits.max_connections = DEFAULT_MAX_CLIENTS;
@@ -204,6 +228,11 @@ impl Start {
         let directives = &mut builder.config.resp.directives;
         let path = |name, default| self.path(self.value(name).unwrap_or(default));
         directives.rdb_file = Some(path("dbfilename", DEFAULT_RDB_FILE));
+        directives.save = self.save_rules();
+        directives.saves_on_signal = ["shutdown-on-sigterm", "shutdown-on-sigint"].map(|name| {
+            let words = self.last(name).map(|it| it.values.join(" ").to_ascii_lowercase());
+            words?.split(' ').find(|it| it.ends_with("save")).map(|it| it == "save")
+        });
         directives.aof_paths =
             vec![path("appenddirname", "appendonlydir"), path("appendfilename", "appendonly.aof")];
         if let Some(line) = self.last("dir").or(self.last("dbfilename")) {
@@ -223,7 +252,9 @@ impl Start {
     /// Returns the key that it has set, or an empty one.
     fn apply_line(&self, line: &Line, builder: &mut Builder) -> Result<&'static str, String> {
         let (config, text) = (&mut builder.config, line.values.first().map_or("", String::as_str));
-        if let Some(setting) = Setting::parse(line.name, text)? {
+        if line.name != "save"
+            && let Some(setting) = Setting::parse(line.name, text)?
+        {
             let limit = match setting {
                 Setting::ScriptTimeout(it) if it.is_zero() || it > MAX_SCRIPT_TIMEOUT => {
                     "a script is stopped after 60 s"
@@ -251,7 +282,9 @@ impl Start {
             "user" if line.values.iter().any(|it| it.contains(char::is_whitespace)) => {
                 return Err("a rule cannot hold a space: give such a password as #HASH".to_owned());
             }
-            "user" => return Ok((config.auth.users.push(line.values.join(" ").into()), "auth.users").1),
+            "user" => {
+                return Ok((config.auth.users.push(line.values.join(" ").into()), "auth.users").1);
+            }
             "availability-zone" if !text.is_empty() => {
                 config.store.zone = given.zone().map_err(|it| it.to_string())?;
                 return Ok("store.zone");
@@ -262,7 +295,9 @@ impl Start {
                 }
             }
             "port" => _ = directives::number(text, 0..=u16::MAX.into())?,
-            "dbfilename" if text.is_empty() || text.contains('/') => return Err("it must be a file name".to_owned()),
+            "dbfilename" if text.is_empty() || text.contains('/') => {
+                return Err("it must be a file name".to_owned());
+            }
             "dir" if text.is_empty() => return Err("it must be a directory".to_owned()),
             "unixsocketperm" => _ = permissions(text)?,
             "unixsocket" => {
@@ -272,10 +307,6 @@ impl Start {
             "daemonize" => directives.daemonize = directives::switch(text)?,
             "pidfile" => directives.pid_file = path,
             "logfile" => directives.log_file = path.filter(|_| text != "stdout"),
-            "save" if !text.is_empty() => builder.warnings.push(format!(
-                "{}: save: every write is synced, so no snapshots are taken. A job that copies the RDB file must send SAVE or BGSAVE first",
-                line.origin
-            )),
             _ => {}
         }
         Ok("")

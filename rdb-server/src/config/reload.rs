@@ -68,6 +68,9 @@ impl Config {
         for (name, _) in DIRECTIVES {
             live.extend(change(name.to_owned(), from.get(name).cloned(), to.get(name).cloned()));
         }
+        let [from, to] =
+            [self, new].map(|it| Some(format!("{:?}", it.resp.directives.save.to_string())));
+        live.extend(change("save".to_owned(), from, to));
         // An ordered set keeps the log lines in a stable order.
         let names: BTreeSet<&String> =
             self.namespaces.keys().chain(new.namespaces.keys()).collect();
@@ -105,6 +108,7 @@ impl Config {
         next.namespaces = new.namespaces.clone();
         let (to, from) = (&mut next.resp.directives, &new.resp.directives);
         (to.max_memory, to.policy, to.events) = (from.max_memory, from.policy.clone(), from.events);
+        (to.save, to.saves_on_signal) = (from.save.clone(), from.saves_on_signal);
         next
     }
 }

@@ -156,8 +156,8 @@ pub struct NamespaceConfig {
     pub max_lag: Option<Duration>,
     /// The TTL of records written without one. `None` means that they never expire.
     pub ttl: Option<Duration>,
-    /// The size limit of the conflict log in each region.
-    pub conflict_log: ByteSize,
+    /// The size limit of the conflict log in each region. `None` means a share of the disk.
+    pub conflict_log: Option<ByteSize>,
     /// Whether an eventual namespace runs conditions, increments and transactions on the receiving store.
     pub atomics: Atomics,
     /// How far a Redis read of a strong namespace may be behind after `READONLY`; `None` keeps it linearizable.
@@ -296,6 +296,8 @@ pub struct RespConfig {
     pub sentinel_name: String,
     /// Whether discovery on the Sentinel port needs no token.
     pub sentinel_anonymous: bool,
+    /// Whether Sentinel lists the names of the zones too. It resolves them either way.
+    pub sentinel_list_zones: bool,
     /// The listen address for Cluster clients. `None` disables it.
     pub cluster_addr: Option<SocketAddr>,
     /// The `host` or `host:port` announced for `addr`. Its host is the default for the other two ports.
@@ -342,6 +344,7 @@ impl Default for RespConfig {
             sentinel_addr: None,
             sentinel_name: "mymaster".to_owned(),
             sentinel_anonymous: false,
+            sentinel_list_zones: false,
             cluster_addr: None,
             advertise_addr: None,
             sentinel_advertise_addr: None,
@@ -517,7 +520,7 @@ impl Default for NamespaceConfig {
             durability: Durability::Sync,
             max_lag: None,
             ttl: None,
-            conflict_log: ByteSize::from_mib(64),
+            conflict_log: None,
             atomics: Atomics::Reject,
             max_staleness: None,
             max_unreplicated: None,

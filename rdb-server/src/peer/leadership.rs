@@ -110,6 +110,19 @@ impl Peer {
             && self.disk_health.withdrawn().is_none_or(|it| it.substitutes.contains(&store))
     }
 
+    /// Whether this replica leads, although a majority of the voters answers that it cannot call this store.
+    pub(super) fn leads_unreachably(&self) -> bool {
+        if !self.quorum.is_leader() {
+            return false;
+        }
+        let (voters, all) = (self.quorum.voters(), self.leadership.health.lock());
+        let misses_me = |it: &&Health| {
+            it.healthy_since.is_some() && it.reading.silent_stores.contains(&self.me.get().into())
+        };
+        voters.iter().filter_map(|store| all.get(store)).filter(misses_me).count() * 2
+            > voters.len()
+    }
+
     /// On the leader, the other voters.
     pub(super) fn successors(&self) -> Vec<Successor> {
         let (tables, voters) = (self.leadership.tables.load(), self.quorum.voters());

@@ -93,7 +93,7 @@ impl Peer {
             self.raft.allow_elections(!abstains);
             *is_abstaining = abstains;
         }
-        if abstains {
+        if abstains || self.leads_unreachably() {
             // Retried on the next iteration.
             let _ = self.transfer_leader(None).await;
         }

@@ -117,7 +117,10 @@ impl QuarantineReporter {
                 let quarantine = raft::QuarantineWrites {
                     namespace_id: namespace.0,
                     rows: page.rows,
-                    bound_bytes: self.policies.of(namespace).conflict_log_bytes,
+                    bound_bytes: rdb_region::eventual::conflicts::bound_bytes(
+                        self.policies.of(namespace).conflict_log_bytes,
+                        peer.disk_levels.available_bytes(),
+                    ),
                     is_restore: false,
                 };
                 let command =

@@ -70,9 +70,11 @@ impl QuorumWatch {
     }
 
     /// Records a request from the leader. `quorum_age` is the age of its last quorum acknowledgement when it sent the
-    /// request.
-    pub(crate) fn record_leader_contact(&self, quorum_age: Duration) {
-        if let Some(at) = Instant::now().checked_sub(quorum_age) {
+    /// request. A leader that this store cannot call is of no use to its clients, and does not count.
+    pub(crate) fn record_leader_contact(&self, leader: StoreId, quorum_age: Duration) {
+        if let Some(at) = Instant::now().checked_sub(quorum_age)
+            && !self.contacts.is_one_way(leader)
+        {
             let mut last_quorum = self.last_quorum_at.lock();
             *last_quorum = last_quorum.max(at);
             self.has_seen_quorum.store(true, Ordering::Relaxed);

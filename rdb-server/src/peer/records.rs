@@ -160,7 +160,12 @@ impl Peer {
         };
         let installs = self.begin_read()?;
         let ids = self.cell.with(|summary| summary.ids);
-        let known = ids.look_up(self.engine.as_ref(), &FreshIds::default(), write, u64::MAX)??;
+        let known = ids.look_up(
+            self.engine.as_ref(),
+            &FreshIds::default(),
+            write,
+            (u64::MAX, self.clock.lead()),
+        )??;
         self.end_read(installs)?;
         Ok(match known {
             Known::AlreadyApplied(applied) => Some(applied),

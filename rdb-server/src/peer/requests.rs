@@ -23,7 +23,7 @@ impl Peer {
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         self.wake_for(&request);
         if let peer_request::Body::Append(append) = &request {
-            self.quorum.record_leader_contact(Duration::from_millis(append.quorum_age_ms));
+            self.quorum.record_leader_contact(from, Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
                 // The process will exit; see `monitor`.
                 let message = format!(

@@ -49,7 +49,7 @@ impl Peer {
     pub(crate) fn poll_sleep(&self) -> Option<Offer> {
         let offer = self.raft.sleep().poll(self.raft.status(), self.mark())?;
         if let Some(confirmed_at) = offer.confirmed_at {
-            self.quorum.record_leader_contact(confirmed_at.elapsed());
+            self.quorum.record_leader_contact(self.me, confirmed_at.elapsed());
             self.quorum.refresh_view();
             self.reads.confirm(offer.mark.index, confirmed_at);
         }
@@ -66,7 +66,7 @@ impl Peer {
         let offered = Mark { term: idle.term, leader: from, index: idle.index };
         let answer = self.raft.sleep().answer(offered, self.mark());
         if let (Some(_), Some(age)) = (answer, idle.quorum_age_ms.map(Duration::from_millis)) {
-            self.quorum.record_leader_contact(age);
+            self.quorum.record_leader_contact(from, age);
             if let Some(fresh_as_of) = built_after.and_then(|at| at.checked_sub(age)) {
                 self.reads.confirm(idle.index, fresh_as_of);
             }

@@ -63,6 +63,16 @@ impl Region {
         self.peer.cell().with(|summary| summary.revision)
     }
 
+    /// A count that grows with each eventual write that this replica applies to a namespace.
+    pub(crate) fn eventual_writes(&self, namespace: NamespaceId) -> u64 {
+        match self.mode(namespace) {
+            Some(Mode::Eventual) => {
+                self.peer.eventual().vector(namespace).iter().map(|it| it.1).sum()
+            }
+            _ => 0,
+        }
+    }
+
     /// The cluster metadata and its revision. Only the meta region has them.
     pub(crate) fn metadata(&self) -> Option<(Arc<MetaState>, u64)> {
         self.peer.cell().with(|summary| Some((summary.meta.clone()?, summary.revision)))

@@ -113,7 +113,7 @@ impl Region {
         row: &NamespaceRow,
         request_id: &Bytes,
         (doubt_ms, latest_id_ms): (u64, Option<u64>),
-        now_ms: u64,
+        (now_ms, lead): (u64, rdb_types::Shift),
     ) -> Result<(), Error> {
         let Some(id) = RequestId::new(request_id.clone()).filter(|_| !self.is_strong(row)) else {
             return Ok(());
@@ -127,7 +127,7 @@ impl Region {
         };
         // A store derives the id of a restored conflict from its contents.
         let is_of_client = restored_by(request_id).is_none();
-        let rejection = match (id.made_at_ms(), latest_id_ms) {
+        let rejection = match (id.cluster_ms(lead), latest_id_ms) {
             (None, Some(_)) if is_of_client => invalid("use a UUIDv7"),
             (Some(ms), Some(latest_ms)) if ms > latest_ms => {
                 invalid("correct the client's clock, which is ahead").with(STORE_TIME_MS, now_ms)

@@ -38,11 +38,6 @@ const HANDOVER_INTERVAL: Duration = Duration::from_secs(10);
 /// A request id that is further in the future is rejected, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
-/// The time in a request id, if it has one.
-fn id_time_ms(id: &Bytes) -> Option<u64> {
-    RequestId::new(id.clone())?.made_at_ms()
-}
-
 /// The request ids with which a client may send these writes again.
 fn request_ids(request: &Request) -> Vec<&Bytes> {
     match request {
@@ -123,6 +118,11 @@ impl Router {
         self.affinities.state(row).changes
     }
 
+    /// The cluster time in a request id, if it has one.
+    fn id_time_ms(&self, id: &Bytes) -> Option<u64> {
+        RequestId::new(id.clone())?.cluster_ms(self.clock_lead())
+    }
+
     /// Whether this store's replica must check that it has seen these writes before it accepts them.
     pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[&WriteOp]) -> bool {
         let state = self.affinities.state(row);
@@ -130,7 +130,7 @@ impl Router {
         let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
         let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
         doubt_ms > 0
-            && ops.iter().any(|op| id_time_ms(&op.request_id).is_some_and(|ms| ms <= doubt_ms))
+            && ops.iter().any(|op| self.id_time_ms(&op.request_id).is_some_and(|ms| ms <= doubt_ms))
     }
 
     /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
@@ -191,9 +191,9 @@ impl Router {
         if is_sticky && state.store != store {
             return Ok(Delivery::Unsent);
         }
-        let now_ms = self.request_id_ms();
+        let now_ms = self.id_clock_ms();
         let latest_id_ms = now_ms + MAX_ID_LEAD_MS;
-        let times = request_ids(&request).into_iter().filter_map(id_time_ms);
+        let times = request_ids(&request).into_iter().filter_map(|id| self.id_time_ms(id));
         let id_ms = times.filter(|ms| *ms <= latest_id_ms).max().unwrap_or(0);
         let doubt_ms = match unanswered.iter().any(|other| *other != store) {
             true => u64::MAX,
@@ -326,7 +326,7 @@ impl Router {
         let state = &mut *affinity.state.lock();
         // Writes to this store's own replica are not recorded.
         if from == self.me && position.as_ref().is_none_or(|token| !token.is_empty()) {
-            state.sent_ms = state.sent_ms.max(self.request_id_ms());
+            state.sent_ms = state.sent_ms.max(self.id_clock_ms());
         }
         state.move_to(to, position.is_some());
         Ok(())

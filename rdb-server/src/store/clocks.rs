@@ -8,10 +8,11 @@ use super::StoreCore;
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
 use rdb_proto::raft::{
-    self, ClockReadingRequest, command, command_outcome, peer_request, peer_response,
+    self, ClockReading, ClockReadingRequest, command, command_outcome, peer_request, peer_response,
 };
 use rdb_raft::transport::Lane;
 use rdb_runtime::clock::SkewState;
+use rdb_runtime::clock::skew::Report;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, StoreId, Timestamp};
@@ -125,7 +126,8 @@ async fn probe(context: &PeerContext, store: StoreId) {
         Ok(peer_response::Body::ClockReading(reading)) => {
             disk_levels.record_remote(store, Level::from_wire(reading.disk_level));
             leadership.record(store, Some(&reading));
-            clock.record_reading(store, sent_ms, reading.unix_ms);
+            let ClockReading { unix_ms, wall_unix_ms, lead_ms, .. } = reading;
+            clock.record_reading(store, sent_ms, Report { unix_ms, wall_unix_ms, lead_ms });
             clock.compare();
             if let Some(roster) = reading.roster {
                 cluster.adopt_roster(roster);

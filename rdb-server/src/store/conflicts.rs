@@ -14,6 +14,15 @@ use rdb_types::{Epoch, NamespaceId, Reason, StoreId, Timestamp};
 use tokio::time::Instant;
 
 impl StoreCore {
+    /// The size limit of a conflict log with these policies, by this store's disk.
+    pub(super) fn conflict_bound(&self, policies: Option<&raft::Policies>) -> u64 {
+        let available_bytes = self.manager.context().disk_levels.available_bytes();
+        rdb_region::eventual::conflicts::bound_bytes(
+            policies.map_or(0, |it| it.conflict_log_bytes),
+            available_bytes,
+        )
+    }
+
     /// Each page has its own timeout.
     pub(super) async fn keep_conflicts_of(&self, peer: &Peer, store: StoreId) -> Result<(), Error> {
         let (tables, region) = (self.namespaces.tables(), self.regions().require(peer.id())?);
@@ -52,7 +61,7 @@ impl StoreCore {
                         .namespaces_in(peer.id())
                         .find(|row| row.id == namespace.0)
                         .and_then(|row| row.policies.as_ref());
-                    let bound_bytes = policies.map_or(0, |it| it.conflict_log_bytes);
+                    let bound_bytes = self.conflict_bound(policies);
                     let writes = raft::QuarantineWrites {
                         namespace_id: namespace.0,
                         rows,

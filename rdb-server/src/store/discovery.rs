@@ -107,7 +107,7 @@ impl Discovery<'_> {
                     continue;
                 }
                 Step::Bootstrap(members) => Ok(self.bootstrap(members)),
-                Step::Adopt(admission) => Ok(admission),
+                Step::Adopt(admission) => Ok(*admission),
                 Step::Join(members) => self.join(&me, &answers, &members).await?,
                 Step::Wait(why) => Err(why),
             };

@@ -106,7 +106,7 @@ impl StoreCore {
         shard: &NamespaceRow,
         rows: Vec<ConflictRow>,
     ) -> bool {
-        let bound_bytes = shard.policies.as_ref().map_or(0, |it| it.conflict_log_bytes);
+        let bound_bytes = self.conflict_bound(shard.policies.as_ref());
         let writes =
             raft::QuarantineWrites { namespace_id: shard.id, rows, bound_bytes, is_restore: false };
         self.stores()

@@ -125,6 +125,7 @@ impl FlareDb {
     async fn start(server: &Server, python: &Path, delay: Duration) -> Result<FlareDb, Error> {
         let (program, mut args) = (server.program()?, server.args());
         args.extend(["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
+        args.push("--sentinel-list-zones=true");
         let mut cluster = Cluster::prepare(&program, NODES.len(), &args)?;
         let (mesh, mut ports) = (Mesh::between(&mut cluster.nodes, delay).await?, Vec::new());
         for (node, zone) in cluster.nodes.iter_mut().zip(ZONES) {

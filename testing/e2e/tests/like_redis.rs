@@ -5,6 +5,7 @@ mod backups;
 mod inputs;
 mod passwords;
 mod policies;
+mod saves;
 mod start;
 mod users;
 

@@ -126,6 +126,7 @@ const ALL_KEYS: &[&str] = &[
     "resp.sentinel_addr",
     "resp.sentinel_name",
     "resp.sentinel_anonymous",
+    "resp.sentinel_list_zones",
     "resp.cluster_addr",
     "resp.advertise_addr",
     "resp.sentinel_advertise_addr",
@@ -280,6 +281,7 @@ script_timeout = "2s"
 sentinel_addr = "127.0.0.1:26380"
 sentinel_name = "orders"
 sentinel_anonymous = true
+sentinel_list_zones = true
 cluster_addr = "127.0.0.1:7380"
 advertise_addr = "db1.example"
 sentinel_advertise_addr = "db1.example:1"
@@ -338,7 +340,7 @@ fn every_key_can_be_set_in_a_file() {
             durability: Durability::Relaxed,
             max_lag: Some(Duration::from_secs(5)),
             ttl: Some(Duration::from_secs(7 * 86_400)),
-            conflict_log: ByteSize::from_mib(1),
+            conflict_log: Some(ByteSize::from_mib(1)),
             atomics: Atomics::Local,
             max_staleness: Some(Duration::from_secs(1)),
             max_unreplicated: Some(Duration::from_secs(10)),

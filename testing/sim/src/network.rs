@@ -105,6 +105,8 @@ struct State {
     rng: Xoshiro256PlusPlus,
     weather: Weather,
     cut: BTreeSet<(StoreId, StoreId)>,
+    /// Whether answers pass a cut link, as they do if it only prevents new connections.
+    spares_answers: bool,
     listeners: BTreeMap<String, sockets::Listener>,
     /// Extra latency by sender and lane.
     clogged: BTreeMap<(StoreId, Lane), Duration>,
@@ -115,6 +117,13 @@ struct State {
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
     in_flight: BTreeMap<(Instant, u64), Event>,
     next_sequence: u64,
+}
+
+impl State {
+    fn drops(&self, (from, to): (StoreId, StoreId), is_answer: bool) -> bool {
+        let is_spared = is_answer && self.spares_answers && !self.cut.contains(&(to, from));
+        self.cut.contains(&(from, to)) && !is_spared
+    }
 }
 
 /// A running store, as the network sees it.
@@ -146,6 +155,7 @@ impl Network {
                 rng: Xoshiro256PlusPlus::seed_from_u64(seed),
                 weather: Weather::HEALTHY,
                 cut: BTreeSet::new(),
+                spares_answers: false,
                 listeners: BTreeMap::new(),
                 clogged: BTreeMap::new(),
                 stores: BTreeMap::new(),
@@ -165,6 +175,11 @@ impl Network {
     /// Disconnects a store from the network.
     pub fn unplug(&self, store: StoreId) {
         self.0.state.lock().stores.remove(&store);
+    }
+
+    /// Makes a one-way partition stop only the requests in its direction. One store then cannot call the other, but still answers it.
+    pub fn spare_answers(&self) {
+        self.0.state.lock().spares_answers = true;
     }
 
     /// Partitions these links, in the given direction only, and heals all others.
@@ -249,7 +264,7 @@ impl Network {
         let span = weather.fastest_us..=weather.slowest_us.max(weather.fastest_us);
         let (delay, second_delay) =
             (state.rng.random_range(span.clone()), state.rng.random_range(span));
-        if loss < weather.lost_permille || state.cut.contains(&(from, to)) {
+        if loss < weather.lost_permille || state.drops((from, to), is_answer) {
             return;
         }
         let now = Instant::now();
@@ -292,7 +307,7 @@ impl Network {
                 self.arrive_request(envelope, deadline, reply)
             }
             Event::Answer { envelope, answer, reply } => {
-                if self.0.state.lock().cut.contains(&(envelope.to, envelope.from)) {
+                if self.0.state.lock().drops((envelope.to, envelope.from), true) {
                     return;
                 }
                 self.trace_message("answer", &envelope, answer_size(&answer));

@@ -220,6 +220,9 @@ impl World {
             taps.push(Arc::new(LostResults::default()));
         }
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
+        if seed % 4 == 3 {
+            network.spare_answers();
+        }
         let merging = clients::merging_histories(options, &findings);
         let names = WORK.into_iter().filter(|_| options.has(Feature::Commands));
         let commands =

@@ -94,14 +94,15 @@ fn every_command_is_checked_with_tokens_in_both_modes() {
 
 #[test]
 fn the_drills_of_expiry_and_of_commands_reach_their_cases() {
-    let drills: [(&[Feature], _); 4] = [
+    let drills: [(&[Feature], _); 5] = [
         (&[Caches, Crashes], "caches in outages"),
         (&[Fields, Weather], "writes among expiring fields"),
         (&[Clocks], "starts with a wrong clock"),
+        (&[Clocks], "corrections of all clocks"),
         (&[Commands, Thresholds, Crashes], "crashes during eventual commands"),
     ];
     for (features, event) in drills {
-        let reports = (1..=20).map(|seed| {
+        let reports = (1..=40).map(|seed| {
             run(&RunOptions { fault_s: 1, ..RunOptions::only(seed, 3, features) }).unwrap()
         });
         let reports =

@@ -88,6 +88,9 @@ spec:
             {{- if .Values.redis.sentinel.anonymous }}
             - --sentinel-anonymous=true
             {{- end }}
+            {{- if .Values.redis.sentinel.listZones }}
+            - --sentinel-list-zones=true
+            {{- end }}
             {{- end }}
             {{- if (.Values.redis.cluster).enabled }}
             - "--resp-cluster-addr={{ $any }}:7379"

@@ -1,6 +1,6 @@
 //! Sends a namespace's keyspace events to this store's subscribers. Their connections check the grant for each key.
 //!
-//! Unlike other channels, these cross databases. A namespace without a number is database 0 to its own connections only.
+//! Each event names its database's number. A namespace without a number is database 0 to its own connections only.
 
 use crate::Redis;
 use crate::channels::scope;
@@ -140,7 +140,7 @@ impl Redis {
                     |(_, kind, end, payload)| {
                         let channel =
                             [format!("{kind}{number}__:").as_bytes(), end].concat().into();
-                        Message { is_shard: false, channel, payload: payload.clone() }
+                        Message::new(false, channel, payload.clone())
                     },
                 ));
                 self.hub.notify(

@@ -247,7 +247,7 @@ impl Batch {
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
         let horizon_ms = self.is_starving.then(|| {
             let left = deadline.saturating_duration_since(Instant::now());
-            self.redis.store.unix_ms().unsigned_abs() + left.as_millis() as u64
+            self.redis.store.cluster_ms().unsigned_abs() + left.as_millis() as u64
         });
         let works: Vec<_> = self.jobs.iter().map(|queued| queued.work.clone()).collect();
         let is_short = !is_alone && is_short(works.iter().map(|work| &*work.job));

@@ -101,7 +101,7 @@ impl<'a> Registration<'a> {
     ) -> Result<Self, Error> {
         let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
         let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
-        let now_us = redis.store.unix_ms().unsigned_abs().saturating_mul(1000);
+        let now_us = redis.store.cluster_ms().unsigned_abs().saturating_mul(1000);
         let state = &mut *redis.jobs.blocked.state.lock();
         if state.bytes + bytes > MAX_BYTES {
             let text = "this store's blocked clients wait for too many keys; try again, or use another store";

@@ -253,10 +253,11 @@ impl Done {
             needs: self.needs as u32,
             crosses_groups: self.crosses_groups,
             published: published
-                .map(|Message { is_shard, channel, payload }| Published {
+                .map(|Message { is_shard, channel, payload, also_in }| Published {
                     is_shard,
                     channel,
                     payload,
+                    also_in,
                 })
                 .collect(),
             blocked: self.blocked,

@@ -43,7 +43,12 @@ pub(super) fn first_id(job_id: &[u8]) -> u64 {
 pub(super) fn from_wire(published: Vec<Published>) -> Vec<Message> {
     published
         .into_iter()
-        .map(|Published { is_shard, channel, payload }| Message { is_shard, channel, payload })
+        .map(|Published { is_shard, channel, payload, also_in }| Message {
+            is_shard,
+            channel,
+            payload,
+            also_in,
+        })
         .collect()
 }
 

@@ -42,7 +42,7 @@ pub fn from_abort(abort: Abort) -> Error {
 }
 
 impl pubsub::Channels for Channels<'_> {
-    fn check_publish(&self, message: &Message) -> Result<u64, Abort> {
+    fn check_publish(&self, message: &mut Message) -> Result<u64, Abort> {
         self.check_publish(message).map_err(to_abort)
     }
 

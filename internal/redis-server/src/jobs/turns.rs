@@ -80,7 +80,7 @@ impl Redis {
         if let Some(blocked) = &mut done.blocked {
             let last = &self.jobs.turns.last_arrival;
             last.fetch_max(
-                self.store.unix_ms().unsigned_abs().saturating_mul(1000),
+                self.store.cluster_ms().unsigned_abs().saturating_mul(1000),
                 Ordering::Relaxed,
             );
             blocked.arrival = last.fetch_add(1, Ordering::Relaxed);

@@ -108,6 +108,7 @@ impl Link {
             is_shard: message.is_shard,
             channel: message.channel.clone(),
             payload: message.payload.clone(),
+            also_in: message.also_in.clone(),
             known_version: self.copy_version.unwrap_or(0),
         };
         self.last_pushed += 1;

@@ -122,8 +122,15 @@ impl Hub {
         let channel_bytes = request.messages.iter().map(|it| it.channel.len()).sum();
         in_place(state.table.is_costly(channel_bytes), || {
             for sent in request.messages {
-                let relay::Message { namespace, is_shard, channel, payload, known_version, id } =
-                    sent;
+                let relay::Message {
+                    namespace,
+                    is_shard,
+                    channel,
+                    payload,
+                    known_version,
+                    id,
+                    also_in,
+                } = sent;
                 // A subscription that the publisher's store learned of afterwards is newer than the message.
                 let version = match known_version {
                     0 => u64::MAX,
@@ -132,7 +139,7 @@ impl Hub {
                 self.deliver(
                     state,
                     &namespace,
-                    (&Message { is_shard, channel, payload }, id),
+                    (&Message { is_shard, channel, payload, also_in }, id),
                     version,
                 );
             }

@@ -160,6 +160,22 @@ impl<S> Table<S> {
         exact.into_iter().chain(patterns.map(|(pattern, subscribers)| (Some(pattern), subscribers)))
     }
 
+    /// Like [`Table::matching`], also in the other databases that the message is addressed to.
+    pub(super) fn addressed<'a>(
+        &'a self,
+        namespace: &'a str,
+        message: &'a Message,
+    ) -> impl Iterator<Item = &'a Subscribers<S>> {
+        let namespaces =
+            std::iter::once(namespace).chain(message.also_in.iter().map(String::as_str));
+        namespaces.flat_map(|it| self.matching(it, message)).map(|(_, subscribers)| subscribers)
+    }
+
+    /// The namespaces that have subscribers on any store. One may come several times.
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &String> {
+        self.topics.iter().flat_map(BTreeMap::keys)
+    }
+
     /// The topics that have subscribers on this store.
     pub(super) fn local_topics(&self) -> Vec<Topic> {
         let mut topics = Vec::new();
@@ -205,7 +221,7 @@ mod tests {
         table.subscribe(&topic(Kind::Shard, "news"), 4, "shard");
         table.subscribe(&topic(Kind::Pattern, "x*"), 5, "other pattern");
         let receivers = |namespace, is_shard, version| {
-            let message = Message { is_shard, channel: "news".into(), payload: Bytes::new() };
+            let message = Message::new(is_shard, "news".into(), Bytes::new());
             let matching = table.matching(namespace, &message);
             Vec::from_iter(matching.flat_map(|(_, it)| it.local_through(version).copied()))
         };

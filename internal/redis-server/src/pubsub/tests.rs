@@ -114,6 +114,7 @@ async fn subscribe(hub: &Hub, id: u64) -> Arc<Mailbox> {
 
 fn message(channel: &str, payload: &str) -> Message {
     Message {
+        also_in: Vec::new(),
         is_shard: false,
         channel: channel.to_owned().into(),
         payload: payload.to_owned().into(),

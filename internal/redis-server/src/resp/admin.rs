@@ -70,6 +70,14 @@ impl Session {
                 return err(format_args!("Errors trying to SHUTDOWN: {}", error.message));
             }
         }
+        // The client may copy the file as soon as the connection ends. The last save logs any error.
+        if !has("save") && !has("nosave") && !redis.store.save_rules().0.is_empty() {
+            let _ = redis.store.save(&context, Default::default(), Save::BeforeExit).await;
+        }
+        // The last save adds the writes that other clients have made since.
+        if has("save") || has("nosave") {
+            redis.saves_at_exit.get_or_init(|| has("save"));
+        }
         shutdown.cancel();
         // A client takes the end of the connection for the end of the server.
         self.shared.stop.cancelled().await;

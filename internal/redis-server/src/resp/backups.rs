@@ -88,7 +88,7 @@ impl Session {
 
     /// Sends the next part of the file. The connection closes after the last, or early if its login has ended.
     pub(super) fn continue_download(&mut self) {
-        let Some(file) = &self.download else { return };
+        let Some(file) = self.download.as_deref() else { return };
         let mut chunk = Vec::new();
         let read = in_place(true, || file.take(CHUNK_BYTES).read_to_end(&mut chunk));
         match read.is_ok_and(|count| count > 0) && self.is_logged_in() {

@@ -51,12 +51,16 @@ impl Shared {
         (self.kind == Port::Cluster).then(|| self.redis.topology())
     }
 
-    /// The primary's address, if this is the Cluster port of one of its replicas.
+    /// The address of the master of slot 0, if this is the Cluster port of a replica.
     pub(super) fn replica_of(&self) -> Option<(String, u16)> {
-        let topology = self
-            .cluster_topology()
-            .filter(|it| it.slots.is_none() && it.primary != Primary::Store(self.redis.store_id))?;
-        let (host, port) = topology.primary_at(Port::Cluster).ok()?.address(Port::Cluster);
+        let (topology, me) = (self.cluster_topology()?, self.redis.store_id);
+        let master = match &topology.slots {
+            Some(slots) if slots.owners.contains(&Some(me)) => return None,
+            Some(slots) => topology.node((*slots.owners.first()?)?, Port::Cluster)?,
+            None if topology.primary == Primary::Store(me) => return None,
+            None => topology.primary_at(Port::Cluster).ok()?,
+        };
+        let (host, port) = master.address(Port::Cluster);
         Some((host.to_owned(), port))
     }
 
@@ -110,11 +114,15 @@ impl Session {
         key: &[u8],
     ) -> Option<&'t Node> {
         let primary = topology.primary_at(Port::Cluster).ok()?;
-        let node = match topology.slots {
+        let is_replica_read = !command.writes && self.is_readonly == Some(true);
+        let me = Some(self.shared.redis.store_id);
+        let node = match &topology.slots {
+            // A store without a shard is listed as a replica of all.
+            Some(slots) if is_replica_read && !slots.owners.contains(&me) => None,
             Some(_) => topology
                 .node(self.slots_in(topology)?.owner_of(key)?, Port::Cluster)
                 .filter(|it| it.is_up),
-            None => (command.writes || self.is_readonly != Some(true)).then_some(primary),
+            None => (!is_replica_read).then_some(primary),
         };
         node.filter(|it| it.store != self.shared.redis.store_id)
     }
@@ -195,7 +203,13 @@ impl Session {
         Some(self.slots_in(&topology)?.shards_of(self.shared.redis.store_id))
     }
 
-    /// The shards that a command on all keys covers.
+    /// The shards that a command on all keys covers. A replica stands for every master.
+    pub(super) async fn visible_shards(&self) -> Outcome<ShardSet> {
+        let own = self.own_shards().await?;
+        Ok(if self.shared.replica_of().is_some() { ShardSet::ALL } else { own })
+    }
+
+    /// Those that this store owns.
     pub(super) async fn own_shards(&self) -> Outcome<ShardSet> {
         let lacks_slots = |it: Namespace| it.sharding.unwrap_or_default().slots_of(0).is_none();
         if self.shared.kind != Port::Cluster

@@ -21,11 +21,9 @@ use std::collections::BTreeMap;
 
 const MAX_VALUE_BYTES: usize = 1024;
 /// These describe how FlareDB stores data, whatever has been set.
-const FIXED: [&str; 3] = ["appendfsync", "appendonly", "save"];
+const FIXED: [&str; 2] = ["appendfsync", "appendonly"];
 /// Shown in place of a password.
 const HIDDEN: &str = "<hidden>";
-const NO_SAVE_POINTS: &str =
-    "FlareDB syncs every write, and writes an RDB file only for SAVE and BGSAVE";
 
 const HELP: &[&str] = &[
     "GET <pattern> [<pattern> ...]",
@@ -109,6 +107,7 @@ async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
         ("protected-mode", if config.is_protected { "yes" } else { "no" }.to_owned()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
         ("requirepass", if session.needs_no_password() { "" } else { HIDDEN }.to_owned()),
+        ("save", redis.store.save_rules().to_string()),
         ("slowlog-log-slower-than", slower_than),
         ("slowlog-max-len", config.slow_requests.to_string()),
         ("timeout", config.idle_timeout.as_secs().to_string()),
@@ -151,9 +150,6 @@ impl Changes {
         let text = String::from_utf8_lossy(value);
         directives::check(name, treatment, &[&text])?;
         match (treatment, Setting::parse(name, &text)?) {
-            (Treatment::Needless(_), _) if name == "save" && !text.is_empty() => {
-                return Err(NO_SAVE_POINTS.to_owned());
-            }
             (Treatment::Needless(_), _) if FIXED.contains(&name) => {}
             (Treatment::Needless(_), _) if name.ends_with("auth") || name.ends_with("-pass") => {
                 self.needless.push((name, HIDDEN.to_owned()));
@@ -176,6 +172,36 @@ impl Changes {
         }
         Ok(())
     }
+}
+
+fn may_update(session: &Session, namespace: &str) -> bool {
+    let call = Operation::UpdateNamespace.on(namespace);
+    let caller = session.shared.redis.access.authenticate(&session.context(), call.operation);
+    caller.is_ok_and(|it| it.may(&call))
+}
+
+/// Sets the notifications of the selected database, and of each other one that the caller may change. They are created first, or
+/// the events of their first writes would be lost.
+async fn set_keyspace_events(session: &Session, classes: Classes) -> Outcome<()> {
+    let (redis, text) = (&session.shared.redis, classes.to_string());
+    let set = async |namespace: &String| {
+        let present = redis.store.namespace(&ShardRef::whole(namespace));
+        match present.map(|it| it.keyspace_events).unwrap_or_default() == classes {
+            true => Ok(()),
+            false => redis.store.set_keyspace_events(&session.context(), namespace, &text).await,
+        }
+    };
+    set(&session.namespace).await?;
+    let mut others = redis.other_databases(&session.namespace);
+    others.retain(|it| may_update(session, it));
+    for result in futures::future::join_all(others.iter().map(&set)).await {
+        match result {
+            // It has been deleted, or only an operator creates namespaces.
+            Err(error) if error.reason == rdb_types::Reason::NamespaceNotFound => {}
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// Checks all of the settings before it applies any. One that has its present value needs no grant.
@@ -204,6 +230,9 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
                 || parse(it)
                     .is_some_and(|it| Some(it) == str::from_utf8(value).ok().and_then(parse))
         });
+        // Other databases may still lack it.
+        let is_present = is_present
+            && !(name == "notify-keyspace-events" && may_update(session, &session.namespace));
         let added = match seen.contains(&name) {
             true => Err("duplicate parameter".to_owned()),
             false if is_present => Ok(()),
@@ -237,7 +266,7 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
         redis.store.set_quota(&context, quota).await?;
     }
     if let Some(classes) = events {
-        redis.store.set_keyspace_events(&context, &session.namespace, &classes.to_string()).await?;
+        set_keyspace_events(session, classes).await?;
     }
     if let Some(password) = password {
         session.change_users(UserChange::Requirepass(password)).await?;

@@ -11,6 +11,7 @@ use super::session::Session;
 use crate::jobs::Job;
 use crate::store::UNREAD;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
+use rdb_redis::Now;
 use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
@@ -32,7 +33,7 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
     if reads > 0 {
         return get_all(session, commands, reads).await;
     }
-    let now_ms = redis.store.unix_ms();
+    let now_ms = redis.store.cluster_ms();
     let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
     let (writes, to_replies): (Vec<Write>, Vec<ToReply>) = writes.unzip();
     if writes.is_empty() {
@@ -84,7 +85,7 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
         }
     };
     let gets = Vec::from_iter(commands.drain(..keys.len()));
-    let now_ms = redis.store.unix_ms().unsigned_abs();
+    let now_ms = redis.store.cluster_ms().unsigned_abs();
     let is_due = |record: &rdb_types::Record| (1..=now_ms).contains(&record.expires_at_ms);
     if records.iter().flatten().flatten().any(is_due)
         && let Some(get) = table::named(b"get")
@@ -146,7 +147,9 @@ fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
     let txn = |op| Write::Txn(TxnRequest::of([op]));
     Some(match name {
         "set" | "setex" | "psetex" => {
-            let set = Set::parse(args, now_ms).ok().filter(Set::is_unconditional)?;
+            // A deadline is left to a job.
+            let set =
+                Set::parse(args, Now::without_lead(now_ms)).ok().filter(Set::is_unconditional)?;
             let expiry = set.expiry.filter(|expiry| !matches!(expiry, Expiry::At(_)))?;
             (Write::Put(key, set.value, expiry), |_| Reply::ok())
         }

@@ -62,7 +62,7 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
     let keyspace = databases::known(redis).into_iter().map(|(number, namespace)| async move {
         // A port that divides slots has only database 0.
         let is_served = number == 0 || session.shared.slot_namespace().is_none();
-        let shards = session.own_shards().await.ok().filter(|_| is_served)?;
+        let shards = session.visible_shards().await.ok().filter(|_| is_served)?;
         let [keys, _] =
             redis.store.visible_size(context, &namespace, shards).await.filter(|it| it[0] > 0)?;
         let expiring = redis.store.expiring_keys(&namespace, shards).await;
@@ -128,6 +128,7 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
     let persistence = lines! {
         loading: u8::from(saves.is_loading),
         async_loading: 0,
+        rdb_changes_since_last_save: saves.unsaved.unwrap_or(1),
         rdb_bgsave_in_progress: u8::from(saves.running_since.is_some()),
         rdb_last_save_time: saves.last_at,
         rdb_last_bgsave_status: if has_failed == Some(true) { "err" } else { "ok" },

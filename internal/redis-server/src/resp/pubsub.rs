@@ -63,7 +63,7 @@ impl Session {
         let channels = redis.channels(&context, &self.namespace);
         let replies = messages.iter().map(|message| {
             let receivers = channels.as_ref().map_err(Clone::clone);
-            let receivers = receivers.and_then(|it| it.publish(message));
+            let receivers = receivers.and_then(|it| it.publish(message.clone()));
             receivers.map_or_else(|error| Failure::Api(error).into(), Reply::from)
         });
         let replies = redis.hub.matching(&messages, || replies.collect());

@@ -47,7 +47,7 @@ impl Session {
         if name != "scan" || args[1] == "0" {
             self.check_masters(name)?;
         }
-        let shards = self.own_shards().await?;
+        let shards = self.visible_shards().await?;
         match name {
             "scan" => self.scan(Scan::parse(args)?, shards).await,
             "keys" => {
@@ -150,7 +150,7 @@ impl Session {
         check_flush_options(args)?;
         self.check_masters("flushall")?;
         let redis = &self.shared.redis;
-        let shards = self.with_former_shards(self.own_shards().await?);
+        let shards = self.with_former_shards(self.visible_shards().await?);
         let namespaces = match self.shared.slot_namespace().is_none() && shards == ShardSet::ALL {
             true => databases::all(redis).await?.into_values().collect(),
             false => [self.namespace.clone()].into(),

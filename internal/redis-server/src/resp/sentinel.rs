@@ -9,7 +9,7 @@ use crate::topology::{Node, Topology};
 use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::commands::server::select_sections;
-use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand, wrong_arity};
+use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
 use rdb_runtime::error::Error;
 
 /// A client needs a few subscriptions to short names, and may have no token.
@@ -61,24 +61,32 @@ impl Session {
             }
         }
         self.check_login()?;
+        // What anyone may ask needs no rule.
+        let command = rdb_redis::table::find(args)?;
+        if !self.allows_anonymous()
+            || rdb_redis::table::subcommand(command, args) == Some("failover")
+        {
+            self.check_rules(command, args)?;
+        }
         self.check_subscriber_mode(&name)?;
         let topology = self.shared.redis.await_topology().await;
-        Ok(Some(match (&*name, args.len()) {
-            ("info", _) => self.sentinel_info(&topology, args),
-            ("role", 1) => Reply::Array(vec![
+        Ok(Some(match &*name {
+            "info" => self.sentinel_info(&topology, args),
+            "role" => Reply::Array(vec![
                 Reply::text("sentinel"),
-                Reply::Array(topology.names().map(Reply::text).collect()),
+                Reply::Array(
+                    topology.names().filter(|it| topology.is_listed(it)).map(Reply::text).collect(),
+                ),
             ]),
-            ("sentinel", 2..) => self.sentinel(&topology, args).await?,
-            _ => wrong_arity(&name)?,
+            _ => self.sentinel(&topology, args).await?,
         }))
     }
 
     fn sentinel_info(&self, topology: &Topology, args: &[Bytes]) -> Reply {
         let sentinels = topology.nodes_with(Port::Sentinel).count();
         let mut lines =
-            format!("sentinel_masters:{}\nsentinel_tilt:0\n", topology.masters().count());
-        for (number, (name, node)) in topology.masters().enumerate() {
+            format!("sentinel_masters:{}\nsentinel_tilt:0\n", topology.listed_masters().count());
+        for (number, (name, node)) in topology.listed_masters().enumerate() {
             let (host, port) = node.address(Port::Data);
             lines += &format!(
                 "master{number}:name={name},status=ok,address={host}:{port},slaves=0,sentinels={sentinels}\n"
@@ -111,7 +119,7 @@ impl Session {
             // After an error, redis-py would not ask the next Sentinel.
             ("masters", []) => Reply::Array(
                 topology
-                    .masters()
+                    .listed_masters()
                     .map(|(name, it)| describe_primary(topology, &name, it))
                     .collect(),
             ),
@@ -140,9 +148,6 @@ impl Session {
                 named(name)?;
                 let usable = topology.nodes_with(Port::Sentinel).filter(|it| it.is_up).count();
                 Reply::Status(format!("OK {usable} usable Sentinels"))
-            }
-            ("failover", _) if !self.rules_allow("failover") => {
-                Reply::Error("NOPERM a failover needs the ACL rule +failover".to_owned())
             }
             ("failover", [name]) => {
                 named(name)?;

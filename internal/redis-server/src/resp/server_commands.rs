@@ -38,6 +38,9 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "replconf" | "sync" | "psync" => session.replicate(name, args).await,
         "role" => Ok(session.shared.role()),
         "script" => manage_scripts(session, args).await,
+        "sentinel" => {
+            err("unknown command 'sentinel': Sentinel clients need the port of --sentinel-addr")
+        }
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,
         _ => unreachable!("{name} is not a session command"),
@@ -59,17 +62,18 @@ async fn manage_scripts(session: &Session, args: &[Bytes]) -> Outcome {
     if matches!(&*subcommand, "exists" | "show") {
         redis.fetch_scripts(args[2..].to_vec()).await;
     }
+    let kept = rdb_redis::script_cache::Retention::kept_for(&session.namespace);
     let reply = if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) {
         let (redis, args) = (redis.clone(), args.to_vec());
         tasks::costly(redis.default_deadline(), move || {
-            script::manage(&redis.caches.scripts, &args)
+            script::manage(&redis.caches.scripts, kept, &args)
         })
         .await??
     } else {
-        script::manage(&redis.caches.scripts, args)?
+        script::manage(&redis.caches.scripts, kept, args)?
     };
     match &*subcommand {
-        "load" => redis.push_script(Some(args[2].clone())).await,
+        "load" => redis.push_script(Some((args[2].clone(), kept))).await,
         "flush" => redis.push_script(None).await,
         _ => {}
     }

@@ -12,6 +12,7 @@ mod shedding;
 use super::atomic::{self, Blocked};
 use super::clients::{Names, Replies};
 use super::cluster::KnownMap;
+use super::databases::Selection;
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
 use super::{Port, Shared, direct, server_commands};
@@ -49,6 +50,7 @@ pub(super) struct Session {
     pub(super) namespace: String,
     /// The number of `namespace`, or 0 if it has none.
     pub(super) database: i64,
+    pub(super) selection: Selection,
     pub(super) written: WrittenRanges,
     pub(super) names: Names,
     pub(super) listing: Arc<Listing>,
@@ -84,7 +86,7 @@ pub(super) struct Session {
     is_loading: bool,
     pub(super) replication: super::backups::Replication,
     /// The RDB file that is being sent. No command runs meanwhile.
-    pub(super) download: Option<std::fs::File>,
+    pub(super) download: Option<Arc<std::fs::File>>,
     pub(super) arrival: Arc<super::arrivals::Arrival>,
     multi: Option<Multi>,
     watched: Watched,
@@ -133,9 +135,13 @@ impl Session {
         shared: Arc<Shared>,
         origin: Arc<Origin>,
     ) -> Session {
-        let first = match shared.kind {
-            Port::Sentinel => Some(SENTINEL_NAMESPACE.to_owned()),
-            _ => shared.redis.store.databases().mapped.remove(&0),
+        let store = &shared.redis.store;
+        let (first, selection) = match (shared.kind, store.databases_revision()) {
+            (Port::Sentinel, _) => (Some(SENTINEL_NAMESPACE.to_owned()), Selection::Name),
+            (_, None) => (None, Selection::Unknown),
+            (_, revision) => {
+                (store.databases().and_then(|mut it| it.remove(&0)), Selection::Number(revision))
+            }
         };
         Session {
             id: listing.id(),
@@ -143,6 +149,7 @@ impl Session {
             origin,
             namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
             database: 0,
+            selection,
             written: WrittenRanges::default(),
             names: Names::default(),
             listing,
@@ -237,7 +244,10 @@ impl Session {
 
     /// Whether each command must pass its own checks, so that none may join a batch.
     fn runs_singly(&self) -> bool {
-        self.screening.has_denial || self.is_paused || self.is_loading
+        self.screening.has_denial
+            || self.is_paused
+            || self.is_loading
+            || self.selection == Selection::Unknown
     }
 
     /// Whether some commands have run whose replies must wait for those of earlier ones.
@@ -286,6 +296,18 @@ impl Session {
         {
             self.is_closing = true;
             return self.send(error);
+        }
+        if !self.has_current_database() && !self.holds_replies() {
+            let name = commands.front().and_then(|args| table::named(args.first()?));
+            if let Err(failure) =
+                Box::pin(self.confirm_database(name.map_or("", |it| it.name))).await
+            {
+                commands.pop_front();
+                // The client may already have sent the rest of a transaction.
+                self.is_closing = true;
+                return self.send(failure.into());
+            }
+            self.is_described = false;
         }
         let (mut now, pending) = (Instant::now(), commands.len());
         let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);

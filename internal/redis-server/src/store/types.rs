@@ -1,7 +1,6 @@
 //! The plain data that a store returns.
 
 use rdb_types::Atomics;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The configuration that the Redis server reads.
@@ -52,6 +51,8 @@ pub struct Saves {
     pub is_loading: bool,
     /// Whether another save follows the running one.
     pub is_scheduled: bool,
+    /// The number of writes since the last one, if the store can count them.
+    pub unsaved: Option<u64>,
 }
 
 /// The forms of `SAVE`.
@@ -63,6 +64,8 @@ pub enum Save {
     InBackground,
     /// Like `InBackground`, but it follows a running save instead of failing.
     Scheduled,
+    /// Like `Now`, but as the rules of `save` would: it spares a file that is not the store's own.
+    BeforeExit,
 }
 
 /// A change of the users.
@@ -82,15 +85,6 @@ pub enum UserChange {
     Load,
     /// Writes them to that file, if there is one.
     Save,
-}
-
-/// The configuration of database numbers.
-#[derive(Clone, Debug)]
-pub struct Databases {
-    /// `resp.databases`.
-    pub mapped: BTreeMap<u32, String>,
-    /// Whether databases 1 to 15 exist without being mapped. `None` until the store has the cluster's metadata.
-    pub has_numbered: Option<bool>,
 }
 
 /// A namespace or a shard.

@@ -91,13 +91,20 @@ impl Environment for MapStore {
             idle_timeout: Duration::ZERO,
         }
     }
-    fn databases(&self) -> Databases {
-        Databases { mapped: BTreeMap::new(), has_numbered: Some(false) }
+    fn databases(&self) -> Option<BTreeMap<u32, String>> {
+        Some([(0, "default".to_owned())].into())
+    }
+    fn databases_revision(&self) -> Option<u64> {
+        Some(0)
     }
     fn zone(&self) -> String {
         String::new()
     }
-    fn unix_ms(&self) -> i64 {
+    fn clock_lead(&self) -> rdb_types::Shift {
+        rdb_types::Shift(0)
+    }
+
+    fn cluster_ms(&self) -> i64 {
         1
     }
     fn new_request_id(&self) -> Bytes {
@@ -524,7 +531,7 @@ impl crate::store::Administration for MapStore {
         _: &'a RequestContext,
         _: std::collections::BTreeMap<u32, String>,
         _: bool,
-    ) -> Pending<'a, std::fs::File> {
+    ) -> Pending<'a, std::sync::Arc<std::fs::File>> {
         unreachable!()
     }
     fn save<'a>(
@@ -535,6 +542,10 @@ impl crate::store::Administration for MapStore {
     ) -> Pending<'a, bool> {
         unreachable!()
     }
+    fn save_rules(&self) -> crate::directives::SaveRules {
+        Default::default()
+    }
+
     fn saves(&self) -> crate::store::Saves {
         Default::default()
     }

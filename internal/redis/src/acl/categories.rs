@@ -49,6 +49,19 @@ const COMMANDS: &[(&str, &str)] = &[
         "admin slow dangerous connection",
         "client|kill client|list client|no-evict client|pause client|unblock client|unpause",
     ),
+    (
+        "admin slow dangerous",
+        "sentinel|config sentinel|debug sentinel|failover sentinel|flushconfig sentinel|info-cache \
+         sentinel|is-master-down-by-addr sentinel|is-primary-down-by-addr sentinel|monitor \
+         sentinel|pending-scripts sentinel|remove sentinel|reset sentinel|set sentinel|simulate-failure",
+    ),
+    // Valkey counts these as dangerous too. Here an application's own user asks for the primary, as it does with `CLUSTER SLOTS`.
+    (
+        "slow connection",
+        "sentinel|ckquorum sentinel|get-master-addr-by-name sentinel|get-primary-addr-by-name \
+         sentinel|help sentinel|master sentinel|masters sentinel|myid sentinel|primaries \
+         sentinel|primary sentinel|replicas sentinel|sentinels sentinel|slaves",
+    ),
     ("fast", "time"),
     ("fast connection", "asking auth echo hello ping quit readonly readwrite reset select"),
     ("fast transaction", "discard multi unwatch watch"),

@@ -1,5 +1,6 @@
 //! Commands that read and change expiry times.
 
+use crate::Now;
 use crate::args::{integer, word};
 use crate::changes::Needs;
 use crate::db::Db;
@@ -31,37 +32,42 @@ impl Unit {
         Unit::named(command).unwrap_or_else(|| unreachable!("{command} has a unit"))
     }
 
-    fn expiry(self, amount: i64, command: &str, now_ms: i64) -> Outcome<Expiry> {
+    fn expiry(self, amount: i64, command: &str, now: Now) -> Outcome<Expiry> {
         let Some(ms) = amount.checked_mul(self.milliseconds) else {
             return invalid(command);
         };
-        match now_ms.checked_add(ms) {
-            _ if self.is_absolute => Ok(Expiry::At(ms)),
+        match now.ms.checked_add(ms) {
+            _ if self.is_absolute => Ok(Expiry::At(now.lead.signed(ms))),
             Some(_) if (1..=MAX_TTL_MS).contains(&ms) => Ok(Expiry::After(ms)),
             Some(at_ms) => Ok(Expiry::At(at_ms)),
             None => invalid(command),
         }
     }
 
-    /// Parses the deadline of a field, in Unix milliseconds. It is never 0.
-    pub(super) fn deadline(self, amount: &[u8], command: &str, now_ms: u64) -> Outcome<u64> {
+    /// Parses the deadline of a field. It is never 0.
+    pub(super) fn deadline(self, amount: &[u8], command: &str, now: Now) -> Outcome<u64> {
         let ms = integer(amount)?.checked_mul(self.milliseconds).filter(|ms| *ms >= 0);
-        let at_ms =
-            ms.and_then(|ms| ms.checked_add_unsigned(if self.is_absolute { 0 } else { now_ms }));
+        let at_ms = ms.and_then(|ms| match self.is_absolute {
+            true => Some(now.lead.signed(ms)),
+            false => ms.checked_add(now.ms),
+        });
         at_ms.map_or_else(|| invalid(command), |at_ms| Ok(at_ms.unsigned_abs().max(1)))
     }
 
     /// A deadline, or the time until it, rounded to this unit.
-    pub(super) fn show(self, at_ms: i64, now_ms: i64) -> i64 {
-        let ms = if self.is_absolute { at_ms } else { (at_ms - now_ms).max(0) };
+    pub(super) fn show(self, at_ms: i64, now: Now) -> i64 {
+        let ms = match self.is_absolute {
+            true => now.lead.back().signed(at_ms),
+            false => (at_ms - now.ms).max(0),
+        };
         ms.saturating_add(self.milliseconds / 2) / self.milliseconds
     }
 
     /// Parses the expiry of a command that stores a value.
-    pub(crate) fn positive(self, amount: &[u8], command: &str, now_ms: i64) -> Outcome<Expiry> {
+    pub(crate) fn positive(self, amount: &[u8], command: &str, now: Now) -> Outcome<Expiry> {
         match integer(amount)? {
             ..=0 => invalid(command),
-            amount => self.expiry(amount, command, now_ms),
+            amount => self.expiry(amount, command, now),
         }
     }
 }
@@ -111,7 +117,7 @@ impl Condition {
 pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let condition = Condition::parse(&args[3..])?;
     let name = word(&args[0]);
-    let expiry = Unit::of(&name).expiry(integer(&args[2])?, &name, db.now_ms)?;
+    let expiry = Unit::of(&name).expiry(integer(&args[2])?, &name, db.now)?;
     if condition != Condition::default() {
         db.require(Needs::Atomics)?;
     }
@@ -137,6 +143,6 @@ pub(crate) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Integer(match db.get_any(&args[1])?.map(|value| db.expires_at(value.expiry)) {
         None => -2,
         Some(None) => -1,
-        Some(Some(at_ms)) => Unit::of(&word(&args[0])).show(at_ms, db.now_ms),
+        Some(Some(at_ms)) => Unit::of(&word(&args[0])).show(at_ms, db.now),
     }))
 }

@@ -2,13 +2,13 @@
 
 pub(crate) mod expiry;
 
-use super::strings::{add_floats, parse_float};
 use crate::args::{integer, negatable, word};
 use crate::changes::{Intent, Needs};
 use crate::collection::tag::HASH_FIELD;
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
 use crate::fields::Field;
+use crate::long_double::LongDouble;
 use crate::members::{self, Scan};
 use crate::reply::strings::{MANY, Shape};
 use crate::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
@@ -183,14 +183,14 @@ fn hincrby(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hincrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let by = parse_float(&args[3])?;
+    let by = LongDouble::parse(&args[3])?;
     if !by.is_finite() {
         return err("value is NaN or Infinity");
     }
     db.require(Needs::Increments)?;
-    let (old, deadline_ms) =
-        entry(db, args)?.map_or((Ok(0.0), 0), |(old, at_ms)| (parse_float(&old), at_ms));
-    let sum = add_floats(old.or_else(|_| err("hash value is not a float"))?, by)?;
+    let (old, deadline_ms) = entry(db, args)?
+        .map_or((Ok(LongDouble::ZERO), 0), |(old, at_ms)| (LongDouble::parse(&old), at_ms));
+    let sum = old.or_else(|_| err("hash value is not a float"))?.plus(by)?;
     put(db, &args[1], [(&args[2], (sum.clone(), deadline_ms))], Intent::Increment)?;
     Ok(Reply::Bulk(sum))
 }

@@ -38,6 +38,6 @@ pub(crate) fn ping(_: &dyn Server, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn time(server: &dyn Server, _: &[Bytes]) -> Outcome {
-    let now_ms = server.unix_ms();
+    let now_ms = crate::Now::of(server).wall_ms();
     Ok(Reply::Array(vec![Reply::text(now_ms / 1000), Reply::text(now_ms % 1000 * 1000)]))
 }

@@ -8,7 +8,6 @@ mod set;
 
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, pop_count};
-use super::strings::parse_float;
 use crate::args::{negatable, word};
 use crate::changes::{Intent, Needs};
 use crate::collection::{Collection, tag::SORTED_MEMBER};
@@ -70,7 +69,9 @@ pub(crate) static COMMANDS: &[Command] = &[
 
 /// Parses a score or a weight. A number that rounds to infinity or to zero is an error.
 pub(super) fn parse_score(arg: &[u8]) -> Outcome<f64> {
-    let score = parse_float(arg)?;
+    let score = str::from_utf8(arg).ok().and_then(|text| text.parse::<f64>().ok());
+    let score =
+        score.filter(|it| !it.is_nan()).map_or_else(|| err("value is not a valid float"), Ok)?;
     let mut mantissa = arg.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
     match (score == 0.0 || score.is_infinite()) && mantissa.any(|it| matches!(it, b'1'..=b'9')) {
         true => err("value is not a valid float"),

@@ -1,10 +1,12 @@
 //! Commands that read and write values.
 
 use super::expiry::Unit;
+use crate::Now;
 use crate::args::{integer, word};
 use crate::changes::Needs;
 use crate::command::counted_keys;
 use crate::db::Db;
+use crate::long_double::LongDouble;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
 use rdb_types::Expiry;
@@ -75,20 +77,20 @@ impl Set {
     }
 
     /// Parses the arguments, including the name.
-    pub fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Set> {
+    pub fn parse(args: &[Bytes], now: Now) -> Outcome<Set> {
         let name = word(&args[0]);
         let set = Set { returns_old: name == "getset", ..Set::plain(args[2].clone()) };
         if let Some(unit) = Unit::named(&name) {
             return Ok(Set {
                 value: args[3].clone(),
-                expiry: Some(unit.positive(&args[2], &name, now_ms)?),
+                expiry: Some(unit.positive(&args[2], &name, now)?),
                 ..set
             });
         }
-        set.with_options(&args[3..], &name, now_ms)
+        set.with_options(&args[3..], &name, now)
     }
 
-    fn with_options(mut self, options: &[Bytes], name: &str, now_ms: i64) -> Outcome<Set> {
+    fn with_options(mut self, options: &[Bytes], name: &str, now: Now) -> Outcome<Set> {
         let (mut options, mut expiry_option, mut amount) = (options.iter(), None, None);
         while let Some(option) = options.next().map(|option| word(option)) {
             let mut argument = || options.next().map_or_else(syntax_error, Ok);
@@ -109,7 +111,7 @@ impl Set {
         if let Some(option) = expiry_option {
             let given = Unit::named(&option).zip(amount);
             self.expiry =
-                given.map(|(unit, amount)| unit.positive(amount, name, now_ms)).transpose()?;
+                given.map(|(unit, amount)| unit.positive(amount, name, now)).transpose()?;
         }
         Ok(self)
     }
@@ -141,7 +143,7 @@ fn store(db: &mut Db, key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Resu
 }
 
 pub(crate) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let (set, key) = (Set::parse(args, db.now_ms)?, &args[1]);
+    let (set, key) = (Set::parse(args, db.now)?, &args[1]);
     if !set.is_unconditional() {
         db.require(Needs::Atomics)?;
     }
@@ -187,8 +189,7 @@ pub(crate) fn msetex(db: &mut Db, args: &[Bytes]) -> Outcome {
         return err("invalid numkeys value or out of range");
     }
     let given @ [_, ..] = counted_pairs(args) else { return syntax_error() };
-    let set =
-        Set::plain(Bytes::new()).with_options(&args[2 + given.len()..], "msetex", db.now_ms)?;
+    let set = Set::plain(Bytes::new()).with_options(&args[2 + given.len()..], "msetex", db.now)?;
     if !set.is_unconditional() {
         db.require(Needs::Atomics)?;
     }
@@ -230,8 +231,8 @@ pub(crate) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
         }
         _ => return syntax_error(),
     };
-    let expiry = given
-        .map_or(Ok(Expiry::Never), |(unit, amount)| unit.positive(amount, "getex", db.now_ms))?;
+    let expiry =
+        given.map_or(Ok(Expiry::Never), |(unit, amount)| unit.positive(amount, "getex", db.now))?;
     let Some(old) = db.get(&args[1])? else {
         return Ok(Reply::Nil);
     };
@@ -261,29 +262,11 @@ pub(crate) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Integer(sum))
 }
 
-pub(super) fn parse_float(text: &[u8]) -> Outcome<f64> {
-    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
-    number.filter(|number| !number.is_nan()).map_or_else(|| err("value is not a valid float"), Ok)
-}
-
-/// The sum as `INCRBYFLOAT` stores it.
-pub(super) fn add_floats(old: f64, by: f64) -> Outcome<Bytes> {
-    let sum = old + by;
-    if !sum.is_finite() {
-        return err("increment would produce NaN or Infinity");
-    }
-    // A sum has no more decimals than its terms. Rounding to them makes 0.1 + 0.2 give 0.3, as in Redis.
-    let decimals =
-        |term: f64| term.to_string().split_once('.').map_or(0, |(_, fraction)| fraction.len());
-    let decimals = decimals(old).max(decimals(by)).min(17);
-    Ok((parse_float(format!("{sum:.decimals$}").as_bytes())? + 0.0).to_string().into())
-}
-
 pub(crate) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require(Needs::Increments)?;
     let old = db.get(&args[1])?;
-    let before = old.as_ref().map_or(Ok(0.0), |old| parse_float(&old.bytes))?;
-    let sum = add_floats(before, parse_float(&args[2])?)?;
+    let before = old.as_ref().map_or(Ok(LongDouble::ZERO), |old| LongDouble::parse(&old.bytes))?;
+    let sum = before.plus(LongDouble::parse(&args[2])?)?;
     db.increment(&args[1], old.as_ref(), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }

@@ -33,7 +33,11 @@ impl Default for Setting {
 }
 
 impl Server for Setting {
-    fn unix_ms(&self) -> i64 {
+    fn clock_lead(&self) -> rdb_types::Shift {
+        rdb_types::Shift(0)
+    }
+
+    fn cluster_ms(&self) -> i64 {
         0
     }
 

@@ -48,7 +48,7 @@ impl Applier<'_> {
             list.bytes += row.len() as u64;
             new.insert(at, row);
         }
-        let bound_bytes = conflicts::bound_bytes(report.bound_bytes);
+        let bound_bytes = conflicts::bound_bytes(report.bound_bytes, None);
         let whole = eventual_layout::all_quarantined(region, namespace);
         // A restore can leave the list above its bound. Copies must not trim it.
         let is_handover = report.rows.first().is_some_and(conflicts::is_copy);

@@ -58,6 +58,7 @@ impl Region {
             timestamp: timestamp(at_ms).0,
             request_id_retention_ms: RETENTION_MS,
             ops,
+            clock_lead_ms: 0,
         };
         match self.run(command::Kind::Writes(writes)) {
             Answer::Writes(reply) => reply
@@ -342,7 +343,7 @@ proptest! {
                     write.ttl_ms = if *ttl { 100 } else { 0 };
                     write.expected_version = u64::from(*expect_current);
                     if let Some(id) = id { write.request_id = vec![*id].into(); }
-                    command::Kind::Writes(raft::WriteBatch { timestamp: timestamp(at_ms).0, request_id_retention_ms: 500, ops: vec![write] })
+                    command::Kind::Writes(raft::WriteBatch { timestamp: timestamp(at_ms).0, request_id_retention_ms: 500, ops: vec![write], clock_lead_ms: 0 })
                 }
             };
             raft::Command { kind: Some(kind) }

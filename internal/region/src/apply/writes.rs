@@ -11,6 +11,7 @@ use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{self, WriteOp, WriteResult, write_result};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
+use rdb_types::Shift;
 use rdb_types::collection::Kind as RecordKind;
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp};
 
@@ -24,7 +25,7 @@ impl Applier<'_> {
     ) -> Result<raft::WriteForwardReply, StorageError> {
         let mut reserved = Timestamp(writes.timestamp);
         let retention_ms = writes.request_id_retention_ms;
-        let region = self.state.home();
+        let (region, lead) = (self.state.home(), Shift(writes.clock_lead_ms));
         let now = reserved.at_least_after(self.state.last_timestamp);
         let RegionState { descriptor, namespaces, splits, ids, .. } = &mut *self.state;
         let owned = || owned::id_runs(descriptor, namespaces, splits);
@@ -42,7 +43,7 @@ impl Applier<'_> {
             // The region's time after this batch if no further write takes effect. A record expired at this time is
             // also expired for later reads.
             let time = self.state.last_timestamp.max(Timestamp(writes.timestamp));
-            let outcome = match self.write(op, (timestamp, time), retention_ms)? {
+            let outcome = match self.write(op, (timestamp, time), (retention_ms, lead))? {
                 Ok(applied) => write_result::Outcome::Applied(applied),
                 Err(error) => write_result::Outcome::Error(error.to_wire()),
             };
@@ -58,7 +59,7 @@ impl Applier<'_> {
         &mut self,
         op: &WriteOp,
         (timestamp, time): (Timestamp, Timestamp),
-        retention_ms: u64,
+        id_ages: (u64, Shift),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
         let region = self.state.home();
@@ -78,7 +79,7 @@ impl Applier<'_> {
             now: timestamp,
         });
         if let Some(identified) = identified {
-            match self.state.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
+            match self.state.ids.look_up(self.view, &self.fresh_ids, identified, id_ages)? {
                 Ok(Known::New) => {}
                 Ok(Known::AlreadyApplied(applied)) => {
                     let reserved = self.reserve_result(applied.txn.len());

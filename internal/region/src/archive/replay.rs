@@ -140,6 +140,8 @@ impl Replay {
         prefix: &[u8],
         mut write: impl FnMut(block::Kind) -> Result<(), String>,
     ) -> Result<(), String> {
+        let to_wall_time = rdb_types::Shift(self.point.clock_lead_ms).back();
+        let mut write = |kind| write(rdb_proto::Shifted::shifted(kind, to_wall_time));
         // A repeated restore recognizes its backup by this id.
         let selection = xxhash_rust::xxh3::xxh3_64(prefix);
         let is_selected = |name: &str| namespaces.iter().any(|it| it.name == name);

@@ -121,6 +121,8 @@ pub struct EventualApplier<'a> {
     cell: Option<&'a SummaryCell>,
     /// See [`EventualApplier::reject_with`].
     rejection: Option<rdb_runtime::error::Error>,
+    /// For the times in request ids.
+    pub clock_lead: rdb_types::Shift,
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
@@ -187,6 +189,7 @@ impl<'a> EventualApplier<'a> {
             log_ids: None,
             cell: None,
             rejection: None,
+            clock_lead: rdb_types::Shift(0),
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
             fresh_rows: BTreeSet::new(),

@@ -17,10 +17,15 @@ use rdb_types::{Dot, Epoch, NamespaceId, Record, RegionId, StoreId, Timestamp, V
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
+/// The least that a log may take by default.
+const MIN_DEFAULT_BYTES: u64 = 64 << 20;
+/// By default a log may take the disk's available space divided by this. Its growth lowers that, so no number of logs fills a disk.
+const DISK_DIVISOR: u64 = 10;
+
 /// The size limit of a namespace's conflict log in one region. A policy value of 0 selects the default.
-pub fn bound_bytes(policy_bytes: u64) -> u64 {
+pub fn bound_bytes(policy_bytes: u64, available_bytes: Option<u64>) -> u64 {
     match policy_bytes {
-        0 => 64 << 20,
+        0 => MIN_DEFAULT_BYTES.max(available_bytes.unwrap_or(0) / DISK_DIVISOR),
         bytes => bytes,
     }
 }

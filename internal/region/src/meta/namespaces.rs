@@ -98,6 +98,22 @@ impl MetaState {
         Ok((self.namespaces[&NamespaceId(row.id)].clone(), rows))
     }
 
+    /// Records the replicas' totals of dropped conflicts. A replica that has not reported keeps its earlier one.
+    pub(crate) fn acknowledge_dropped(&mut self, command: &raft::AcknowledgeDropped) -> Rows {
+        let mut rows = Rows::new();
+        let row = self.row(NamespaceId(command.namespace_id)).filter(|it| !it.deleted);
+        if let Some(mut row) = row.cloned() {
+            row.acknowledged_dropped.retain(|old| {
+                let holders = self.holders(rdb_types::RegionId(old.region_id));
+                holders.iter().any(|it| u32::from(it.get()) == old.store_id)
+                    && !command.totals.iter().any(|it| it.is_of_replica(old))
+            });
+            row.acknowledged_dropped.extend(&command.totals);
+            self.put_namespace(&mut rows, row);
+        }
+        rows
+    }
+
     /// The mode that every member's configuration declares for a name, with the policies if those agree too.
     pub fn declared_by_all(&self, name: &str) -> Option<(i32, Option<raft::Policies>)> {
         let declaration_in =

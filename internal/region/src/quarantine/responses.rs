@@ -183,7 +183,10 @@ mod tests {
             }
         }
         [0, 1, 2].map(|at| {
-            match table.look_up(&engine, &FreshIds::default(), write(at), u64::MAX).unwrap() {
+            match table
+                .look_up(&engine, &FreshIds::default(), write(at), (u64::MAX, rdb_types::Shift(0)))
+                .unwrap()
+            {
                 Ok(Known::AlreadyApplied(_)) => "replayed",
                 Ok(Known::New) => "new",
                 Err(error) if error.is_unknown() && request_ids::is_in_doubt(&error) => "unknown",

@@ -45,15 +45,45 @@ pub enum Verdict {
     Unknown,
 }
 
+/// What a store says about its clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The wall time that it has adopted.
+    pub unix_ms: u64,
+    /// Its machine's clock, which may have stepped since.
+    pub wall_unix_ms: u64,
+    /// Its clock lead, if a majority confirms its clock.
+    pub lead_ms: Option<i64>,
+}
+
+#[cfg(test)]
+impl From<u64> for Report {
+    fn from(unix_ms: u64) -> Report {
+        Report { unix_ms, wall_unix_ms: unix_ms, lead_ms: None }
+    }
+}
+
 /// One reading of another store's clock.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     /// The other store's time minus local monotonic time.
     offset_ms: i64,
+    /// The same for its machine's clock.
+    wall_offset_ms: i64,
+    lead_ms: Option<i64>,
     /// The uncertainty in either direction: half the round trip.
     error_ms: u64,
     /// The monotonic time of the reading.
     at_ms: u64,
+}
+
+impl Reading {
+    /// How far it is ahead of a clock at `offset_ms`. Stores adopt a common step at different moments, so the nearer of
+    /// its two times counts.
+    fn ahead_ms(&self, offset_ms: i64) -> i64 {
+        let both = [self.offset_ms, self.wall_offset_ms].map(|it| it.saturating_sub(offset_ms));
+        std::cmp::min_by_key(both[0], both[1], |ms| ms.unsigned_abs())
+    }
 }
 
 /// The latest readings of the other stores.
@@ -81,16 +111,18 @@ impl Readings {
         self.max_skew_ms
     }
 
-    /// Records that `store` reported `its_unix_ms`. `asked_ms` and `answered_ms` are local monotonic times, and the
+    /// Records the report of `store`. `asked_ms` and `answered_ms` are local monotonic times, and the
     /// reading is attributed to their midpoint.
-    pub fn note(&mut self, store: StoreId, asked_ms: u64, answered_ms: u64, its_unix_ms: u64) {
+    pub fn note(&mut self, store: StoreId, asked_ms: u64, answered_ms: u64, report: Report) {
         let trip_ms = answered_ms.saturating_sub(asked_ms);
         if trip_ms > LONGEST_TRIP_MS {
             return;
         }
         let middle_ms = asked_ms + trip_ms / 2;
         let reading = Reading {
-            offset_ms: signed(its_unix_ms).saturating_sub(signed(middle_ms)),
+            offset_ms: signed(report.unix_ms).saturating_sub(signed(middle_ms)),
+            wall_offset_ms: signed(report.wall_unix_ms).saturating_sub(signed(middle_ms)),
+            lead_ms: report.lead_ms,
             error_ms: trip_ms.div_ceil(2) + RESOLUTION_MS,
             at_ms: answered_ms,
         };
@@ -101,11 +133,11 @@ impl Readings {
     pub fn evaluate_skew(&self, now_ms: u64, offset_ms: i64) -> Verdict {
         let (mut earlier, mut later, mut reporting) = (0, 0, 0);
         for reading in self.fresh(now_ms) {
-            let its_lead_ms = reading.offset_ms.saturating_sub(offset_ms);
-            let apart = its_lead_ms.unsigned_abs() > self.max_skew_ms + reading.error_ms;
+            let ahead_ms = reading.ahead_ms(offset_ms);
+            let apart = ahead_ms.unsigned_abs() > self.max_skew_ms + reading.error_ms;
             reporting += 1;
-            later += usize::from(apart && its_lead_ms > 0);
-            earlier += usize::from(apart && its_lead_ms < 0);
+            later += usize::from(apart && ahead_ms > 0);
+            earlier += usize::from(apart && ahead_ms < 0);
         }
         let silent = (self.stores - 1).saturating_sub(reporting);
         if earlier.max(later) >= self.majority() {
@@ -119,23 +151,31 @@ impl Readings {
     }
 
     /// Whether a step from `from_ms` to `to_ms` is correct: a majority agrees with the new offset within
-    /// `max_clock_skew`, and none agrees with the old one.
+    /// `max_clock_skew`, and no majority of the machines' clocks with the old one.
     pub(crate) fn agree_to_move(&self, now_ms: u64, from_ms: i64, to_ms: i64) -> bool {
-        let near = |offset_ms: i64, of_errors: u64| {
-            let bound_ms = |reading: &Reading| self.max_skew_ms + reading.error_ms * of_errors;
-            let others = self.fresh(now_ms);
-            let near = others.filter(|it| it.offset_ms.abs_diff(offset_ms) <= bound_ms(it));
-            1 + near.count() >= self.majority()
+        let count = |is_near: &dyn Fn(&Reading) -> bool| {
+            self.fresh(now_ms).filter(|it| is_near(it)).count()
         };
-        // When in doubt, keep the current offset.
-        near(to_ms, 0) && !near(from_ms, 1)
+        let for_new = 1 + count(&|it| it.ahead_ms(to_ms).unsigned_abs() <= self.max_skew_ms);
+        // When in doubt, keep the current offset. One other clock can agree with both ends of a small step.
+        let is_small = from_ms.abs_diff(to_ms) <= 2 * self.max_skew_ms;
+        let for_old = usize::from(is_small)
+            + count(&|it| it.wall_offset_ms.abs_diff(from_ms) <= self.max_skew_ms + it.error_ms);
+        for_new >= self.majority() && for_old < self.majority()
+    }
+
+    /// The largest clock lead of the stores that have adopted the time at `offset_ms`.
+    pub(crate) fn lead_ms(&self, now_ms: u64, offset_ms: i64) -> Option<i64> {
+        let agrees =
+            |it: &&Reading| it.offset_ms.abs_diff(offset_ms) <= self.max_skew_ms + it.error_ms;
+        self.fresh(now_ms).filter(agrees).filter_map(|it| it.lead_ms).max()
     }
 
     /// The distance of a clock at `offset_ms` from the median of itself and the recent readings. With two middle
     /// values, uses the nearer one. Returns `None` without recent readings.
     pub fn skew(&self, now_ms: u64, offset_ms: i64) -> Option<Skew> {
         let others = self.fresh(now_ms);
-        let mut leads: Vec<i64> = others.map(|it| it.offset_ms.saturating_sub(offset_ms)).collect();
+        let mut leads: Vec<i64> = others.map(|it| it.ahead_ms(offset_ms)).collect();
         if leads.is_empty() {
             return None;
         }
@@ -177,7 +217,7 @@ mod tests {
         let mut readings = Readings::new(stores, MAX);
         for (at, lead) in leads.iter().enumerate() {
             let its_ms = NOW.saturating_add_signed(*lead);
-            readings.note(store(at + 2), NOW, NOW, its_ms);
+            readings.note(store(at + 2), NOW, NOW, Report::from(its_ms));
         }
         readings
     }
@@ -215,7 +255,7 @@ mod tests {
         let mut readings = Readings::new(3, MAX);
         for id in [2, 3] {
             // Ahead by 640 ms at the midpoint of a 300 ms round trip, so possibly by as little as 490 ms.
-            readings.note(store(id), NOW, NOW + 300, NOW + 150 + 640);
+            readings.note(store(id), NOW, NOW + 300, Report::from(NOW + 150 + 640));
         }
         assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
         assert_eq!(readings.skew(NOW, 0), Some(Skew(-640)));
@@ -229,7 +269,7 @@ mod tests {
         assert_eq!(readings.evaluate_skew(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
         assert_eq!(readings.skew(NOW + FRESH_MS + 1, 0), None);
         let mut readings = Readings::new(3, MAX);
-        readings.note(store(2), NOW, NOW + LONGEST_TRIP_MS + 1, NOW);
+        readings.note(store(2), NOW, NOW + LONGEST_TRIP_MS + 1, Report::from(NOW));
         assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Unknown);
     }
 
@@ -239,12 +279,14 @@ mod tests {
             (3, &[0, 3], HOUR, false, "away from the others"),
             (3, &[HOUR, HOUR], HOUR, true, "to the others"),
             (3, &[HOUR], HOUR, true, "two of three agree with the wall"),
-            (3, &[HOUR, 0], HOUR, false, "two of three agree with what is"),
+            (3, &[HOUR, 0], HOUR, true, "two of three machines have stepped"),
+            (3, &[400, 0], 800, false, "two of three agree with both ends"),
             (3, &[], HOUR, false, "nobody says anything"),
             (3, &[HOUR, HOUR], 2 * HOUR, false, "past the others"),
             (2, &[HOUR], HOUR, true, "both agree then"),
             (2, &[0], HOUR, false, "both agree now"),
-            (1, &[], HOUR, false, "alone it keeps what it has"),
+            (1, &[], HOUR, true, "alone it is the majority"),
+            (1, &[], 300, false, "alone it ignores a small step"),
             (3, &[300, 300], 300, false, "near enough as it is"),
         ];
         for (stores, leads, step, follow, why) in cases {
@@ -256,8 +298,8 @@ mod tests {
     #[test]
     fn extreme_readings_are_harmless() {
         let mut readings = Readings::new(3, MAX);
-        readings.note(store(2), NOW, NOW, u64::MAX);
-        readings.note(store(3), NOW, NOW, 0);
+        readings.note(store(2), NOW, NOW, Report::from(u64::MAX));
+        readings.note(store(3), NOW, NOW, Report::from(0));
         assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
         assert!(!readings.agree_to_move(NOW, 0, i64::MAX));
         assert!(!readings.agree_to_move(NOW, 0, i64::MIN));
@@ -271,7 +313,7 @@ mod tests {
             let (trip, there) = trips[at % trips.len()];
             let there = there.min(trip);
             let its_ms = (NOW + there).saturating_add_signed(clock - clocks[me]);
-            readings.note(store(at + 1), NOW, NOW + trip, its_ms);
+            readings.note(store(at + 1), NOW, NOW + trip, Report::from(its_ms));
         }
         readings
     }
@@ -321,8 +363,11 @@ mod tests {
             let readings = of(&clocks, 0, &[(0, 0)]);
             if readings.agree_to_move(NOW, 0, step) {
                 prop_assert_eq!(readings.evaluate_skew(NOW, step), Verdict::Fine);
-                // The reverse step is not adopted.
-                prop_assert!(!readings.agree_to_move(NOW, step, 0));
+                // Without its own machine's vote, a majority of the others keeps it from going back.
+                let is_near = |clock: &&i64| (**clock - clocks[0]).abs_diff(step) <= MAX;
+                if 2 * clocks[1..].iter().filter(is_near).count() > clocks.len() {
+                    prop_assert!(!readings.agree_to_move(NOW, step, 0));
+                }
             }
         }
     }

@@ -68,7 +68,7 @@ impl ClockFixture {
     /// Records these times as the readings of stores 2, 3, ...
     fn hear(&self, times_ms: &[u64]) {
         for (id, at_ms) in (2..).zip(times_ms) {
-            self.clock.record_reading(store(id), self.clock.monotonic_ms(), *at_ms);
+            self.clock.record_reading(store(id), self.clock.monotonic_ms(), (*at_ms).into());
         }
         self.clock.compare();
     }
@@ -296,17 +296,50 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     }
 }
 
-/// A hybrid clock that is ahead of physical time issues any number of timestamps, and a restart barely advances it.
+/// Each reboot continues from the bound, so cluster time gains at most one window, and loses the downtime.
 #[tokio::test(start_paused = true)]
-async fn restarts_take_a_clock_that_is_ahead_no_further() {
+async fn reboots_take_a_clock_that_is_ahead_no_further() {
     let mut fixture = clock_at(NOW);
     fixture.clock.observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
     let mut last = fixture.clock.reserve(300_000).await.unwrap();
-    for _ in 0..20 {
-        fixture = clock_on(fixture.engine.clone(), NOW);
+    for seconds in 1..=20 {
+        fixture = clock_on(fixture.engine.clone(), ahead(seconds * 1000));
         let next = fixture.clock.reserve(1).await.unwrap();
         assert!(next > last);
         last = next;
     }
-    assert!(last.unix_ms() < ahead(HOUR) + 1_000, "{last:?}");
+    assert!(last.unix_ms() < ahead(HOUR + 20_000), "{last:?}");
+}
+
+#[tokio::test]
+async fn cluster_time_runs_on_through_a_step_and_a_restart() {
+    let fixture = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 0);
+    fixture.clock.joined(1);
+    fixture.clock.reserve(1).await.unwrap();
+    fixture.step_wall(-HOUR);
+    fixture.clock.compare();
+    assert_eq!((fixture.clock.unix_ms(), fixture.clock.lead()), (ahead(-HOUR), Shift(HOUR)));
+    fixture.hands.monotonic_ms.fetch_add(5_000, Ordering::Relaxed);
+    assert_eq!(fixture.clock.reserve(1).await.unwrap().unix_ms(), NOW + 5_000);
+
+    let again = clock_of(fixture.engine.clone(), ahead(9_000 - HOUR), 1, 9_000);
+    again.clock.joined(1);
+    assert_eq!((again.clock.cluster_ms(), again.clock.lead()), (NOW + 9_000, Shift(HOUR)));
+    again.step_wall(3 * HOUR);
+    again.clock.compare();
+    let state = (again.clock.cluster_ms(), again.clock.lead());
+    assert_eq!(state, (ahead(9_000 + 2 * HOUR), Shift(0)));
+}
+
+/// A machine without a battery boots in the past. That lead must not be added to the right time after the next boot.
+#[tokio::test]
+async fn a_reboot_does_not_carry_over_a_positive_lead() {
+    let fixture = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 0);
+    fixture.clock.reserve(1).await.unwrap();
+    let behind = clock_of(fixture.engine.clone(), ahead(-HOUR), 2, 0);
+    behind.clock.joined(1);
+    assert!(behind.clock.lead().0 >= HOUR);
+    let right = clock_of(fixture.engine.clone(), ahead(60_000), 3, 0);
+    right.clock.joined(1);
+    assert_eq!(right.clock.cluster_ms(), ahead(60_000));
 }

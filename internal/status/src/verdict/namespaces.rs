@@ -254,7 +254,11 @@ pub(super) fn conflict_findings(answer: &ClusterStatusResponse) -> Findings {
     let mut found = Findings::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
         let listed = total(answer, row.id, |it| it.conflicts);
-        let dropped = total(answer, row.id, |it| it.conflicts_dropped);
+        let statuses = answer
+            .stores
+            .iter()
+            .filter_map(|it| Some((crate::view::name(it).0, it.status.as_ref()?)));
+        let dropped = row.unacknowledged(&row.dropped_by_replica(statuses));
         if listed == 0 && dropped == 0 {
             continue;
         }
@@ -265,7 +269,8 @@ pub(super) fn conflict_findings(answer: &ClusterStatusResponse) -> Findings {
         let pushed_out = match dropped {
             0 => String::new(),
             _ => format!(
-                ", and {dropped} more were evicted from its log and cannot be restored (raise conflict_log)"
+                ", and {dropped} more were evicted from its log and cannot be restored (raise conflict_log, and acknowledge this with `flaredb conflicts {} dismiss --dropped`)",
+                row.name
             ),
         };
         found.push((

@@ -12,7 +12,6 @@ use rdb_proto::raft::{NamespaceRow, StoreStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const DEFAULT_CONFLICT_LOG: u64 = 64 << 20;
 const OF_DIRECTIVES: &str =
     "correct the file, or apply it with `flaredb reload`, which makes no protected namespace evict";
 const OF_DECLARATIONS: &str = "correct the file, or run `flaredb ns update`";
@@ -56,11 +55,7 @@ fn declarations(status: &StoreStatus, row: &NamespaceRow) -> Vec<String> {
     let Some(declared) = status.declared.iter().find(|it| it.name == row.name) else {
         return Vec::new();
     };
-    let (mut policies, keyspace_events) = (declared.policies.clone(), declared.keyspace_events);
-    // A declaration spells out this default, although its file may not name it.
-    if let Some(it) = policies.as_mut().filter(|it| it.conflict_log_bytes == DEFAULT_CONFLICT_LOG) {
-        it.conflict_log_bytes = 0;
-    }
+    let (policies, keyspace_events) = (declared.policies.clone(), declared.keyspace_events);
     let declared = NamespaceRow { policies, keyspace_events, ..NamespaceRow::default() };
     let duration = |it: Duration| format!("{it:?}");
     let given = POLICIES.iter().filter(|policy| policy.is_set(&declared));

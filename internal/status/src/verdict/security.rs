@@ -56,7 +56,7 @@ impl Verdict {
                     security.reload_error
                 ));
             }
-            let now_ms = status.clock.as_ref().map_or(0, |clock| clock.hybrid_unix_ms);
+            let now_ms = status.clock.as_ref().map_or(0, crate::view::wall_ms);
             let expiries = [
                 ("certificate", security.certificate_expires_at_ms),
                 ("CA", security.ca_expires_at_ms),

@@ -220,11 +220,7 @@ fn redis_ports_that_differ_between_the_stores_are_reported() {
 
 #[test]
 fn a_declared_policy_that_the_namespace_lacks_is_a_note() {
-    let policies = rdb_proto::raft::Policies {
-        ttl_ms: 5000,
-        conflict_log_bytes: 64 << 20,
-        ..Default::default()
-    };
+    let policies = rdb_proto::raft::Policies { ttl_ms: 5000, ..Default::default() };
     let declared = rdb_proto::raft::DeclaredNamespace {
         name: "cart".into(),
         policies: Some(policies),

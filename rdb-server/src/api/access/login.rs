@@ -42,8 +42,8 @@ impl Access {
     }
 
     /// A Redis login outlasts its password, so a store that has just started must not accept one that was replaced meanwhile.
-    /// Without a quorum it goes on with the users that it knows.
-    async fn refresh_users(&self) {
+    /// Nor may it serve a database that has been mapped elsewhere. Without a quorum it goes on with what it knows.
+    pub(in crate::api) async fn refresh_after_start(&self) {
         let deadline = Instant::now() + FIRST_REFRESH_TIMEOUT;
         while self.namespaces.refresh(deadline).await.is_err() && Instant::now() < deadline {
             sleep(FIRST_REFRESH_TIMEOUT / 50).await;
@@ -58,7 +58,7 @@ impl Access {
     ) -> Result<Credentials, Error> {
         self.await_users(context).await;
         if self.namespaces.tables().auth.has_users() {
-            self.startup().users_refreshed.get_or_init(|| self.refresh_users()).await;
+            self.startup().users_refreshed.get_or_init(|| self.refresh_after_start()).await;
         }
         let auth = self.namespaces.tables().auth.clone();
         if let Some(credentials) = self.find(&auth, context, name).await? {

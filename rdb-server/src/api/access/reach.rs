@@ -4,7 +4,6 @@
 //! They are therefore derived here and not stored.
 
 use super::Access;
-use crate::config::Config;
 use crate::namespace::databases;
 use crate::users::implied_grants;
 use parking_lot::Mutex;
@@ -25,7 +24,8 @@ pub(super) struct Cache(Mutex<BTreeMap<String, Derived>>);
 
 struct Derived {
     stored: Arc<Token>,
-    config: Arc<Config>,
+    /// Of the mapping of databases.
+    revision: Option<u64>,
     token: Arc<Token>,
 }
 
@@ -73,17 +73,18 @@ impl Access {
         let Some(user) = stored.row.user.as_ref().filter(|_| stored.rules().is_some()) else {
             return stored.clone();
         };
-        let config = self.store.context().config.load_full();
+        let (context, tables) = (self.store.context(), self.namespaces.tables());
+        let revision = tables.cluster.as_ref().and_then(|it| Some(it.databases.as_ref()?.revision));
         if let Some(known) = self.reaches.0.lock().get(&stored.row.name)
             && Arc::ptr_eq(&known.stored, stored)
-            && Arc::ptr_eq(&known.config, &config)
+            && known.revision == revision
         {
             return known.token.clone();
         }
-        let grants =
-            implied_grants(user, &databases(&config, &self.namespaces.tables()).namespaces());
+        let databases = databases(&context.config.load(), context.me, &tables);
+        let grants = implied_grants(user, &databases.unwrap_or_default());
         let token = Arc::new(Token::of(TokenRow { grants, ..stored.row.clone() }));
-        let derived = Derived { stored: stored.clone(), config, token: token.clone() };
+        let derived = Derived { stored: stored.clone(), revision, token: token.clone() };
         self.reaches.0.lock().insert(stored.row.name.clone(), derived);
         token
     }

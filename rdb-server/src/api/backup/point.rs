@@ -227,6 +227,7 @@ impl BackupService {
             id: tasks::random().next_u64().max(1),
             cluster_id,
             time_ms: self.router.unix_ms(),
+            clock_lead_ms: self.router.clock_lead().0,
             is_aligned: attempt.is_aligned,
             metadata_index: attempt.metadata_index,
             catalog_hash: rdb_region::archive::hash_of(&catalog),

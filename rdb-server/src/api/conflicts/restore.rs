@@ -406,7 +406,7 @@ impl Restore<'_> {
         if let Some(why) = why {
             return Ok(Err(why));
         }
-        let now_ms = self.router.unix_ms();
+        let now_ms = self.router.cluster_ms();
         let mut expires_at_ms = row.expires_at_ms;
         // An increment removes no expiry. Without one, a rate limiter would stick.
         if expires_at_ms == 0 && is_lost_increment(row) {
@@ -459,7 +459,8 @@ impl Restore<'_> {
         if let Some(why) = self.misplacement(row)? {
             return Ok(Some(format!("{why}; restore it with `flaredb conflicts` and --overwrite")));
         }
-        let (replica, id, now_ms) = (self.logs.replica()?, self.logs.id(), self.router.unix_ms());
+        let (replica, id, now_ms) =
+            (self.logs.replica()?, self.logs.id(), self.router.cluster_ms());
         let current = match Element::of_key(&row.key) {
             Some(it) => element::current(&replica, id, &it, now_ms)?.2,
             None => {

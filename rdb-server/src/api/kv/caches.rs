@@ -108,7 +108,7 @@ impl KeyService {
     /// The number of recent reads of a key, if its namespace has an LFU policy.
     pub(super) fn read_count(&self, namespace: &str, key: &[u8]) -> Option<u32> {
         let count =
-            |cache: &Arc<Cache>| cache.reads.load().count(hash_of(key), self.router.unix_ms());
+            |cache: &Arc<Cache>| cache.reads.load().count(hash_of(key), self.router.cluster_ms());
         let name = name_of(namespace);
         // Counting begins a moment after the policy is set or the store has started.
         counts_reads(self.namespaces.tables().namespace(name)?)
@@ -140,7 +140,7 @@ impl KeyService {
 
     pub(in crate::api) fn record_reads(&self, reads: &CacheReads) -> CacheReadsReply {
         if let Some(cache) = self.caches.load().get(&reads.namespace) {
-            let (times, now_ms) = (cache.reads.load(), self.router.unix_ms());
+            let (times, now_ms) = (cache.reads.load(), self.router.cluster_ms());
             reads.key_hashes.iter().for_each(|hash| times.record(*hash, now_ms));
         }
         CacheReadsReply {}

@@ -178,7 +178,7 @@ impl KeyService {
         while left != [0; 2] && Instant::now() < until {
             let (view, reads) = (self.regions.context().engine.clone(), cache.reads.load_full());
             let (scope, keys) =
-                (part.region.scope(id, self.router.unix_ms()), part.region.keys_of(id));
+                (part.region.scope(id, self.router.cluster_ms()), part.region.keys_of(id));
             let mut rng: rand::rngs::SmallRng = rand::SeedableRng::from_rng(&mut tasks::random());
             let choose = move || {
                 let replica = Replica { view: view.as_ref(), scope, keys, reads: &reads };

@@ -96,7 +96,7 @@ impl KeyService {
 
     pub(super) async fn count_expiring_here(&self, row: &NamespaceRow) -> Result<Expiring, Error> {
         let Some(region) = self.regions.of_namespace(row) else { return Ok(Expiring::default()) };
-        let scope = region.scope(NamespaceId(row.id), self.router.unix_ms());
+        let scope = region.scope(NamespaceId(row.id), self.router.cluster_ms());
         let view = self.regions.context().engine.clone();
         let count = move || scope.count(view.as_ref(), Expiring::default());
         Ok(tasks::costly(self.gate.default_deadline(), count).await??)

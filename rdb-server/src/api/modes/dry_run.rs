@@ -9,7 +9,6 @@ use crate::api::namespaces::{holders, voters};
 use crate::config::ByteSize;
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
-use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::mode_name;
@@ -120,9 +119,10 @@ impl DryRun<'_> {
     fn quarantine_warning(&self) -> Option<String> {
         let stores: Vec<_> = self.accept_missing.iter().map(u32::to_string).collect();
         let policies = self.row.policies.as_ref();
-        let bound =
-            conflicts::bound_bytes(policies.map_or(0, |policies| policies.conflict_log_bytes));
-        let bound = ByteSize::from_bytes(bound);
+        let bound = match policies.map_or(0, |policies| policies.conflict_log_bytes) {
+            0 => "a tenth of the free disk space".to_owned(),
+            bytes => ByteSize::from_bytes(bytes).to_string(),
+        };
         (!stores.is_empty()).then(|| {
             format!(
                 "writes that only store {} has: they are quarantined when it returns and can be restored; those beyond {bound} (conflict_log) are only counted",
@@ -443,7 +443,7 @@ mod tests {
         assert!(!stops_working(&with_store_3).contains("quarantined"));
         assert!(
             stops_working(&without).contains("only store 3 has: they are quarantined")
-                && stops_working(&without).contains("beyond 64MiB"),
+                && stops_working(&without).contains("beyond a tenth of the free disk space"),
             "{}",
             stops_working(&without)
         );

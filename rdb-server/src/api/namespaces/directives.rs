@@ -139,7 +139,8 @@ impl DirectiveService {
             namespaces.refresh_or_local(deadline(&config)).await?;
         }
         let (due, next) = plan();
-        for namespace in databases(&config, &namespaces.tables()).namespaces().into_values() {
+        let databases = databases(&config, self.handles.store_id, &namespaces.tables());
+        for namespace in databases.unwrap_or_default().into_values() {
             for group in history::groups() {
                 let row = namespaces.tables().namespace(&namespace).cloned().unwrap_or_default();
                 let wanted = history::missing_in(&row, group, &file, &due);

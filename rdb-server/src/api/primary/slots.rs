@@ -8,7 +8,7 @@ use rdb_redis_server::topology::{Primary, SlotMap};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::map::Role;
 use rdb_runtime::error::Error;
-use rdb_types::{NamespaceId, RegionId, StoreId};
+use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -35,22 +35,12 @@ impl PrimaryService {
         root.into_iter().flat_map(|root| tables.shards_of(root)).collect()
     }
 
-    /// Those whose owners this store helps to choose. A store with another database 0 keeps up the last announcement.
-    fn managed_shards<'t>(&self, tables: &'t MetaState) -> Vec<&'t NamespaceRow> {
-        let own = self.slot_shards(tables);
-        let last = tables.slot_owners().and_then(|it| tables.row(NamespaceId(it.namespace_id)));
-        match last.filter(|row| own.is_empty() && !row.deleted) {
-            Some(root) => tables.shards_of(root).collect(),
-            None => own,
-        }
-    }
-
     /// The ids of those that this store leads.
     pub(super) fn led_shards(&self, tables: &MetaState) -> Vec<u32> {
         let leads = |row: &&NamespaceRow| {
             self.regions.get(RegionId(row.region_id)).is_some_and(|it| it.is_leader())
         };
-        self.managed_shards(tables).into_iter().filter(leads).map(|row| row.id).collect()
+        self.slot_shards(tables).into_iter().filter(leads).map(|row| row.id).collect()
     }
 
     /// Notes which stores lead the shards, by their last probes. A leader that was cut off may still claim one.
@@ -98,7 +88,7 @@ impl PrimaryService {
 
     /// The announcement that is due, if any.
     pub(super) fn next_owners(&self, tables: &MetaState) -> Option<SlotOwners> {
-        let rows = self.managed_shards(tables);
+        let rows = self.slot_shards(tables);
         let (namespace_id, mut all) = (rows.first()?.id, self.candidates(tables));
         all.retain(|it| has_cluster_port(tables, it.store));
         let leaders = self.leaders.lock();

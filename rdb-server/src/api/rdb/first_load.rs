@@ -3,14 +3,14 @@
 //! A marker beside the data directory is written before that directory exists, and is removed once the load is complete. A store
 //! that finds it serves nothing until it has loaded the same file again.
 //!
-//! The data directory lists the files that the store has loaded or written. Any other file was put there to be restored.
-//!
-//! Invariant: a new store never starts empty beside the data of Redis, and never changes those files.
+//! Invariant: a lone store never starts empty beside the data of Redis or of a stopped store, nor beside a file that was put there
+//! to be restored.
 
-use super::{directory_of, sync_directory_of, write_list};
+use super::known_files::{Origin, fingerprint, note_file, origin};
+use super::{directory_of, sync_directory_of};
 use crate::config::{Config, EngineKind};
-use rdb_storage::DataDir;
-use std::io::{self, Read, Seek, SeekFrom};
+use rdb_storage::{DataDir, DataDirError};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// The load that a start needs, if any.
@@ -19,45 +19,51 @@ pub(crate) struct FirstLoad {
     pub(super) file: Option<(PathBuf, String)>,
     /// `None` for a store in memory, which is always new.
     marker: Option<PathBuf>,
-    /// The list of known files.
-    known: PathBuf,
+    data_dir: PathBuf,
     /// What to say of a file or a store that is ignored.
     warning: Option<String>,
     /// What to say of a known file, which is not loaded again.
     notice: Option<String>,
 }
 
-const KNOWN_FILES: &str = "known-rdb-files";
-
-/// Notes the store's RDB file and the one that is about to replace it.
-pub(super) fn note_files(data_dir: &Path, paths: [&Path; 2]) -> io::Result<()> {
-    let text = String::from_iter(paths.into_iter().filter_map(|it| fingerprint(it).ok()));
-    write_list(&data_dir.join(KNOWN_FILES), &text)
-}
-
-fn is_known(data_dir: &Path, fingerprint: &str) -> bool {
-    let listed = std::fs::read_to_string(data_dir.join(KNOWN_FILES)).unwrap_or_default();
-    listed.split_inclusive('\n').any(|line| line == fingerprint)
-}
-
 /// The stores that other ports or directives have created beside a data directory.
 fn neighbors(data_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory_of(data_dir)).into_iter().flatten().flatten();
-    let has_usual_name =
-        |name: &str| name == "data" || ["data-", "flaredb-"].iter().any(|it| name.starts_with(it));
+    let has_usual_name = |name: &str| {
+        (name == "data" || ["data-", "flaredb-"].iter().any(|it| name.starts_with(it)))
+            && !name.ends_with(".old")
+    };
     let paths = entries
         .filter(|it| it.file_name().to_str().is_some_and(has_usual_name))
         .map(|it| it.path());
     paths.filter(|it| matches!(DataDir::owner(it), Ok(Some(_)))).collect()
 }
 
-/// The size and the checksum.
-fn fingerprint(path: &Path) -> io::Result<String> {
-    let (mut file, mut checksum) = (std::fs::File::open(path)?, Vec::new());
-    let size = file.metadata()?.len();
-    file.seek(SeekFrom::Start(size.saturating_sub(8)))?;
-    file.take(8).read_to_end(&mut checksum)?;
-    Ok(format!("{size} {checksum:02x?}\n"))
+/// Whether a directory has a name that the port and `dir` choose for `dump.rdb`. One that the user has renamed, in order to restore a
+/// file, has another.
+fn is_for_default_file(data_dir: &Path) -> bool {
+    let name = data_dir.file_name().and_then(|it| it.to_str()).unwrap_or_default();
+    let port = name.strip_prefix("data-").filter(|it| it.parse::<u16>().is_ok());
+    port.is_some() || ["data", "flaredb-data"].contains(&name)
+}
+
+fn is_running(data_dir: &Path) -> bool {
+    let owner = DataDir::owner(data_dir).ok().flatten();
+    owner
+        .is_some_and(|id| matches!(DataDir::inspect(data_dir, id), Err(DataDirError::InUse { .. })))
+}
+
+/// How the store's RDB file relates to it. Stores on several ports may share one, so each takes the others' files for its own.
+fn origin_of_file(config: &Config) -> Option<Origin> {
+    let (dir, path) = (&config.store.data_dir, config.rdb_file());
+    let is_shared = || neighbors(dir).iter().any(|it| origin(it, &path) == Some(Origin::Own));
+    origin(dir, &path).map(|it| if it == Origin::Own || is_shared() { Origin::Own } else { it })
+}
+
+/// Whether a save that nobody has asked for may write the store's RDB file.
+pub(super) fn is_replaceable(config: &Config) -> bool {
+    config.store.engine != EngineKind::Rocksdb
+        || origin_of_file(config).is_none_or(|it| matches!(it, Origin::Own | Origin::Touched))
 }
 
 /// Whether a file, or a file in a directory, has any bytes. One that cannot be read counts.
@@ -103,7 +109,9 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
             dir.display()
         ));
     }
-    let file = directives.rdb_file.as_ref().filter(|_| is_new || unfinished.is_some());
+    // A store that joins gets its data from the cluster. The file may be that of the store which it replaces.
+    let is_loading = (is_new && config.cluster.join.is_empty()) || unfinished.is_some();
+    let file = directives.rdb_file.as_ref().filter(|_| is_loading);
     let file = match file.map(|path| (path, fingerprint(path))) {
         Some((path, Ok(fingerprint))) => Some((path.clone(), fingerprint)),
         Some((path, Err(error))) if error.kind() != io::ErrorKind::NotFound => {
@@ -118,34 +126,45 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
         ));
     }
     let is_alone = config.members().len() == 1 && config.cluster.join.is_empty();
-    let known = dir.join(KNOWN_FILES);
-    let is_foreign =
-        |path: &&PathBuf| file.is_none() && fingerprint(path).is_ok_and(|it| !is_known(dir, &it));
-    let warning = directives.rdb_file.iter().find(is_foreign).map(|path| {
-        format!(
-            "{} is not a file that this store has loaded or written. Only a new store loads it, and SAVE would replace it. \
-             To start from it, move {} away. Otherwise move the file away; `flaredb import` can add its keys",
+    let skipped = directives.rdb_file.as_ref().filter(|_| file.is_none());
+    let (mut warning, mut notice) = (None, None);
+    if let Some((path, found)) = skipped.and_then(|path| Some((path, origin_of_file(config)?))) {
+        let what = match found {
+            Origin::Own => "is not loaded, because this store has its own data",
+            Origin::PutBack | Origin::Touched => {
+                "has been put back or touched, but only a new store loads it"
+            }
+            Origin::Foreign => {
+                "is not a file that this store has loaded or written, and only a new store loads it"
+            }
+        };
+        let text = format!(
+            "{0} {what}. To start from it, run `mv {1} {1}.old`. Otherwise move the file away; `flaredb import` can add its keys",
             path.display(),
             dir.display()
-        )
-    });
-    // Stores without `dir` may share the file, and a store of a cluster must come back by itself.
-    if let Some(why) = warning.as_ref().filter(|_| is_derived && is_alone) {
-        return Err(why.clone());
+        );
+        match found {
+            Origin::Own => notice = Some(text),
+            _ if is_alone => return Err(text),
+            // A store of a cluster must come back by itself.
+            _ => {
+                warning = Some(format!(
+                    "{} is not this store's own file, so it is neither loaded nor replaced by the rules of `save`: move it away; `flaredb import` can add its keys",
+                    path.display()
+                ));
+            }
+        }
     }
     let is_beside = is_new && is_alone && marker.is_some() && directives.rdb_file.is_some();
     let others = if is_beside { neighbors(dir) } else { Vec::new() };
-    // A directory that the user has renamed, in order to restore a file, has another kind of name.
-    let may_be_newer = |other: &&PathBuf| {
-        let port = other
-            .file_name()
-            .and_then(|it| it.to_str()?.trim_start_matches("flaredb-").strip_prefix("data"));
-        port.is_some_and(|it| it.trim_start_matches('-').bytes().all(|it| it.is_ascii_digit()))
-            && file.as_ref().is_some_and(|it| is_known(other, &it.1))
+    let is_predecessor = |other: &&PathBuf| {
+        let has_file =
+            file.as_ref().is_some_and(|it| origin(other, &it.0) != Some(Origin::Foreign));
+        is_for_default_file(other) && (has_file || (is_for_default_file(dir) && !is_running(other)))
     };
-    if let Some(other) = others.iter().find(may_be_newer) {
+    if let Some(other) = others.iter().find(is_predecessor) {
         return Err(format!(
-            "the store in {} has loaded or written this RDB file, and may hold newer data: rename it to {} to keep its data, or give this one its own --dir",
+            "{} holds the store of a start with another port or `dir`, and this one would lack its data: rename it to {} to keep that, or give this one its own --dir",
             other.display(),
             dir.display()
         ));
@@ -153,26 +172,12 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     let warning = warning.or(others.first().map(|other| {
         format!("{} is a new store: it lacks the data in {}", dir.display(), other.display())
     }));
-    let skipped = directives.rdb_file.as_ref().filter(|it| file.is_none() && it.exists());
-    let notice = skipped.filter(|_| warning.is_none()).map(|path| {
-        format!(
-            "{} is not loaded, because this store has its own data. To start from the file, move {} away; `flaredb import` can add its keys",
-            path.display(),
-            dir.display()
-        )
-    });
-    // A known file that is newer than the list has been put back.
-    let modified = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
-    let (warning, notice) = match skipped.is_some_and(|it| modified(it) > modified(&known)) {
-        true => (warning.or(notice), None),
-        false => (warning, notice),
-    };
     match file {
         Some((path, _)) if !is_alone => Err(format!(
             "only a lone store loads {} by itself: move it away, start the cluster, and run `flaredb import` on it",
             path.display()
         )),
-        file => Ok(FirstLoad { file, marker, known, warning, notice }),
+        file => Ok(FirstLoad { file, marker, data_dir: dir.clone(), warning, notice }),
     }
 }
 
@@ -197,9 +202,10 @@ impl FirstLoad {
     /// Removes the marker.
     pub(super) fn finish(&self) -> Result<(), String> {
         let Some(marker) = self.marker.as_ref().filter(|it| it.exists()) else { return Ok(()) };
-        if let Some((_, fingerprint)) = &self.file {
-            let written = write_list(&self.known, fingerprint);
-            written.map_err(|error| format!("cannot write {}: {error}", self.known.display()))?;
+        if let Some((path, _)) = &self.file {
+            let written = note_file(&self.data_dir, path);
+            written
+                .map_err(|error| format!("cannot write in {}: {error}", self.data_dir.display()))?;
         }
         let removed = std::fs::remove_file(marker).and_then(|()| sync_directory_of(marker));
         removed.map_err(|error| format!("cannot remove {}: {error}", marker.display()))

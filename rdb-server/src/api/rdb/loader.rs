@@ -12,6 +12,7 @@ use crate::store::StoreCore;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
+use rdb_proto::Shifted;
 use rdb_proto::collections::LoadRequest;
 use rdb_proto::raft::ChangeLibraries;
 use rdb_redis::dump::{Contents, FileReader, Item};
@@ -89,7 +90,7 @@ fn read(
         };
         if let Some(other) = numbers.insert(namespace, database).filter(|it| *it != database) {
             return Err(io::Error::other(format!(
-                "databases {other} and {database} would share namespace {namespace}: change --resp-db"
+                "databases {other} and {database} would share namespace {namespace}: change --resp-db, and remove the data directory"
             )));
         }
         let (namespace, expires_at_ms) =
@@ -151,7 +152,12 @@ impl Loader {
     }
 
     /// Holds back the clients, and starts the steps that the configuration asks for.
-    pub(in crate::api) fn start(self, core: &StoreCore, directives: Arc<DirectiveService>) {
+    pub(in crate::api) fn start(
+        self,
+        core: &StoreCore,
+        directives: Arc<DirectiveService>,
+        saver: Arc<super::Saver>,
+    ) {
         let config = self.handles.config.load_full();
         if config.resp.directives.rdb_file.is_none() {
             return;
@@ -161,12 +167,16 @@ impl Loader {
             startup.require(Step::Load);
         }
         startup.require(Step::Settings);
-        let fatal = core.fatal_sender();
+        let (fatal, loads_file) =
+            (core.fatal_sender(), load.as_ref().is_ok_and(|it| it.file.is_some()));
         core.tasks().spawn(async move {
             let loaded = async { self.load(&config, load?).await };
             if let Err(why) = loaded.await {
                 fatal.send_replace(Some(why.into()));
                 return;
+            }
+            if loads_file {
+                saver.note_loaded();
             }
             self.handles.access.startup().finish(Step::Load);
             directives.follow().await;
@@ -184,7 +194,7 @@ impl Loader {
             )
         })?;
         load.finish()?;
-        tracing::info!(file = %path.display(), keys, "loaded the RDB file; it stays as it is until a SAVE or BGSAVE");
+        tracing::info!(file = %path.display(), keys, "loaded the RDB file; it stays as it is until the next save");
         Ok(())
     }
 
@@ -207,6 +217,7 @@ impl Loader {
                 sender.blocking_send(part).map_err(io::Error::other)
             })
         });
+        let lead = self.handles.router.clock_lead();
         let writing = async move {
             let (mut in_flight, mut bytes, mut keys) = (FuturesUnordered::new(), 0, 0);
             let (mut namespaces, mut is_open) = (BTreeSet::from_iter(present.into_values()), true);
@@ -218,7 +229,7 @@ impl Loader {
                         Some((request, size, has_more)) => {
                             (bytes, keys) = (bytes + size, keys + u64::from(!has_more));
                             namespaces.insert(request.namespace.clone());
-                            in_flight.push(self.write(request).map_ok(move |()| size));
+                            in_flight.push(self.write(request.shifted(lead)).map_ok(move |()| size));
                             // The parts of one key are written in order.
                             while has_more && let Some(written) = in_flight.next().await {
                                 bytes -= written?;

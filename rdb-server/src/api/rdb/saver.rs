@@ -6,11 +6,13 @@
 //! - The store's file is replaced only by a complete one that is on disk.
 //! - One file is written at a time.
 
+mod automatic;
+
 use super::super::backup::{BackupService, NamedPage};
 use super::super::gate::Gate;
 use super::super::handles::Handles;
 use super::encoder::{Disk, Encoder};
-use super::first_load::note_files;
+use super::known_files::{note_candidates, note_file};
 use super::{directory_of, sync_directory_of};
 use crate::api::kv::KeyService;
 use crate::config::EngineKind;
@@ -42,6 +44,7 @@ type Pages = BoxStream<'static, Result<NamedPage, Error>>;
 
 pub(in crate::api) struct Saver {
     gate: Arc<Gate>,
+    access: Arc<super::super::access::Access>,
     backup: Arc<BackupService>,
     keys: Arc<KeyService>,
     namespaces: Namespaces,
@@ -49,6 +52,9 @@ pub(in crate::api) struct Saver {
     /// Held while a file is written.
     turn: tokio::sync::Mutex<()>,
     saves: Mutex<Saves>,
+    saved: Mutex<automatic::Saved>,
+    /// Set while a file is expected.
+    sent: Mutex<Option<automatic::Sent>>,
 }
 
 fn failure(error: io::Error) -> Error {
@@ -83,11 +89,14 @@ impl Saver {
         let now = handles.router.unix_ms() / 1000;
         Arc::new(Saver {
             gate: gate.clone(),
+            access: handles.access.clone(),
             backup: backup.clone(),
             keys: keys.clone(),
             namespaces: handles.namespaces.clone(),
             router: handles.router.clone(),
             turn: Default::default(),
+            saved: Mutex::default(),
+            sent: Mutex::new(Some(automatic::Sent::default())),
             saves: Mutex::new(Saves {
                 last_at: written.unwrap_or(now).min(now),
                 ..Saves::default()
@@ -171,7 +180,9 @@ impl Saver {
     ) -> Result<(), Error> {
         let libraries = self.libraries(databases).await;
         let mut encoder = Encoder::new(self.disk(), out.try_clone().map_err(failure)?, &libraries);
+        let to_wall_time = self.router.clock_lead().back();
         while let Some((name, page)) = pages.next().await.transpose()? {
+            let page = rdb_proto::Shifted::shifted(page, to_wall_time);
             let number = databases.iter().find(|it| *it.1 == name).map(|it| *it.0);
             let number =
                 number.ok_or_else(|| refused(format!("namespace {name} is not a database")))?;
@@ -186,7 +197,7 @@ impl Saver {
         context: &RequestContext,
         databases: Databases,
         only_functions: bool,
-    ) -> Result<File, Error> {
+    ) -> Result<Arc<File>, Error> {
         let first = databases.values().next().cloned().unwrap_or_default();
         self.gate.admit(context, &Operation::BackUpNamespace.on(&first))?;
         let databases = self.existing(databases).await?;
@@ -199,7 +210,12 @@ impl Saver {
             let (_turn, disk) = (self.turn.lock().await, self.disk());
             let file = on_disk(move || tempfile::tempfile_in(&disk.directory)).await?;
             let pages = self.open(if only_functions { &NO_DATABASES } else { &databases }).await?;
-            self.write(&file, &databases, pages).await.map(|()| file)
+            self.write(&file, &databases, pages).await?;
+            if only_functions {
+                Ok(Arc::new(file))
+            } else {
+                self.expect_download(Arc::new(file)).await
+            }
         };
         self.gate
             .run(context, Operation::BackUpNamespace.on(&first).detail(detail), work)
@@ -214,34 +230,52 @@ impl Saver {
         databases: Databases,
         how: Save,
     ) -> Result<bool, Error> {
-        let work = async |_| {
-            // Like a backup, it must not read a store that is still loading.
-            self.gate.admit(context, &Operation::BackUpNamespace.on(""))?;
-            {
-                let mut saves = self.saves.lock();
-                if saves.running_since.is_some() {
-                    saves.is_scheduled |= how == Save::Scheduled;
-                    let is_scheduled = (how == Save::Scheduled).then_some(false);
-                    return is_scheduled
-                        .ok_or_else(|| refused("Background save already in progress".to_owned()));
-                }
-                saves.running_since = Some(Instant::now());
-            }
-            let (sender, mut outcomes) = tokio::sync::mpsc::channel(2);
-            tasks::spawn(self.clone().run_saves(databases, sender));
-            let mut next = async || {
-                outcomes
-                    .recv()
-                    .await
-                    .unwrap_or_else(|| Err(refused("the store is stopping".to_owned())))
-            };
-            next().await?;
-            if how == Save::Now {
-                next().await?;
-            }
-            Ok(true)
+        let work = async |_| match how {
+            Save::BeforeExit => self.save_before_exit().await.map(|()| true),
+            _ => self.start_save(context, databases, how).await,
         };
         self.gate.run(context, Operation::SaveFile, work).await.map_err(|it| it.error)
+    }
+
+    async fn start_save(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        databases: Databases,
+        how: Save,
+    ) -> Result<bool, Error> {
+        // Like a backup, it must not read a store that is still loading.
+        self.gate.admit(context, &Operation::BackUpNamespace.on(""))?;
+        if self.is_loading() {
+            return Err(refused("the store is still loading its RDB file".to_owned()));
+        }
+        {
+            let mut saves = self.saves.lock();
+            if saves.running_since.is_some() {
+                saves.is_scheduled |= how == Save::Scheduled;
+                let is_scheduled = (how == Save::Scheduled).then_some(false);
+                return is_scheduled
+                    .ok_or_else(|| refused("Background save already in progress".to_owned()));
+            }
+            saves.running_since = Some(Instant::now());
+        }
+        let (sender, mut outcomes) = tokio::sync::mpsc::channel(2);
+        tasks::spawn(self.clone().run_saves(databases, sender));
+        let mut next = async || {
+            outcomes
+                .recv()
+                .await
+                .unwrap_or_else(|| Err(refused("the store is stopping".to_owned())))
+        };
+        next().await?;
+        if how == Save::Now {
+            next().await?;
+        }
+        Ok(true)
+    }
+
+    /// The store's own calls pass the gate during a load.
+    fn is_loading(&self) -> bool {
+        self.access.startup().awaits(crate::startup::Step::Load)
     }
 
     /// Saves, and again while that has been scheduled. It reports when the first save has started, and how it has ended.
@@ -252,7 +286,11 @@ impl Saver {
     ) {
         let mut is_scheduled = true;
         while is_scheduled {
+            let writes = self.writes();
             let result = self.replace_file(databases.clone(), || _ = report.try_send(Ok(()))).await;
+            if result.is_ok() {
+                self.note_saved(writes);
+            }
             // A job waits until LASTSAVE changes, and that counts seconds.
             if result.is_ok() && self.router.unix_ms() / 1000 == self.saves().last_at {
                 sleep(Duration::from_millis(1001 - self.router.unix_ms() % 1000)).await;
@@ -301,13 +339,15 @@ impl Saver {
         let finish = move || {
             let renamed = is_complete.then(|| {
                 file.sync_all()?;
-                if config.store.engine == EngineKind::Rocksdb {
-                    note_files(&config.store.data_dir, [&path, partial.as_ref()])?;
-                }
-                std::fs::rename(&partial, &path)
+                let data_dir =
+                    (config.store.engine == EngineKind::Rocksdb).then_some(&config.store.data_dir);
+                data_dir.map_or(Ok(()), |it| note_candidates(it, [&path, partial.as_ref()]))?;
+                std::fs::rename(&partial, &path)?;
+                sync_directory_of(&path)?;
+                data_dir.map_or(Ok(()), |it| note_file(it, &path))
             });
             let _ = std::fs::remove_file(&partial); // it is gone unless the save has failed
-            renamed.map_or(Ok(()), |it| it.and_then(|()| sync_directory_of(&path)))
+            renamed.unwrap_or(Ok(()))
         };
         written.and(on_disk(finish).await)
     }

@@ -94,7 +94,7 @@ impl Administration for RedisStore {
         context: &'a RequestContext,
         databases: BTreeMap<u32, String>,
         only_functions: bool,
-    ) -> Pending<'a, File> {
+    ) -> Pending<'a, std::sync::Arc<File>> {
         Box::pin(self.saver.dump(context, databases, only_functions))
     }
 
@@ -107,7 +107,15 @@ impl Administration for RedisStore {
         Box::pin(self.saver.save(context, databases, how))
     }
 
+    fn save_rules(&self) -> rdb_redis_server::directives::SaveRules {
+        self.config.load().resp.directives.save.clone()
+    }
+
     fn saves(&self) -> Saves {
-        Saves { is_loading: self.access.startup().awaits(Step::Load), ..self.saver.saves() }
+        Saves {
+            is_loading: self.access.startup().awaits(Step::Load),
+            unsaved: self.saver.unsaved(),
+            ..self.saver.saves()
+        }
     }
 }

@@ -117,7 +117,7 @@ impl RestoreStep<'_> {
     /// Returns how many strings and collections have expired. Only the strings are skipped here: a collection spans
     /// several steps, so the region decides about it by its own time.
     async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
-        let now_ms = self.service.router.unix_ms();
+        let now_ms = self.service.router.cluster_ms();
         let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
         let is_row = |record: &backup::Record| record.stored_kind() == Kind::Row as u32;
         let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;

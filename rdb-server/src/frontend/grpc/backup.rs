@@ -11,7 +11,8 @@ type CreateStream = ReplyStream<backup::Block>;
 
     async fn create(services: &Services, request: Request<backup::CreateRequest>) -> Reply<ReplyStream<backup::Block>> {
         let (context, request) = accept(request);
-        reply_stream(services.api().backup.create_backup(&context, &request).await)
+        let blocks = services.api().backup.create_backup(&context, &request).await?;
+        reply_stream(Ok(services.api().pages_in_wall_time(blocks)))
     }
 
     async fn confirm(

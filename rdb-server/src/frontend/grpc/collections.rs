@@ -15,16 +15,19 @@ type ExportStream = ReplyStream<ExportResponse>;
 
     async fn read(services: &Services, request: Request<ReadRequest>) -> Reply<ReadResponse> {
         let (context, request) = accept(request);
-        reply(services.api().keys.read_collection(&context, request).await)
+        let api = services.api();
+        reply(api.in_wall_time(api.keys.read_collection(&context, request).await))
     }
 
     async fn export(services: &Services, request: Request<ExportRequest>) -> Reply<ReplyStream<ExportResponse>> {
         let (context, request) = accept(request);
-        reply_stream(services.api().keys.export(&context, request).await)
+        let pages = services.api().keys.export(&context, request).await?;
+        reply_stream(Ok(services.api().pages_in_wall_time(pages)))
     }
 
     async fn load(services: &Services, request: Request<LoadRequest>) -> Reply<LoadResponse> {
         let (context, request) = accept(request);
+        let request = services.api().in_cluster_time(request);
         reply(services.api().loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
     }
 });

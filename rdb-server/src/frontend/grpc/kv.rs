@@ -20,7 +20,8 @@ type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
 
     async fn get(services: &Services, request: Request<kv::GetRequest>) -> Reply<kv::GetResponse> {
         let (context, request) = accept(request);
-        reply(services.api().keys.get(&context, request).await)
+        let api = services.api();
+        reply(api.in_wall_time(api.keys.get(&context, request).await))
     }
 
     async fn put(services: &Services, request: Request<kv::PutRequest>) -> Reply<kv::PutResponse> {
@@ -43,19 +44,22 @@ type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
 
     async fn txn(services: &Services, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
         let (context, request) = accept(request);
-        reply(services.api().keys.txn(&context, request).await)
+        let api = services.api();
+        reply(api.in_wall_time(api.keys.txn(&context, api.in_cluster_time(request)).await))
     }
 
     async fn scan(services: &Services, request: Request<kv::ScanRequest>) -> Reply<ReplyStream<kv::ScanResponse>> {
         let is_single = request.metadata().contains_key(SINGLE_SNAPSHOT_HEADER);
         let page_timeout = is_single.then_some(SINGLE_SNAPSHOT_PAGE_TIMEOUT);
         let (context, request) = accept(request);
-        reply_stream(services.api().keys.scan(&context, request, page_timeout).await)
+        let pages = services.api().keys.scan(&context, request, page_timeout).await?;
+        reply_stream(Ok(services.api().pages_in_wall_time(pages)))
     }
 
     async fn watch(services: &Services, request: Request<kv::WatchRequest>) -> Reply<ReplyStream<kv::WatchResponse>> {
         let (context, request) = accept(request);
-        reply_stream(services.api().keys.watch(&context, request).await)
+        let changes = services.api().keys.watch(&context, request).await?;
+        reply_stream(Ok(services.api().stream_in_wall_time(changes)))
     }
 
     async fn batch(
@@ -65,7 +69,8 @@ type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
         let (context, requests) = accept(request);
         let limit = services.max_request_bytes;
         let requests = requests.map_err(move |status| end_of_batch(status, limit));
-        reply(services.api().keys.clone().batch(context, requests))
+        let responses = services.api().keys.clone().batch(context, requests)?;
+        reply(Ok(services.api().stream_in_wall_time(responses)))
     }
 });
 

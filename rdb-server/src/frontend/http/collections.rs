@@ -44,7 +44,7 @@ pub(super) async fn read(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let (context, message) = parse(&mut call).map_err(|error| Problem::of(&error))?;
-    let mut page = api.keys.read_collection(&context, message).await?;
+    let mut page = api.in_wall_time(api.keys.read_collection(&context, message).await?);
     if !page.found {
         return Err(Problem::no_key(&call.namespace));
     }

@@ -62,9 +62,11 @@ pub(super) async fn list(
         // One extra row shows whether there are more.
         limit: u32::try_from(limit.saturating_add(1)).unwrap_or(u32::MAX),
     };
-    let (mut rows, missing) = api.conflicts.list_conflicts(&call.context(), &message).await?;
-    let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    let missing = format!("[{}]", missing.join(","));
+    let (rows, omitted) = api.conflicts.list_conflicts(&call.context(), &message).await?;
+    let mut rows = api.pages_in_wall_time(rows);
+    let missing: Vec<String> = omitted.stores.iter().map(ToString::to_string).collect();
+    let missing =
+        format!("\"missing_stores\":[{}],\"dropped\":\"{}\"", missing.join(","), omitted.dropped);
     // Until the response starts, an error can still set the status code.
     let first = rows.next().await.transpose()?;
     let rows = futures::stream::iter(first.map(Ok)).chain(rows);
@@ -90,7 +92,7 @@ pub(super) async fn list(
             Some(Ok((chunk, has_more))) => Some((Ok(chunk), Some((chunks, has_more, missing)))),
             Some(Err(error)) => Some((Err(error), None)),
             None => {
-                let end = format!("\n],\"more\":{has_more},\"missing_stores\":{missing}}}\n");
+                let end = format!("\n],\"more\":{has_more},{missing}}}\n");
                 Some((Ok(Bytes::from(end)), None))
             }
         }
@@ -170,6 +172,7 @@ pub(super) async fn dismiss(
         namespace: call.namespace.clone(),
         id: dismiss.id,
         all: dismiss.all,
+        dropped: dismiss.dropped,
         prefix,
     };
     let (dismissed, _) = api.conflicts.dismiss_conflicts(&call.context(), &message, None).await?;

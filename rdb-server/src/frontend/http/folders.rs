@@ -52,7 +52,7 @@ pub(super) async fn list(
     let consistency = call.query.peek("consistency").unwrap_or("default".into());
     let message = parse(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
-    let page = api.keys.list_folder(&context, message.clone()).await?;
+    let page = api.in_wall_time(api.keys.list_folder(&context, message.clone()).await?);
     let listing = FolderListing {
         folders: page.folders.iter().map(|prefix| Folder::of(prefix)).collect(),
         entries: page.entries.iter().map(|entry| Entry::of(entry, true)).collect(),

@@ -115,7 +115,11 @@ pub(super) async fn get(
     let mut parse = || -> Result<_, Error> {
         let consistency = call.query.consistency()?;
         call.query.reject_unknown()?;
-        Ok((consistency, call.session_context()?, call.preconditions(false)?))
+        Ok((
+            consistency,
+            call.session_context()?,
+            call.preconditions(false)?.shifted(api.clock_lead()),
+        ))
     };
     let (consistency, context, mut preconditions) = parse().map_err(|error| Problem::of(&error))?;
     let message = kv::GetRequest {
@@ -123,7 +127,7 @@ pub(super) async fn get(
         key: call.key.clone(),
         read: Some(kv::ReadOptions { consistency, ..Default::default() }),
     };
-    let found = api.keys.get(&context, message).await?;
+    let found = api.in_wall_time(api.keys.get(&context, message).await?);
     let receipt = receipt_of(found.receipt, context.session(), true);
     let mut headers = receipt_headers(&receipt);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -282,7 +286,8 @@ impl Write {
     fn of(api: &Api, request: Request, has_value: bool) -> Result<Write, Problem> {
         let parse = || -> Result<Write, Error> {
             let mut call = HttpRequest::of(api, request)?;
-            let (preconditions, request_id) = (call.preconditions(true)?, call.request_id()?);
+            let preconditions = call.preconditions(true)?.shifted(api.clock_lead());
+            let request_id = call.request_id()?;
             if !request_id.is_empty() {
                 preconditions.check_repeatable()?;
             }

@@ -73,6 +73,17 @@ impl Preconditions {
         Ok(Preconditions { if_match, if_none_match, unmodified_since, modified_since })
     }
 
+    /// Converts the dates to cluster time, which versions use.
+    pub(super) fn shifted(self, lead: rdb_types::Shift) -> Preconditions {
+        let shift = |date: SystemTime| {
+            let ms = date.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+            UNIX_EPOCH + Duration::from_millis(lead.unsigned(ms))
+        };
+        let (unmodified_since, modified_since) =
+            (self.unmodified_since.map(shift), self.modified_since.map(shift));
+        Preconditions { unmodified_since, modified_since, ..self }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         *self == Preconditions::default()
     }

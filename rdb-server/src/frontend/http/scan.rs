@@ -177,8 +177,8 @@ pub(super) async fn list(
     let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
     let request_token = context.session().clone();
-    let mut pages =
-        api.keys.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?.fuse().boxed();
+    let pages = api.keys.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
+    let mut pages = api.pages_in_wall_time(pages).fuse().boxed();
     // Until the response starts, an error can still set the status code. A scan of slots begins with an empty page for each shard.
     let (mut first, mut regions) = (Vec::new(), BTreeSet::new());
     while let Some(page) = pages.next().await.transpose()? {

@@ -68,7 +68,7 @@ pub(super) async fn page(
         with_sizes: true,
         ..Default::default()
     };
-    let page = api.keys.list_folder(&call.context(), request).await?;
+    let page = api.in_wall_time(api.keys.list_folder(&call.context(), request).await?);
     let is_costly = search.glob.is_costly(page.entries.iter().map(|it| it.key.len()).sum());
     let mut found = in_place(is_costly, || {
         Vec::from_iter(page.entries.iter().zip(&page.sizes).filter(|(it, _)| search.matches(it)))

@@ -55,7 +55,8 @@ pub(super) async fn stream(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let (message, timeout) = parse(&mut call).map_err(|error| Problem::of(&error))?;
-    let mut changes = api.keys.watch(&call.stream_context(), message).await?;
+    let changes = api.keys.watch(&call.stream_context(), message).await?;
+    let mut changes = api.stream_in_wall_time(changes);
     if let Some(timeout) = timeout {
         // The first message is always sent, so that the client has a position.
         let first = futures::stream::iter(changes.next().await);

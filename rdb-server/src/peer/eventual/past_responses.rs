@@ -29,6 +29,7 @@ pub(crate) struct PastResponses {
     /// See `EventualState::unanswered_through_ms`.
     unanswered_through_ms: u64,
     quorum: Arc<QuorumWatch>,
+    clock_lead: rdb_types::Shift,
 }
 
 impl Eventual {
@@ -50,7 +51,12 @@ impl Eventual {
         };
         let core = &self.0.core;
         let ids = load_ids(self.0.region, core.engine.as_ref())?;
-        let known = ids.look_up(core.engine.as_ref(), &FreshIds::default(), write, u64::MAX)?;
+        let known = ids.look_up(
+            core.engine.as_ref(),
+            &FreshIds::default(),
+            write,
+            (u64::MAX, core.clock.lead()),
+        )?;
         let applied = match known {
             Ok(Known::AlreadyApplied(applied)) => applied,
             Err(error) if is_in_doubt(&error) => return Err(error),
@@ -84,6 +90,7 @@ impl Eventual {
             log_ids,
             unanswered_through_ms: self.0.state(namespace).unanswered_through_ms,
             quorum: self.0.core.quorum.clone(),
+            clock_lead: self.0.core.clock.lead(),
             engine,
         }))
     }
@@ -116,7 +123,12 @@ impl PastResponses {
                 id: &id,
                 now: Timestamp::ZERO,
             };
-            ids.look_up(self.engine.as_ref(), &FreshIds::default(), write, u64::MAX)
+            ids.look_up(
+                self.engine.as_ref(),
+                &FreshIds::default(),
+                write,
+                (u64::MAX, self.clock_lead),
+            )
         };
         let outcome = match look_up(&self.ids, layout::with_top_bit(self.region))? {
             Ok(Known::AlreadyApplied(applied)) => write_result::Outcome::Applied(applied),
@@ -125,7 +137,7 @@ impl PastResponses {
             }
             // An id that is too old for this table is checked against the Raft log's table.
             Ok(Known::New) | Err(_) => {
-                let made_ms = id.made_at_ms();
+                let made_ms = id.cluster_ms(self.clock_lead);
                 let unknown_through_ms =
                     self.unanswered_through_ms.max(self.ids.evicted_through_ms);
                 if made_ms.is_none_or(|made_ms| made_ms > unknown_through_ms)

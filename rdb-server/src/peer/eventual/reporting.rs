@@ -13,7 +13,7 @@ impl Eventual {
     /// This replica's status report for each eventual namespace.
     pub fn reports(&self) -> Vec<raft::NamespaceReport> {
         let now = Instant::now();
-        let now_ms = self.0.core.clock.corrected_ms();
+        let now_ms = self.0.core.clock.cluster_ms();
         let held = self.held();
         self.0
             .served()

@@ -359,7 +359,7 @@ async fn do_batch(
         *batches += 1;
         true
     });
-    let now_ms = shared.core.clock.corrected_ms();
+    let now_ms = shared.core.clock.cluster_ms();
     for (namespace, timestamps) in converged {
         let ages = timestamps.iter().map(|timestamp| now_ms.saturating_sub(timestamp.unix_ms()));
         let after: Vec<Duration> = ages.map(Duration::from_millis).collect();

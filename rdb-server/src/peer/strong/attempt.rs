@@ -100,6 +100,7 @@ impl StrongCore {
             timestamp: timestamp.0,
             request_id_retention_ms: self.settings.request_id_retention.as_millis() as u64,
             ops,
+            clock_lead_ms: self.clock.lead().0,
         };
         Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
     }

@@ -199,7 +199,7 @@ impl Affinities {
     /// Any write from before the start may have been sent to any replica. The store's own replica has it, unless the
     /// stored bound covers it.
     pub(in crate::router) fn load(context: &PeerContext) -> Affinities {
-        let started_ms = context.clock.unix_ms();
+        let started_ms = context.clock.lead().unsigned(context.clock.unix_ms());
         let (mut initial, mut by_namespace) = (State::new(context.me, started_ms), BTreeMap::new());
         let (prefix, mut first_id_ms) = (store_keys::row(BOUND_ROW), 0);
         for row in context.engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {

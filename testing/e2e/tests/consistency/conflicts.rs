@@ -380,3 +380,54 @@ async fn dismissed_conflicts_leave_every_log_and_change_no_key() {
     );
     assert!(listed_keys(&cluster).await.is_empty());
 }
+
+/// Writes this many keys on both sides of a partition, and heals it.
+async fn write_conflicts(cluster: &Cluster, count: usize, value: &str) {
+    let carts = carts(cluster).await;
+    cluster.mesh().isolate(2);
+    for key in (0..count).map(|it| it.to_string()) {
+        for (store, side) in [(2, "a"), (0, "b")] {
+            carts[store].put(&key, &format!("{side}{value}")).await.unwrap();
+        }
+    }
+    cluster.mesh().heal();
+    eventually(5 * CONVERGED, "the values have been exchanged", async || {
+        let replicas = replication(cluster, 0).await?.replicas;
+        ensure(
+            replicas.iter().all(|it| it.reachable && it.vector == replicas[0].vector),
+            "they differ",
+        )
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_losers_are_kept_by_default() {
+    let cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
+    write_conflicts(&cluster, 70, &"x".repeat((1 << 20) - 1)).await;
+    assert_eq!(conflicts(&cluster, 1).await.unwrap().0.len(), 70);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_conflicts_are_reported_until_they_are_acknowledged() {
+    let mut cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
+    cluster.cli_says(0, &["ns", "update", "cart", "--conflict-log", "35KB"], "cart").await;
+    let (list, value) = (["conflicts", "cart"], "x".repeat(10_000));
+    write_conflicts(&cluster, 10, &value).await;
+    assert_eq!(conflicts(&cluster, 1).await.unwrap().0.len(), 3);
+    cluster.cli_says(0, &["conflicts", "cart", "dismiss", "--all"], "3").await;
+    cluster.kill_all(&[0, 1, 2]);
+    cluster.restart_all(&[0, 1, 2]).await;
+    cluster.cli_says(1, &list, "no space for 7 more").await;
+    cluster.cli_says(1, &["status"], "7 more were evicted").await;
+    let listed = http::get(cluster.http_addr(2), "/v1/namespaces/cart/conflicts").await.unwrap();
+    assert!(listed.body.contains(r#""dropped":"7""#), "{}", listed.body);
+
+    cluster.cli_says(0, &["conflicts", "cart", "dismiss", "--dropped"], "7").await;
+    for command in [&list[..], &["status"]] {
+        let text = cluster.cli_says(0, command, "").await;
+        assert!(!text.contains("more"), "{text}");
+    }
+    write_conflicts(&cluster, 5, &value).await;
+    cluster.cli_says(1, &list, "no space for 2 more").await;
+}

@@ -211,9 +211,7 @@ async fn a_user_without_select_follows_database_0_on_every_port() {
         1,
         &["--requirepass", "admin", "--acl-user", "app on >pw ~* +@read -@dangerous"],
     );
-    let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("store.toml"));
-    std::fs::write(&file, "").unwrap();
-    cluster.node_mut(0).set_flag("--config", file.to_str().unwrap());
+    let ports = resp::add_ports(&mut cluster);
     cluster.launch(0);
     cluster.wait_ready(0).await;
     flaredb(&cluster, "admin", "ns create shop");
@@ -221,8 +219,7 @@ async fn a_user_without_select_follows_database_0_on_every_port() {
         flaredb(&cluster, "admin", &format!("-n {namespace} put k in-{namespace}"));
     }
     for (reached, other) in [("default", "shop"), ("shop", "default"), ("default", "shop")] {
-        std::fs::write(&file, format!("[resp]\ndatabases = [\"0={reached}\"]\n")).unwrap();
-        flaredb(&cluster, "admin", "reload");
+        flaredb(&cluster, "admin", &format!("cluster databases 0={reached} --yes"));
         let steps = [("AUTH app pw", "+OK"), ("GET k", &*format!("\"in-{reached}"))];
         Resp::connect(ports[0].addr()).await.expect(&steps).await;
         let get = |namespace| flaredb(&cluster, "pw", &format!("--user app -n {namespace} get k"));

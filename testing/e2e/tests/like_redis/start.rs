@@ -30,7 +30,7 @@ async fn a_file_and_flags_start_a_store_that_keeps_its_data_and_its_settings() {
     neighbour.start("").await.expect(&steps).await;
     neighbour.kill().await;
     neighbour.port = super::Port::take().unwrap();
-    neighbour.refuses("", "may hold newer data").await;
+    neighbour.refuses("", "would lack its data").await;
     let steps = [
         ("GET k", "-NOAUTH"),
         ("AUTH a-\"b", "+OK"),
@@ -171,10 +171,6 @@ async fn a_new_store_loads_the_rdb_file_once_and_whole_even_if_it_is_killed_mean
     };
     store.start("--dir .").await;
     assert_eq!(warns(store.log()), Some(false), "{}", store.log());
-    store.kill().await;
-    std::fs::write(store.path("dump.rdb"), &file).unwrap();
-    store.start("--dir .").await;
-    assert_eq!(warns(store.log()), Some(true), "{}", store.log());
     store.kill().await;
     source.expect(&[("SET later 1", "+OK"), ("SAVE", "+OK")]).await;
     std::fs::copy(valkey.path("dump.rdb"), store.path("dump.rdb")).unwrap();

@@ -53,7 +53,10 @@ async fn categories_and_key_flags_are_those_of_valkey() {
         };
         let expected = names(&theirs.run(&command).await);
         let expected = expected.intersection(&all).filter(|it| !is_parent(it)).cloned();
-        assert_eq!(names(&ours.run(&command).await), expected.collect(), "{category}");
+        // Valkey has those only as a Sentinel.
+        let mut found = names(&ours.run(&command).await);
+        found.retain(|it| !it.starts_with("sentinel|"));
+        assert_eq!(found, expected.collect(), "{category}");
     }
     let mut compared = 0;
     // Valkey counts invalid operations of BITFIELD as writes.
@@ -183,8 +186,19 @@ async fn rules_hold_through_every_store_of_a_cluster_and_when_they_change() {
     }
     log_in(sentinels[0].addr(), "app pw")
         .await
-        .expect(&[("SENTINEL FAILOVER mymaster", "-NOPERM")])
+        .expect(&[("SENTINEL MASTERS", "["), ("SENTINEL FAILOVER mymaster", "-NOPERM")])
         .await;
+    for (rule, masters) in [("+ping", "-NOPERM"), ("+sentinel|masters", "[")] {
+        admin.expect(&[(&format!("ACL SETUSER probe on >pw {rule}"), "+OK")]).await;
+        let steps = [
+            ("PING", "+PONG"),
+            ("SENTINEL MASTERS", masters),
+            ("SENTINEL MYID", "-NOPERM"),
+            ("INFO", "-NOPERM"),
+            ("SUBSCRIBE +sdown", masters),
+        ];
+        log_in(sentinels[0].addr(), "probe pw").await.expect(&steps).await;
+    }
 
     apps[0].expect(&[("SUBSCRIBE news", "[")]).await;
     apps[1].expect(&[("MULTI", "+OK"), ("DEL app:n", "+QUEUED")]).await;

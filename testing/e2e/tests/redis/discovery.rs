@@ -302,3 +302,11 @@ async fn the_status_has_the_ports_and_the_name_that_each_store_announces() {
         assert_eq!((&*redis.sentinel_name, &redis.cluster), ("mymaster", &port.addr().to_string()));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_primary_of_an_eventual_database_0_is_replaced_if_it_can_open_no_connection() {
+    let stores = Stores::start(&["--namespace-mode", "default=eventual"]).await;
+    let old = stores.primary(&[0, 1, 2]).await;
+    stores.cluster.mesh().mute(old);
+    stores.primary(&others(old)).await;
+}

@@ -214,3 +214,20 @@ async fn an_isolated_store_hides_an_expired_collection_and_loads_once() {
     redis.cluster.mesh().heal();
     redis.converges("SMEMBERS loaded", r#"["b"]"#).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_increment_of_a_float_keeps_a_large_integer_in_both_modes() {
+    let redis = Redis::start(1, &[]).await;
+    redis.cluster.cli_says(0, &["ns", "update", "cart", "--atomics", "local"], "cart").await;
+    for database in ["0", "1"] {
+        let steps = [
+            ("SET k 9007199254740993", "+OK"),
+            ("INCRBYFLOAT k 0", r#""9007199254740993""#),
+            ("INCRBYFLOAT k 2", r#""9007199254740995""#),
+            ("GET k", r#""9007199254740995""#),
+            ("HINCRBYFLOAT h f 9007199254740993", r#""9007199254740993""#),
+            ("HGET h f", r#""9007199254740993""#),
+        ];
+        redis.select(0, database).await.expect(&steps).await;
+    }
+}

@@ -15,7 +15,7 @@ async fn events_reach_another_store_and_database_in_both_modes() {
     listener.expect(&[("PSUBSCRIBE __keyevent@*", "[")]).await;
     let setting = ("CONFIG GET notify*", r#"["notify-keyspace-events", "AnE"]"#);
     writer.expect(&[("CONFIG SET notify-keyspace-events EnA", "+OK"), setting]).await;
-    redis.connect(0).await.expect(&[("SET silent v", "+OK")]).await;
+    redis.cluster.client().put("unnumbered", "silent", "v", Default::default()).await.unwrap();
     for mode in [Mode::Eventual, Mode::Strong, Mode::Eventual] {
         switch(&redis.cluster.client(), "cart", mode).await.unwrap();
         redis.cluster.client().put("cart", "grpc", "v", Default::default()).await.unwrap();

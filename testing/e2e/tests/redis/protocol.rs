@@ -174,7 +174,8 @@ async fn a_key_is_gone_as_soon_as_its_time_has_passed() {
 async fn the_manual_lists_every_command() {
     let manual = concat!(
         include_str!("../../../../docs/reference/redis-commands.md"),
-        include_str!("../../../../docs/reference/redis-types.md")
+        include_str!("../../../../docs/reference/redis-types.md"),
+        include_str!("../../../../docs/reference/redis-differences.md")
     );
     let redis = Redis::start(1, &[]).await;
     let names = redis.connect(0).await.run("COMMAND LIST").await.to_uppercase();

@@ -49,9 +49,6 @@ async fn subscribers_follow_the_rules_of_their_protocol() {
             (&format!("PUBLISH a {}", "x".repeat(1025)), "-ERR message has 1025 bytes"),
             ("PUBLISH a 1", ":2"),
             ("SPUBLISH a 2", ":1"),
-            ("SELECT 5", "+OK"),
-            ("PUBLISH a elsewhere", ":0"),
-            ("SELECT 0", "+OK"),
         ])
         .await;
     subscriber.write(b"UNSUBSCRIBE\r\nRESET\r\nPING\r\n").await;
@@ -73,7 +70,7 @@ async fn subscribers_follow_the_rules_of_their_protocol() {
             ("SUBSCRIBE a", r#">["subscribe", "a", :1]"#),
             ("PING", "+PONG"),
             ("SET k v", "+OK"),
-            ("SELECT 1", "-ERR channels belong to a database"),
+            ("SELECT 1", "-ERR a subscribed connection keeps its database"),
             ("PUBLISH a own", ":1"),
         ])
         .await;
@@ -112,6 +109,9 @@ async fn messages_cross_stores_in_order_and_wait_for_their_commit() {
                     assert_eq!(subscriber.reply().await, message("c", at));
                 }
             }
+        }
+        for subscriber in &mut subscribers {
+            subscriber.expect(&[("UNSUBSCRIBE", r#"["unsubscribe""#)]).await;
         }
     }
 

@@ -136,3 +136,27 @@ async fn pipelined_scripts_share_commits_and_fail_separately() {
         assert_eq!(connection.reply().await, format!(":{}", count + 1));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loaded_script_outlasts_any_number_of_others_and_a_full_cache_refuses_more() {
+    let redis = Redis::start(1, &[]).await;
+    let mut client = redis.connect(0).await;
+    let digest = client.call(&["SCRIPT", "LOAD", "return redis.call('incr', 'to')"]).await;
+    let large = |number: usize| format!("return {number} --{}", "x".repeat(200_000));
+    for number in 0..100 {
+        assert_eq!(client.call(&["EVAL", &large(number), "0"]).await, format!(":{number}"));
+    }
+    let run = format!("EVALSHA {} 0", digest.trim_matches('"'));
+    let steps =
+        [("MULTI", "+OK"), ("DECR from", "+QUEUED"), (&run, "+QUEUED"), ("EXEC", "[:-1, :1]")];
+    client.expect(&steps).await;
+    let mut last = String::new();
+    for number in 0..100 {
+        last = client.call(&["SCRIPT", "LOAD", &large(number)]).await;
+    }
+    assert!(last.starts_with("-ERR the loaded scripts of this database take 16 MiB"), "{last}");
+    let neighbor = redis.select(0, "2").await.call(&["SCRIPT", "LOAD", &large(100)]).await;
+    assert!(neighbor.starts_with('"'), "{neighbor}");
+    client.expect(&[(&run, ":2"), ("EVAL return(1) 0", ":1"), ("SCRIPT FLUSH", "+OK")]).await;
+    assert!(client.call(&["SCRIPT", "LOAD", &large(99)]).await.starts_with('"'));
+}

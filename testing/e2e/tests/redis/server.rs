@@ -8,7 +8,7 @@ use rdb_testkit::wait::ensure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn numbered_databases_are_namespaces_and_flushall_empties_only_those() {
-    let mut redis = Redis::start(1, &[]).await;
+    let redis = Redis::start(1, &[]).await;
     let client = redis.cluster.client();
     client.put("unmapped", "k", "kept", PutOptions::default()).await.unwrap();
     let mut connection = redis.connect(0).await;
@@ -46,15 +46,13 @@ async fn numbered_databases_are_namespaces_and_flushall_empties_only_those() {
         ])
         .await;
 
-    // An upgraded cluster has this setting by default.
-    redis.cluster.nodes[0].set_flag("--numbered-databases", "false");
-    redis.cluster.stop(0).await;
-    redis.cluster.restart(0).await;
+    let redis = Redis::start(1, &["--numbered-databases", "false"]).await;
+    redis.cluster.client().put("db15", "k", "kept", PutOptions::default()).await.unwrap();
     redis
         .connect(0)
         .await
         .expect(&[
-            ("SELECT 15", "-ERR DB index is out of range: start the stores with --numbered-data"),
+            ("SELECT 15", "-ERR DB index is out of range: map it with `flaredb cluster databases`"),
             ("CONFIG GET databases", r#"["databases", "2"]"#),
             ("FLUSHALL", "+OK"),
             ("SELECT db15", "+OK"),

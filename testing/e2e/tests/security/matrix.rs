@@ -180,6 +180,7 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "1" }), WRITE_ALL),
         ("Functions/ListLibraries", message!(rdb_proto::collections::ListLibrariesRequest { namespace: "shop" }), READ_ALL),
         ("Migrations/ListDatabases", vec![], ANY_TOKEN),
+        ("Migrations/SetDatabases", vec![], ROOT),
         ("Migrations/RecordMigration", message!(migrations::RecordMigrationRequest { migration: migration(false) }), WRITE_ALL),
         ("Migrations/RecordMigration", message!(migrations::RecordMigrationRequest { migration: migration(true) }), READ_ALL),
         ("Scrub/Poll", message!(scrub::PollRequest { namespace: "gone" }), ADMIN),

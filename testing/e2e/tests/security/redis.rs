@@ -623,3 +623,40 @@ async fn a_flush_that_a_shutdown_interrupts_is_audited() {
     let flushes = secure.audit(0).into_iter().filter(|it| it["detail"] == "FLUSHDB");
     assert_eq!(Vec::from_iter(flushes.map(|it| it["result"].clone())), ["OUTCOME_UNKNOWN"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_and_notification_settings_cross_databases_only_within_the_grants() {
+    let mut secure = Secure::prepare(1, &[]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let log_in = async |secret: &str, database: u32| {
+        let mut connection = connect(&secure, ports[0].addr());
+        let steps = [format!("AUTH {secret}"), format!("SELECT {database}")];
+        connection.expect(&[(&steps[0], "+OK"), (&steps[1], "+OK")]).await;
+        connection
+    };
+    let secret = secure.token("tenant", "admin:db1").await;
+    let (mut tenant, mut its_subscriber) = (log_in(&secret, 1).await, log_in(&secret, 1).await);
+    let (mut root, mut roots_subscriber) =
+        (log_in(ROOT_TOKEN, 0).await, log_in(ROOT_TOKEN, 2).await);
+    for subscriber in [&mut its_subscriber, &mut roots_subscriber] {
+        subscriber.expect(&[("SUBSCRIBE c", "[")]).await;
+    }
+    roots_subscriber.expect(&[("SUBSCRIBE secret", "[")]).await;
+    root.expect(&[("PUBLISH c first", ":")]).await;
+    let steps = [
+        ("PUBSUB CHANNELS", r#"["c"]"#),
+        ("PUBLISH c own", ":1"),
+        ("CONFIG SET notify-keyspace-events Ex", "+OK"),
+    ];
+    tenant.expect(&steps).await;
+    root.expect(&[("PUBLISH c second", ":")]).await;
+    root.expect(&[("CONFIG GET notify-keyspace-events", r#"["notify-keyspace-events", ""]"#)])
+        .await;
+    assert!(its_subscriber.reply().await.contains("own"));
+    its_subscriber.expect(&[("PING", r#"["pong""#)]).await;
+    for text in ["first", "second"] {
+        assert!(roots_subscriber.reply().await.contains(text));
+    }
+}

@@ -89,6 +89,22 @@ async fn a_killed_store_reopens_with_its_slots_policies_and_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_adopts_the_databases_that_its_store_had_at_the_upgrade() {
+    let fixture = Fixture::unpack(NAME, SHORT_DOWNTIME);
+    for declared in ["bank", "pages"] {
+        let configure = |it: &mut rdb_server::config::Config| {
+            it.resp.addr = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
+            it.resp.databases.insert(0, declared.to_owned());
+        };
+        let store = fixture.start(&[1], configure).await.unwrap().remove(0);
+        eventually(TIMEOUT, "ready", async || ensure(store.ready(), NAME)).await;
+        let steps = [(&*format!("AUTH {PASSWORD}"), "+OK"), ("GET k1", r#""bank-1""#)];
+        Resp::connect(store.resp_addr().unwrap()).await.expect(&steps).await;
+        store.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn its_backup_of_format_4_and_its_archive_restore() {
     let fixture = Fixture::unpack(NAME, SHORT_DOWNTIME);
     let [backup, archive] = ["all.backup", "archive"].map(|it| fixture.dir.path().join(it));

@@ -124,7 +124,10 @@ impl World {
         } else if self.has(Journal) && self.has(Corruption) {
             self.damage_journal().await;
         } else if is_redundant && self.has(Clocks) && self.skewed.is_empty() {
-            self.start_with_wrong_clock().await?;
+            match self.options.seed % 3 {
+                0 => self.correct_all_clocks().await?,
+                _ => self.start_with_wrong_clock().await?,
+            }
         } else if is_timely && self.has(Copies) && self.options.seed.is_multiple_of(2) {
             self.start_from_disk_snapshot().await?;
         } else if is_timely && self.has(Grey) {

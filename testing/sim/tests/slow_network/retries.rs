@@ -199,7 +199,8 @@ async fn a_read_fails_instead_of_missing_a_write_of_a_replica_that_still_answers
 
     assert_eq!(cluster.try_version_at(sender).await.ok(), None);
     cluster.network.unclog();
-    sleep(Duration::from_secs(5)).await;
+    // The delayed messages are still in flight.
+    sleep(Duration::from_secs(65)).await;
     assert_eq!(cluster.version_at(sender).await, put.version);
 }
 

@@ -28,7 +28,7 @@ fn epoch_of(topology: &Topology) -> u64 {
 pub(super) fn info(topology: &Topology, layout: Option<&Layout>) -> String {
     let (state, ok) = if layout.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
     let (epoch, failed) = (epoch_of(topology), SLOTS - ok);
-    let (nodes, size) = layout.map_or((1, 1), |it| (it.lines().count(), it.with_slots().count()));
+    let (nodes, size) = layout.map_or((1, 1), |it| (it.lines().count(), it.masters.len()));
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\ncluster_slots_pfail:0\r\n\
          cluster_slots_fail:{failed}\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{size}\r\n\
@@ -59,15 +59,16 @@ impl<'a> Layout<'a> {
             }
             Master { node, runs, replicas: Vec::new() }
         };
-        let masters = nodes.map(master).filter(|it| !it.runs.is_empty() || is_listed(it.node));
-        Ok(Layout { masters: masters.collect(), me, epoch })
+        let (mut masters, standbys): (Vec<_>, Vec<_>) =
+            nodes.map(master).partition(|it| !it.runs.is_empty());
+        // A store without a shard is a replica of all, or clients would forget it. An owner is none, because redis-py keeps the
+        // first role that it sees.
+        let replicas = Vec::from_iter(standbys.iter().map(|it| it.node).filter(|it| is_listed(it)));
+        masters.iter_mut().for_each(|it| it.replicas.clone_from(&replicas));
+        Ok(Layout { masters, me, epoch })
     }
 
-    fn with_slots(&self) -> impl Iterator<Item = &Master<'a>> {
-        self.masters.iter().filter(|it| !it.runs.is_empty())
-    }
-
-    /// The master's line, then those of its replicas.
+    /// The master's line, then those of its replicas. A node has only one line, so those are with the master of slot 0.
     fn lines_of(&self, master: &Master) -> Vec<String> {
         let line = |node: &Node| {
             let ((host, port), id, epoch) = (node.address(Port::Cluster), node.id(), self.epoch);
@@ -81,7 +82,8 @@ impl<'a> Layout<'a> {
             let runs = master.runs.iter().map(|[first, last]| format!(" {first}-{last}"));
             format!("{head}master - 0 0 {epoch} connected{}", String::from_iter(runs))
         };
-        master.nodes().map(line).collect()
+        let has_replicas = master.runs[0][0] == 0;
+        master.nodes().filter(|it| has_replicas || *it == master.node).map(line).collect()
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
@@ -131,7 +133,7 @@ impl<'a> Layout<'a> {
             let slots = master.runs.iter().copied().flat_map(bounds).collect();
             Reply::named([("slots", Reply::Array(slots)), ("nodes", Reply::Array(nodes.collect()))])
         };
-        Reply::Array(self.with_slots().map(describe).collect())
+        Reply::Array(self.masters.iter().map(describe).collect())
     }
 }
 

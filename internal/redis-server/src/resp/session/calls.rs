@@ -78,7 +78,7 @@ impl Session {
         let redis = &self.shared.redis;
         let threshold = redis.store.settings().latency_threshold;
         if !threshold.is_zero() && self.calls.elapsed >= threshold {
-            let second = redis.store.unix_ms().unsigned_abs() / 1000;
+            let second = redis.store.cluster_ms().unsigned_abs() / 1000;
             redis.stats.spikes.add(second, self.calls.elapsed.as_millis() as u64);
         }
         self.show_script_calls();

@@ -89,7 +89,7 @@ impl Session {
     /// The leading commands that can be one job. There are none if [`direct`] serves them better.
     fn mergeable(&self, commands: &VecDeque<Args>, namespace: Option<Namespace>) -> Commands {
         let store = &self.shared.redis.store;
-        let now_ms = store.unix_ms();
+        let now_ms = store.cluster_ms();
         let first = commands
             .front()
             .and_then(|args| direct::batch_of(args, now_ms))

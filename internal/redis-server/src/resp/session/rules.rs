@@ -58,7 +58,7 @@ impl Session {
     }
 
     /// Fails unless the caller's rules allow the call. Denials are audited.
-    pub(super) fn check_rules(&self, command: &Command, args: &[Bytes]) -> Outcome<()> {
+    pub(in crate::resp) fn check_rules(&self, command: &Command, args: &[Bytes]) -> Outcome<()> {
         let Some((caller, rules)) = &self.screening.user else {
             // The caller has become valid since the screening, and may have rules.
             let is_new = self.screening.has_denial && !self.allows_anonymous();
@@ -67,8 +67,11 @@ impl Session {
                 false => Ok(()),
             };
         };
-        // A Sentinel's events need no permission.
-        let is_exempt = self.shared.kind == Port::Sentinel && pubsub::has(command);
+        // Whoever may ask a Sentinel for the primary may hear of its changes, whatever its channels.
+        let may_ask = |it: &&str| rules.allows("sentinel", it);
+        let is_exempt = self.shared.kind == Port::Sentinel
+            && pubsub::has(command)
+            && ["masters", "get-master-addr-by-name"].iter().any(may_ask);
         let Some(denial) = rules.check(command, args).err().filter(|_| !is_exempt) else {
             return Ok(());
         };
@@ -77,10 +80,5 @@ impl Session {
         let error = Error::permission_denied(denial.error(name));
         self.shared.redis.access.deny(&self.context(), caller.token(), &call, error);
         Err(Failure::Command(denial.error(name)))
-    }
-
-    /// Whether the caller's rules allow a command that is not in the table.
-    pub(in crate::resp) fn rules_allow(&self, command: &str) -> bool {
-        self.screening.user.as_ref().is_none_or(|(_, rules)| rules.allows(command, ""))
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! In an eventual namespace, a new deadline merges with the concurrent writes of its field.
 
+use crate::Now;
 use crate::args::{integer, word};
 use crate::changes::{Intent, Needs};
 use crate::command::{Command, ONE, read, write};
@@ -85,8 +86,8 @@ impl Options<'_> {
     }
 
     /// 0 if no time was given.
-    fn deadline(&self, command: &str, now_ms: u64) -> Outcome<u64> {
-        Unit::named(self.expiry).map_or(Ok(0), |unit| unit.deadline(self.amount, command, now_ms))
+    fn deadline(&self, command: &str, now: Now) -> Outcome<u64> {
+        Unit::named(self.expiry).map_or(Ok(0), |unit| unit.deadline(self.amount, command, now))
     }
 }
 
@@ -150,11 +151,10 @@ fn update(
 fn httl(db: &mut Db, args: &[Bytes]) -> Outcome {
     integer(&after_keyword(args)?[0])?;
     let names = counted(&args[3..], 1).or_else(|_| syntax_error())?;
-    let (unit, now_ms) =
-        (Unit::of(&word(&args[0])[1..]), db.field_clock_ms(&args[1]).cast_signed());
+    let (unit, now) = (Unit::of(&word(&args[0])[1..]), db.now.at(db.field_clock_ms(&args[1])));
     update(db, &args[1], names, &NO_FIELD, |(_, at_ms)| match at_ms {
         0 => (NO_DEADLINE, None),
-        _ => (Reply::Integer(unit.show(at_ms.cast_signed(), now_ms)), None),
+        _ => (Reply::Integer(unit.show(at_ms.cast_signed(), now)), None),
     })
 }
 
@@ -162,7 +162,7 @@ fn hexpire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let ((options, names), command, now_ms) =
         (split(&args[3..])?, word(&args[0]), db.field_clock_ms(&args[1]));
     let (condition, names) = (Condition::parse(options)?, counted(names, 1)?);
-    let deadline_ms = Unit::of(&command[1..]).deadline(&args[2], &command, now_ms)?;
+    let deadline_ms = Unit::of(&command[1..]).deadline(&args[2], &command, db.now.at(now_ms))?;
     db.require(Needs::Atomics)?;
     update(db, &args[1], names, &NO_FIELD, |(_, before)| {
         match condition.skips((before != 0).then_some(before), Some(deadline_ms)) {
@@ -197,7 +197,8 @@ fn hgetex(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (options, names) =
         (Options::parse(options, "ex px exat pxat persist")?, counted(names, 1)?);
     db.open(&args[1], Kind::Hash)?;
-    let (deadline_ms, writes) = (options.deadline("hgetex", now_ms)?, !options.expiry.is_empty());
+    let (deadline_ms, writes) =
+        (options.deadline("hgetex", db.now.at(now_ms))?, !options.expiry.is_empty());
     db.require(if writes { Needs::Atomics } else { Needs::Nothing })?;
     update(db, &args[1], names, &Reply::Nil, |(value, before)| {
         (
@@ -219,7 +220,7 @@ fn hsetex(db: &mut Db, args: &[Bytes]) -> Outcome {
     if options.of_key == if hash.is_some() { "nx" } else { "xx" } {
         return Ok(false.into());
     }
-    let deadline_ms = options.deadline("hsetex", now_ms)?;
+    let deadline_ms = options.deadline("hsetex", db.now.at(now_ms))?;
     for [name, _] in pairs.iter().take_while(|_| !options.of_fields.is_empty()) {
         if db.field(hash.as_ref(), name)?.is_some() != (options.of_fields == "fxx") {
             return Ok(false.into());

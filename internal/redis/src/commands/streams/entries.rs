@@ -120,7 +120,8 @@ pub(super) fn xadd(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require(Needs::Strong)?;
     fields.iter().try_for_each(|part| db.check_element(part))?;
     let stream = Stream::open(db, &args[1])?;
-    let id = id.after(stream.as_ref().map_or(StreamId::MIN, |it| it.state.last), db.now_ms)?;
+    let id =
+        id.after(stream.as_ref().map_or(StreamId::MIN, |it| it.state.last), db.now.wall_ms())?;
     let mut stream = match stream {
         Some(stream) => stream,
         None if may_create => Stream::create(db, &args[1])?,

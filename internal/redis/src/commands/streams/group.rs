@@ -151,7 +151,7 @@ impl Group {
                 db.check_element(name)?;
                 self.row.consumers += 1;
                 let (number, pending) = (self.stream.new_number(), PendingList::default());
-                ConsumerRow { number, seen_ms: db.now_ms, active_ms: None, pending }
+                ConsumerRow { number, seen_ms: db.now.wall_ms(), active_ms: None, pending }
             }
         };
         Ok(self.changed_consumers.entry(name.clone()).or_insert(consumer))
@@ -159,15 +159,16 @@ impl Group {
 
     /// Records a consumer's attempt to read or claim. The caller does this after its other changes.
     pub(super) fn see(&mut self, db: &Db, name: &Bytes, is_active: bool) -> Result<(), Abort> {
-        let is_recent = |it: ConsumerRow| db.now_ms.saturating_sub(it.seen_ms) < SEEN_INTERVAL_MS;
+        let is_recent =
+            |it: ConsumerRow| db.now.wall_ms().saturating_sub(it.seen_ms) < SEEN_INTERVAL_MS;
         let is_idle =
             self.changed_consumers.is_empty() && self.saved_row.as_ref() == Some(&self.row);
         if is_idle && self.consumer(db, name)?.is_some_and(is_recent) {
             return Ok(());
         }
         let consumer = self.consumer_mut(db, name)?;
-        consumer.seen_ms = db.now_ms;
-        consumer.active_ms = is_active.then_some(db.now_ms).or(consumer.active_ms);
+        consumer.seen_ms = db.now.wall_ms();
+        consumer.active_ms = is_active.then_some(db.now.wall_ms()).or(consumer.active_ms);
         Ok(())
     }
 

@@ -24,7 +24,7 @@ fn open(db: &mut Db, args: &[Bytes]) -> Outcome<Group> {
 }
 
 fn idle_ms(db: &Db, entry: &PendingRow) -> i64 {
-    db.now_ms.saturating_sub(entry.delivered_ms).max(0)
+    db.now.wall_ms().saturating_sub(entry.delivered_ms).max(0)
 }
 
 pub(super) fn xack(db: &mut Db, args: &[Bytes]) -> Outcome {
@@ -109,7 +109,7 @@ fn claim_integer(arg: &[u8], what: &str, command: &str) -> Outcome<i64> {
 impl Claim {
     fn new(db: &Db, args: &[Bytes], command: &str) -> Outcome<Claim> {
         let min_idle_ms = claim_integer(&args[4], "min-idle-time", command)?;
-        let (consumer, delivered_ms) = (args[3].clone(), db.now_ms);
+        let (consumer, delivered_ms) = (args[3].clone(), db.now.wall_ms());
         Ok(Claim { consumer, min_idle_ms, delivered_ms, ..Claim::default() })
     }
 
@@ -153,15 +153,15 @@ pub(super) fn xclaim(db: &mut Db, args: &[Bytes]) -> Outcome {
         match &*word(option) {
             "force" => claim.is_forced = true,
             "justid" => claim.is_ids_only = true,
-            "idle" => claim.delivered_ms = db.now_ms.saturating_sub(number("IDLE option")?),
+            "idle" => claim.delivered_ms = db.now.wall_ms().saturating_sub(number("IDLE option")?),
             "time" => claim.delivered_ms = number("TIME option")?,
             "retrycount" => claim.deliveries = number("RETRYCOUNT option")?.try_into().ok(),
             "lastid" => last_delivered = id::strict(value()?)?,
             _ => drop(unknown()?),
         }
     }
-    if !(0..=db.now_ms).contains(&claim.delivered_ms) {
-        claim.delivered_ms = db.now_ms;
+    if !(0..=db.now.wall_ms()).contains(&claim.delivered_ms) {
+        claim.delivered_ms = db.now.wall_ms();
     }
     group.row.last_delivered = group.row.last_delivered.max(last_delivered);
     for id in ids {

@@ -98,7 +98,7 @@ fn group_summary(group: &Group) -> Reply {
 }
 
 fn consumers(db: &Db, group: &Group) -> Result<Reply, Abort> {
-    let since = |ms: i64| db.now_ms.saturating_sub(ms).max(0);
+    let since = |ms: i64| db.now.wall_ms().saturating_sub(ms).max(0);
     let consumers = group.consumers(db)?.into_iter().map(|(name, consumer)| {
         Ok(Reply::named([
             ("name", Reply::Bulk(name)),

@@ -118,7 +118,7 @@ fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Request<'_>> {
 }
 
 pub(super) fn xread(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let request = parse(args, db.now_ms)?;
+    let request = parse(args, db.now.wall_ms())?;
     let mut repeat = args.to_vec();
     let found = match request.reader {
         Some(reader) => read_as_group(db, &request, reader)?,
@@ -238,7 +238,7 @@ fn deliver(
         group.stream.advance(&mut group.row, id);
         if !request.is_noack {
             let old = if may_be_pending { group.pending_entry(db, id)? } else { None };
-            group.assign(db, id, old.as_ref(), consumer, (db.now_ms, 1))?;
+            group.assign(db, id, old.as_ref(), consumer, (db.now.wall_ms(), 1))?;
         }
     }
     Ok(replies)
@@ -278,7 +278,7 @@ fn deliver_again(
             id,
             Some(&old),
             consumer,
-            (db.now_ms, old.deliveries.saturating_add(1)),
+            (db.now.wall_ms(), old.deliveries.saturating_add(1)),
         )?;
     }
     Ok(replies)

@@ -95,7 +95,12 @@ impl EventualApplier<'_> {
         let recorded = identified.filter(|_| !op.skips_id_row);
         if let Some(recorded) = recorded {
             self.rotate_ids(timestamp, retention_ms);
-            match self.ids.look_up(self.view, &self.fresh_ids, recorded, retention_ms)? {
+            match self.ids.look_up(
+                self.view,
+                &self.fresh_ids,
+                recorded,
+                (retention_ms, self.clock_lead),
+            )? {
                 Ok(Known::New) => {}
                 Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),
@@ -106,7 +111,12 @@ impl EventualApplier<'_> {
             && let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST)
         {
             let in_raft_log = IdentifiedWrite { region: self.region, ..identified };
-            match log_ids.look_up(self.view, &FreshIds::default(), in_raft_log, u64::MAX)? {
+            match log_ids.look_up(
+                self.view,
+                &FreshIds::default(),
+                in_raft_log,
+                (u64::MAX, self.clock_lead),
+            )? {
                 Ok(Known::New) => {}
                 Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),

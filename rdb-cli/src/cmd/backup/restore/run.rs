@@ -3,10 +3,12 @@
 use crate::exit::Error;
 use futures::{StreamExt, TryStreamExt, stream};
 use rdb_client::{Client, ClientError};
+use rdb_proto::Shifted;
 use rdb_proto::backup::{self, RestoreResponse, Target, restore_request::Step};
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_proto::{convert, kv};
 use rdb_types::Reason;
+use rdb_types::Shift;
 
 const BATCHES_IN_FLIGHT: usize = 4;
 
@@ -19,23 +21,28 @@ pub(super) struct Run {
     /// Whether it restores only the shards that a recovery has emptied. `target` then describes those.
     pub(super) only_lost: bool,
     id: u64,
+    /// It is the same for all steps, because the rows of a hash must agree on their deadlines.
+    clock_lead: Shift,
 }
 
 impl Run {
     pub(super) fn new(name: &str, target: Target) -> Run {
-        Run { name: name.to_owned(), target, only_lost: false, id: rand::random::<u64>().max(1) }
+        let id = rand::random::<u64>().max(1);
+        Run { name: name.to_owned(), target, only_lost: false, id, clock_lead: Shift(0) }
     }
 
     /// Takes the state of the namespace, which was at this position in the request.
     pub(super) fn inspected(name: &str, cluster: &backup::InspectResponse, at: usize) -> Run {
         let lost = cluster.lost.get(name);
         let target = lost.or(cluster.targets.get(at)).copied().unwrap_or_default();
-        Run { only_lost: lost.is_some(), ..Run::new(name, target) }
+        let clock_lead = Shift(cluster.clock_lead_ms);
+        Run { only_lost: lost.is_some(), clock_lead, ..Run::new(name, target) }
     }
 
     /// A later attempt on the same shards.
     pub(super) fn superseded(&self) -> Run {
-        Run { only_lost: self.only_lost, ..Run::new(&self.name, self.target) }
+        let Run { only_lost, clock_lead, .. } = *self;
+        Run { only_lost, clock_lead, ..Run::new(&self.name, self.target) }
     }
 
     /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
@@ -91,7 +98,7 @@ impl Run {
             namespace: self.name.clone(),
             restore_id: self.id,
             only_lost: self.only_lost,
-            step: Some(step),
+            step: Some(step.shifted(self.clock_lead)),
         };
         client.restore_step(request).await
     }

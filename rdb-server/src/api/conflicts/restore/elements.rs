@@ -103,7 +103,7 @@ impl Restore<'_> {
                     kind.as_str()
                 )),
                 _ if (owner.is_none() || row.is_field_expiry)
-                    && (1..=self.router.unix_ms()).contains(&row.expires_at_ms) =>
+                    && (1..=self.router.cluster_ms()).contains(&row.expires_at_ms) =>
                 {
                     Some("it has expired".to_owned())
                 }
@@ -120,8 +120,10 @@ impl Restore<'_> {
                 continue;
             }
             kinds.insert(element.owner.clone(), element.kind);
-            let deadline_ms =
-                stored.as_ref().map(|it| it.expires_at_ms).filter(|it| *it > self.router.unix_ms());
+            let deadline_ms = stored
+                .as_ref()
+                .map(|it| it.expires_at_ms)
+                .filter(|it| *it > self.router.cluster_ms());
             let row = &match deadline_ms.filter(|_| is_lost_increment(row) && !row.is_field_expiry)
             {
                 Some(expires_at_ms) => {

@@ -48,7 +48,7 @@ impl Restore<'_> {
         let snapshot =
             self.router.snapshot(&ShardRef::of(&self.logs.namespace), self.deadline).await?;
         let obstacles = [
-            (is_due(row.expires_at_ms, self.router.unix_ms()), "it has expired"),
+            (is_due(row.expires_at_ms, self.router.cluster_ms()), "it has expired"),
             (
                 !snapshot.is_strong(),
                 "lists and streams are read-only in an eventual namespace: switch it to strong",

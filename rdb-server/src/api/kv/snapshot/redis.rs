@@ -114,7 +114,7 @@ impl Storage for Snapshot {
     }
 
     fn time_ms(&self, key: &[u8]) -> u64 {
-        self.records.as_ref().map_or_else(|| self.service.router.unix_ms(), |it| it.time_ms(key))
+        self.records.as_ref().map_or_else(|| self.service.router.cluster_ms(), |it| it.time_ms(key))
     }
 
     fn scan_from(&self, prefix: &[u8], from: &Bytes) -> Result<Records<'_>, Abort> {

@@ -153,7 +153,8 @@ impl Round<'_, '_> {
 
     fn bound_conflicts(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
         let policies = self.shared.core.policies.of(namespace);
-        let bound_bytes = conflicts::bound_bytes(policies.conflict_log_bytes);
+        let available_bytes = self.shared.core.disk_levels.available_bytes();
+        let bound_bytes = conflicts::bound_bytes(policies.conflict_log_bytes, available_bytes);
         self.applier.bound_conflicts(namespace, bound_bytes)
     }
 
@@ -191,6 +192,7 @@ impl Round<'_, '_> {
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
         let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
+        self.applier.clock_lead = self.shared.core.clock.lead();
         let (mut results, bounds) =
             (Vec::with_capacity(ops.len()), self.shared.core.cell.bounds(namespace));
         let unreplicated = served.and_then(|_| self.shared.unreplicated_error(namespace));
@@ -253,7 +255,7 @@ impl Round<'_, '_> {
     /// The error for a write that would lose to a version that its session has seen.
     fn session_ahead_error(&self, op: &WriteOp) -> Error {
         let clock = &self.shared.core.clock;
-        let ahead_ms = Timestamp(op.after_version).unix_ms().saturating_sub(clock.unix_ms());
+        let ahead_ms = Timestamp(op.after_version).unix_ms().saturating_sub(clock.cluster_ms());
         Error::new(
             Reason::ClockSkew,
             format!(

@@ -51,7 +51,7 @@ async fn each_database_goes_where_select_finds_it() {
     }
 
     run_all(&mut valkey.redis, &["SELECT 20", "SET k 20", "SAVE"]).await;
-    imports.iter().for_each(|args| expect(&at, args, 1, "--resp-db 20=db20"));
+    imports.iter().for_each(|args| expect(&at, args, 1, "cluster databases 20=db20"));
     let follower = Follower::start(&at, &["import", &url]).await;
     follower
         .wait_for("will fail the comparison at the end of --follow: its keys go to namespace db20")

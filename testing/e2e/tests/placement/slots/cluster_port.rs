@@ -328,11 +328,14 @@ async fn a_client_whose_map_lacks_a_master_cannot_flush_or_count_a_part_unnotice
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_meta_leader_with_another_database_0_replaces_a_dead_owner() {
+async fn the_stores_without_a_shard_are_listed_as_replicas_and_replace_a_dead_owner() {
     let mut stores = Stores::start(3, &SLOW_ELECTIONS, "--slot-shards 2").await;
-    stores.cluster.node_mut(2).set_flag("--resp-db", "0=default");
-    stores.cluster.stop(2).await;
-    stores.cluster.restart(2).await;
+    for (store, shard) in stores.shards().await.into_iter().enumerate() {
+        stores.cluster.move_leader(shard.id, store).await;
+    }
+    assert_eq!(stores.owners().await, [0, 1]);
+    let mut stale = stores.node(1).await;
+    stale.expect(&[("DBSIZE", ":0")]).await;
     for shard in stores.shards().await {
         stores.cluster.move_leader(shard.id, 0).await;
     }
@@ -345,6 +348,19 @@ async fn a_meta_leader_with_another_database_0_replaces_a_dead_owner() {
         .await;
     };
     await_owners(&stores, |it| it == Some(0)).await;
+    stale.expect(&[("DBSIZE", "-CLUSTERDOWN")]).await;
+    let mut node = stores.node(1).await;
+    for command in ["CLUSTER SLOTS", "CLUSTER SHARDS"] {
+        let reply = node.run(command).await;
+        let lists = |port: &Port| reply.contains(&format!(":{},", port.addr().port()));
+        assert!(stores.nodes.iter().all(lists), "{reply}");
+    }
+    stores.connect(1).await.expect(&[("SET b 1", "+OK")]).await;
+    node.expect(&[("ROLE", r#"["slave""#), ("DBSIZE", ":1"), ("KEYS *", r#"["b"]"#)]).await;
+    node.expect(&[("FLUSHALL", "+OK"), ("DBSIZE", ":0")]).await;
+    assert_eq!(node.run("CLUSTER NODES").await.matches("slave").count(), 2);
+    node.expect(&[("GET a", "-MOVED"), ("READONLY", "+OK"), ("GET a", "$-1"), ("DEL a", "-MOVED")])
+        .await;
     stores.cluster.kill(0);
     await_owners(&stores, |it| it > Some(0)).await;
 }

@@ -86,7 +86,9 @@ async fn nothing_returns_to_a_zone_that_has_only_just_recovered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_zone_has_a_primary_also_in_a_partition() {
-    let mut stores = Stores::start_in(ZONES, &["--namespace-mode=cart=eventual"]).await;
+    let mut stores =
+        Stores::start_in(ZONES, &["--namespace-mode=cart=eventual", "--sentinel-list-zones=true"])
+            .await;
     let primary = stores.primary(&[0, 1, 2]).await;
     let far = (primary + 1) % 3;
     let name = format!("mymaster-{}", ZONES[far]);
@@ -174,4 +176,35 @@ async fn a_zone_that_is_cut_off_keeps_its_name_and_its_readers_within_max_stalen
     assert_eq!(writer.reply().await, "closed");
     stores.names(far, &format!("mymaster-{}", ZONES[far]), far).await;
     reader.expect(&[("GET k", "\"v\"")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinel_lists_one_name_by_default_and_resolves_those_of_the_zones() {
+    let stores = Stores::start_in(ZONES, &[]).await;
+    stores.names(0, "mymaster-b", 1).await;
+    let mut sentinel = connect(&stores.sentinels[0]).await;
+    assert_eq!(sentinel.run("SENTINEL MASTERS").await.matches("mymaster").count(), 1);
+    sentinel.expect(&[("ROLE", r#"["sentinel", ["mymaster"]]"#)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_can_open_no_connection_is_replaced_and_causes_no_further_election() {
+    let stores = Stores::start_in(ZONES, &["--return-after=1s"]).await;
+    stores.prefer("c,a").await;
+    stores.follow(2).await;
+    stores.cluster.mesh().mute(2);
+    stores.follow(0).await;
+    replies(&stores.data[0], "SET k v", "+OK").await;
+    let term = stores.cluster.report(0, DATA).await.unwrap().term;
+    let age = async || stores.cluster.status(2).await.unwrap().contact_age_ms[&1];
+    let before = age().await;
+    eventually(START, "it could have returned several times", async || {
+        ensure(age().await > before + 4000, "not yet")
+    })
+    .await;
+    assert_eq!(stores.cluster.report(0, DATA).await.unwrap().term, term);
+    let named = connect(&stores.sentinels[2]).await.run(super::ASK).await;
+    assert!(!named.contains(&stores.data[2].addr().port().to_string()), "{named}");
+    stores.cluster.mesh().heal();
+    stores.follow(2).await;
 }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 const EVICTS: &str = "a cache evicts no more than it must";
 const STARVED: &str = "a lone client is not starved";
 const DEADLINES: &str = "one wrong clock moves no deadline";
+const LIFETIMES: &str = "a corrected clock moves deadlines, but no lifetime";
 
 impl World {
     /// An expired key counts until all replicas are in contact. It must not displace those that are live.
@@ -133,6 +134,44 @@ impl World {
             )?;
         }
         self.counts.add("starts with a wrong clock");
+        Some(())
+    }
+
+    /// All clocks step back by two hours, one after the other. Later all machines reboot.
+    pub(super) async fn correct_all_clocks(&mut self) -> Option<()> {
+        let names = [("corrected-strong", Mode::Strong), ("corrected-eventual", Mode::Eventual)];
+        for (name, mode) in names {
+            self.create(name, mode).await?;
+            self.run_job(name, self.pick(&self.ids()), "SET {k}old v EX 600").await?;
+        }
+        let by_ms = -7_200_000;
+        for store in self.ids() {
+            self.inject(&Fault::ClockJump(store, by_ms)).await;
+            self.during(sleep(Duration::from_millis(self.options.seed % 5 * 400))).await?;
+        }
+        for reboots in [false, true] {
+            for store in self.ids().into_iter().filter(|_| reboots) {
+                self.crash(store, Keep::Some, Duration::ZERO).await;
+            }
+            self.during(sleep(Duration::from_secs(6))).await?;
+            for (name, _) in names {
+                let store = self.pick(&self.ids());
+                let at_ms = (EPOCH_MS + self.trace.now_ms() + 600_000).saturating_add_signed(by_ms);
+                let write = format!("SET {{k}}new v PXAT {at_ms}; SET {{k}}lock v PX 500");
+                self.run_job(name, store, &write).await?;
+                self.during(sleep(Duration::from_secs(4))).await?;
+                let read = "TTL {k}old; TTL {k}new; EXISTS {k}lock";
+                let found = self.run_job(name, store, read).await?;
+                let is_right = matches!(
+                    found[..],
+                    [Reply::Integer(400..600), Reply::Integer(500..620), Reply::Integer(0)]
+                );
+                let what =
+                    format!("after a step of {by_ms} ms, store {store} has {found:?} in {name}");
+                self.expect(LIFETIMES, is_right, what)?;
+            }
+        }
+        self.counts.add("corrections of all clocks");
         Some(())
     }
 }

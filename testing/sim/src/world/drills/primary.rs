@@ -47,6 +47,10 @@ impl World {
         self.command(|| operator.create_with_slots((DATABASE_0, 4), mode, Some(3), None)).await?;
         let failing = self.agreed_owners(&all).await?[0];
         let fault = [Outage::Crash, Outage::Isolate, Outage::Mute, Outage::Deafen][seed % 4];
+        if (mode, fault) == (Mode::Eventual, Outage::Mute) {
+            // An owner that still answers gives way only to a store that has been healthy for `return_after`.
+            self.during(tokio::time::sleep(std::time::Duration::from_secs(30))).await?;
+        }
         self.outages.begin(fault, &[failing], FOR_GOOD_MS);
         self.agreed_owners(&Vec::from_iter(all.into_iter().filter(|it| *it != failing))).await?;
         self.counts.add("failovers of an announced owner");

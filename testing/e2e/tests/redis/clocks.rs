@@ -1,0 +1,91 @@
+//! Tests lifetimes and deadlines after the clocks of all stores have been corrected.
+
+use super::{Cluster, Redis, Resp, resp};
+use rdb_e2e::cluster::START;
+use rdb_e2e::wait::eventually;
+use rdb_testkit::process::faketime_env;
+use rdb_testkit::wait::ensure;
+
+const HOUR: std::ops::RangeInclusive<u64> = 3400..=3600;
+
+#[expect(clippy::disallowed_methods, reason = "the client has the right time")]
+fn now() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
+}
+
+async fn await_right_time(connection: &mut Resp) {
+    eventually(START, "the store follows the correction", async || {
+        let time = connection.run("TIME").await;
+        let seconds = time.split('"').nth(1).and_then(|it| it.parse::<u64>().ok());
+        ensure(seconds.is_some_and(|it| it.abs_diff(now()) < 100), time)
+    })
+    .await;
+}
+
+async fn check(redis: &Redis) {
+    for store in 0..redis.ports.len() {
+        await_right_time(&mut redis.connect(store).await).await;
+    }
+    for (store, database) in (0..redis.ports.len()).flat_map(|it| [(it, "0"), (it, "1")]) {
+        let (mut client, at) = (redis.select(store, database).await, now() + 3600);
+        let steps = [
+            (&*format!("SET a v EXAT {at}"), "+OK"),
+            ("EXPIRETIME a", &format!(":{at}")),
+            ("SET b v", "+OK"),
+            (&format!("EXPIREAT b {at}"), ":1"),
+            (&format!("SET past v EXAT {}", now() - 10), "+OK"),
+            ("EXISTS a b past", ":2"),
+            ("SET lock v PX 100", "+OK"),
+        ];
+        client.expect(&steps).await;
+        for key in ["a", "b", "before"] {
+            client.until_within(&format!("TTL {key}"), HOUR).await;
+        }
+        client.until_within("EXISTS lock", 0..=0).await;
+        let id = [("flaredb-request-id".to_owned(), uuid::Uuid::now_v7().to_string())];
+        let path = if database == "0" { "/v1/kv/default/k" } else { "/v1/kv/cart/k" };
+        let put = rdb_testkit::http::send(redis.cluster.http_addr(store), "PUT", path, &id, b"v");
+        let put = put.await.unwrap();
+        assert!(put.status < 300, "{}", put.body);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_and_in_a_backup() {
+    for count in [1, 3] {
+        let mut cluster =
+            Cluster::prepare(count, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
+        let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("faketime"));
+        std::fs::write(&file, "+2h").unwrap();
+        let settings =
+            [("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap()), ("FAKETIME_CACHE_DURATION", "1")];
+        let Some(env) = faketime_env(&settings) else {
+            return rdb_skip::skip(rdb_skip::Missing::Tool("libfaketime"));
+        };
+        (0..count).for_each(|store| cluster.node_mut(store).set_env(env.clone()));
+        cluster.start_all().await.unwrap();
+        let mut redis = Redis { cluster, ports };
+        for database in ["0", "1"] {
+            redis.select(0, database).await.expect(&[("SET before v EX 3600", "+OK")]).await;
+        }
+        let corrected = file.with_extension("new");
+        std::fs::write(&corrected, "+0").unwrap();
+        std::fs::rename(corrected, &file).unwrap();
+        check(&redis).await;
+        redis.cluster.cli_says(0, &["status"], "which have been set back").await;
+
+        let all = Vec::from_iter(0..count);
+        redis.cluster.kill_all(&all);
+        redis.cluster.restart_all(&all).await;
+        check(&redis).await;
+
+        let backup = redis.cluster.dir().join("all.backup");
+        let (backup, other) = (backup.to_str().unwrap(), Redis::start(1, &[]).await);
+        redis.cluster.cli_says(0, &["backup", "create", backup], "").await;
+        for target in [&redis, &other] {
+            let restore = ["backup", "restore", backup, "-n", "cart", "--as", "copy"];
+            target.cluster.cli_says(0, &restore, "copy").await;
+            target.select(0, "copy").await.until_within("TTL before", HOUR).await;
+        }
+    }
+}
