@@ -1,9 +1,10 @@
 //! Tests the store clock with scripted readings from other stores.
 
+use super::timestamps::CONFIRM_WRITES;
 use super::*;
 use rdb_storage::{MemoryEngine, View};
 use rdb_types::timestamp::EPOCH_UNIX_MS;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use tokio::time::advance;
 
 const NOW: u64 = EPOCH_UNIX_MS + 100_000_000_000;
