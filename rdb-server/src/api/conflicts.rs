@@ -265,7 +265,7 @@ impl ConflictService {
             }
             let (selection, step) = (selection?, Step::parse(cursor, deadline)?);
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            logs.dismiss(&selection, &step).await
+            logs.dismiss(&selection, &step, deadline).await
         };
         let call = Operation::DismissConflicts
             .on(&request.namespace)

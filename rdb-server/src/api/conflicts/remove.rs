@@ -8,9 +8,11 @@ use super::{ConflictLogs, PAGE_ROWS};
 use rdb_proto::raft::{
     self, ConflictPosition, DismissConflictsResponse, peer_request, peer_response,
 };
+use rdb_request::retry::Policy;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
 
 /// The stores that may still hold removed rows, each with the reason.
 pub(super) type NotRemoved = BTreeMap<StoreId, String>;
@@ -30,8 +32,11 @@ impl ConflictLogs {
         &self,
         selection: &Selection,
         step: &Step,
+        deadline: Instant,
     ) -> Result<(DismissConflictsResponse, Option<String>), Error> {
-        let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
+        // The replicas of a new shard may still be opening.
+        let list = || self.list(selection.prefix(), step.after.as_ref());
+        let (mut listing, missing) = Policy::persistent(deadline).retry(list).await?;
         let mut not_removed = unreachable(missing);
         let mut rows = Vec::new();
         let (mut dismissed, mut next) = (0, None);

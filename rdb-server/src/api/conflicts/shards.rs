@@ -105,7 +105,7 @@ impl ConflictService {
     ) -> Result<(DismissConflictsResponse, Option<String>), Error> {
         let dismiss = |shard, cursor: Option<String>| async move {
             self.conflict_logs_of(shard)
-                .dismiss(selection, &Step::parse(cursor.as_deref(), deadline)?)
+                .dismiss(selection, &Step::parse(cursor.as_deref(), deadline)?, deadline)
                 .await
         };
         let count = |part: &DismissConflictsResponse| part.dismissed;
