@@ -7,7 +7,7 @@ mod types;
 mod written;
 
 pub use snapshot::{Snapshot, Watch};
-pub use types::{Copies, Namespace, Save, Saves, Settings, UserChange};
+pub use types::{Copies, Download, Namespace, Save, Saves, Settings, UserChange};
 pub use written::WrittenRanges;
 
 use crate::directives::Setting;
@@ -441,7 +441,7 @@ pub trait Administration {
         context: &'a RequestContext,
         databases: BTreeMap<u32, String>,
         only_functions: bool,
-    ) -> Pending<'a, std::sync::Arc<std::fs::File>>;
+    ) -> Pending<'a, Download>;
 
     /// Replaces the store's RDB file. Returns false if the save has only been scheduled.
     fn save<'a>(

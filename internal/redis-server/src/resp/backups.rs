@@ -5,7 +5,7 @@
 use super::failure::{Outcome, err};
 use super::session::Session;
 use super::{Port, databases};
-use crate::store::Save;
+use crate::store::{Download, Save};
 use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::reply::{Reply, quoted, syntax_error};
@@ -21,6 +21,8 @@ const NO_REPLICAS: &str =
 pub(super) struct Replication {
     is_replica: bool,
     only_functions: bool,
+    /// Set once the client has been given a file.
+    pub(super) on_end: Option<tokio_util::sync::DropGuard>,
 }
 
 impl Session {
@@ -76,19 +78,20 @@ impl Session {
         let mut databases = databases::all(redis).await?;
         // A Redis Cluster has one database, and would not load a file with more.
         databases.retain(|number, _| *number == 0 || self.shared.kind != Port::Cluster);
-        let file = redis.store.dump(&context, databases, self.replication.only_functions).await?;
+        let Download { file, on_end } =
+            redis.store.dump(&context, databases, self.replication.only_functions).await?;
         let size = file
             .metadata()
             .or_else(|error| err(format_args!("cannot read the RDB file: {error}")))?
             .len();
         self.output.push_encoded(format!("${size}\r\n").as_bytes());
-        self.download = Some(file);
+        (self.download, self.replication.on_end) = (Some(file), on_end);
         Ok(())
     }
 
     /// Sends the next part of the file. The connection closes after the last, or early if its login has ended.
     pub(super) fn continue_download(&mut self) {
-        let Some(file) = self.download.as_deref() else { return };
+        let Some(file) = self.download.as_ref() else { return };
         let mut chunk = Vec::new();
         let read = in_place(true, || file.take(CHUNK_BYTES).read_to_end(&mut chunk));
         match read.is_ok_and(|count| count > 0) && self.is_logged_in() {

@@ -210,7 +210,11 @@ pub(super) async fn serve(
     drop((blocked, connection.intake, arrival));
     listing.invalidations().close();
     let is_flushed = sender.is_flushed;
-    let linger = if stop.is_cancelled() && !is_flushed { SHED_LINGER } else { LINGER };
+    let linger = match connection.session.replication.on_end {
+        Some(_) => DOWNLOAD_TIMEOUT,
+        None if stop.is_cancelled() && !is_flushed => SHED_LINGER,
+        None => LINGER,
+    };
     let close = async {
         sender.send().await;
         sender.writer.shutdown().await?;

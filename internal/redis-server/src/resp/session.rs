@@ -86,7 +86,7 @@ pub(super) struct Session {
     is_loading: bool,
     pub(super) replication: super::backups::Replication,
     /// The RDB file that is being sent. No command runs meanwhile.
-    pub(super) download: Option<Arc<std::fs::File>>,
+    pub(super) download: Option<std::fs::File>,
     pub(super) arrival: Arc<super::arrivals::Arrival>,
     multi: Option<Multi>,
     watched: Watched,

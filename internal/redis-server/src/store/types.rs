@@ -55,6 +55,14 @@ pub struct Saves {
     pub unsaved: Option<u64>,
 }
 
+/// An RDB file for `SYNC`.
+pub struct Download {
+    /// It has no name, and is at its start.
+    pub file: std::fs::File,
+    /// Keep it until the connection ends.
+    pub on_end: Option<tokio_util::sync::DropGuard>,
+}
+
 /// The forms of `SAVE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Save {

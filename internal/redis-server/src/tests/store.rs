@@ -531,7 +531,7 @@ impl crate::store::Administration for MapStore {
         _: &'a RequestContext,
         _: std::collections::BTreeMap<u32, String>,
         _: bool,
-    ) -> Pending<'a, std::sync::Arc<std::fs::File>> {
+    ) -> Pending<'a, crate::store::Download> {
         unreachable!()
     }
     fn save<'a>(

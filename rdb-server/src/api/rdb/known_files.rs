@@ -2,17 +2,21 @@
 //!
 //! The data directory lists the files that the store has loaded or written. A copy that is put back has the same bytes, so the
 //! list also has each file's inode and times. Those mean nothing once the data directory has been copied itself, and then only the
-//! bytes count. So do they for an *expected* file: one that a client is fetching, or that has every write of a stopped store.
+//! bytes count. So do they for an *expected* file: one that a connected client is fetching, or that has every write of a stopped store.
 
-use super::write_list;
+use super::{sync_directory_of, write_list};
+use parking_lot::Mutex;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 const KNOWN_FILES: &str = "known-rdb-files";
-const EXPECTED_FILE: &str = "expected-rdb-file";
+const EXPECTED_FILES: &str = "expected-rdb-files";
 /// A file of the data directory that the store does not change.
 const WITNESS: &str = "STORE";
+
+/// Held while a running store changes the lists.
+static LISTS: Mutex<()> = Mutex::new(());
 
 /// How a file relates to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +53,14 @@ fn identity(path: &Path) -> io::Result<[String; 2]> {
     ])
 }
 
-/// Records the files between which a rename is about to choose.
-pub(super) fn note_candidates(data_dir: &Path, paths: [&Path; 2]) -> io::Result<()> {
-    let text = String::from_iter(paths.into_iter().filter_map(|it| fingerprint(it).ok()));
-    write_list(&data_dir.join(KNOWN_FILES), &text)
+/// Renames a complete file to the store's own. Both are known until that is durable.
+pub(super) fn replace(data_dir: &Path, partial: &Path, path: &Path) -> io::Result<()> {
+    let _lists = LISTS.lock();
+    let text = String::from_iter([path, partial].into_iter().filter_map(|it| fingerprint(it).ok()));
+    write_list(&data_dir.join(KNOWN_FILES), &text)?;
+    std::fs::rename(partial, path)?;
+    sync_directory_of(path)?;
+    note_file(data_dir, path)
 }
 
 /// Records the store's own file.
@@ -61,34 +69,42 @@ pub(super) fn note_file(data_dir: &Path, path: &Path) -> io::Result<()> {
     write_list(&data_dir.join(KNOWN_FILES), &(fingerprint(path)? + &lines))
 }
 
+fn lines(data_dir: &Path, list: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(data_dir.join(list)).unwrap_or_default();
+    text.split_inclusive('\n').map(str::to_owned).collect()
+}
+
 /// Takes any file with this fingerprint for the store's own, until [`settle`] ends that.
 pub(super) fn expect(data_dir: &Path, fingerprint: &str) -> io::Result<()> {
-    write_list(&data_dir.join(EXPECTED_FILE), fingerprint)
+    let _lists = LISTS.lock();
+    let expected = lines(data_dir, EXPECTED_FILES).concat() + fingerprint;
+    write_list(&data_dir.join(EXPECTED_FILES), &expected)
 }
 
-fn is_expected(data_dir: &Path, path: &Path) -> bool {
-    let expected = std::fs::read_to_string(data_dir.join(EXPECTED_FILE));
-    expected.is_ok_and(|expected| fingerprint(path).is_ok_and(|it| it == expected))
-}
-
-/// Stops expecting a file, and records the present one if it is the store's own.
-pub(super) fn settle(data_dir: &Path, path: &Path) -> io::Result<()> {
+/// Stops expecting one file, or all. It first records the present one, if that is the store's own.
+pub(super) fn settle(data_dir: &Path, path: &Path, only: Option<&str>) -> io::Result<()> {
+    let _lists = LISTS.lock();
     if origin(data_dir, path) == Some(Origin::Own) {
         note_file(data_dir, path)?;
     }
-    match std::fs::remove_file(data_dir.join(EXPECTED_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+    let mut expected = lines(data_dir, EXPECTED_FILES);
+    match expected.iter().position(|it| only.is_none_or(|only| it == only)) {
+        None => return Ok(()),
+        Some(at) if only.is_some() => drop(expected.remove(at)),
+        Some(_) => expected.clear(),
     }
+    write_list(&data_dir.join(EXPECTED_FILES), &expected.concat())
 }
 
 /// `None` if the file cannot be read.
 pub(super) fn origin(data_dir: &Path, path: &Path) -> Option<Origin> {
-    let listed = std::fs::read_to_string(data_dir.join(KNOWN_FILES)).unwrap_or_default();
-    let has = |line: String| listed.split_inclusive('\n').any(|it| it == line);
+    let (listed, fingerprint) = (lines(data_dir, KNOWN_FILES), fingerprint(path).ok()?);
+    if lines(data_dir, EXPECTED_FILES).contains(&fingerprint) {
+        return Some(Origin::Own);
+    }
+    let has = |line: String| listed.contains(&line);
     let directory = identity(&data_dir.join(WITNESS)).map(|it| it.map(has)).unwrap_or_default();
-    Some(match (has(fingerprint(path).ok()?), directory, identity(path).ok()?.map(has)) {
-        _ if is_expected(data_dir, path) => Origin::Own,
+    Some(match (has(fingerprint), directory, identity(path).ok()?.map(has)) {
         (false, ..) => Origin::Foreign,
         (_, [true, _], [false, _]) => Origin::PutBack,
         (_, [true, true], [_, false]) => Origin::Touched,

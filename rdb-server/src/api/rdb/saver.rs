@@ -12,8 +12,7 @@ use super::super::backup::{BackupService, NamedPage};
 use super::super::gate::Gate;
 use super::super::handles::Handles;
 use super::encoder::{Disk, Encoder};
-use super::known_files::{note_candidates, note_file};
-use super::{directory_of, sync_directory_of};
+use super::{directory_of, known_files, sync_directory_of};
 use crate::api::kv::KeyService;
 use crate::config::EngineKind;
 use crate::namespace::Namespaces;
@@ -22,7 +21,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use rdb_redis_server::store::{Save, Saves};
+use rdb_redis_server::store::{Download, Save, Saves};
 use rdb_region::meta::members::refused;
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Operation;
@@ -53,8 +52,6 @@ pub(in crate::api) struct Saver {
     turn: tokio::sync::Mutex<()>,
     saves: Mutex<Saves>,
     saved: Mutex<automatic::Saved>,
-    /// Set while a file is expected.
-    sent: Mutex<Option<automatic::Sent>>,
 }
 
 fn failure(error: io::Error) -> Error {
@@ -96,7 +93,6 @@ impl Saver {
             router: handles.router.clone(),
             turn: Default::default(),
             saved: Mutex::default(),
-            sent: Mutex::new(Some(automatic::Sent::default())),
             saves: Mutex::new(Saves {
                 last_at: written.unwrap_or(now).min(now),
                 ..Saves::default()
@@ -193,11 +189,11 @@ impl Saver {
 
     /// Needs the grant to back up each database.
     pub(in crate::api) async fn dump(
-        &self,
+        self: &Arc<Self>,
         context: &RequestContext,
         databases: Databases,
         only_functions: bool,
-    ) -> Result<Arc<File>, Error> {
+    ) -> Result<Download, Error> {
         let first = databases.values().next().cloned().unwrap_or_default();
         self.gate.admit(context, &Operation::BackUpNamespace.on(&first))?;
         let databases = self.existing(databases).await?;
@@ -212,9 +208,9 @@ impl Saver {
             let pages = self.open(if only_functions { &NO_DATABASES } else { &databases }).await?;
             self.write(&file, &databases, pages).await?;
             if only_functions {
-                Ok(Arc::new(file))
+                Ok(Download { file, on_end: None })
             } else {
-                self.expect_download(Arc::new(file)).await
+                self.expect_download(file).await
             }
         };
         self.gate
@@ -339,12 +335,12 @@ impl Saver {
         let finish = move || {
             let renamed = is_complete.then(|| {
                 file.sync_all()?;
-                let data_dir =
-                    (config.store.engine == EngineKind::Rocksdb).then_some(&config.store.data_dir);
-                data_dir.map_or(Ok(()), |it| note_candidates(it, [&path, partial.as_ref()]))?;
-                std::fs::rename(&partial, &path)?;
-                sync_directory_of(&path)?;
-                data_dir.map_or(Ok(()), |it| note_file(it, &path))
+                match config.store.engine {
+                    EngineKind::Rocksdb => {
+                        known_files::replace(&config.store.data_dir, partial.as_ref(), &path)
+                    }
+                    _ => std::fs::rename(&partial, &path).and_then(|()| sync_directory_of(&path)),
+                }
             });
             let _ = std::fs::remove_file(&partial); // it is gone unless the save has failed
             renamed.unwrap_or(Ok(()))

@@ -13,7 +13,6 @@ use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
-use std::fs::File;
 
 impl RedisStore {
     fn apply_settings(&self, settings: &[Setting]) -> Result<(), Error> {
@@ -94,7 +93,7 @@ impl Administration for RedisStore {
         context: &'a RequestContext,
         databases: BTreeMap<u32, String>,
         only_functions: bool,
-    ) -> Pending<'a, std::sync::Arc<File>> {
+    ) -> Pending<'a, rdb_redis_server::store::Download> {
         Box::pin(self.saver.dump(context, databases, only_functions))
     }
 

@@ -114,6 +114,21 @@ async fn a_download_into_the_directory_does_not_stop_the_next_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_that_is_put_back_at_once_is_not_overwritten() {
+    let Some(tool) = Tool::find("redis-cli") else { return };
+    let mut store = Server::flaredb();
+    let mut client = store.start("--dir .").await;
+    client.expect(&[("SET k v", "+OK")]).await;
+    store.cli(&tool, &format!("--rdb {}", store.path("nightly.rdb").display())).await;
+    client.expect(&[("FLUSHALL", "+OK"), ("SAVE", "+OK")]).await;
+    std::fs::copy(store.path("nightly.rdb"), store.path("dump.rdb")).unwrap();
+    store.stop("-TERM").await;
+    let [copy, file] = ["nightly.rdb", "dump.rdb"].map(|it| std::fs::read(store.path(it)).unwrap());
+    assert!(copy == file, "{}", store.log());
+    store.refuses("--dir .", "only a new store loads it").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_with_another_port_or_without_dir_serves_no_empty_database() {
     let [mut moved, mut bare] = [(); 2].map(|()| Server::flaredb());
     moved.start("").await.expect(&[("SET k v", "+OK")]).await;

@@ -8,39 +8,22 @@ use super::super::first_load::is_replaceable;
 use super::super::known_files::{expect, fingerprint, fingerprint_of, settle};
 use super::{Saver, on_disk};
 use crate::config::EngineKind;
-use rdb_redis_server::store::Save;
+use rdb_redis_server::store::{Download, Save};
 use rdb_region::meta::members::refused;
 use rdb_request::context::{Caller, RequestContext};
 use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_types::NamespaceId;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failed save, as in Redis.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a client may take to put a file in place after its last byte. A later copy of it is there to be restored.
-const DOWNLOAD_GRACE: Duration = Duration::from_secs(5);
-
-/// The last file for `SYNC`. The default stands for one that was expected when the store last stopped.
-#[derive(Default)]
-pub(super) struct Sent {
-    /// It is dropped when its transfer ends.
-    file: Weak<File>,
-    expected_until: Option<Instant>,
-}
-
-impl Sent {
-    fn is_over(&mut self) -> bool {
-        if self.file.strong_count() > 0 {
-            self.expected_until = Some(Instant::now() + DOWNLOAD_GRACE);
-        }
-        self.expected_until < Some(Instant::now())
-    }
-}
 
 /// What the store's file holds.
 pub(super) struct Saved {
@@ -96,8 +79,8 @@ impl Saver {
 
     /// Never returns.
     pub(in crate::api) async fn follow_rules(self: Arc<Self>) {
+        self.settle(None).await;
         loop {
-            self.settle_download(Sent::is_over).await;
             sleep(CHECK_INTERVAL).await;
             let (config, age) = (self.gate.config(), self.saved.lock().at.elapsed());
             let rules = config.resp.directives.save.0.iter();
@@ -115,7 +98,7 @@ impl Saver {
 
     /// Saves before the store stops. Without a choice, it does so if `save` has rules.
     pub(in crate::api) async fn save_at_exit(self: &Arc<Self>, choice: Option<bool>) {
-        self.settle_download(|_| true).await;
+        self.settle(None).await;
         if !choice.unwrap_or_else(|| !self.gate.config().resp.directives.save.0.is_empty()) {
             return;
         }
@@ -125,7 +108,7 @@ impl Saver {
             }
             // Loading this file would change nothing, so the next start need not wonder who has touched it.
             let path = self.gate.config().rdb_file();
-            self.expect(move || fingerprint(&path)).await
+            self.expect(on_disk(move || fingerprint(&path)).await?).await
         };
         match saved.await {
             Ok(()) => tracing::info!("saved the RDB file"),
@@ -158,38 +141,36 @@ impl Saver {
             .map(drop)
     }
 
-    async fn expect(
-        &self,
-        fingerprint: impl FnOnce() -> std::io::Result<String> + Send + 'static,
-    ) -> Result<(), Error> {
+    async fn expect(&self, fingerprint: String) -> Result<(), Error> {
         let config = self.gate.config();
         if config.store.engine != EngineKind::Rocksdb {
             return Ok(());
         }
-        on_disk(move || expect(&config.store.data_dir, &fingerprint()?)).await
+        on_disk(move || expect(&config.store.data_dir, &fingerprint)).await
     }
 
-    /// A client may write the file that it fetches in the place of the store's own. The caller has the turn.
-    pub(super) async fn expect_download(&self, file: Arc<File>) -> Result<Arc<File>, Error> {
-        let (config, sent) = (self.gate.config(), file.clone());
-        if self.sent.lock().is_some() {
-            on_disk(move || settle(&config.store.data_dir, &config.rdb_file())).await?;
-        }
-        self.expect(move || fingerprint_of(&sent)).await?;
-        let expected_until = Some(Instant::now() + DOWNLOAD_GRACE);
-        *self.sent.lock() = Some(Sent { file: Arc::downgrade(&file), expected_until });
-        Ok(file)
+    /// A client may write the file that it fetches in the place of the store's own. It has done so when its connection ends, so a
+    /// copy that appears later is there to be restored.
+    pub(super) async fn expect_download(self: &Arc<Self>, file: File) -> Result<Download, Error> {
+        let (fingerprint, file) = on_disk(move || Ok((fingerprint_of(&file)?, file))).await?;
+        let (ended, saver, expected) =
+            (CancellationToken::new(), self.clone(), fingerprint.clone());
+        let download = Download { file, on_end: Some(ended.clone().drop_guard()) };
+        let (report, is_expected) = tokio::sync::oneshot::channel();
+        // The task outlives a caller that is cancelled.
+        tasks::spawn(async move {
+            let _ = report.send(saver.expect(expected).await);
+            ended.cancelled().await;
+            saver.settle(Some(fingerprint)).await;
+        });
+        is_expected.await.map_err(|_| refused("the store is stopping".to_owned()))??;
+        Ok(download)
     }
 
-    async fn settle_download(&self, is_over: fn(&mut Sent) -> bool) {
-        let Ok(_turn) = self.turn.try_lock() else { return };
-        if self.sent.lock().take_if(is_over).is_none() {
-            return;
-        }
+    async fn settle(&self, only: Option<String>) {
         let config = self.gate.config();
-        if let Err(error) =
-            on_disk(move || settle(&config.store.data_dir, &config.rdb_file())).await
-        {
+        let settle = move || settle(&config.store.data_dir, &config.rdb_file(), only.as_deref());
+        if let Err(error) = on_disk(settle).await {
             tracing::warn!(%error, "cannot record that the RDB file is this store's own");
         }
     }
