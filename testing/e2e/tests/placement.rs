@@ -14,7 +14,7 @@ mod moves;
 mod recovery;
 mod restarts;
 mod shard_bounds;
-mod shard_outages;
+pub(crate) mod shard_outages;
 mod shard_restores;
 mod shard_switches;
 pub(crate) mod shards;

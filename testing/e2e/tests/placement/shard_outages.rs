@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(super) const NAME: &str = "cart";
 
 /// Runs `flaredb` against the first store. Returns its stdout and stderr, as an error if it fails.
-pub(super) async fn flaredb(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
+pub(crate) async fn flaredb(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
     let mut command = tokio::process::Command::new(rdb_e2e::process::cli());
     command.env("FLAREDB_ENDPOINTS", cluster.addr(0).to_string()).args(args).kill_on_drop(true);
     let output = command.output().await.unwrap();

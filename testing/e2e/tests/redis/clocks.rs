@@ -22,6 +22,33 @@ async fn await_right_time(connection: &mut Resp) {
     .await;
 }
 
+/// Starts stores whose clocks are two hours ahead.
+async fn start_ahead(count: usize) -> Option<Redis> {
+    let mut cluster =
+        Cluster::prepare(count, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
+    let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("faketime"));
+    std::fs::write(&file, "+2h").unwrap();
+    let settings =
+        [("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap()), ("FAKETIME_CACHE_DURATION", "1")];
+    let Some(env) = faketime_env(&settings) else {
+        rdb_skip::skip(rdb_skip::Missing::Tool("libfaketime"));
+        return None;
+    };
+    (0..count).for_each(|store| cluster.node_mut(store).set_env(env.clone()));
+    cluster.start_all().await.unwrap();
+    Some(Redis { cluster, ports })
+}
+
+/// Gives a key a lifetime in each database, and then corrects the clocks.
+async fn correct(redis: &Redis) {
+    for database in ["0", "1"] {
+        redis.select(0, database).await.expect(&[("SET before v EX 3600", "+OK")]).await;
+    }
+    let [file, corrected] = ["faketime", "faketime.new"].map(|it| redis.cluster.dir().join(it));
+    std::fs::write(&corrected, "+0").unwrap();
+    std::fs::rename(corrected, file).unwrap();
+}
+
 async fn check(redis: &Redis) {
     for store in 0..redis.ports.len() {
         await_right_time(&mut redis.connect(store).await).await;
@@ -53,24 +80,8 @@ async fn check(redis: &Redis) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_and_in_a_backup() {
     for count in [1, 3] {
-        let mut cluster =
-            Cluster::prepare(count, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
-        let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("faketime"));
-        std::fs::write(&file, "+2h").unwrap();
-        let settings =
-            [("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap()), ("FAKETIME_CACHE_DURATION", "1")];
-        let Some(env) = faketime_env(&settings) else {
-            return rdb_skip::skip(rdb_skip::Missing::Tool("libfaketime"));
-        };
-        (0..count).for_each(|store| cluster.node_mut(store).set_env(env.clone()));
-        cluster.start_all().await.unwrap();
-        let mut redis = Redis { cluster, ports };
-        for database in ["0", "1"] {
-            redis.select(0, database).await.expect(&[("SET before v EX 3600", "+OK")]).await;
-        }
-        let corrected = file.with_extension("new");
-        std::fs::write(&corrected, "+0").unwrap();
-        std::fs::rename(corrected, &file).unwrap();
+        let Some(mut redis) = start_ahead(count).await else { return };
+        correct(&redis).await;
         check(&redis).await;
         redis.cluster.cli_says(0, &["status"], "which have been set back").await;
 
@@ -87,5 +98,22 @@ async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_a
             target.cluster.cli_says(0, &restore, "copy").await;
             target.select(0, "copy").await.until_within("TTL before", HOUR).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_correction_holds_in_shards_through_stores_without_a_replica_and_across_both_switches() {
+    let Some(redis) = start_ahead(3).await else { return };
+    let cli = async |command: &str| {
+        let args = Vec::from_iter(command.split(' ').chain(["--timeout", "30s"]));
+        crate::placement::shard_outages::flaredb(&redis.cluster, &args).await.unwrap();
+    };
+    cli("ns create slots --slot-shards 4 --replicas 1").await;
+    cli("cluster databases 0=slots --yes").await;
+    correct(&redis).await;
+    check(&redis).await;
+    for mode in ["eventual", "strong"] {
+        cli(&format!("ns set-mode slots {mode}")).await;
+        check(&redis).await;
     }
 }

@@ -84,6 +84,27 @@ async fn cluster_clients_count_each_key_once_and_use_scripts_streams_and_pipelin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_py_outlives_the_store_that_owns_every_shard() {
+    let Some(python) = Tool::find(PYTHON) else { return };
+    let mut stores =
+        crate::placement::slots::Stores::start(3, &["--return-after", "1s"], "--slot-shards 6")
+            .await;
+    stores.admin.set_placement_paused(false).await.unwrap();
+    stores.cluster.cli_says(0, &["cluster", "prefer-zones", "a,b", "-o", "raw"], "a,b").await;
+    eventually(TIMEOUT, "one store owns every shard", async || {
+        let owners = stores.owners().await;
+        ensure(owners == [0; 6], format!("{owners:?}"))
+    })
+    .await;
+    let args = [list(&stores.nodes[..1]), stores.cluster.dir().display().to_string()];
+    let mut workloads = [Workload::start(&python, "slots.py", &args)];
+    all_progress(&mut workloads, "at the start", None).await;
+    stores.cluster.kill(0);
+    all_progress(&mut workloads, "without the owner", None).await;
+    join_all(workloads.map(Workload::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_py_finds_the_primary_with_tls_and_a_token() {
     let Some(python) = Tool::find(PYTHON) else {
         return;

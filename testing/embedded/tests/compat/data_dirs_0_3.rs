@@ -43,6 +43,29 @@ async fn a_killed_cluster_replays_its_journals_and_merges_its_counters() {
     check_placed("placed-killed", 621).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_adopts_the_databases_of_the_stores_and_names_one_that_differs() {
+    let fixture = Fixture::unpack("placed-stopped", SHORT_DOWNTIME);
+    let configure = |config: &mut Config| {
+        configure(config);
+        config.resp.databases =
+            (config.store.id != 2).then(|| (0, "cart".to_owned())).into_iter().collect();
+    };
+    let stores = fixture.start(&[1, 2, 3], configure).await.unwrap();
+    eventually(TIMEOUT, "every store serves the cart as database 0", async || {
+        for store in &stores {
+            let mut resp = rdb_e2e::resp::Resp::connect(store.resp_addr().unwrap()).await;
+            let counter = resp.run("GET counter").await;
+            ensure(counter == r#""21""#, counter)?;
+        }
+        let status =
+            super::data_dirs_0_4::flaredb(stores[0].addr(), &["status", "-o", "json"]).await;
+        ensure(status.contains("store 2 lacked --resp-db 0=cart"), status)
+    })
+    .await;
+    futures::future::join_all(stores.into_iter().map(Store::shutdown)).await;
+}
+
 async fn check_placed(name: &str, counter: u32) {
     let fixture = Fixture::unpack(name, SHORT_DOWNTIME);
     assert!((1..=3).all(|id| has_format(&data_dir(&fixture, id), 4)));

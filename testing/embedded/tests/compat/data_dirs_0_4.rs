@@ -63,11 +63,12 @@ async fn until_shards(addr: SocketAddr, accept: fn(&[bool]) -> bool) {
 }
 
 /// Runs this build's CLI.
-pub(crate) async fn flaredb(addr: SocketAddr, args: &[&str]) {
+pub(crate) async fn flaredb(addr: SocketAddr, args: &[&str]) -> String {
     let mut command = tokio::process::Command::new(rdb_e2e::process::cli());
     command.args(["--timeout", "45s", "--endpoints", &addr.to_string()]).args(args);
     let output = command.output().await.unwrap();
     assert!(output.status.success(), "{args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
