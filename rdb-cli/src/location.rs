@@ -1,7 +1,7 @@
 //! Reads and writes the FILE arguments of commands: a path, `-` or `s3://BUCKET/KEY`.
 //!
 //! Invariant: a regular file or an S3 object appears, or replaces an earlier one, only when it is
-//! complete and durable.
+//! complete and durable. It replaces one only with `--yes`.
 
 mod encryption;
 mod folder;
@@ -10,13 +10,11 @@ mod s3;
 pub(crate) use encryption::{Cipher, Identities, Input, Keys, Recipients, decrypt};
 pub(crate) use folder::{Folder, NewFile};
 
-use crate::cmd::import::write::now_ms;
 use crate::escape::Guard;
 use crate::exit::{self, Error};
 use crate::signals::Signals;
 use crate::stdin;
 use rdb_server::config::{ThisHost, expand_home};
-use rdb_status::text::utc;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -32,41 +30,14 @@ pub(crate) enum Location {
     S3(s3::Object),
 }
 
-/// A file that a write would replace.
-pub(crate) struct Existing {
-    pub(crate) bytes: u64,
-    /// Its first bytes, or none if it cannot be read.
-    pub(crate) head: Vec<u8>,
-}
-
-impl Existing {
-    const HEAD_BYTES: u64 = 64 << 10;
-    /// A difference in size that says nothing.
-    const SLACK_BYTES: u64 = 1 << 10;
-    /// The same for an encrypted file, of which the size is all that is known. It covers the MAC, the nonce and a tag.
-    const ENCRYPTED_SLACK_BYTES: u64 = 160;
-
-    /// Its size without the header of an encryption, and without the slack.
-    fn least_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(match encryption::header_bytes(&self.head) {
-            0 => Existing::SLACK_BYTES,
-            header_bytes => header_bytes + Existing::ENCRYPTED_SLACK_BYTES,
-        })
-    }
-
-    /// Whether it has over twice the size of a new file, before that is encrypted.
-    pub(crate) fn is_far_larger(&self, bytes: u64) -> bool {
-        2 * bytes < self.least_bytes()
-    }
-
-    /// Whether it is over a tenth larger than a new file, before that is encrypted.
-    pub(crate) fn is_larger(&self, bytes: u64) -> bool {
-        bytes + bytes / 10 < self.least_bytes()
-    }
-
-    pub(crate) fn is_encrypted(&self) -> bool {
-        encryption::is_encrypted(&self.head)
-    }
+/// What a write does with a file that is in its way.
+#[derive(Clone, Copy)]
+pub(crate) enum InTheWay {
+    Refused,
+    /// The user has said `--yes`.
+    Replaced,
+    /// A local file that begins with this, or is encrypted as the new one will be, moves to `FILE.previous`. Any other is refused.
+    Moved(&'static [u8]),
 }
 
 impl FromStr for Location {
@@ -116,48 +87,9 @@ impl Location {
         Some(Path::new(&name).extension()?.to_str()?.to_owned())
     }
 
-    /// Returns `None` if a write would destroy nothing, or if the credentials for S3 allow only writing.
-    pub(crate) async fn existing(&self) -> Result<Option<Existing>, Error> {
-        let existing = match self {
-            Location::Standard => None,
-            Location::S3(object) => object.existing().await.map_err(|error| {
-                Error::Io(format!(
-                    "cannot write {self}: cannot check what it would replace: {error}"
-                ))
-            })?,
-            Location::Path(path) => {
-                fs::metadata(path).ok().filter(|it| it.is_file()).map(|metadata| {
-                    let mut head = Vec::new();
-                    let _ = File::open(path)
-                        .and_then(|it| it.take(Existing::HEAD_BYTES).read_to_end(&mut head));
-                    Existing { bytes: metadata.len(), head }
-                })
-            }
-        };
-        Ok(existing.filter(|it| it.bytes > 0))
-    }
-
     /// The error for a file that is not replaced.
-    pub(crate) fn kept(&self, why: &str) -> Error {
-        Error::Usage(format!(
-            "{self} {why}. It is unchanged: choose another name, or give --yes to replace it"
-        ))
-    }
-
-    /// Gives the file a second name, so that it survives being replaced.
-    pub(crate) async fn preserve(&self, why: &str) -> Result<(), Error> {
-        let suffix = format!(".before-{}", utc(now_ms()).replace(':', "-"));
-        let copy = match self {
-            Location::Standard => return Ok(()),
-            Location::Path(path) => link(path, &suffix).map(Location::Path),
-            Location::S3(object) => object.copy(&suffix).await.map(Location::S3),
-        };
-        let copy =
-            copy.map_err(|error| self.kept(&format!("{why}, and cannot be copied: {error}")))?;
-        exit::note(&format!(
-            "flaredb: warning: {self} {why}, so it is kept as {copy}. With --yes, it is only replaced"
-        ));
-        Ok(())
+    fn kept(&self) -> Error {
+        Error::Usage(format!("{self} exists. It is unchanged: choose another name, or give --yes to replace it"))
     }
 
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
@@ -210,11 +142,12 @@ impl Location {
     /// Writes the contents that `fill` produces. If it fails or a signal arrives, they are discarded.
     pub(crate) async fn write<T>(
         &self,
-        recipients: &Recipients,
+        (recipients, in_the_way): (&Recipients, InTheWay),
         fill: impl AsyncFnOnce(&mut Writer<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let cipher = recipients.cipher(self)?;
-        let sink = self.create().await.map_err(|error| self.write_failed(&error))?;
+        let guard = Guarded { in_the_way, is_encrypted: cipher.is_some() };
+        let sink = self.create(guard).await.map_err(|error| self.write_failed(&error))?;
         // A stream has nothing to clean up, and a blocked write to it must stay interruptible.
         let mut signals = match sink {
             Sink::Stream(_) => None,
@@ -234,7 +167,7 @@ impl Location {
             let filled = unless_interrupted(&mut signals, prepare).await;
             let filled =
                 filled.ok_or_else(|| Error::Io(format!("interrupted; {self} is unchanged")))??;
-            match unless_interrupted(&mut signals, writer.sink.commit()).await {
+            match unless_interrupted(&mut signals, writer.sink.commit(guard)).await {
                 Some(committed) => committed.map(|()| filled).map_err(failed),
                 None => {
                     Err(Error::Io(format!("interrupted; {self} is either unchanged or complete")))
@@ -248,13 +181,16 @@ impl Location {
         written
     }
 
-    async fn create(&self) -> io::Result<Sink> {
+    async fn create(&self, guard: Guarded) -> io::Result<Sink> {
         let stream = |out| Ok(Sink::Stream(BufWriter::new(out)));
         let path = match self {
             Location::Standard => {
                 return stream(Box::new(Guard::new(io::stdout())) as Box<dyn Write>);
             }
-            Location::S3(object) => return object.upload().await.map(Sink::S3),
+            Location::S3(object) => {
+                let may_replace = matches!(guard.in_the_way, InTheWay::Replaced);
+                return object.upload(may_replace).await.map(Sink::S3);
+            }
             Location::Path(path) => path,
         };
         // A rename would replace a device, a pipe or a symbolic link instead of writing to it.
@@ -266,6 +202,7 @@ impl Location {
             }
             Err(_) => std::path::absolute(path)?,
         };
+        guard.moves(&path)?;
         let mut builder = tempfile::Builder::new();
         let partial =
             builder.prefix(".flaredb-").suffix(".partial").tempfile_in(directory_of(&path))?;
@@ -275,19 +212,44 @@ impl Location {
     fn write_failed(&self, error: &io::Error) -> Error {
         match self {
             Location::Standard => Error::io("cannot write -", error),
+            _ if error.kind() == io::ErrorKind::AlreadyExists => self.kept(),
             // Only on stdout does a broken pipe mean that the reader has seen enough.
             _ => Error::Io(format!("cannot write {self}: {error}")),
         }
     }
 }
 
-/// Links or copies a file to its name with a suffix.
-fn link(path: &Path, suffix: &str) -> io::Result<PathBuf> {
-    let path = fs::canonicalize(path)?;
-    let mut copy = path.clone();
-    copy.as_mut_os_string().push(suffix);
-    fs::hard_link(&path, &copy).or_else(|_| fs::copy(&path, &copy).map(drop))?;
-    File::open(&copy)?.sync_all().map(|()| copy)
+#[derive(Clone, Copy)]
+struct Guarded {
+    in_the_way: InTheWay,
+    is_encrypted: bool,
+}
+
+impl Guarded {
+    /// Returns the name to which the file at `path` must move first, if any.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if it must stay.
+    fn moves(self, path: &Path) -> io::Result<Option<PathBuf>> {
+        // An empty file, as `mktemp` makes it, has nothing to lose.
+        let has_data = |path: &Path| path.metadata().is_ok_and(|it| it.len() > 0);
+        let magic = match self.in_the_way {
+            _ if !has_data(path) => return Ok(None),
+            InTheWay::Replaced => return Ok(None),
+            InTheWay::Refused => return Err(io::ErrorKind::AlreadyExists.into()),
+            InTheWay::Moved(magic) => magic,
+        };
+        let is_earlier = |path: &Path| {
+            let mut head = Vec::new();
+            let read = File::open(path).and_then(|it| it.take(64).read_to_end(&mut head));
+            read.is_ok() && (head.starts_with(magic) || (self.is_encrypted && encryption::is_encrypted(&head)))
+        };
+        let previous = path.with_added_extension("previous");
+        match is_earlier(path) && (!has_data(&previous) || is_earlier(&previous)) {
+            true => Ok(Some(previous)),
+            false => Err(io::ErrorKind::AlreadyExists.into()),
+        }
+    }
 }
 
 fn directory_of(path: &Path) -> &Path {
@@ -351,10 +313,14 @@ impl Sink {
     }
 
     /// Replaces the earlier contents with the flushed ones.
-    async fn commit(&mut self) -> io::Result<()> {
+    async fn commit(&mut self, guard: Guarded) -> io::Result<()> {
         match self {
             Sink::Stream(_) => Ok(()),
             Sink::File(out, path) => {
+                if let Some(previous) = guard.moves(path)? {
+                    fs::rename(&path, &previous)?;
+                    exit::note(&format!("flaredb: the earlier file is now {}", previous.display()));
+                }
                 fs::rename(out.get_ref().path(), &path)?;
                 out.get_mut().disable_cleanup(true);
                 File::open(directory_of(path))?.sync_all()

@@ -8,8 +8,9 @@
 //! | [`copier`], [`database`], [`libraries`] | copy all databases; the keys of one; the functions |
 //! | [`follow`], [`changes`] | keeps up with the source, then drains; the keys that are waiting |
 //! | [`target`], [`ledger`], [`lease`] | rule 1: conditional writes; what the target should hold; the cluster's record |
-//! | [`consent`], [`losses`] | rule 2: before a copy of everything; while following |
+//! | [`consent`] | rule 2, before each copy of everything |
 //! | [`compare`], [`digest`], [`evicted`], [`numbering`], [`settings`] | rule 4: what the application will not find |
+//! | [`importer`], [`loads`] | one copy of any source into a namespace; hidden namespaces |
 //! | [`limits`], [`writer`] | what a namespace accepts, and batches of writes to it |
 //! | [`update`], [`spool`], [`table`], [`progress`] | large collections and many keys; counts and the status line |
 //!
@@ -18,7 +19,7 @@
 //! # Rules
 //!
 //! 1. It changes only what it wrote, or what the target held at the start. It deletes the latter only with `--delete`.
-//! 2. Deleting most of a database needs `--delete --yes`, at any time.
+//! 2. It copies the deletions that the source reports. After a flush, or from a server that may be older, it changes nothing and stops.
 //! 3. The source gets only commands that read, and buffers a bounded amount for it.
 //! 4. The exit code is 0 only if the application will find every key. One that is not copied is named, and keeps its value.
 
@@ -31,11 +32,12 @@ mod database;
 mod digest;
 pub(crate) mod evicted;
 mod follow;
+pub(crate) mod importer;
 mod lease;
 mod ledger;
 pub(crate) mod libraries;
 pub(crate) mod limits;
-mod losses;
+pub(crate) mod loads;
 pub(crate) mod numbering;
 pub(crate) mod progress;
 pub(crate) mod redis;
@@ -68,6 +70,8 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 const TICK: Duration = Duration::from_millis(200);
+/// How long a command that has failed waits for the deletion of a hidden namespace.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 const HANGUP: u8 = 129;
 
 /// The flags that `import` and `export` have for a Redis URL.
@@ -98,6 +102,9 @@ pub(crate) struct Migration {
     pub(crate) mode: Mode,
     /// Whether each database goes with the namespace of its number.
     pub(crate) takes_all: bool,
+    pub(crate) permit: importer::Permit,
+    /// Whether an export of all databases may leave out namespaces.
+    pub(crate) accepts_missing: bool,
     pub(crate) dry_run: bool,
     pub(crate) yes: bool,
     pub(crate) shared: Shared,
@@ -190,6 +197,13 @@ pub(crate) async fn supervise(
     {
         status.lock().note(&format!("warning: the cluster has not recorded the end, so do not run this command again: {error}"));
     }
+    let unpublished = std::mem::take(&mut status.lock().loads);
+    for (client, target, id) in unpublished {
+        let aborted = tokio::time::timeout(ABORT_TIMEOUT, loads::abort(&client, &target, id)).await;
+        if !matches!(aborted, Ok(Ok(()))) {
+            status.lock().note(&format!("the load of {target} has not ended. The stores finish it if it was complete; otherwise `flaredb backup restore --abort` frees its space"));
+        }
+    }
     let stopped = match ended {
         Ok(Ok(code)) => return Ok(code),
         Ok(Err(error)) => Err(error),
@@ -203,7 +217,7 @@ pub(crate) async fn supervise(
     if progress.is_writing && !matches!(stopped, Err(Error::Stopped(_))) {
         let (how, copied) =
             (if stopped.is_ok() { "interrupted" } else { "failed" }, keys(progress.copied));
-        progress.note(&format!("{how} after {copied}. Run the command again: it starts over, and replaces what was copied"));
+        progress.note(&format!("{how} after {copied}. Run the command again: it starts over"));
     }
     match stopped {
         #[allow(clippy::exit, reason = "the thread would panic if the runtime shut down under it")]

@@ -60,6 +60,8 @@ pub(crate) struct Record {
     pub(crate) expires_at_ms: u64,
     /// Takes the place of `value`.
     pub(crate) part: Option<Part>,
+    /// Whether it expires with a lease of etcd, at a time that the file lacks.
+    pub(crate) has_lease: bool,
 }
 
 /// Consecutive elements of a collection. A large one takes several records, so that none has to be held whole.
@@ -76,6 +78,20 @@ pub(crate) struct Part {
 impl Record {
     pub(crate) fn kind(&self) -> Kind {
         self.part.as_ref().map_or(Kind::String, |part| part.kind)
+    }
+
+    /// Gives it this lifetime from now, unless that is 0 or it has an expiry.
+    pub(crate) fn with_default_ttl(mut self, ttl_ms: u64) -> Record {
+        if self.expires_at_ms == 0 && ttl_ms > 0 {
+            self.expires_at_ms = crate::cmd::import::write::now_ms() + ttl_ms;
+        }
+        self
+    }
+
+    /// The size of its key, and of its value or elements.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let elements = self.elements().iter().map(prost::Message::encoded_len);
+        (self.key.len() + self.value.len() + elements.sum::<usize>()) as u64
     }
 
     pub(crate) fn elements(&self) -> &[Element] {
@@ -131,7 +147,7 @@ mod tests {
             key: bytes(1),
             value: bytes(0),
             expires_at_ms: number % 2 * (1_800_000_000_000 + number),
-            part: None,
+            ..Record::default()
         };
         (0..3000).map(record).collect()
     }

@@ -81,7 +81,7 @@ impl Client {
         .map(drop)
     }
 
-    /// Reports whether these namespaces can be restored into, and the cluster's size limits.
+    /// Reports the state of these namespaces, and the cluster's size limits.
     pub async fn inspect_restore(
         &self,
         namespaces: Vec<String>,
@@ -96,19 +96,15 @@ impl Client {
         .await
     }
 
-    /// Runs one step of a restore.
-    pub async fn restore_step(
+    /// Runs one step of a restore or an import.
+    pub async fn load_step(
         &self,
-        request: backup::RestoreRequest,
-    ) -> Result<backup::RestoreResponse, ClientError> {
+        request: backup::LoadRequest,
+    ) -> Result<backup::LoadResponse, ClientError> {
         let namespace = request.namespace.clone();
-        let call = Call::declaration("restoring a backup", &namespace);
-        self.backup(
-            call,
-            request,
-            |mut client, request| async move { client.restore(request).await },
-        )
-        .await
+        let call = Call::declaration("loading a namespace", &namespace);
+        self.backup(call, request, |mut client, request| async move { client.load(request).await })
+            .await
     }
 
     async fn backup<Q, R, F, Fut>(

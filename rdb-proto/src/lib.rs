@@ -124,11 +124,13 @@ pub mod policies;
 mod quota;
 mod sharding;
 mod shifted;
+mod loads;
 mod slow_request;
 mod txn;
 
 pub use quota::EVICTION_POLICIES;
 #[doc(hidden)]
+pub use loads::is_hidden_name;
 pub use shifted::Shifted;
 
 /// The paths of the methods that are declared with `NO_SIDE_EFFECTS`. Their timeouts report no outcome.

@@ -107,7 +107,7 @@ variants! {
     kv::txn_op::Op: SetExpiry;
     collections::element::Kind: Field;
     backup::block::Kind: Records, Conflicts;
-    backup::restore_request::Step: Records, Conflicts;
+    backup::load_request::Step: Records, Conflicts;
 }
 
 impl Shifted for backup::Record {

@@ -49,6 +49,7 @@ mod handles;
 mod health;
 mod kv;
 mod load;
+mod loading;
 mod members;
 mod migrations;
 mod modes;
@@ -59,7 +60,6 @@ mod rate;
 mod rdb;
 mod redis;
 mod replication;
-mod restore;
 mod scrub;
 mod sharding;
 mod slow;
@@ -94,7 +94,7 @@ pub struct Api {
     pub(crate) modes: Arc<modes::ModeService>,
     /// Lists, restores and dismisses conflicts.
     pub conflicts: Arc<conflicts::ConflictService>,
-    pub(crate) restore: Arc<restore::RestoreService>,
+    pub(crate) loading: Arc<loading::LoadingService>,
     pub(crate) admin: Arc<admin::AdminService>,
     pub(crate) placement: Arc<placement::PlacementService>,
     pub(crate) shards: Arc<sharding::ShardService>,
@@ -127,7 +127,7 @@ impl Api {
         let modes = modes::ModeService::new(handles, &gate);
         let backup = backup::BackupService::new(handles, &gate, &catalog);
         let keys = kv::KeyService::new(handles, &gate, &catalog, &backup);
-        let restore = restore::RestoreService::new(handles, &gate, &keys);
+        let loading = loading::LoadingService::new(handles, &gate, &keys);
         let members = members::MemberService::new(handles, &gate);
         let directives = namespaces::DirectiveService::new(core, handles, &catalog);
         let admin = admin::AdminService::new(handles, &gate, &directives);
@@ -171,7 +171,7 @@ impl Api {
             redis: redis.clone(),
             primary: primary.clone(),
             backup: backup.clone(),
-            restore: restore.clone(),
+            loading: loading.clone(),
             forwarded: forwarded.clone(),
             diagnostics: diagnostics.clone(),
             scrub: scrub.clone(),
@@ -181,11 +181,12 @@ impl Api {
             Some(weak.upgrade()?.handle(from, request, timeout))
         }));
         core.tasks().spawn_vital(keys.clone().run_caches());
+        core.tasks().spawn_vital(loading.clone().publish_loads());
         core.tasks().spawn_vital(namespaces::follow_databases(handles.clone(), redis.clone()));
         if gate.config().auth.declares_users() || core.has_stored_users() {
             handles.access.startup().require(crate::startup::Step::Users);
         }
-        rdb::Loader::new(handles, &catalog, &loads, &redis).start(core, directives, saver.clone());
+        rdb::Loader::new(handles, &catalog, &loads, &loading, &redis).start(core, directives, saver.clone());
         // A simulated store writes no files.
         if core.has_data_dir() || gate.config().resp.directives.rdb_file.is_some() {
             core.tasks().spawn_vital(saver.clone().follow_rules());
@@ -205,7 +206,7 @@ impl Api {
             modes,
             conflicts,
             backup,
-            restore,
+            loading,
             members,
             admin,
             placement,

@@ -484,7 +484,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::SyncWaiters(_)
         | peer_request::Body::HoldWrites(_)
         | peer_request::Body::Backup(_)
-        | peer_request::Body::Restore(_)
+        | peer_request::Body::Load(_)
         | peer_request::Body::Scrub(_)
         | peer_request::Body::StoreReport(_)
         | peer_request::Body::ShareCaches(_)

@@ -93,6 +93,14 @@ impl Memory {
         }
     }
 
+    /// Removes the only collection, and returns its header and its rows by subkey.
+    pub fn take(&mut self, key: &[u8]) -> Option<(Bytes, BTreeMap<Bytes, Record>)> {
+        let subkey_at = row_key(key, &[]).len();
+        let rows = std::mem::take(&mut self.rows).into_iter();
+        let rows = rows.map(|(key, row)| (key.slice(subkey_at..), row)).collect();
+        Some((self.records.remove(key)?.value, rows))
+    }
+
     fn is_live(&self, record: &Record) -> bool {
         !record.is_expired_at(self.now_ms.unsigned_abs())
     }

@@ -186,6 +186,7 @@ impl<'a> Applier<'a> {
                     | command::Kind::QuarantineWrites(_)
                     | command::Kind::RemoveQuarantined(_)
                     | command::Kind::BeginRestore(_)
+                    | command::Kind::CloseNamespace(_)
             )
         )
     }
@@ -247,6 +248,13 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RemoveQuarantined(remove)) => self.remove_quarantined(remove)?,
             Some(command::Kind::BeginRestore(begin)) => self.begin_restore(begin)?,
             Some(command::Kind::FinishRestore(finish)) => self.finish_restore(finish),
+            Some(command::Kind::CloseNamespace(close)) => self.close_namespace(close),
+            Some(command::Kind::ChangeLoad(change)) => {
+                self.meta(|meta| meta.change_load(change).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::ReopenNamespace(reopen)) => {
+                self.meta(|meta| Ok((done(), meta.reopen_namespace(reopen))))?
+            }
             Some(command::Kind::SetRedisAddresses(set)) => {
                 self.meta(|meta| Ok((done(), meta.set_redis_addresses(set))))?
             }

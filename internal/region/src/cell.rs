@@ -7,7 +7,7 @@ use crate::layout::ranges::Runs;
 use crate::meta::MetaState;
 use crate::sharding::Bounds;
 use crate::sharding::staging::{Changed, Locked, Staging};
-use crate::state::{NamespaceState, Pause, RegionState, Summary};
+use crate::state::{Pause, RegionState, Summary};
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
 use rdb_proto::raft::{PendingSplit, RegionDescriptor};
@@ -196,11 +196,9 @@ impl SummaryCell {
             .iter()
             .filter_map(|namespace| Some((*namespace, state.namespaces.get(namespace)?)));
         self.history.applied(head, states.clone(), changes);
-        let restore_id = |state: &NamespaceState| state.restore.as_ref().map(|restore| restore.id);
-        for (namespace, state) in states.filter(|(_, state)| state.restore.is_some()) {
-            let before =
-                self.with(|summary| summary.namespaces.get(&namespace).and_then(restore_id));
-            if before != restore_id(state) {
+        for (namespace, state) in states.filter(|(_, state)| state.generation > 0) {
+            let before = self.with(|it| it.namespaces.get(&namespace).map(|it| it.generation));
+            if before.is_some_and(|before| before != state.generation) {
                 self.history.interrupt(namespace, state);
             }
         }

@@ -216,7 +216,7 @@ impl History {
         }
     }
 
-    /// Evicts all changes of a strong namespace and ends its watches, because a restore began.
+    /// Evicts all changes of a strong namespace and ends its watches, because a load has closed it.
     pub fn interrupt(&self, namespace: NamespaceId, state: &NamespaceState) {
         self.inner.write().interrupt(namespace, state);
         self.notify();

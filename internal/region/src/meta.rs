@@ -15,6 +15,7 @@ pub mod auth;
 pub mod databases;
 pub(crate) mod invariants;
 mod libraries;
+pub mod loads;
 pub mod map;
 pub mod members;
 mod merges;
@@ -72,6 +73,8 @@ pub struct MetaState {
     pub migrations: Arc<BTreeMap<u64, Migration>>,
     /// The progress of continuous backups, by location and namespace.
     pub archives: Arc<BTreeMap<(String, String), Archive>>,
+    /// The last load of each name.
+    pub loads: Arc<BTreeMap<String, raft::Load>>,
     /// The tokens.
     pub auth: Arc<auth::AuthState>,
 }
@@ -138,6 +141,9 @@ impl MetaState {
             Arc::make_mut(&mut self.migrations).insert(row.id, row);
         } else if key.starts_with(archives::ROW) {
             self.insert_archive(Archive::decode(value)?);
+        } else if key.starts_with(loads::ROW) {
+            let row = raft::Load::decode(value)?;
+            Arc::make_mut(&mut self.loads).insert(row.target.clone(), row);
         } else if key == auth::AUTH {
             Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
         } else if key.starts_with(auth::TOKEN) {
@@ -177,7 +183,10 @@ impl MetaState {
         if shards::root_id(&row) != row.id {
             return Arc::make_mut(&mut self.shards).insert(row);
         }
-        self.by_name.insert(row.name.clone(), NamespaceId(row.id));
+        // A namespace that a load has published can have a lower id than a deleted one of its name.
+        if !row.deleted || self.namespace(&row.name).is_none_or(|live| live.id == row.id) {
+            self.by_name.insert(row.name.clone(), NamespaceId(row.id));
+        }
         self.namespaces.insert(NamespaceId(row.id), row);
     }
 

@@ -264,17 +264,24 @@ impl Verdict {
     }
 
     fn check_restores(&mut self, answer: &ClusterStatusResponse) {
+        self.notes.extend(answer.loads.iter().map(|it| {
+            format!(
+                "a restore or an import of {0} began {1} ago, and has not changed it yet. If its command has ended, run that again, or free the space with `flaredb backup restore --abort -n {0}`",
+                it.target,
+                age(now_ms(answer).saturating_sub(it.started_at_ms))
+            )
+        }));
         let statuses = answer.stores.iter().flat_map(|store| &store.status);
         let reports =
             statuses.flat_map(|status| &status.regions).flat_map(|region| &region.namespaces);
         let ids: BTreeSet<u32> =
             reports.filter(|report| report.restoring).map(|report| report.namespace_id).collect();
-        let rows = answer.namespaces.iter().filter(|row| !row.deleted && ids.contains(&row.id));
+        let rows = answer.namespaces.iter().filter(|row| !row.deleted && !row.is_hidden() && ids.contains(&row.id));
         let names: Vec<&str> = rows.map(|row| row.name.as_str()).collect();
         if !names.is_empty() {
             self.degraded.push(format!(
-                "the restore of {} has not finished, so reads and writes there are rejected: if \
-                 `flaredb backup restore` is no longer running, run it again, or give it up with \
+                "the restore of {} has not finished, so reads and writes there are rejected: run \
+                 `flaredb backup restore` again, or give it up with \
                  `flaredb backup restore --abort`",
                 abbreviate_list(&names)
             ));

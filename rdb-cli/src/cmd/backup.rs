@@ -3,7 +3,6 @@
 mod archive;
 mod contents;
 mod create;
-mod digest;
 mod format;
 mod restore;
 
@@ -25,7 +24,7 @@ use std::process::ExitCode;
 pub(crate) enum Backup {
     /// Back up all namespaces, or the one given with -n, while the cluster runs
     ///
-    /// An earlier backup in FILE is replaced only once the new one is complete.
+    /// FILE appears only once it is complete.
     Create(create::Create),
     /// Archive every change of all namespaces, or of the one given with -n, until it is stopped
     ///
@@ -54,9 +53,8 @@ pub(crate) enum Backup {
     },
     /// Restore all namespaces, or the one given with -n, into a running cluster
     ///
-    /// Changes nothing if the file is damaged or a namespace holds data. A namespace rejects reads
-    /// and writes until its restore is complete. If the command is interrupted, run it again, or
-    /// give it up with --abort.
+    /// Each namespace is loaded beside its target, and takes its place only once it is complete.
+    /// One that holds data needs --replace or --merge.
     Restore(restore::Restore),
 }
 
@@ -78,12 +76,15 @@ impl Backup {
             }
             Backup::List(list) => list.run(shared).await?,
             Backup::Verify { file, at, missing, identities } => {
+                if at.prefix().is_some() && !at.is_archive() {
+                    return Err(Error::Usage("--prefix needs --at: a file is verified whole".to_owned()));
+                }
                 let needs = (shared.given_namespace(), missing.accept_missing);
                 let contents = verify(&file, &at.open(&file, &identities, needs).await?)?;
                 output::line(&report(shared, &contents))?;
                 missing.check(&contents, None, "is intact")?;
             }
-            Backup::Restore(restore) => restore.run(shared).await?,
+            Backup::Restore(restore) => return restore.run(shared).await,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -91,7 +92,7 @@ impl Backup {
 
 #[derive(Args, Debug)]
 pub(crate) struct Missing {
-    /// Exit with code 0 even if a stale backup lacks namespaces or key ranges, and use a partial point of an archive
+    /// Exit with code 0 even if data is missing, and use a partial point of an archive
     #[arg(long)]
     accept_missing: bool,
 }
@@ -103,7 +104,7 @@ impl Missing {
             return Ok(());
         }
         Err(Error::Io(format!(
-            "the backup {outcome}, but lacks the data named above: get that from a stale backup of another store. With --accept-missing, this is not an error"
+            "the backup {outcome}, but lacks the data named above. With --accept-missing, this is not an error"
         )))
     }
 }

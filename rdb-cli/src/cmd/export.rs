@@ -5,13 +5,12 @@
 mod compression;
 mod name;
 mod rdb;
-mod replaced;
 pub(crate) mod source;
 
 use super::receipt;
 use crate::args::{Shared, path};
 use crate::exit::{self, Error};
-use crate::location::{Location, Recipients};
+use crate::location::{InTheWay, Location, Recipients};
 use crate::migration::numbering::usual_number;
 use crate::migration::redis::{Access, Address, Role};
 use crate::migration::{Migration, Mode};
@@ -21,7 +20,6 @@ use clap::Args;
 use compression::Sink;
 use rdb::RdbExport;
 use rdb_client::{ReadOptions, ScanOptions};
-use replaced::Replaced;
 use source::Source;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -39,9 +37,12 @@ pub(crate) struct Export {
     /// Read the store's local data, even without a quorum, and report the staleness bound
     #[arg(long)]
     stale: bool,
-    /// Replace a file that is no earlier export, let --delete remove most of a database, and copy again after a cutover
+    /// Replace a file, let --delete remove keys that the target had, and copy again after a cutover
     #[arg(long)]
     yes: bool,
+    /// Exit with code 0 even if namespaces or writes are missing
+    #[arg(long)]
+    accept_missing: bool,
     #[command(flatten)]
     file: FileFlags,
     #[command(flatten)]
@@ -130,7 +131,8 @@ impl Export {
             stale: self.stale,
             timeout: shared.timeout,
         };
-        Migration { access, mode, takes_all, dry_run: false, yes: self.yes, shared: shared.clone() }
+        let (yes, accepts_missing) = (self.yes, self.accept_missing);
+        Migration { access, mode, takes_all, permit: Default::default(), accepts_missing, dry_run: false, yes, shared: shared.clone() }
             .run()
             .await
     }
@@ -151,36 +153,38 @@ impl Export {
         if self.stale {
             options.read = ReadOptions::stale();
         }
+        let mut missing = Vec::new();
         let count = match format {
             FileFormat::Rdb => {
-                let export = RdbExport::plan(shared, options, *rdb_for).await?;
-                self.write(file, is_gzip, async |out, old| export.write(out, old).await).await?
+                let export = RdbExport::plan(shared, options, *rdb_for, &mut missing).await?;
+                self.write(file, is_gzip, async |out| export.write(out, &mut missing).await).await?
             }
             _ if rdb_for.is_some() => return Err(usage("--rdb-for applies only to an RDB file")),
             _ => {
-                self.write_text(file, (format == FileFormat::Csv, is_gzip), options, shared).await?
+                self.write_text(file, (format == FileFormat::Csv, is_gzip), options, shared, &mut missing).await?
             }
         };
         if *file != Location::Standard {
             exit::note(&format!("flaredb: exported {count} records to {file}"));
         }
-        Ok(())
+        missing.iter().for_each(|it| exit::note(&format!("flaredb: {it}")));
+        match missing.is_empty() || self.accept_missing {
+            true => Ok(()),
+            false => Err(Error::Io("the export lacks the data named above. With --accept-missing, this is not an error".to_owned())),
+        }
     }
 
     async fn write(
         &self,
         file: &Location,
         is_gzip: bool,
-        fill: impl AsyncFnOnce(&mut Sink<'_, '_>, &mut Replaced) -> Result<usize, Error>,
+        fill: impl AsyncFnOnce(&mut Sink<'_, '_>) -> Result<usize, Error>,
     ) -> Result<usize, Error> {
-        let written = file.write(&self.file.recipients, async |out| {
+        let in_the_way = if self.yes { InTheWay::Replaced } else { InTheWay::Refused };
+        let written = file.write((&self.file.recipients, in_the_way), async |out| {
             let mut sink = Sink::new(out, is_gzip);
-            let mut old = match self.yes {
-                true => Replaced::Nothing,
-                false => Replaced::at(file, !self.file.recipients.is_empty()).await?,
-            };
-            let count = fill(&mut sink, &mut old).await?;
-            old.check(file, count, sink.finish().await?).await.map(|()| count)
+            let count = fill(&mut sink).await?;
+            sink.finish().await.map(|_| count)
         });
         written.await
     }
@@ -191,6 +195,7 @@ impl Export {
         (is_csv, is_gzip): (bool, bool),
         options: ScanOptions,
         shared: &Shared,
+        missing: &mut Vec<String>,
     ) -> Result<usize, Error> {
         let (client, namespace) = (shared.client()?, shared.namespace.as_str());
         // A file is replaced only at the end, but what went to stdout cannot be taken back.
@@ -204,14 +209,13 @@ impl Export {
         // A namespace that cannot be read produces no output at all.
         let (mut source, receipt) =
             Source::open(client.clone(), namespace, options, is_csv).await?;
-        let written = self.write(file, is_gzip, async |out, old| {
+        let written = self.write(file, is_gzip, async |out| {
             let mut count = 0;
             if is_csv {
                 out.write(csv::HEADER).await?;
             }
             while let Some(records) = source.next().await? {
                 count += records.iter().filter(|record| !record.is_continuation()).count();
-                records.iter().for_each(|it| old.note_exported(&it.key));
                 let text = match is_csv {
                     true => csv::encode(&records)
                         .map_err(|error| Error::io("cannot encode CSV", &error))?,
@@ -222,11 +226,10 @@ impl Export {
             Ok(count)
         });
         let count = written.await?;
-        match source.stalest(receipt) {
-            Some(receipt) if self.stale => {
-                exit::note(&format!("flaredb: {}", receipt::staleness(&receipt)))
-            }
-            receipt => source::warn_if_behind(namespace, receipt),
+        let (stalest, lack) = source.finish(namespace, receipt);
+        missing.extend(lack);
+        if let Some(receipt) = stalest.filter(|_| self.stale) {
+            exit::note(&format!("flaredb: {}", receipt::staleness(&receipt)));
         }
         if self.file.prefix.is_none()
             && client.libraries(namespace).await.map_or_else(

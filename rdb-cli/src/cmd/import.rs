@@ -1,6 +1,6 @@
 //! `flaredb import`: copies a file, or a running Redis or Valkey, to the cluster.
 //!
-//! Invariant: the first write of a key replaces whatever it holds, so an import can always be run again.
+//! Every source ends in [`crate::migration::importer`].
 
 pub(crate) mod collections;
 mod file;
@@ -11,6 +11,7 @@ pub(crate) mod write;
 use crate::args::{Shared, path};
 use crate::exit::Error;
 use crate::location::{Identities, Location};
+use crate::migration::importer::Permit;
 use crate::migration::redis::{Access, Address, Role};
 use crate::migration::{Migration, Mode};
 use crate::records::{self, FileFormat, foreign};
@@ -32,7 +33,12 @@ pub(crate) struct Import {
     /// Read and check everything, and count the records, without writing
     #[arg(long, conflicts_with_all = ["follow", "verify", "delete"])]
     dry_run: bool,
-    /// Let --delete remove most of a database, and copy again after a cutover
+    #[command(flatten)]
+    permit: Permit,
+    /// Import etcd's keys that have a lease as permanent ones [default: list them, and exit with 1]
+    #[arg(long)]
+    without_leases: bool,
+    /// Let --delete remove keys that the target had, and copy again after a cutover
     #[arg(long)]
     yes: bool,
     /// Only this database of an RDB file
@@ -48,7 +54,7 @@ pub(crate) struct Import {
 struct Server {
     #[command(flatten)]
     mode: Mode,
-    /// Copy each database to the namespace in which SELECT finds it; the default of --follow, --verify and --delete
+    /// Copy each database to the namespace in which SELECT finds it; the default without -n or a database in the URL
     #[arg(long)]
     all_databases: bool,
     /// Trust the CA certificates in this PEM file for rediss:// [default: the system's]
@@ -83,7 +89,7 @@ impl Import {
                 Err(usage("--format, --database and --identity apply only to a file"))
             }
             Some(address) => {
-                self.server.migration(address, (self.dry_run, self.yes), shared)?.run().await
+                self.server.migration(address, (self.dry_run, self.yes, self.permit), shared)?.run().await
             }
             None if self.server != Server::default() => Err(usage(
                 "--follow, --verify and the other flags for a server apply only to a Redis URL",
@@ -93,7 +99,7 @@ impl Import {
     }
 
     async fn import_file(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let Import { source, format, dry_run, database, identities, yes, .. } = self;
+        let Import { source, format, dry_run, database, identities, yes, permit, without_leases, .. } = self;
         let file = location(&source).map_err(|why| usage(&why))?;
         if let Location::Path(path) = &file
             && let Some(advice) = foreign::advice_for_directory(path)
@@ -112,12 +118,12 @@ impl Import {
             format.or(FileFormat::of(&file).filter(|_| !is_text)) == Some(FileFormat::Rdb);
         match is_named || rdb_redis::dump::is_file(&head) {
             true => {
-                rdb::RdbImport { file, input, database, dry_run, yes, shared: shared.clone() }
+                rdb::RdbImport { file, input, database, dry_run, yes, permit, shared: shared.clone() }
                     .run()
                     .await
             }
             false if database.is_some() => Err(usage("--database applies only to an RDB file")),
-            false => file::FileImport { file, format, dry_run }.run(&input, shared).await,
+            false => file::FileImport { file, input, format, dry_run, permit, without_leases, shared: shared.clone() }.run().await,
         }
     }
 }
@@ -126,7 +132,7 @@ impl Server {
     fn migration(
         self,
         address: Address,
-        (dry_run, yes): (bool, bool),
+        (dry_run, yes, permit): (bool, bool, Permit),
         shared: &Shared,
     ) -> Result<Migration, Error> {
         let names_one = address.database.is_some() || shared.given_namespace().is_some();
@@ -143,8 +149,10 @@ impl Server {
             stale: self.stale,
             timeout: shared.timeout,
         };
-        let takes_all = !names_one && (self.all_databases || self.mode.is_beyond_copy());
-        Ok(Migration { access, mode: self.mode, takes_all, dry_run, yes, shared: shared.clone() })
+        if permit.replace && self.mode.is_beyond_copy() {
+            return Err(usage("--replace excludes --follow, --delete and --verify"));
+        }
+        Ok(Migration { access, mode: self.mode, takes_all: !names_one, permit, accepts_missing: false, dry_run, yes, shared: shared.clone() })
     }
 }
 

@@ -145,12 +145,6 @@ pub(super) fn is_encrypted(head: &[u8]) -> bool {
     MAGIC.iter().any(|it| head.starts_with(it))
 }
 
-/// The size of the list of recipients, which ends at the line of its MAC. 0 for any other file.
-pub(super) fn header_bytes(head: &[u8]) -> u64 {
-    let end = is_encrypted(head).then(|| head.windows(5).position(|it| it == b"\n--- "));
-    end.flatten().unwrap_or(0) as u64
-}
-
 /// A file that can be read repeatedly. Errors are messages for the user.
 pub(crate) struct Input {
     file: File,

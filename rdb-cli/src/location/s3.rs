@@ -2,15 +2,18 @@
 
 mod settings;
 
-use super::Existing;
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::{FutureExt, TryStreamExt};
 use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
+use object_store::multipart::{MultipartStore, PartId};
+use object_store::path::Error::{BadSegment, EmptySegment};
 use object_store::path::Path;
 use object_store::{
-    GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayloadMut,
+    GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt, PutPayloadMut,
 };
 use settings::Settings;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
@@ -21,6 +24,11 @@ use tokio::task::JoinSet;
 /// S3 allows 10,000 parts, so an object can have 156 GiB.
 pub(super) const PART_BYTES: usize = 16 << 20;
 const PARTS_IN_FLIGHT: usize = 3;
+const MIN_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
+/// The keys in a page of a listing, as in S3, and about its size.
+const PAGE_KEYS: usize = 1000;
+const PAGE_BYTES: u64 = 512 << 10;
 const MAX_KEY_BYTES: usize = 1024;
 /// A service that has stopped responding must not delay the exit for long.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,33 +105,28 @@ impl Object {
         }
     }
 
-    pub(super) async fn existing(&self) -> io::Result<Option<Existing>> {
+    /// Unless it `may_replace` an object, fails with `AlreadyExists`: now if the credentials allow reading, and otherwise at the end.
+    pub(super) async fn upload(&self, may_replace: bool) -> io::Result<Upload> {
         use object_store::Error::{NotFound, PermissionDenied};
         let client = Settings::from_env()?.client(&self.bucket)?;
-        let response = match client.get_opts(&self.key, GetOptions::default()).await {
-            Err(NotFound { .. } | PermissionDenied { .. }) => return Ok(None),
-            response => response?,
-        };
-        let (bytes, mut chunks, mut head) =
-            (response.meta.size, response.into_stream(), Vec::new());
-        while (head.len() as u64) < Existing::HEAD_BYTES
-            && let Some(chunk) = chunks.try_next().await?
-        {
-            head.extend(chunk);
+        if may_replace {
+            return Upload::begin(&client, &self.key).await;
         }
-        Ok(Some(Existing { bytes, head }))
+        let is_absent = match client.head(&self.key).await {
+            Ok(_) => return Err(io::ErrorKind::AlreadyExists.into()),
+            Err(error @ (NotFound { .. } | PermissionDenied { .. })) => matches!(error, NotFound { .. }),
+            Err(error) => return Err(error.into()),
+        };
+        let conditional = Settings::from_env()?.only_creating().client(&self.bucket)?;
+        Ok(Upload { creating: Some((conditional, is_absent)), ..Upload::begin(&client, &self.key).await? })
     }
+}
 
-    /// Copies the object to its name with a suffix.
-    pub(super) async fn copy(&self, suffix: &str) -> io::Result<Object> {
-        let key = Path::parse(format!("{}{suffix}", self.key)).map_err(io::Error::other)?;
-        Settings::from_env()?.client(&self.bucket)?.copy(&self.key, &key).await?;
-        Ok(Object { bucket: self.bucket.clone(), key })
-    }
-
-    pub(super) async fn upload(&self) -> io::Result<Upload> {
-        Upload::begin(&Settings::from_env()?.client(&self.bucket)?, &self.key).await
-    }
+/// Gives up on a request after a time that depends on its size, so that a small one without a reply is soon repeated.
+async fn timed<T>(bytes: u64, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    let limit = MIN_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {} s", limit.as_secs()));
+    Ok(tokio::time::timeout(limit, request).await.map_err(silent)??)
 }
 
 /// The objects under a prefix, with one client for all of them.
@@ -145,14 +148,37 @@ impl Prefix {
     }
 
     /// Calls `visit` with each name and size.
+    ///
+    /// The library takes a page without a token for the last, even if it says that it is truncated. So the listing ends only when
+    /// the service has no key after the last one.
     pub(super) async fn list(&self, mut visit: impl FnMut(&str, u64)) -> io::Result<()> {
-        let (mut objects, prefix) = (self.client.list(Some(&self.path)), format!("{}/", self.path));
-        while let Some(object) = objects.try_next().await? {
-            if let Some(name) = object.location.as_ref().strip_prefix(&prefix) {
-                visit(name, object.size);
+        let (prefix, mut last) = (format!("{}/", self.path), String::new());
+        let (mut page_token, mut max_keys) = (None, PAGE_KEYS);
+        loop {
+            let offset = Some(last.clone()).filter(|it| !it.is_empty() && page_token.is_none());
+            let options = PaginatedListOptions { offset, page_token: page_token.clone(), max_keys: Some(max_keys), ..Default::default() };
+            let listing = self.client.list_paginated(Some(&prefix), options);
+            let page = match timed(PAGE_BYTES, listing.map(Ok)).await? {
+                // Another program's key, such as `a//b`, fails its whole page. Smaller pages isolate it.
+                Err(object_store::Error::InvalidPath { .. }) if max_keys > 1 => {
+                    max_keys /= 2;
+                    continue;
+                }
+                Err(object_store::Error::InvalidPath { source: EmptySegment { path } | BadSegment { path, .. } }) if path > last => {
+                    (last, page_token, max_keys) = (path, None, PAGE_KEYS);
+                    continue;
+                }
+                page => page?,
+            };
+            let before = last.clone();
+            for object in page.result.objects.iter().filter(|it| *it.location.as_ref() > *before) {
+                last = last.max(object.location.to_string());
+                object.location.as_ref().strip_prefix(&prefix).inspect(|name| visit(name, object.size));
+            }
+            if std::mem::replace(&mut page_token, page.page_token).is_none() && page_token.is_none() && last == before {
+                return Ok(());
             }
         }
-        Ok(())
     }
 
     /// The first `bytes` of an object that has at least as many.
@@ -160,11 +186,11 @@ impl Prefix {
         if bytes == 0 {
             return Ok(Bytes::new());
         }
-        Ok(self.client.get_range(&self.key(name), 0..bytes).await?)
+        timed(bytes, self.client.get_range(&self.key(name), 0..bytes)).await
     }
 
     pub(super) async fn size(&self, name: &str) -> io::Result<u64> {
-        Ok(self.client.head(&self.key(name)).await?.size)
+        Ok(timed(0, self.client.head(&self.key(name))).await?.size)
     }
 
     pub(super) async fn download(&self, name: &str, out: &mut impl Write) -> io::Result<()> {
@@ -172,7 +198,7 @@ impl Prefix {
     }
 
     pub(super) async fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        Ok(self.client.put(&self.key(name), bytes.into()).await.map(drop)?)
+        timed(bytes.len() as u64, self.client.put(&self.key(name), bytes.into())).await.map(drop)
     }
 
     pub(super) async fn upload(&self, name: &str) -> io::Result<Upload> {
@@ -180,7 +206,7 @@ impl Prefix {
     }
 
     pub(super) async fn remove(&self, name: &str) -> io::Result<()> {
-        Ok(self.client.delete(&self.key(name)).await?)
+        timed(0, self.client.delete(&self.key(name))).await
     }
 }
 
@@ -188,15 +214,27 @@ impl Prefix {
 ///
 /// Unlike the library's `WriteMultipart`, it can still be aborted while its last parts are in flight.
 pub(super) struct Upload {
-    upload: Box<dyn MultipartUpload>,
+    client: AmazonS3,
+    key: Path,
+    id: MultipartId,
+    /// The client that completes it on the condition that there is no such object, and whether there was none at the start.
+    creating: Option<(AmazonS3, bool)>,
     part: PutPayloadMut,
-    in_flight: JoinSet<object_store::Result<()>>,
+    in_flight: JoinSet<object_store::Result<(usize, PartId)>>,
+    sent: BTreeMap<usize, PartId>,
 }
 
 impl Upload {
     async fn begin(client: &AmazonS3, key: &Path) -> io::Result<Upload> {
-        let upload = client.put_multipart(key).await?;
-        Ok(Upload { upload, part: PutPayloadMut::new(), in_flight: JoinSet::new() })
+        Ok(Upload {
+            id: client.create_multipart(key).await?,
+            client: client.clone(),
+            key: key.clone(),
+            creating: None,
+            part: PutPayloadMut::new(),
+            in_flight: JoinSet::new(),
+            sent: BTreeMap::new(),
+        })
     }
 
     pub(super) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
@@ -215,33 +253,48 @@ impl Upload {
 
     /// Sends the last part, and waits for all parts.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
-        if !self.part.is_empty() {
+        // An upload needs a part, even an empty one.
+        if !self.part.is_empty() || self.sent.len() + self.in_flight.len() == 0 {
             self.send_part();
         }
         self.wait_until_in_flight(0).await
     }
 
     pub(super) async fn complete(&mut self) -> io::Result<()> {
-        self.upload.complete().await?;
-        Ok(())
+        use object_store::Error::{AlreadyExists, NotModified, Precondition};
+        let parts = Vec::from_iter(self.sent.values().cloned());
+        if let Some((client, was_absent)) = &self.creating {
+            match client.complete_multipart(&self.key, &self.id, parts.clone()).await {
+                Ok(_) => return Ok(()),
+                Err(AlreadyExists { .. } | NotModified { .. } | Precondition { .. }) => {
+                    return Err(io::ErrorKind::AlreadyExists.into());
+                }
+                // The service may lack conditional writes.
+                Err(_) if *was_absent && matches!(self.client.head(&self.key).await, Err(object_store::Error::NotFound { .. })) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(self.client.complete_multipart(&self.key, &self.id, parts).await.map(drop)?)
     }
 
     pub(super) async fn abort(mut self) {
         self.in_flight.shutdown().await;
         // Parts that remain are invisible, and the error that caused the abort matters more.
-        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.upload.abort()).await;
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.client.abort_multipart(&self.key, &self.id)).await;
     }
 
     fn send_part(&mut self) {
         let part = std::mem::take(&mut self.part).freeze();
-        self.in_flight.spawn(self.upload.put_part(part));
+        let (client, key, id) = (self.client.clone(), self.key.clone(), self.id.clone());
+        let number = self.sent.len() + self.in_flight.len();
+        self.in_flight.spawn(async move { Ok((number, client.put_part(&key, &id, number, part).await?)) });
     }
 
     async fn wait_until_in_flight(&mut self, at_most: usize) -> io::Result<()> {
         while self.in_flight.len() > at_most
             && let Some(sent) = self.in_flight.join_next().await
         {
-            sent??;
+            self.sent.extend([sent??]);
         }
         Ok(())
     }

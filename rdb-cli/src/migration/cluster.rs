@@ -2,6 +2,7 @@
 
 use super::changes::Changes;
 use super::limits::Limits;
+use super::loads::{self, Load};
 use super::numbering::Numbering;
 use super::progress::Status;
 use super::side::{Continuity, Emit, Event, Eviction, Pair, Side};
@@ -9,7 +10,7 @@ use super::wait;
 use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
 use crate::cmd::export::source::{is_behind, record_of};
-use crate::cmd::import::write::{is_loaded, now_ms, within_rate};
+use crate::cmd::import::write::{UNFINISHED_AT_MS, is_loaded, now_ms, within_rate};
 use crate::exit::Error;
 use crate::records::{Part, Record};
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use futures::{StreamExt, stream};
 use rdb_client::{
     Client, ClientError, NamespaceOptions, PageOptions, ReadOptions, ScanOptions, WatchOptions,
 };
+use rdb_proto::backup::Begin;
 use rdb_proto::collections::element::Kind as Contents;
 use rdb_proto::kv::watch_response::event::Type;
 use rdb_proto::kv::{Mode, Receipt};
@@ -50,6 +52,9 @@ pub(crate) struct Cluster {
     exports_all: bool,
     /// Whether each database was eventual at its last read.
     eventual: BTreeMap<u32, bool>,
+    status: Status,
+    /// The load in progress, and its target.
+    load: Option<(Load, String)>,
     /// By database.
     watches: BTreeMap<u32, JoinHandle<()>>,
 }
@@ -93,7 +98,7 @@ impl Cluster {
     ) -> Result<Cluster, Error> {
         // A dry run needs no cluster, so it does not wait for one.
         let client = if dry_run { shared.bulk_client()? } else { shared.waiting_client()? };
-        let writer = Writer::new((!dry_run).then(|| client.clone()), status);
+        let writer = Writer::new((!dry_run).then(|| client.clone()), status.clone());
         let read = if is_stale { ReadOptions::stale() } else { ReadOptions::default() };
         Ok(Cluster {
             client,
@@ -101,6 +106,8 @@ impl Cluster {
             writer,
             dry_run,
             read,
+            status,
+            load: None,
             watches: BTreeMap::new(),
             numbering: Numbering::default(),
             exports_all: false,
@@ -310,6 +317,10 @@ impl Side for Cluster {
     }
 
     fn watch_missing(&mut self, pair: &Pair, keys: &[Bytes]) -> bool {
+        // Nobody else writes to a hidden namespace.
+        if self.load.is_some() {
+            return true;
+        }
         let seen = Seen { version: 0, is_eventual: false, needs_load: false, at: Instant::now() };
         let can_check = self.eventual.get(&pair.database) == Some(&false);
         self.writer.watched.extend(keys.iter().filter(|_| can_check).map(|it| (it.clone(), seen)));
@@ -317,10 +328,61 @@ impl Side for Cluster {
     }
 
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
+        if let Some((load, target)) = &mut self.load
+            && self.writer.watched.is_empty()
+        {
+            if pair.limits.is_eventual && record.part.as_ref().is_some_and(|it| !it.kind.merges()) {
+                return Err(Error::Io(format!("a list or a stream needs a strong namespace, and {target} is eventual")));
+            }
+            self.status.lock().copied += u64::from(!record.has_more());
+            let record = shift(record.with_default_ttl(pair.limits.default_ttl_ms), self.numbering.clock_offset_ms);
+            let mut parts = loads::parts_of(record, pair.limits.cluster.max_request_bytes);
+            return Ok(parts.try_for_each(|part| wait(load.add(part)))?);
+        }
         let needs_load = self.writer.watched.get(&record.key).is_some_and(|it| it.needs_load);
         let offset_ms =
             if needs_load || is_loaded(&record) { self.numbering.clock_offset_ms } else { 0 };
         self.writer.add(pair, Write::Record(shift(record, offset_ms)))
+    }
+
+    fn create(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
+        self.writer.add(pair, Write::New(shift(record, self.numbering.clock_offset_ms)))
+    }
+
+    fn is_unfinished(&mut self, pair: &Pair, key: &Bytes) -> Result<bool, Error> {
+        let options = PageOptions::default().with_limit(1);
+        match wait(self.client.read_collection(&pair.namespace, key.clone(), options)) {
+            Err(error) if error.reason == Some(Reason::WrongType) => Ok(false),
+            page => Ok(page?.expires_at_ms == UNFINISHED_AT_MS),
+        }
+    }
+
+    fn begin_load(&mut self, pair: &Pair, replacing: Option<u64>) -> Result<Option<Pair>, Error> {
+        let (name, max_bytes) = (&pair.namespace, pair.limits.cluster.max_request_bytes);
+        // A write in place meets a quota key by key, and a cache makes room for it.
+        if replacing.is_none() && pair.limits.quota.size_limits() != [u64::MAX; 2] {
+            return Ok(None);
+        }
+        let begin = Begin { replace: replacing.is_some(), bytes: replacing.unwrap_or(0), ..Begin::default() };
+        let load = match loads::begin(&self.client, name, begin, max_bytes, &self.status) {
+            // It has data, the token is for less than all namespaces, or a replica is missing.
+            Err(error) if replacing.is_none() && (error.is_denied() || matches!(error.reason, Some(Reason::AlreadyExists | Reason::Refused))) => return Ok(None),
+            load => load?,
+        };
+        // The namespace may be new, with the settings that the stores declare.
+        let (limits, _) = wait(Limits::inspect(&self.client, name, None, false))?;
+        let namespace = load.hidden_name().to_owned();
+        self.load = Some((load, name.clone()));
+        Ok(Some(Pair { database: pair.database, namespace, limits }))
+    }
+
+    fn end_load(&mut self, is_complete: bool) -> Result<(), Error> {
+        self.eventual.clear();
+        // The next load of the target deletes an incomplete one, and so does the end of the command.
+        match self.load.take().filter(|_| is_complete) {
+            Some((mut load, target)) => loads::publish(&mut load, &target, &self.status),
+            None => Ok(()),
+        }
     }
 
     fn delete(&mut self, pair: &Pair, key: Bytes) -> Result<(), Error> {
@@ -329,6 +391,9 @@ impl Side for Cluster {
     }
 
     fn flush(&mut self, pair: &Pair) -> Result<bool, Error> {
+        if let Some((load, _)) = &mut self.load {
+            wait(load.flush())?;
+        }
         self.writer.flush(pair)
     }
 

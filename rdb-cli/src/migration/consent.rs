@@ -2,10 +2,10 @@
 
 use super::copier::Copier;
 use super::database::Database;
-use super::digest::{Digests, Fingerprint, MISSING_IN_TARGET, ONLY_IN_TARGET};
+use super::digest::{Digests, MISSING_IN_TARGET, ONLY_IN_TARGET};
 use super::keys;
 use super::lease::LAST_WRITE_MS;
-use super::losses::{SUDDEN_KEYS, Tally};
+use super::ledger::Tally;
 use super::side::{Continuity, Event, Pair};
 use super::spool::KeyList;
 use super::table::Id;
@@ -54,18 +54,6 @@ impl Copier {
             Some(age_ms) => ended_ms.saturating_sub(age_ms),
             None if self.options.is_import => earlier.started_at_ms,
             None => 0,
-        };
-        let mut source_keys = 0;
-        let may_have_shrunk = is_repeat
-            && earlier.keys >= SUDDEN_KEYS
-            && matches!(state, State::Running | State::Unfinished);
-        if may_have_shrunk {
-            self.source.list(pair, &mut |_, _| source_keys += 1)?;
-        }
-        let state = if may_have_shrunk && 2 * source_keys < earlier.keys {
-            State::SourceLost
-        } else {
-            state
         };
         let (event, times) = match (is_repeat, state) {
             (false, State::CutOver) => ("completed its cutover", suspect_ms(ended_ms)),
@@ -140,77 +128,54 @@ impl Copier {
         })
     }
 
-    /// Goes through the source's keys, and after a possible loss through their values too.
-    fn tally(&mut self, at: usize) -> Result<Tally, Error> {
-        let (Database { pair, ledger, .. }, mut tally, mut found) =
-            (&mut self.databases[at], Tally::default(), Digests::default());
+    /// Goes through the source's keys. If it `compares` their values, it returns one that differs from the target's.
+    fn visit_source(&mut self, at: usize, compares: bool) -> Result<Option<Bytes>, Error> {
+        let (Database { pair, ledger, .. }, mut found, mut changed) = (&mut self.databases[at], Digests::default(), None);
         ledger.begin_survey();
-        let mut add = |key: &[u8], value: Option<Fingerprint>| {
-            tally.total += 1;
-            ledger.note_in_source(Id::of(key));
-            tally.unchanged +=
-                u64::from(value.as_ref().is_none_or(|it| ledger.has_contents(Id::of(key), it)));
-            tally.source_elements +=
-                1 << value.map_or(ledger.magnitude(Id::of(key)), |it| it.magnitude);
-        };
-        if self.gap < Continuity::Replaced || self.options.accepts_loss() {
-            self.source.list(pair, &mut |key, _| add(&key, None))?;
-        } else {
-            self.source.read_all(pair, &mut |event| {
-                if !matches!(event, Event::Gone(_)) && found.add(event) {
-                    found
-                        .0
-                        .drain()
-                        .for_each(|(key, value)| add(&key, value.ok().map(|it| it.fingerprint())));
-                }
-                Ok(())
-            })?;
+        if !compares {
+            return self.source.list(pair, &mut |key, _| ledger.note_in_source(Id::of(&key))).map(|()| None);
         }
-        ledger.tally(
-            &mut tally,
-            self.target.host.now_ms(),
-            self.gap >= Continuity::Flushed || !self.status.lock().is_writing,
-        );
-        Ok(tally)
+        self.source.read_all(pair, &mut |event| {
+            if !matches!(event, Event::Gone(_)) && found.add(event) {
+                for (key, value) in found.0.drain() {
+                    let id = Id::of(&key);
+                    ledger.note_in_source(id);
+                    if ledger.knows(id) && value.is_ok_and(|it| !ledger.has_contents(id, &it.fingerprint())) {
+                        changed.get_or_insert(key);
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        Ok(changed)
     }
 
-    /// Returns how many of the target's keys a copy of everything will delete.
-    pub(super) fn survey(&mut self, at: usize) -> Result<u64, Error> {
+    /// Fails if a copy of everything would destroy what the user has not given up.
+    pub(super) fn survey(&mut self, at: usize) -> Result<(), Error> {
         if self.databases[at].ledger.is_empty() {
-            return Ok(0);
+            return Ok(());
         }
-        let tally @ Tally { total, shared, surplus, protected, .. } = self.tally(at)?;
-        let database = &self.databases[at];
-        let (Pair { database: number, namespace, .. }, is_start) =
-            (&database.pair, !self.status.lock().is_writing);
+        let (options, is_start) = (self.options.clone(), !self.status.lock().is_writing);
+        let may_be_older = !is_start && self.gap >= Continuity::Replaced;
+        let may_replace = options.mode.delete || options.permit.overwrite || options.yes;
+        let keeps_values = is_start && options.is_import && options.mode.follow && !may_replace;
+        let changed = self.visit_source(at, may_be_older || keeps_values)?;
+        let database = &mut self.databases[at];
+        let Tally { shared, surplus, protected } = database.ledger.tally(self.target.host.now_ms());
+        let (database, Pair { database: number, namespace, .. }) = (&*database, &database.pair);
         let place = format!("database {number} (namespace {namespace})");
-        let unreported = surplus.saturating_sub(database.losses.held.len() as u64);
-        // A few busy keys all differ after any restart. The other databases show whether it has lost data.
-        let owned = database.ledger.owned();
-        let is_minor =
-            owned < SUDDEN_KEYS && self.databases.iter().any(|it| it.ledger.owned() > owned);
-        let is_loss = match self.gap {
-            _ if is_start => tally.deletes_most(),
-            Continuity::Unbroken | Continuity::Reconnected => {
-                database.losses.is_loss(unreported, total)
-            }
-            gap => {
-                tally.without(database.losses.turnover()).is_wiped(if is_minor {
-                    gap.min(Continuity::Flushed)
-                } else {
-                    gap
-                }) || database.losses.is_loss(unreported, total)
-            }
-        };
-        if is_loss && !self.options.accepts_loss() {
-            return Err(match is_start {
-                true => needs_yes(&format!(
-                    "the source has {} in {place}, so --delete would remove {surplus} of the target's {}",
-                    keys(total),
-                    keys(surplus + shared)
-                )),
-                false => self.target.loss(&database.pair, &database.ledger),
-            });
+        if may_be_older && (surplus > 0 || changed.is_some()) {
+            return Err(self.target.loss(&database.pair, &database.ledger));
+        } else if let Some(key) = changed {
+            return Err(Error::Usage(format!(
+                "the target has other values in {place}, such as that of {:.200}. To replace them, add --overwrite. Nothing was changed",
+                text::cell(&key)
+            )));
+        } else if is_start && surplus > 0 && !options.yes && !(database.is_way_back && shared > 0) {
+            return Err(needs_yes(&format!(
+                "--delete would remove {surplus} of the target's {} in {place}",
+                keys(surplus + shared)
+            )));
         }
         if surplus > 0 {
             self.status.lock().note(&format!(
@@ -235,6 +200,6 @@ impl Copier {
                 )),
             }
         }
-        Ok(surplus)
+        Ok(())
     }
 }

@@ -7,13 +7,16 @@ use super::changes::{Changes, Keys};
 use super::database::Database;
 use super::digest::{Digests, Fingerprint};
 use super::evicted::Written;
+use super::importer::{Importer, Permit};
 use super::ledger::Origin;
 use super::progress::Status;
-use super::side::{Continuity, Eviction, Host, Pair, Side};
+use super::side::{Continuity, Event, Eviction, Host, Pair, Side};
 use super::table::Id;
 use super::target::Target;
 use crate::exit::Error;
 use bytes::Bytes;
+use rdb_proto::migrations::Migration;
+use rdb_proto::migrations::migration::State;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -21,6 +24,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub(super) struct Options {
     pub(super) mode: Mode,
+    pub(super) permit: Permit,
     pub(super) is_import: bool,
     /// `None` for all.
     pub(super) database: Option<u32>,
@@ -30,7 +34,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Whether the target may lose most of its keys.
+    /// Whether the target may lose the keys that it had at the start.
     pub(super) fn accepts_loss(&self) -> bool {
         self.mode.delete && self.yes
     }
@@ -69,8 +73,7 @@ impl Copier {
         status: Status,
     ) -> Result<Copier, Error> {
         let changes = Changes::default();
-        let (source_changes, accepts_loss) = (changes.clone(), options.accepts_loss());
-        let target = Target { side, host, status: status.clone(), source_changes, accepts_loss };
+        let target = Target { side, host, status: status.clone(), source_changes: changes.clone() };
         let mut copier = Copier {
             options,
             source,
@@ -152,6 +155,8 @@ impl Copier {
             }
         }
         let mut database = Database::new(pair.clone(), &self.options);
+        let is_reverse = |it: &Migration| it.is_export == self.options.is_import && it.state() == State::CutOver;
+        database.is_way_back = earlier.iter().any(is_reverse);
         let mut note =
             |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
         if is_start && !self.options.yes {
@@ -185,8 +190,7 @@ impl Copier {
                 Continuity::Replaced
             });
         }
-        let surplus: Vec<u64> =
-            (0..self.databases.len()).map(|at| self.survey(at)).collect::<Result<_, _>>()?;
+        (0..self.databases.len()).try_for_each(|at| self.survey(at))?;
         self.gap = Continuity::Unbroken;
         let Copier { options, source, target, databases, status, .. } = self;
         let counts = databases.iter().map(|it| source.count(it.pair.database, &it.pair.namespace));
@@ -194,29 +198,38 @@ impl Copier {
         status.lock().begin("", total);
         status.lock().is_writing = !options.dry_run;
         let mut all_written = Vec::new();
-        for (database, surplus) in databases.iter_mut().zip(surplus) {
+        for database in databases.iter_mut() {
+            if options.is_import && !options.mirrors() {
+                let (existing, pair) = (options.permit.existing(0), &database.pair);
+                let importer = Importer::open(&mut *target.side, pair, existing, options.dry_run, status);
+                let mut importer = importer?.with_repeats();
+                source.read_all(pair, &mut |event| {
+                    target.host.check_lease()?;
+                    match event {
+                        Event::Record(record) => importer.add(record)?,
+                        Event::Gone(_) => status.lock().expired += 1,
+                        Event::Omitted(key, why) => status.lock().list(&key, &why),
+                    }
+                    Ok(())
+                })?;
+                importer.finish()?;
+                continue;
+            }
             // A follower ends with a comparison instead.
             let checks = !options.mode.follow && !options.dry_run;
             let mut written =
                 Written::new(checks && target.side.eviction(&database.pair)? != Eviction::Never);
-            let before = database.ledger.owned();
             match options.mirrors() {
-                true => database.mirror(&mut **source, target, &mut written)?,
-                false => {
-                    database.overwrite(&mut **source, target, options.is_import, &mut written)?
+                true if options.is_import && database.ledger.is_empty() => {
+                    database.load(&mut **source, target, &mut written)?;
                 }
+                true => database.mirror(&mut **source, target, &mut written)?,
+                false => database.overwrite(&mut **source, target, &mut written)?,
             }
-            let after = database.ledger.owned();
-            database.losses.held.clear();
-            database.losses.observe(
-                after,
-                before.saturating_sub(after + surplus),
-                target.host.now_ms(),
-            );
-            all_written.push(written);
+            all_written.push((written, database.pair.clone()));
         }
-        for (database, written) in databases.iter().zip(all_written) {
-            written.check(&mut *target.side, &database.pair, status)?;
+        for (written, pair) in all_written {
+            written.check(&mut *target.side, &pair, status)?;
         }
         self.copy_libraries()
     }

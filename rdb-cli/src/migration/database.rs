@@ -3,7 +3,6 @@
 use super::copier::Options;
 use super::evicted::Written;
 use super::ledger::Ledger;
-use super::losses::Losses;
 use super::side::{Event, Pair, Side};
 use super::spool::KeyList;
 use super::table::Id;
@@ -17,29 +16,30 @@ use rdb_types::collection::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const BATCH_KEYS: usize = 1000;
-const BATCH_BYTES: usize = 2 << 20;
+pub(super) const BATCH_BYTES: usize = 2 << 20;
 /// With this many unsure keys, everything is copied again at the end.
 pub(super) const MAX_UNSURE_KEYS: usize = 200_000;
 
 pub(super) struct Database {
     pub(super) pair: Pair,
     pub(super) ledger: Ledger,
-    pub(super) losses: Losses,
+    /// Whether the target is the source of a completed cutover, so that its keys are only older.
+    pub(super) is_way_back: bool,
     /// The keys to copy again at the end: those that failed, and streams, because Redis reports no change of their groups.
     pub(super) unsure: BTreeSet<Bytes>,
 }
 
 #[derive(Default)]
-struct Batch {
-    updates: BTreeMap<Bytes, Update>,
-    bytes: usize,
+pub(super) struct Batch {
+    pub(super) updates: BTreeMap<Bytes, Update>,
+    pub(super) bytes: usize,
     /// The collection whose parts are arriving.
     open: Option<Update>,
 }
 
 impl Batch {
     /// Returns the update that the record completes.
-    fn assemble(&mut self, record: Record, target: &dyn Side) -> Option<Update> {
+    pub(super) fn assemble(&mut self, record: Record, target: &dyn Side) -> Option<Update> {
         let has_more = record.has_more();
         let update = self.open.get_or_insert_with(|| Update::of(record.key.clone()));
         update.rejection = update.rejection.or(target.check(&record).err());
@@ -56,17 +56,16 @@ impl Database {
         Database {
             pair,
             ledger: Ledger::new(options.mode.delete),
-            losses: Losses::new(!options.is_import),
+            is_way_back: false,
             unsure: BTreeSet::new(),
         }
     }
 
-    /// Writes every key of the source, whatever the target holds. An import has checked each collection before its first part.
+    /// Writes every key of the source, whatever the target holds.
     pub(super) fn overwrite(
         &self,
         source: &mut dyn Side,
         target: &mut Target,
-        is_import: bool,
         written: &mut Written,
     ) -> Result<(), Error> {
         let (Target { side, host, status, .. }, pair, mut batch) =
@@ -75,7 +74,6 @@ impl Database {
             host.check_lease()?;
             written.add(&event);
             match event {
-                Event::Record(record) if is_import => side.write(pair, record)?,
                 Event::Record(record) => match batch.assemble(record, &**side) {
                     Some(Update { key, rejection: Some(why), .. }) => status.lock().list(&key, why),
                     Some(mut update) => update.write(&mut **side, pair)?,
@@ -87,6 +85,20 @@ impl Database {
             Ok(())
         })?;
         side.flush(pair).map(drop)
+    }
+
+    /// Like [`Database::mirror`], for a target that held nothing. It sees the keys only once all are there.
+    pub(super) fn load(&mut self, source: &mut dyn Side, target: &mut Target, written: &mut Written) -> Result<(), Error> {
+        let has_keys = source.count(self.pair.database, &self.pair.namespace)? != Some(0);
+        let hidden = if has_keys { target.side.begin_load(&self.pair, None)? } else { None };
+        let Some(hidden) = hidden else { return self.mirror(source, target, written) };
+        let pair = std::mem::replace(&mut self.pair, hidden);
+        let copied = self.mirror(source, target, written);
+        self.pair = pair;
+        let ended = target.side.end_load(copied.is_ok());
+        copied.inspect_err(|_| self.ledger.clear())?;
+        // The stores may yet publish it, so the ledger cannot tell what the target holds.
+        ended.map_err(|error| Error::Stopped(format!("stopped: {error}")))
     }
 
     /// Copies every key, and deletes those that the survey has missed in the source.
@@ -127,45 +139,20 @@ impl Database {
         target: &mut Target,
         keys: &[Bytes],
     ) -> Result<(), Error> {
-        let mut batch = Batch::default();
-        source.read(&self.pair.clone(), keys, &mut |event| self.add(&mut batch, target, event))?;
-        self.apply(&mut batch, target)
-    }
-
-    /// Like [`Database::copy`], but holds the deletions back, and stops if they amount to a loss.
-    pub(super) fn copy_with_care(
-        &mut self,
-        source: &mut dyn Side,
-        target: &mut Target,
-        keys: &[Bytes],
-    ) -> Result<(), Error> {
-        let (mut batch, mut gone, mut expired) = (Batch::default(), Vec::new(), Vec::new());
-        source.read(&self.pair.clone(), keys, &mut |event| {
-            match event {
-                Event::Gone(key) if self.ledger.owns(Id::of(&key)) => {
-                    match self.ledger.is_fading(Id::of(&key), target.host.now_ms()) {
-                        _ if self.losses.held.contains(&key) => {}
-                        true => expired.push(key),
-                        false => gone.push(key),
-                    }
-                }
-                event => self.add(&mut batch, target, event)?,
+        let (mut batch, mut gone) = (Batch::default(), Vec::new());
+        source.read(&self.pair.clone(), keys, &mut |event| match event {
+            Event::Gone(key) if self.ledger.knows(Id::of(&key)) => {
+                gone.push(key);
+                Ok(())
             }
-            Ok(())
+            event => self.add(&mut batch, target, event),
         })?;
-        let new = batch.updates.keys().filter(|it| !self.ledger.owns(Id::of(it))).count();
-        let missing = (gone.len() + self.losses.held.len()) as u64;
-        let left = (self.ledger.owned() + new as u64).saturating_sub(missing);
-        if self.losses.is_loss(gone.len() as u64, left) {
-            return Err(target.loss(&self.pair, &self.ledger));
+        if !gone.is_empty() {
+            // A flush may have taken them, whose report is on its way.
+            source.catch_up();
         }
-        self.losses.held.extend(gone);
-        expired
-            .iter()
-            .try_for_each(|key| self.add(&mut batch, target, Event::Gone(key.clone())))?;
-        self.apply(&mut batch, target)?;
-        self.losses.observe(self.ledger.owned(), expired.len() as u64, target.host.now_ms());
-        Ok(())
+        gone.into_iter().try_for_each(|key| self.add(&mut batch, target, Event::Gone(key)))?;
+        self.apply(&mut batch, target)
     }
 
     fn add(&mut self, batch: &mut Batch, target: &mut Target, event: Event) -> Result<(), Error> {
@@ -180,7 +167,6 @@ impl Database {
                 if is_stream {
                     self.note_unsure(&update.key);
                 }
-                self.losses.held.remove(&update.key);
                 (update, is_large)
             }
             Event::Gone(key) => {

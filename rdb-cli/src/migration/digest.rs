@@ -81,6 +81,15 @@ impl Digest {
         self.contents.0
     }
 
+    pub(super) fn is_collection(&self) -> bool {
+        self.kind.is_some_and(Kind::is_collection)
+    }
+
+    /// Ignores the expiry times.
+    pub(super) fn has_contents_of(&self, other: &Digest) -> bool {
+        (self.kind, self.contents) == (other.kind, other.contents)
+    }
+
     pub(super) fn exists(&self) -> bool {
         self.kind.is_some()
     }
@@ -106,7 +115,6 @@ impl Digest {
         let fields = self.deadlines.iter().map(|(hash, ms)| ((hash >> 64) as u64, seconds(*ms)));
         Fingerprint {
             hash: self.short_hash(),
-            magnitude: (self.count() + self.deadlines.len() as u64).max(1).ilog2() as u8,
             expiry_s: seconds(self.expires_at_ms),
             fields: fields.collect(),
         }
@@ -162,8 +170,6 @@ pub(super) fn is_fading(at_ms: u64, now_ms: u64) -> bool {
 pub(super) struct Fingerprint {
     /// Of the type and of everything without a deadline of its own, or 0 if there is no such thing.
     pub(super) hash: u32,
-    /// The binary logarithm of the number of elements.
-    pub(super) magnitude: u8,
     /// Unix time; 0: never.
     pub(super) expiry_s: u32,
     /// The hash and the deadline of each field that has one, in order.
@@ -173,7 +179,7 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     /// Stands for any value that cannot be read.
     pub(super) const OPAQUE: Fingerprint =
-        Fingerprint { hash: 1, magnitude: 0, expiry_s: 0, fields: Vec::new() };
+        Fingerprint { hash: 1, expiry_s: 0, fields: Vec::new() };
 
     pub(super) fn of(value: &Result<Digest, String>) -> Fingerprint {
         value.as_ref().map_or(Fingerprint::OPAQUE, Digest::fingerprint)

@@ -122,14 +122,14 @@ impl Follower {
         }
         match signal_ms {
             Some(signal_ms) => self.finish(signal_ms),
-            None => self.round().and_then(|()| self.delete_held(false)).map(|()| None),
+            None => self.round().map(|()| None),
         }
     }
 
     /// A failover of the target looks like another client's write, until a refresh has noticed it.
     fn reconsider(&mut self, error: Error) -> Error {
         if self.copier.status.lock().has_foreign_write
-            && self.refresh_target().is_ok_and(|it| it >= Continuity::Replaced)
+            && self.refresh_target().is_ok_and(|it| it >= Continuity::FailedOver)
         {
             self.copier.status.lock().has_foreign_write = false;
             return Error::Io("the target has failed over".to_owned());
@@ -143,7 +143,7 @@ impl Follower {
         if continuity > Continuity::Unbroken && !self.copier.options.is_import {
             self.copier.changes.lose();
         }
-        if continuity >= Continuity::Replaced {
+        if continuity >= Continuity::FailedOver {
             self.copier.changes.lose();
             for database in &mut self.copier.databases {
                 database.ledger.roll_back();
@@ -214,23 +214,19 @@ impl Follower {
 
     /// Copies the keys that are marked.
     fn round(&mut self) -> Result<(), Error> {
-        let Copier { options, source, target, databases, changes, .. } = &mut self.copier;
+        let Copier { source, target, databases, changes, .. } = &mut self.copier;
         let (began_ms, taken) = (target.host.now_ms(), changes.take());
         let synced_ms = began_ms - if taken.is_some() { REPORT_DELAY_MS } else { 0 };
-        let copy = if options.accepts_loss() { Database::copy } else { Database::copy_with_care };
         match &taken {
             Some(keys) => databases
                 .iter_mut()
-                .try_for_each(|it| copy(it, &mut **source, target, &keys_in(keys, &it.pair))),
+                .try_for_each(|it| it.copy(&mut **source, target, &keys_in(keys, &it.pair))),
             None => self.copy_all(),
         }
         .inspect_err(|_| self.copier.changes.put_back(taken))?;
         self.copier.changes.confirm();
         let mut progress = self.copier.status.lock();
         progress.synced_ms = progress.synced_ms.max(Some(synced_ms));
-        progress.sizes =
-            self.copier.databases.iter().map(|it| (it.pair.database, it.ledger.owned())).collect();
-        progress.held = self.copier.databases.iter().map(|it| it.losses.held.len() as u64).sum();
         Ok(())
     }
 
@@ -243,28 +239,6 @@ impl Follower {
         self.target_changes.take_wiped();
         self.follow_target()?;
         self.copier.status.lock().follow(&self.copier.changes);
-        Ok(())
-    }
-
-    /// Applies the deletions that are due, or all, unless a flush explains them.
-    fn delete_held(&mut self, is_drain: bool) -> Result<(), Error> {
-        let Copier { source, target, databases, changes, .. } = &mut self.copier;
-        for database in databases.iter_mut().filter(|it| !it.losses.held.is_empty()) {
-            if !is_drain && !database.losses.is_due(target.host.now_ms()) {
-                continue;
-            }
-            source.catch_up();
-            if changes.is_lost() {
-                break;
-            }
-            database.copy(
-                &mut **source,
-                target,
-                &Vec::from_iter(database.losses.held.iter().cloned()),
-            )?;
-            database.losses.held.clear();
-            database.losses.observe(database.ledger.owned(), 0, target.host.now_ms());
-        }
         Ok(())
     }
 
@@ -293,7 +267,6 @@ impl Follower {
         self.catch_up()?;
         self.mark_unsure();
         self.round()?;
-        self.delete_held(true)?;
         self.copier.copy_libraries()?;
         self.note(&format!(
             "drained in {:.2} s; comparing both sides",

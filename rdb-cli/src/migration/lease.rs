@@ -70,15 +70,8 @@ impl Lease {
         let checkpoint_age_ms = checkpoint_ms.map(|it| now_ms().saturating_sub(it));
         self.held.lock().has_reported_pause =
             !migration.is_export && checkpoint_age_ms >= Some(LAST_WRITE_MS);
-        let (keys, has_foreign_keys) = {
-            let progress = status.lock();
-            (
-                progress.sizes.get(&migration.database).copied().unwrap_or(0),
-                progress.has_foreign_keys,
-            )
-        };
+        let has_foreign_keys = status.lock().has_foreign_keys;
         let migration = Migration {
-            keys,
             has_foreign_keys,
             checkpoint_age_ms,
             server_ids: self.server_ids.lock().clone(),

@@ -3,18 +3,24 @@
 //! Invariant: any other value there is another client's.
 
 use super::digest::Fingerprint;
-use super::losses::{SUDDEN_KEYS, Tally};
 use super::table::{Id, Recent, Table};
 use std::collections::HashMap;
 
-/// A key with less than this to live, such as a lock, is no loss unless many are flushed.
-const SHORT_LIFE_MS: u64 = 60_000;
+/// The target's keys, after a survey of the source. Those that may have expired do not count as missing there.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// The source has them too.
+    pub(super) shared: u64,
+    /// The source lacks them, and they may be deleted.
+    pub(super) surplus: u64,
+    /// The source lacks them, and they must stay.
+    pub(super) protected: u64,
+}
 
 #[derive(Clone, Copy, Default)]
 #[repr(C, packed)]
 struct Entry {
     hash: u32,
-    magnitude: u8,
     expiry_s: u32,
     origin: Origin,
     /// Whether the source had the key, at or after the last survey.
@@ -65,7 +71,6 @@ impl Entry {
     fn fingerprint(self, fields: Option<&Vec<(u64, u32)>>) -> Fingerprint {
         Fingerprint {
             hash: self.hash,
-            magnitude: self.magnitude,
             expiry_s: self.expiry_s,
             fields: fields.cloned().unwrap_or_default(),
         }
@@ -90,8 +95,8 @@ impl Ledger {
         self.counts[usize::from(!self.deletes_earlier)..].iter().sum()
     }
 
-    pub(super) fn owns(&self, id: Id) -> bool {
-        self.knows(id) && self.may_delete(id)
+    pub(super) fn clear(&mut self) {
+        *self = Ledger::new(self.deletes_earlier);
     }
 
     fn entry(&self, id: Id) -> Entry {
@@ -128,14 +133,6 @@ impl Ledger {
         self.entries.get(id).is_some_and(|it| it.is_in_source)
     }
 
-    /// Whether the key is about to expire anyway.
-    pub(super) fn is_fading(&self, id: Id, now_ms: u64) -> bool {
-        let entry = self.entries.get(id).filter(|_| !self.doubts.contains_key(&id));
-        entry.is_some_and(|it| {
-            it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms + SHORT_LIFE_MS)
-        })
-    }
-
     /// Whether the target can hold this value without another client's write.
     pub(super) fn explains(&self, id: Id, found: &Fingerprint, now_ms: u64) -> bool {
         let entry = self.entry(id);
@@ -164,7 +161,6 @@ impl Ledger {
     pub(super) fn record(&mut self, id: Id, value: Fingerprint, origin: Origin) {
         let entry = Entry {
             hash: value.hash,
-            magnitude: value.magnitude,
             expiry_s: value.expiry_s,
             origin,
             is_in_source: true,
@@ -214,35 +210,19 @@ impl Ledger {
         }
     }
 
-    /// Adds the target's keys to a survey of the source.
-    pub(super) fn tally(&mut self, tally: &mut Tally, now_ms: u64, counts_short_lives: bool) {
-        let mut short_lived = 0;
+    pub(super) fn tally(&mut self, now_ms: u64) -> Tally {
+        let mut tally = Tally::default();
         self.entries.retain(|id, it| {
-            let is_fading =
-                it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms + SHORT_LIFE_MS)
-                    && !self.doubts.contains_key(&id);
+            let may_be_gone = it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms) && !self.doubts.contains_key(&id);
             match it.is_in_source {
                 true => tally.shared += 1,
-                _ if is_fading => {
-                    let is_alive = !it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms);
-                    short_lived += u64::from(is_alive && (it.is_copied() || self.deletes_earlier));
-                }
+                _ if may_be_gone => {}
                 _ if it.is_copied() || self.deletes_earlier => tally.surplus += 1,
-                _ => {
-                    tally.protected += 1;
-                    return true;
-                }
+                _ => tally.protected += 1,
             }
-            tally.target_elements += u64::from(!is_fading) << it.magnitude;
             true
         });
-        if counts_short_lives && short_lived >= SUDDEN_KEYS {
-            tally.surplus += short_lived;
-        }
-    }
-
-    pub(super) fn magnitude(&self, id: Id) -> u8 {
-        self.entry(id).magnitude
+        tally
     }
 
     pub(super) fn has_contents(&self, id: Id, value: &Fingerprint) -> bool {

@@ -17,8 +17,9 @@ use rdb_types::grant::{Grant, Keys, Level};
 #[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) cluster: InspectResponse,
-    is_eventual: bool,
-    pub(super) has_default_ttl: bool,
+    pub(super) is_eventual: bool,
+    /// 0: none.
+    pub(super) default_ttl_ms: u64,
     pub(super) is_protected: bool,
     pub(crate) quota: Quota,
     pub(super) keyspace_events: String,
@@ -51,8 +52,8 @@ impl Limits {
         };
         let mut notes = Vec::new();
         let is_protected = found.policies.as_ref().is_some_and(|it| it.protect());
-        let has_default_ttl = found.policies.is_some_and(|it| it.ttl_ms > 0);
-        if has_default_ttl {
+        let default_ttl_ms = found.policies.map_or(0, |it| it.ttl_ms.unsigned_abs());
+        if default_ttl_ms > 0 {
             notes.push(format!(
                 "keys without an expiry get the default TTL of namespace {namespace}"
             ));
@@ -81,7 +82,7 @@ impl Limits {
             Limits {
                 cluster: limits,
                 is_eventual,
-                has_default_ttl,
+                default_ttl_ms,
                 is_protected,
                 quota,
                 keyspace_events: found.keyspace_events,

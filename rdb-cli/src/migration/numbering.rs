@@ -200,7 +200,8 @@ impl Numbering {
     /// Names what an export of all databases leaves out.
     pub(crate) async fn omissions(&self, client: &Client) -> Result<Vec<String>, ClientError> {
         let (mut notes, mut unnumbered) = (Vec::new(), Vec::new());
-        for name in client.list_namespaces().await?.into_iter().map(|it| it.name) {
+        let namespaces = client.list_namespaces().await?.into_iter();
+        for name in namespaces.filter(|it| it.keys > 0 || it.missing_regions > 0).map(|it| it.name) {
             notes.extend(self.numbers_of(&name).skip(1).map(|it| format!("database {it} is a second number of namespace {name}, and needs an export of its own")));
             unnumbered.extend(self.database_of(&name).is_none().then_some(name));
         }
@@ -215,7 +216,7 @@ impl Numbering {
         let hidden = Vec::from_iter(
             self.selectable.iter().filter(|(_, it)| is_hidden(it)).map(|(number, _)| number),
         );
-        notes.extend((!hidden.is_empty()).then(|| format!("warning: the token may not read the databases {hidden:?}, so any keys there are left out")));
+        notes.extend((!hidden.is_empty()).then(|| format!("the token may not read the databases {hidden:?}, so any keys there are left out")));
         notes.extend((!unnumbered.is_empty()).then(|| format!("these namespaces have no database number, and need an export of their own with -n: {}", unnumbered.join(", "))));
         Ok(notes)
     }

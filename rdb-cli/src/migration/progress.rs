@@ -10,7 +10,6 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use rdb_proto::migrations::migration::State;
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::net::TcpStream;
 use std::process::ExitCode;
@@ -39,12 +38,8 @@ pub(crate) struct Progress {
     /// Set once everything has been copied.
     pub(super) following: Option<Changes>,
     pub(super) failing_since_ms: Option<u64>,
-    /// The deletions that are held back.
-    pub(super) held: u64,
     pub(super) has_foreign_write: bool,
     pub(super) has_foreign_keys: bool,
-    /// The number of copied keys, by database.
-    pub(super) sizes: BTreeMap<u32, u64>,
     pub(super) has_lost_source: bool,
     /// The target has every write from before this Unix time.
     pub(super) synced_ms: Option<u64>,
@@ -54,6 +49,8 @@ pub(crate) struct Progress {
     pub(super) is_cut_over: bool,
     /// The connections on which a server sends without being asked.
     pub(super) feeds: Vec<Weak<TcpStream>>,
+    /// The loads that have begun and are not published: their targets and ids.
+    pub(super) loads: Vec<(rdb_client::Client, String, u64)>,
     /// The number of its part that was sent last.
     pub(super) part: u64,
     /// The elements of `incomplete` so far.
@@ -157,7 +154,7 @@ impl Progress {
     }
 
     /// Removes the changing line.
-    pub(super) fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.phase = None;
         self.bar.take().inspect(ProgressBar::finish_and_clear);
     }
@@ -180,7 +177,7 @@ impl Progress {
             (Some((keys, lag)), ..) => {
                 format!(
                     "following: {} and {:.1} s behind",
-                    super::keys(keys + self.held),
+                    super::keys(keys),
                     lag.as_secs_f64()
                 )
             }

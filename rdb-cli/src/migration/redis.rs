@@ -320,23 +320,18 @@ impl Side for Redis {
         let addresses =
             Vec::from_iter(self.topology.nodes.iter().map(|it| it.access.address.to_string()));
         self.status.lock().note(&format!("connected again, to {}", addresses.join(", ")));
+        let is_continued = self.topology.nodes.iter().all(|new| old.nodes.iter().any(|old| new.continues(old)));
         let has_restarted = |new: &Node| {
-            let is_same = |old: &Node| old.access.address == new.access.address;
-            !new.is_replica
-                && old
-                    .nodes
-                    .iter()
-                    .any(|it| is_same(it) && it.info.get("run_id") != new.info.get("run_id"))
+            let is_other = |old: &Node| old.access.address == new.access.address && old.info.get("run_id") != new.info.get("run_id");
+            !new.is_replica && old.nodes.iter().any(is_other)
         };
-        let restarted = self.topology.nodes.iter().find(|it| has_restarted(it));
-        let has_log = restarted.map(|it| it.info.get("aof_enabled") == Some("1"));
-        let (identity, flushes) = self.last_seen.clone();
-        Ok(match (has_log, self.take_note()) {
-            (Some(false), _) => Continuity::Restarted,
-            (Some(true), _) => Continuity::Flushed,
+        let (has_restarted, (identity, flushes)) = (self.topology.nodes.iter().any(has_restarted), self.last_seen.clone());
+        Ok(match self.take_note() {
+            _ if has_restarted => Continuity::Restarted,
             _ if self.last_seen.0 == identity && self.last_seen.1 > flushes => Continuity::Flushed,
-            (_, true) => Continuity::Replaced,
-            _ => Continuity::Reconnected,
+            true if is_continued => Continuity::FailedOver,
+            true => Continuity::Replaced,
+            false => Continuity::Reconnected,
         })
     }
 

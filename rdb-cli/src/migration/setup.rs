@@ -1,5 +1,6 @@
 //! Connects the engine to a real server and a real cluster, and tells the user what it will do.
 
+use super::importer::Permit;
 use super::cluster::Cluster;
 use super::copier::{Copier, Options};
 use super::lease::Lease;
@@ -28,7 +29,7 @@ struct Setup {
 }
 
 pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Result<Copier, Error> {
-    let Migration { access, mode, takes_all, dry_run, yes, shared } = migration.clone();
+    let Migration { access, mode, takes_all, permit, accepts_missing, dry_run, yes, shared } = migration.clone();
     let (is_import, database) = (access.role == Role::Source, access.address.database.unwrap_or(0));
     let mut redis = Redis::connect(access.clone(), lease.server_ids.clone(), status.clone())?;
     if !(is_import || yes || (mode.delete && takes_all)) {
@@ -54,7 +55,7 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
                 Vec::from_iter(others.map(|(number, count)| format!("{number} ({})", keys(count))))
                     .join(", ");
             notes.extend((!others.is_empty()).then(|| {
-                format!("other databases need --all-databases, or an import of their own: {others}")
+                format!("other databases need an import of their own: {others}")
             }));
             if database > 0
                 && shared.given_namespace().is_none()
@@ -65,7 +66,12 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
         }
         (false, true) => {
             let (client, read) = (shared.client()?, rdb_client::ReadOptions::stale());
-            notes.extend(wait(numbering.omissions(&client))?);
+            for omission in wait(numbering.omissions(&client))? {
+                match accepts_missing || mode.is_beyond_copy() {
+                    true => notes.push(omission),
+                    false => status.lock().list(b"other namespaces", &format!("{omission}. --accept-missing accepts that")),
+                }
+            }
             wait(numbering.spare_libraries(&client, &read, |it| notes.push(it)))?;
         }
         (false, false) => {
@@ -82,6 +88,7 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
     sides.rotate_left(usize::from(!is_import));
     let options = Options {
         mode,
+        permit,
         is_import,
         database: (!takes_all).then_some(database),
         dry_run,
@@ -154,8 +161,12 @@ impl Setup {
             false => format!("copying {size} of {from} to {to}"),
         }];
         if let Some(count @ 1..) = target_keys {
-            let others = if mode.delete { "are deleted" } else { "stay" };
-            notes.push(format!("{to} already has {}; those that the source has are overwritten, and the others {others}", keys(count)));
+            let effect = match mode.delete {
+                true => "those that the source has are overwritten, and the others are deleted",
+                false if self.is_import() => self.migration.permit.effect(),
+                false => Permit { overwrite: true, replace: false }.effect(),
+            };
+            notes.push(format!("{to} already has {}; {effect}", keys(count)));
         }
         notes.extend(match self.is_import() {
             true => self.settings.for_import(
@@ -205,7 +216,7 @@ impl Host for Setup {
                 "namespace {name} is protected, and --delete with --yes could empty it. Leave out one of them, or run `flaredb ns update {name} --no-protect`"
             )));
         }
-        if self.is_import() && limits.has_default_ttl {
+        if self.is_import() && limits.default_ttl_ms > 0 {
             let why = format!(
                 "namespace {name} has a default TTL, so the copy of a key without an expiry expires, and differs from the source. Remove it for the migration with `flaredb ns update {name} --ttl none`"
             );

@@ -30,7 +30,9 @@ pub(crate) enum Continuity {
     Unbroken,
     /// Changes may have gone unreported.
     Reconnected,
-    /// Data may have been lost too, in a failover.
+    /// A replica has taken over that had all the data of the last refresh, but maybe not the writes since.
+    FailedOver,
+    /// Another server has taken over, whose data may be of any age.
     Replaced,
     /// Each database is either whole, or has been emptied.
     Flushed,
@@ -91,6 +93,23 @@ pub(crate) trait Side {
     }
     /// Starts a write. Writes of different keys may pass each other until [`Side::flush`], which must precede another pair.
     fn write(&mut self, pair: &Pair, record: Record) -> Result<(), Error>;
+    /// Like [`Side::write`] for a watched key that is missing or [unfinished](Side::is_unfinished). It gets no default TTL.
+    fn create(&mut self, pair: &Pair, record: Record) -> Result<(), Error> {
+        self.write(pair, record)
+    }
+    /// Whether [`Side::create`] has written only a part of a collection.
+    fn is_unfinished(&mut self, _: &Pair, _key: &Bytes) -> Result<bool, Error> {
+        Ok(false)
+    }
+    /// Begins to fill a hidden namespace, and returns a pair that stands for it. Returns `None` if the keys must be written in place.
+    /// With `replacing`, the estimated size, the target may have data.
+    fn begin_load(&mut self, _: &Pair, _replacing: Option<u64>) -> Result<Option<Pair>, Error> {
+        Ok(None)
+    }
+    /// Publishes the hidden namespace, or deletes it.
+    fn end_load(&mut self, _is_complete: bool) -> Result<(), Error> {
+        Ok(())
+    }
     fn delete(&mut self, pair: &Pair, key: Bytes) -> Result<(), Error>;
     /// Returns false if a watched key may have changed. Any of the other writes may then be missing too.
     fn flush(&mut self, pair: &Pair) -> Result<bool, Error>;

@@ -1,7 +1,7 @@
 //! Writes to the target without undoing another client's write.
 //!
 //! Each batch watches its keys, checks their values against the [`Ledger`], and writes on the condition that they have not changed.
-//! A single copy without `--delete` has been told to overwrite, and skips all that.
+//! A single copy without `--delete` keeps no ledger.
 
 use super::changes::Changes;
 use super::digest::{Digest, Digests, Fingerprint};
@@ -69,7 +69,6 @@ pub(super) struct Target {
     pub(super) host: Box<dyn Host>,
     pub(super) status: Status,
     pub(super) source_changes: Changes,
-    pub(super) accepts_loss: bool,
 }
 
 impl Target {
@@ -138,7 +137,7 @@ impl Target {
             true => vec![Action::Create; updates.len()],
             false => self.decide(pair, ledger, updates, watches)?,
         };
-        if actions.contains(&Action::Replace) && !self.accepts_loss {
+        if actions.contains(&Action::Replace) {
             if self.host.is_flushed(pair)? {
                 return Err(self.loss(pair, ledger));
             }
@@ -180,7 +179,7 @@ impl Target {
     pub(super) fn loss(&self, Pair { database, namespace, .. }: &Pair, ledger: &Ledger) -> Error {
         self.status.lock().has_lost_source = true;
         Error::Stopped(format!(
-            "stopped: the source has lost most of database {database} (namespace {namespace}). The target keeps its {}, which may be the only copy. To follow the source anyway, run the command again with --delete --yes",
+            "stopped: the source has been flushed, restarted or replaced, and database {database} (namespace {namespace}) differs since. The target keeps its {}, which may be the only copy. To follow the source anyway, run the command again with --delete --yes",
             super::keys(ledger.owned())
         ))
     }

@@ -41,12 +41,19 @@ impl Update {
     }
 
     pub(super) fn write(&mut self, side: &mut dyn Side, pair: &Pair) -> Result<(), Error> {
+        match self.record {
+            None => side.delete(pair, self.key.clone()),
+            Some(_) => self.for_each_record(|it| side.write(pair, it)),
+        }
+    }
+
+    pub(super) fn for_each_record(&mut self, mut visit: impl FnMut(Record) -> Result<(), Error>) -> Result<(), Error> {
         match (&self.record, &mut self.parts) {
-            (None, _) => side.delete(pair, self.key.clone()),
-            (Some(record), None) => side.write(pair, record.clone()),
+            (None, _) => Ok(()),
+            (Some(record), None) => visit(record.clone()),
             (Some(last), Some(parts)) => parts
                 .records(self.key.clone(), last.kind(), last.expires_at_ms)
-                .try_for_each(|it| side.write(pair, it?)),
+                .try_for_each(|it| visit(it?)),
         }
     }
 

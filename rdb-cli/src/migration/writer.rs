@@ -8,7 +8,7 @@ use super::progress::Status;
 use super::side::Pair;
 use super::wait;
 use crate::cmd::import::collections::footprint;
-use crate::cmd::import::write::{is_loaded, load, now_ms, replace, write};
+use crate::cmd::import::write::{create, is_loaded, load, now_ms, replace, write};
 use crate::exit::Error;
 use crate::records::{Part, Record};
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub(super) struct Seen {
 
 pub(super) enum Write {
     Record(Record),
+    /// See [`super::side::Side::create`].
+    New(Record),
     Delete(Bytes),
 }
 
@@ -54,11 +56,15 @@ impl Write {
         max_request_bytes: u64,
         seen: Option<Seen>,
     ) -> Result<bool, ClientError> {
+        if let Write::New(record) = self {
+            let condition = seen.map_or((0, false), |it| (it.version, it.is_eventual));
+            return create(client, namespace, record, max_request_bytes, condition).await;
+        }
         if let Some(Seen { needs_load: true, version, .. }) = seen {
             let nothing =
                 Some(Part { kind: Kind::Hash, number: 1, more: false, elements: Vec::new() });
             let record = match self {
-                Write::Record(record) => record,
+                Write::Record(record) | Write::New(record) => record,
                 Write::Delete(key) => Record { key, part: nothing, ..Record::default() },
             };
             return load(client, namespace, record, max_request_bytes, Some(version), true).await;
@@ -74,7 +80,7 @@ impl Write {
             seen => seen.map(|it| it.version),
         };
         let record = match self {
-            Write::Record(record) => record,
+            Write::Record(record) | Write::New(record) => record,
             Write::Delete(key) => {
                 return replace(client, namespace, &key, None, &mut version).await;
             }
@@ -129,18 +135,18 @@ impl Writer {
         if self.has_raced {
             return Ok(());
         }
-        let (Write::Record(Record { key, .. }) | Write::Delete(key)) = &write;
+        let (Write::Record(Record { key, .. }) | Write::New(Record { key, .. }) | Write::Delete(key)) = &write;
         let (seen, was_whole) =
             (self.watched.get(key).copied(), self.status.lock().incomplete.is_none());
         let (mut weight, mut is_part, mut has_more) = (1, false, false);
-        if let Write::Record(record) = &write {
+        if let Write::Record(record) | Write::New(record) = &write {
             (is_part, has_more) =
                 (record.has_more() || record.is_continuation(), record.has_more());
             if is_part {
                 self.drain(pair)?;
                 self.status.lock().begin_part(record);
             }
-            weight = if record.part.is_some() { COLLECTION_WEIGHT } else { 1 };
+            weight = if record.part.is_some() || matches!(write, Write::New(_)) { COLLECTION_WEIGHT } else { 1 };
             self.batch.bytes += record.key.len()
                 + record.value.len()
                 + record.elements().iter().map(footprint).sum::<usize>();

@@ -3,8 +3,10 @@
 //! A key or value that is binary, or that a spreadsheet could run as a formula, is percent-encoded
 //! and named in the row's `encoded` cell. All other cells are literal.
 
+use super::expiry::Lifetime;
 use super::rows::Rows;
-use super::{BOM, Parsed, Record, expiry, not_utf8};
+use super::{BOM, Parsed, Record, not_utf8};
+use crate::cmd::import::write::now_ms;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use rdb_status::text::utc;
@@ -63,8 +65,7 @@ fn cell(bytes: &[u8]) -> Cow<'_, str> {
 struct Columns {
     key: usize,
     value: usize,
-    expires_at: Option<usize>,
-    expires_at_ms: Option<usize>,
+    lifetimes: Vec<(usize, Lifetime)>,
     encoded: Option<usize>,
     /// All names, in lower case.
     names: Vec<String>,
@@ -80,8 +81,7 @@ impl Columns {
         Some(Columns {
             key: position("key")?,
             value: position("value")?,
-            expires_at: position("expires_at"),
-            expires_at_ms: position("expires_at_ms"),
+            lifetimes: Vec::from_iter(names.iter().enumerate().filter_map(|(at, it)| Some((at, Lifetime::of(it)?)))),
             encoded: position("encoded"),
             names,
         })
@@ -118,11 +118,17 @@ impl Columns {
             Some(cell) if encoded.contains(name) => Ok(percent_decode_str(cell).collect()),
             Some(cell) => Ok(Bytes::copy_from_slice(cell.as_bytes())),
         };
+        let mut given = self.lifetimes.iter().map(|(at, it)| (&self.names[*at], it, optional(Some(*at)))).filter(|it| !it.2.is_empty());
+        let expires_at_ms = match (given.next(), given.next()) {
+            (Some(one), Some(other)) => return Err(format!("the record has both {} and {}", one.0, other.0)),
+            (Some((name, lifetime, text)), None) => lifetime.parse(name, text, now_ms())?,
+            _ => 0,
+        };
         Ok(Record {
             key: bytes("key", self.key)?,
             value: bytes("value", self.value)?,
-            expires_at_ms: expiry::parse(optional(self.expires_at), optional(self.expires_at_ms))?,
-            part: None,
+            expires_at_ms,
+            ..Record::default()
         })
     }
 
@@ -133,7 +139,7 @@ impl Columns {
             // `parse` rejects text in a later unnamed column.
             "" if at > self.key.max(self.value) => None,
             "" => Some(format!("column {} has no name and is not imported", at + 1)),
-            known if COLUMNS.contains(&known) => None,
+            known if COLUMNS.contains(&known) || Lifetime::of(known).is_some() => None,
             _ => Some(format!("the column {name:?} is not imported")),
         })
     }

@@ -22,14 +22,12 @@ pub(super) fn is_entry(fields: &Fields<'_>) -> bool {
     fields.has("mod_revision")
 }
 
-pub(super) fn parse(fields: &Fields<'_>, note: &dyn Fn(String)) -> Result<Record, String> {
+pub(super) fn parse(fields: &Fields<'_>) -> Result<Record, String> {
     fields.allow(&FIELDS, "an entry of etcd has key, value, lease and its revisions")?;
     let key = fields.base64("key")?.ok_or("the entry has no key")?;
     let value = fields.base64("value").map_err(|why| format!("{}: {why}", text::cell(&key)))?;
-    if fields.text("lease")?.is_some_and(|lease| lease != "0") {
-        note(format!("the lease of {} is not imported, so it will not expire", text::cell(&key)));
-    }
-    Ok(Record { key, value: value.unwrap_or_default(), ..Record::default() })
+    let has_lease = fields.text("lease")?.is_some_and(|lease| lease != "0");
+    Ok(Record { key, value: value.unwrap_or_default(), has_lease, ..Record::default() })
 }
 
 /// Reads records, and passes `note` a message for each thing that the file lacks. The caller must stop at the first error.

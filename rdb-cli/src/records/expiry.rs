@@ -6,6 +6,60 @@ use chrono::{DateTime, FixedOffset};
 /// the record would otherwise be skipped as expired.
 const EARLIEST_MS: i64 = 100_000_000_000;
 
+/// September 2001 in seconds, and 31 years as a duration.
+const EARLIEST_S: i64 = 1_000_000_000;
+
+/// The meaning of a CSV column that says when a record expires.
+#[derive(Clone, Copy)]
+pub(super) enum Lifetime {
+    At,
+    AtMs,
+    /// A time, or a Unix time in seconds or in milliseconds.
+    Any,
+    /// A duration, in units of this many milliseconds.
+    After(i64),
+    /// It is about expiry, but in an unknown way.
+    Unknown,
+}
+
+impl Lifetime {
+    /// Takes a name in lower case, with `_` between its words.
+    pub(super) fn of(name: &str) -> Option<Lifetime> {
+        let words = Vec::from_iter(name.split(|it: char| !it.is_alphanumeric()).filter(|it| !it.is_empty()));
+        Some(match &*words.concat() {
+            _ if name == "expires_at" => Lifetime::At,
+            "expiresatms" => Lifetime::AtMs,
+            "expires" | "expire" | "expiry" | "expiration" | "expiresat" | "expireat" => Lifetime::Any,
+            "ttl" | "ttls" | "ttlsec" | "ttlseconds" | "timetolive" | "expiresin" => Lifetime::After(1000),
+            "ttlms" | "pttl" => Lifetime::After(1),
+            _ if words.iter().any(|it| *it == "ttl" || it.starts_with("expir")) => Lifetime::Unknown,
+            _ => return None,
+        })
+    }
+
+    /// Returns the Unix time in milliseconds, or 0 for none.
+    pub(super) fn parse(self, name: &str, text: &str, now_ms: u64) -> Result<u64, String> {
+        let unclear = |what: &str| Err(format!("{name} is {text:?}, {what}"));
+        match (self, text.strip_suffix(".0").unwrap_or(text).parse::<i64>().ok()) {
+            (Lifetime::At, _) | (Lifetime::Any, None) => parse_time(text).map_err(|why| why.replacen("expires_at", name, 1)),
+            (Lifetime::AtMs, _) => parse_ms(text),
+            // Redis gives -1 for a key without an expiry.
+            (Lifetime::Any, Some(-1 | 0)) | (Lifetime::After(_), Some(-1)) => Ok(0),
+            (Lifetime::Any, Some(ms @ EARLIEST_MS..)) => Ok(ms.unsigned_abs()),
+            (Lifetime::Any, Some(seconds @ EARLIEST_S..)) => Ok(seconds.unsigned_abs() * 1000),
+            (Lifetime::Any, Some(_)) => unclear("which looks like a duration; name the column ttl if it holds seconds"),
+            (Lifetime::After(unit_ms), Some(count @ 1..)) if count < EARLIEST_S * 1000 / unit_ms => {
+                Ok(now_ms + (count * unit_ms).unsigned_abs())
+            }
+            (Lifetime::After(_), Some(1..)) => unclear("which looks like a Unix time; name the column expires if it is one"),
+            (Lifetime::After(_), _) => unclear("not a positive whole number; leave it empty for a record that never expires"),
+            (Lifetime::Unknown, _) => unclear(
+                "which may be a lifetime; name the column ttl for seconds or expires for a time, or delete it to import permanent keys",
+            ),
+        }
+    }
+}
+
 /// Returns the Unix time in milliseconds from the fields `expires_at` and `expires_at_ms`, or 0 if both are empty.
 pub(super) fn parse(expires_at: &str, expires_at_ms: &str) -> Result<u64, String> {
     match (expires_at, expires_at_ms) {
@@ -46,6 +100,26 @@ fn parse_time(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_column_about_expiry_is_read_or_rejected_but_never_ignored() {
+        for (name, text, expected) in [
+            ("ttl", "60", Some(60_005)),
+            ("ttl_(s)", "60.0", Some(60_005)),
+            ("pttl", "60", Some(65)),
+            ("ttl", "-1", Some(0)),
+            ("expires", "2085429540", Some(2_085_429_540_000)),
+            ("expiry", "2085429540000", Some(2_085_429_540_000)),
+            ("expires", "2036-01-31T21:59:00Z", Some(2_085_429_540_000)),
+            ("ttl", "0", None),
+            ("ttl", "2085429540", None),
+            ("expires", "60", None),
+            ("ttl_days", "2", None),
+        ] {
+            assert_eq!(Lifetime::of(name).unwrap().parse(name, text, 5).ok(), expected, "{name} {text}");
+        }
+        assert!(Lifetime::of("bottle").is_none());
+    }
 
     #[test]
     fn a_time_may_have_any_utc_offset() {

@@ -117,7 +117,7 @@ fn parse(object: &str, note: &dyn Fn(String)) -> Result<Record, String> {
         return consul::parse(fields, note);
     }
     if etcd::is_entry(&fields) {
-        return etcd::parse(&fields, note);
+        return etcd::parse(&fields);
     }
     if fields.has("value_type") {
         return Err(

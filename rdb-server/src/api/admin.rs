@@ -120,6 +120,7 @@ impl AdminService {
         let migrations = tables.migrations.values().filter(|it| it.is_running(now_ms));
         admin::ClusterStatusResponse {
             token_expiries: expiries.collect(),
+            loads: tables.loads.values().filter(|it| it.is_unfinished()).cloned().collect(),
             databases: rdb_region::meta::databases::namespaces_of(&cluster),
             first_databases: cluster.databases.clone().unwrap_or_default().first,
             migrations: migrations.map(super::migrations::redacted).collect(),

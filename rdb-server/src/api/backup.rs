@@ -22,6 +22,7 @@ mod start;
 mod views;
 
 pub(super) use export::NamedPage;
+pub(super) use local::gap;
 
 pub(super) use source::Sessions;
 

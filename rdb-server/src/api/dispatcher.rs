@@ -3,7 +3,7 @@
 use super::backup::BackupService;
 use super::diagnostics::DiagnosticsService;
 use super::forwarded::ForwardedService;
-use super::restore::RestoreService;
+use super::loading::LoadingService;
 use crate::region::Regions;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
@@ -23,7 +23,7 @@ pub(super) struct Dispatcher {
     pub(super) redis: Arc<Redis>,
     pub(super) primary: Arc<super::primary::PrimaryService>,
     pub(super) backup: Arc<BackupService>,
-    pub(super) restore: Arc<RestoreService>,
+    pub(super) loading: Arc<LoadingService>,
     pub(super) forwarded: Arc<ForwardedService>,
     pub(super) diagnostics: Arc<DiagnosticsService>,
     pub(super) scrub: Arc<super::scrub::ScrubService>,
@@ -61,8 +61,8 @@ impl Dispatcher {
                 futures::future::ready(self.scrub.serve_poll(&poll).map(Response::Scrub)).boxed()
             }
             Request::Backup(step) => self.backup.serve_backup(from, step, deadline),
-            Request::Restore(step) => Box::pin(async move {
-                let reply = self.restore.serve_restore(step, deadline).map_ok(Response::Restore);
+            Request::Load(step) => Box::pin(async move {
+                let reply = self.loading.serve_step(step, deadline).map_ok(Response::Load);
                 self.regions.context().tasks.enter(reply.boxed()).await
             }),
             Request::StoreReport(request) => Box::pin(async move {

@@ -145,6 +145,9 @@ impl ForwardedService {
             self.namespaces.check_serving().map_err(elsewhere)?;
         }
         match tables.row(id) {
+            Some(row) if row.generation > forward.generation => {
+                Err(rdb_region::meta::loads::replaced(&row.name))
+            }
             Some(row) if row.deleted => Err(rdb_region::meta::not_found(&row.name)),
             Some(row) => {
                 let mut row = row.clone();

@@ -71,7 +71,7 @@ impl ModeService {
             let tables = self.namespaces.refresh_or_local(deadline).await?;
             let statuses = self.stores.query(tables.stores.keys().copied(), &Query::brief()).await;
             let now_ms = self.router.unix_ms();
-            let rows = tables.namespaces.values().filter(|row| !row.deleted);
+            let rows = tables.namespaces.values().filter(|row| !row.deleted && !row.is_hidden());
             Ok(rows
                 .map(|row| listing::mode_report(row, &tables, &statuses, now_ms))
                 .collect::<Vec<_>>())

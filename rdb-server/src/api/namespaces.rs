@@ -221,7 +221,7 @@ impl NamespaceService {
     ) -> ApiResult<Vec<raft::Namespace>> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            let rows = tables.namespaces.values().filter(|row| !row.deleted);
+            let rows = tables.namespaces.values().filter(|row| !row.deleted && !row.is_hidden());
             let rows = Vec::from_iter(rows);
             Ok(self.describe_all(&rows).await.0)
         };
@@ -425,7 +425,7 @@ pub(super) fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
 }
 
 /// Validates the policies of a request and fills in the defaults. Those that it may leave unnamed stay so.
-fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
+pub(super) fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
     let policies = convert::policies(wire).map_err(|(field, why)| Error::invalid(field, why))?;
     policies.check().map_err(|error| {
         let field = format!("policies.{}", error.field);

@@ -5,6 +5,7 @@
 use super::Namespaces;
 use crate::region::Region;
 use rdb_proto::raft::{self, NamespaceRow, command};
+use rdb_region::meta::shards::root_id;
 use rdb_region::placement::own_region;
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, Reason, RegionId};
@@ -76,6 +77,16 @@ impl Namespaces {
         results.into_iter().collect()
     }
 
+    /// Opens a namespace that is closed for a load of which the tables know nothing.
+    async fn reopen(&self, region: &Region, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
+        let generation = region.generation(NamespaceId(row.id));
+        if generation <= row.generation || self.tables().is_publishing(root_id(row)) {
+            return Ok(());
+        }
+        let reopen = raft::ReopenNamespace { namespace_id: row.id, generation };
+        self.meta_region()?.propose(command::Kind::ReopenNamespace(reopen), deadline).await
+    }
+
     /// Installs and drops namespaces in one region.
     pub(crate) async fn reconcile_in(
         &self,
@@ -86,7 +97,7 @@ impl Namespaces {
         for row in tables.namespaces_in(region.id()) {
             let step = match row.deleted {
                 true => self.finish_deletion(row, deadline).await,
-                false if region.has_installed(row) => Ok(()),
+                false if region.has_installed(row) => self.reopen(&region, row, deadline).await,
                 false => region.install(row, deadline).await,
             };
             // A namespace that was split off is refused until the map shows that.

@@ -46,6 +46,20 @@ impl Region {
         })
     }
 
+    /// The earliest generation of a namespace's row that it serves.
+    pub(crate) fn generation(&self, namespace: rdb_types::NamespaceId) -> u32 {
+        self.peer.cell().with(|it| it.namespaces.get(&namespace).map_or(0, |it| it.generation))
+    }
+
+    /// A namespace's epoch, and the region's revision and time.
+    pub(crate) fn counters(&self, namespace: rdb_types::NamespaceId) -> raft::Counters {
+        self.peer.cell().with(|it| raft::Counters {
+            epoch: it.namespaces.get(&namespace).map_or(0, |it| it.epoch.0),
+            revision: it.revision,
+            timestamp: it.last_timestamp.0,
+        })
+    }
+
     /// Installs a namespace in the region. Idempotent.
     pub(crate) async fn install(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
         let install = raft::InstallNamespace {

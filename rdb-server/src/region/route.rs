@@ -102,7 +102,7 @@ pub(super) fn resolve_route(
         }
         None => match summary.namespaces.get(&namespace) {
             None => Ok(None),
-            Some(state) => match restore::admit(state, 0) {
+            Some(state) => match restore::check_row(state, row) {
                 Ok(()) => Ok(Some((state.mode, state.epoch, state.sealing.is_some()))),
                 Err(error) => Err(error.with("namespace", &row.name)),
             },

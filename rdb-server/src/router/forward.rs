@@ -158,6 +158,9 @@ impl Router {
         tables.check_not_merged(&row.name, NamespaceId(row.id))?;
         // The replica checks the caller's idea of the shard's range.
         let current = tables.row(NamespaceId(row.id)).unwrap_or(row);
+        if current.generation != row.generation {
+            return Err(rdb_region::meta::loads::replaced(&row.name));
+        }
         let row = &NamespaceRow { shard: row.shard.clone(), ..current.clone() };
         if row.deleted {
             return Err(rdb_region::meta::not_found(&row.name));
@@ -346,6 +349,7 @@ impl Router {
         let lane = if shape.is_bulk { Lane::Bulk } else { Lane::Forward };
         let message = peer_request::Body::Forward(Forward {
             namespace_id: row.id,
+            generation: row.generation,
             row: row.encode_to_vec().into(),
             metadata_index: self.namespaces.applied_index(),
             doubt_through_ms,

@@ -106,6 +106,10 @@ impl Router {
         let exists = |row: &NamespaceRow| !is_pending(row) || self.born.lock().contains(&row.id);
         let mut row =
             tables.last_shard(shards::root_id(root), bound, exists).unwrap_or(root).clone();
+        if row.generation != root.generation {
+            // A load has ended since the caller resolved the name, so the region must reject the request.
+            (row.generation, row.name) = (root.generation, root.name.clone());
+        }
         let child = tables.pending_child(&row).filter(|child| exists(child));
         if let Some((shard, child)) = row.shard.as_mut().zip(child) {
             shard.end = shards::start(child);

@@ -467,7 +467,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::ReadRequestIds(_) => "read-request-ids",
         Body::HoldWrites(_) => "hold-writes",
         Body::Backup(_) => "backup",
-        Body::Restore(_) => "restore",
+        Body::Load(_) => "load",
         Body::Forward(_) => "forward",
         Body::NextPiece(_) => "next-piece",
         Body::MoveLeader(_) => "move-leader",

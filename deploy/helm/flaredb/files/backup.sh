@@ -6,4 +6,4 @@
 #   BACKUP_ENCRYPT_TO  public keys of age, separated by commas; optional
 set -eu
 
-exec flaredb --timeout 5m backup create --wait 30m ${BACKUP_ENCRYPT_TO:+"--encrypt-to=$BACKUP_ENCRYPT_TO"} "$BACKUP_TO/$(LC_ALL=C date -u "+$BACKUP_NAME")"
+exec flaredb --timeout 5m backup create --yes --wait 30m ${BACKUP_ENCRYPT_TO:+"--encrypt-to=$BACKUP_ENCRYPT_TO"} "$BACKUP_TO/$(LC_ALL=C date -u "+$BACKUP_NAME")"

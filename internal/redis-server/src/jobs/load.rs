@@ -130,6 +130,7 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
     let elements = elements.ok_or_else(|| Abort::Rejected("an element is empty".to_owned()))?;
     db.hold(elements.iter().map(Element::size).sum())?;
     let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(request.expires_at_ms));
+    let expiry = expiry.or(request.persists.then_some(Expiry::Never));
     let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
     let key = &args[1];
     if let Some(version) = request.expected_version

@@ -1,28 +1,24 @@
-//! The phases of a namespace's restore from a backup.
+//! A [load](crate::meta::loads) within one region: it fills a hidden namespace, and then closes that and its target.
 //!
-//! ```text
-//! empty ── Begin ──► clearing ── Begin, until empty ──► loading ── Finish ──► finished
-//!                       ▲                                  │
-//!                       └────────  Begin, new id  ─────────┘
-//! ```
+//! Records arrive as ordinary puts that carry the load's id. So do the headers and rows of collections, in any order.
 //!
-//! Records arrive as ordinary puts that carry the restore's id. So do the headers and rows of collections, in any order.
+//! Releases up to 0.5.0 restored in place, and first cleared what an unfinished restore had left. Their logs still have those entries.
 //!
 //! # Invariants
 //!
-//! - A restore removes only records that an unfinished restore wrote, and the rows of deleted collections.
-//! - Until it finishes, only its own puts are applied.
-//! - A repeated or delayed step never corrupts a finished restore.
+//! - A load's puts are applied only between its beginning and the closing of its namespace.
+//! - A write that was routed before a namespace closed is not applied afterwards, because closing ends the epoch.
 
 use super::{Applier, done, refuse};
 use crate::change::Kind as ChangeKind;
 use crate::layout;
+use crate::meta::loads::{replaced, superseded};
 use crate::state::NamespaceState;
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::restore_row::Phase;
 use rdb_proto::raft::write_result::Applied;
-use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow, WriteOp};
+use rdb_proto::raft::{BeginRestore, CloseNamespace, FinishRestore, NamespaceRow, RestoreRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::collection::{Header, Kind, parse_row_key, row_key};
@@ -37,17 +33,29 @@ const CLEARED_BYTES: usize = 8 << 20;
 /// timestamp, which a sweep takes as its cutoff.
 const ROW_TIMESTAMP: Timestamp = Timestamp(1);
 
-/// Checks that a write of this restore, or of a client if `restore_id` is 0, may be applied.
+/// Checks that a write of this load, or of a client if `restore_id` is 0, may be applied.
 ///
 /// # Errors
-/// The namespace is being restored by someone else, or is no longer loading.
+/// The load has ended, or a restore in place has not.
 pub fn admit(state: &NamespaceState, restore_id: u64) -> Result<(), Error> {
     match &state.restore {
-        _ if restore_id == 0 && state.is_restoring() => Err(being_restored()),
+        Some(restore) if restore_id == 0 && state.is_restoring() && !restore.is_hidden => {
+            Err(being_restored())
+        }
         _ if restore_id == 0 => Ok(()),
         Some(restore) if restore.id == restore_id && restore.phase() == Phase::Loading => Ok(()),
         _ => Err(superseded()),
     }
+}
+
+/// Checks that the region serves the namespace that `row` stands for.
+///
+/// # Errors
+/// `Kind::Replaced`: the row or this replica is from before a load's end.
+pub fn check_row(state: &NamespaceState, row: &NamespaceRow) -> Result<(), Error> {
+    admit(state, 0)?;
+    let is_open = state.generation <= row.generation && (!state.is_restoring() || row.is_hidden());
+    if is_open { Ok(()) } else { Err(replaced(&row.name)) }
 }
 
 /// Whether anything is stored. The rows of a deleted collection count, because a restored header would not hide them.
@@ -58,15 +66,10 @@ fn holds_records(state: &NamespaceState) -> bool {
 fn being_restored() -> Error {
     Error::new(
         Reason::NotReady,
-        "the namespace is being restored from a backup; if that was interrupted, run `flaredb backup restore` again, or `flaredb backup restore --abort`",
+        "a restore of this namespace was interrupted: run `flaredb backup restore` again, or `flaredb backup restore --abort`",
     )
     .with("doing", "restoring")
     .outcome(Outcome::NotApplied)
-}
-
-fn superseded() -> Error {
-    let text = "this restore was aborted, or another one has taken over the namespace; see `flaredb status`";
-    Error::new(Reason::AlreadyExists, text).outcome(Outcome::NotApplied)
 }
 
 impl Applier<'_> {
@@ -183,10 +186,38 @@ impl Applier<'_> {
                 source: begin.source,
                 phase: phase.into(),
                 cleared_through,
+                is_hidden: begin.is_hidden,
             });
         }
         self.touched.insert(namespace);
         Ok(done())
+    }
+
+    pub(super) fn close_namespace(&mut self, close: &CloseNamespace) -> Answer {
+        let namespace = NamespaceId(close.namespace_id);
+        let (index, min) = (self.state.applied.map_or(0, |id| id.index), close.min.unwrap_or_default());
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return refuse(self.missing_namespace_error(namespace));
+        };
+        // A shard that has closed for a merge has reported its generation.
+        if state.generation >= close.generation || state.closed.is_some() {
+            return done();
+        }
+        if state.mode != Mode::Strong {
+            let text = "the namespace has become eventual again";
+            return refuse(Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied));
+        }
+        state.generation = close.generation;
+        state.epoch = Epoch(min.epoch.max(state.epoch.0 + 1));
+        // No history contains this change, so earlier positions of watches are invalid.
+        state.changed = Some((index, 1));
+        if let Some(restore) = state.restore.as_mut().filter(|it| it.id == close.load_id) {
+            restore.set_phase(Phase::Finished);
+        }
+        self.state.revision = min.revision.max(self.state.revision + 1);
+        self.state.last_timestamp = self.state.last_timestamp.max(Timestamp(min.timestamp));
+        self.touched.insert(namespace);
+        done()
     }
 
     /// Removes a batch of records, starting at the key `from`. Returns the last key removed.

@@ -75,12 +75,15 @@ impl MetaState {
         }
     }
 
-    /// Fails with `Kind::OutOfRange` if the namespace exists, and its shard with this id has left the map.
+    /// Fails with `Kind::OutOfRange` if the namespace exists, and a merge or a load has taken the shard with this id from it.
     pub fn check_not_merged(&self, name: &str, id: NamespaceId) -> Result<(), Error> {
         let next_id = self.cluster.as_ref().map_or(0, |it| it.next_namespace_id);
-        let had_it =
-            |root: &NamespaceRow| root.shard.is_some() && (root.id..next_id).contains(&id.0);
-        match self.row(id).is_none() && self.namespace(name).is_some_and(had_it) {
+        let had_it = |root: &NamespaceRow| match self.row(id) {
+            Some(row) => row.shard.is_some() && row.name != name,
+            None if root.generation > 0 => id.0 < next_id,
+            None => root.shard.is_some() && (root.id..next_id).contains(&id.0),
+        };
+        match self.namespace(name).is_some_and(had_it) {
             true => Err(sharding::out_of_range(&[])),
             false => Ok(()),
         }

@@ -107,14 +107,14 @@ impl MetaState {
         Ok(())
     }
 
-    fn cancel(&mut self, row: NamespaceRow) -> (NamespaceRow, Rows) {
+    pub(super) fn cancel(&mut self, row: NamespaceRow) -> (NamespaceRow, Rows) {
         if !is_switching(&row) || is_rolling_back(&row) {
             return (row, Rows::new());
         }
         self.roll_back(row, CANCELLED, Vec::new())
     }
 
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         row: NamespaceRow,
         target: i32,

@@ -15,6 +15,17 @@ impl MetaState {
         &mut self,
         command: &raft::CreateNamespaceCommand,
     ) -> Result<(raft::NamespaceRow, Rows), Error> {
+        if rdb_proto::is_hidden_name(&command.name) {
+            let text = format!("the name {} is reserved for a load", command.name);
+            return Err(Error::invalid("namespace", text).outcome(Outcome::NotApplied));
+        }
+        self.create_any_namespace(command)
+    }
+
+    pub(super) fn create_any_namespace(
+        &mut self,
+        command: &raft::CreateNamespaceCommand,
+    ) -> Result<(raft::NamespaceRow, Rows), Error> {
         let Some(cluster) = self.cluster.clone() else {
             return Err(not_initialised());
         };

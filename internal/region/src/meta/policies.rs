@@ -1,6 +1,6 @@
 //! The commands that change the policies of an existing namespace, and the rules of `protect`.
 //!
-//! A request, a `CONFIG SET`, a directive and a restore all end as one of these commands, and each command ends in
+//! A request, a `CONFIG SET` and a directive all end as one of these commands, and each command ends in
 //! [`MetaState::change_policies`]. Protection is checked there, in log order, so a change cannot slip past a concurrent
 //! `--protect`.
 //!
@@ -24,7 +24,7 @@ impl MetaState {
         Ok(rows)
     }
 
-    fn check_policies(&self, new: &NamespaceRow) -> Result<(), Error> {
+    pub(super) fn check_policies(&self, new: &NamespaceRow) -> Result<(), Error> {
         let old = self.existing(&new.name)?;
         let [before, after] = [old, new].map(|row| row.quota.unwrap_or_default());
         match old.is_protected() && after.evicts_more(&before) {

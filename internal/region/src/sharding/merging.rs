@@ -73,6 +73,7 @@ fn close_if_empty(state: &mut RegionState, last_change: WatchCursor) {
         mode: convert::mode_to_wire(shard.mode),
         epoch: shard.epoch.0,
         attempt: shard.attempt,
+        generation: shard.generation,
         revision: state.revision,
         last_timestamp: state.last_timestamp.0,
         restore: shard.restore.as_ref().map(without_key).unwrap_or_default().encode_to_vec().into(),
@@ -92,6 +93,7 @@ pub fn begin(state: &mut RegionState, plan: &RegionPlan) -> Option<(SessionToken
     let shard = NamespaceState {
         epoch,
         attempt: first.attempt,
+        generation: plan.merged.iter().map(|it| it.generation).max()?,
         fences: Vec::from_iter(seal.map(|epoch| Fence { epoch, vector: VersionVector::new() })),
         complete_since: seal,
         removed_in: epoch,

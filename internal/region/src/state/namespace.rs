@@ -66,6 +66,8 @@ pub struct NamespaceState {
     pub deferred: Vec<raft::DeferredRows>,
     /// The revision that last deleted all keys at once, or 0.
     pub cleared_revision: u64,
+    /// Rows of an earlier generation are not served; see [`crate::meta::loads`].
+    pub generation: u32,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -142,15 +144,16 @@ impl NamespaceState {
             closed: None,
             deferred: Vec::new(),
             cleared_revision: 0,
+            generation: 0,
         }
     }
 
-    /// Whether its last restore has finished, and was not an abort.
+    /// Whether a restore in place has finished, and was not an abort.
     pub fn is_restored(&self) -> bool {
         !self.is_restoring() && self.restore.as_ref().is_some_and(|it| it.source != 0)
     }
 
-    /// Whether a restore began and has not finished. The namespace then serves no client.
+    /// Whether a load is filling the namespace, so that its collections may be incomplete.
     pub fn is_restoring(&self) -> bool {
         let restore = self.restore.as_ref();
         restore.is_some_and(|restore| restore.phase() != raft::restore_row::Phase::Finished)
@@ -241,6 +244,7 @@ impl NamespaceState {
             closed: self.closed.as_deref().cloned(),
             deferred: self.deferred.clone(),
             cleared_revision: self.cleared_revision,
+            generation: self.generation,
         }
     }
 
@@ -286,6 +290,7 @@ impl NamespaceState {
             closed: row.closed.clone().map(Box::new),
             deferred: row.deferred.clone(),
             cleared_revision: row.cleared_revision,
+            generation: row.generation,
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,

@@ -125,6 +125,11 @@ pub fn next_step(
     let is_corrupt = error.reason == Reason::Corruption;
     match source {
         _ if error.kind == Some(Kind::Postponed) && now < policy.deadline => Step::Repeat,
+        // The store that has resolved the name looks it up again.
+        _ if error.kind == Some(Kind::Replaced) => {
+            let may_wait = policy.may_forward && backoff.may_retry_at(&concluded, now);
+            if may_wait { Step::Wait } else { Step::Return }
+        }
         Source::Local if effect.writes && is_interrupted(error) => Step::Hold,
         Source::Local if is_moved(error) => Step::ChangeReplica,
         Source::Reply if is_moved(error) || is_corrupt => Step::ChangeReplica,

@@ -1,5 +1,6 @@
 //! Tests the store clock with scripted readings from other stores.
 
+use rdb_types::Reason;
 use super::timestamps::CONFIRM_WRITES;
 use super::*;
 use rdb_storage::{MemoryEngine, View};

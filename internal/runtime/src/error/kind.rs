@@ -31,6 +31,8 @@ pub enum Kind {
     Postponed,
     /// The replica holds a write that has stayed unreplicated for longer than `max_unreplicated`.
     Unreplicated,
+    /// A load is taking the namespace's place, or has. The router looks the name up again.
+    Replaced,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -67,6 +69,7 @@ static FORMS: &[Form] = &[
         code: Code::Unavailable,
         name: None,
     },
+    Form { kind: Kind::Replaced, marker: ("replaced", "true"), code: Code::Unavailable, name: None },
     denial(Kind::Unauthenticated, Code::Unauthenticated, Reason::Unauthenticated),
     denial(Kind::NoCredentials, Code::Unauthenticated, Reason::Unauthenticated),
     denial(Kind::PermissionDenied, Code::PermissionDenied, Reason::PermissionDenied),

@@ -39,15 +39,47 @@ struct Archive {
     folder: Folder,
 }
 
+const HEADS_IN_FLIGHT: usize = 16;
+
 impl Archive {
     fn open(location: &Location) -> Result<Archive, Error> {
         Ok(Archive { location: location.clone(), folder: location.folder()? })
     }
 
     async fn index(&self) -> Result<Index, Error> {
-        let entries = self.folder.list(Entry::parse).await;
+        self.index_with(None).await
+    }
+
+    /// A listing can be late, so it asks for each file that should be there: a `known` one, and the parents of the others.
+    async fn index_with(&self, known: Option<Entry>) -> Result<Index, Error> {
         let failed = |error| Error::Io(format!("cannot list {}: {error}", self.location));
-        entries.map(Index::new).map_err(failed)
+        let listed = Index::new(self.folder.list(Entry::parse).await.map_err(failed)?);
+        let (mut wanted, mut found) = (Vec::from_iter(known), Vec::<Entry>::new());
+        let parent_of = async |child: &Entry| Entry::parse(&self.head(child).await.ok()?.parent_file, 0);
+        for orphan in listed.orphans() {
+            wanted.extend(parent_of(orphan).await);
+        }
+        while let Some(entry) = wanted.pop() {
+            if listed.get(entry.id).is_none()
+                && found.iter().all(|it| it.id != entry.id)
+                && let Some(bytes) = self.folder.size(&entry.to_string()).await.map_err(failed)?
+            {
+                let entry = Entry { bytes, ..entry };
+                wanted.extend(parent_of(&entry).await);
+                found.push(entry);
+            }
+        }
+        Ok(if found.is_empty() { listed } else { Index::new([listed.entries(), &found].concat()) })
+    }
+
+    /// The wanted point that was taken last. Cluster time orders the chains, because it never goes back.
+    async fn last_point(&self, index: &Index, is_wanted: impl Fn(&Entry) -> bool) -> Option<Entry> {
+        let timed = futures::stream::iter(index.last_of_each_chain(is_wanted)).map(async |entry| {
+            let lead_ms = self.head(&entry).await.map_or(0, |it| it.clock_lead_ms);
+            (entry.time_ms.saturating_add_signed(lead_ms), entry)
+        });
+        let timed: Vec<_> = timed.buffered(HEADS_IN_FLIGHT).collect().await;
+        timed.into_iter().max().map(|(_, entry)| entry)
     }
 
     /// The index of an archive that has points, all of one cluster.

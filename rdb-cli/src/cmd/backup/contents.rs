@@ -1,8 +1,6 @@
 //! Checks the order and the totals of a backup's blocks, and summarizes them.
 
-use super::digest::Digest;
 use super::format::Decoder;
-use crate::cmd::import::write::now_ms;
 use crate::{output, text};
 use bytes::Bytes;
 use prost::Message;
@@ -13,7 +11,6 @@ use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
-use rdb_types::deadlines::{Deadlines, is_due};
 use rdb_types::element::user_key;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -32,8 +29,6 @@ pub(super) struct Summary {
     pub(super) namespace: Namespace,
     /// Strings and collections.
     pub(super) records: u64,
-    /// Those that had not expired when the file was read.
-    pub(super) unexpired: u64,
     pub(super) collections: u64,
     rows: u64,
     /// The key and the expiry time of the last record, if it belongs to a collection.
@@ -42,18 +37,9 @@ pub(super) struct Summary {
     pub(super) max_row_bytes: u64,
     pub(super) conflicts: u64,
     /// The total size of all records' keys and values.
-    bytes: u64,
+    pub(super) bytes: u64,
     pub(super) max_key_bytes: u64,
     pub(super) max_value_bytes: u64,
-    pub(super) digest: Digest,
-}
-
-/// Whether a key is due, or a hash has only fields that are.
-fn has_expired(record: &Record, now_ms: u64) -> bool {
-    is_due(record.expires_at_ms, now_ms)
-        || record.kind == RecordKind::Hash as u32
-            && collection::Header::decode(record.value.clone())
-                .is_some_and(|it| Deadlines::decode(&it.fields).cover(it.count, now_ms))
 }
 
 /// Builds [`Contents`] block by block. Errors are messages for the user.
@@ -131,7 +117,6 @@ impl Summary {
         let Some(kind) = kind.filter(|kind| has_kinds || *kind == RecordKind::String) else {
             return invalid("a record of an unknown kind");
         };
-        self.digest.add(record);
         let identity = || Some((record.key.clone(), record.expires_at_ms));
         if kind == RecordKind::Row {
             if self.owner != identity() {
@@ -147,7 +132,6 @@ impl Summary {
         }
         self.owner = kind.is_collection().then(identity).flatten();
         self.records += 1;
-        self.unexpired += u64::from(!has_expired(record, now_ms()));
         self.collections += u64::from(kind.is_collection());
         self.bytes += (record.key.len() + record.value.len()) as u64;
         self.measure(&record.key, if kind.is_collection() { &[] } else { &record.value[..] })
@@ -200,10 +184,14 @@ format!("the {part} of namespace {name:?} had no replica on that store, and are 
         missed.into_iter().chain(times).chain(skipped).chain(absent).chain(gaps).collect()
     }
 
-    /// Whether its store had no replica of a part of this namespace, or of any if none is given.
+    /// Whether it lacks data of this namespace, or of any if none is given. A stale backup was asked to lack the latest writes.
     pub(super) fn is_partial(&self, only: Option<&str>) -> bool {
-        let with_gaps = self.header.gaps.iter().map(|gap| &gap.namespace);
-        let mut names = with_gaps.chain(&self.header.absent_namespaces);
+        let Header { gaps, absent_namespaces, skipped_namespaces, missed_stores, stale_store, .. } = &self.header;
+        let has_missed = *stale_store == 0 && !missed_stores.is_empty();
+        let namespaces = self.namespaces.iter().map(|it| &it.namespace);
+        let eventual = namespaces.filter(|it| has_missed && it.mode() == rdb_proto::kv::Mode::Eventual);
+        let with_gaps = gaps.iter().map(|gap| &gap.namespace).chain(eventual.map(|it| &it.name));
+        let mut names = with_gaps.chain(absent_namespaces).chain(skipped_namespaces);
         names.any(|name| only.is_none_or(|only| only == name))
     }
 

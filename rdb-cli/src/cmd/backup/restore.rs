@@ -1,33 +1,27 @@
-//! `flaredb backup restore`: checks the file and the cluster, then loads one namespace at a time.
+//! `flaredb backup restore`: checks the file and the cluster, loads every namespace beside its target, and then publishes them.
 //!
-//! A namespace is loaded in strong mode, where the stores can check atomically that it is empty. It
-//! gets its own mode before it opens to clients.
+//! Invariant: a namespace that holds data changes only with `--replace` or `--merge`, or in the shards that a recovery has emptied.
 
 mod job;
-mod run;
 
 use super::contents::Contents;
 use super::format::Decoder;
 use super::{At, Missing, client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
 use crate::exit::{self, Error};
-use crate::location::{Identities, Location};
+use crate::location::{Identities, Input, Location};
+use crate::migration::progress::Status;
+use crate::migration::{loads, supervise, wait};
 use crate::output::{Item, Output};
 use clap::Args;
-use job::Job;
-use prost::Message;
+use job::{Job, Way};
 use rdb_client::Client;
-use rdb_proto::backup::{self, InspectResponse, Target, block::Kind, restore_request::Step};
-
-use rdb_status::text::utc;
+use rdb_proto::backup::{self, InspectResponse, Target, block::Kind};
 use rdb_types::Reason;
-use run::Run;
 use serde_json::json;
 use std::io::BufReader;
+use std::process::ExitCode;
 
-use xxhash_rust::xxh3::xxh3_64;
-
-const MAX_BATCH_BYTES: u64 = 256 << 10;
 /// The most that a step holds beside its records.
 const STEP_OVERHEAD_BYTES: u64 = 128;
 const RESTORED: &[&str] = &["NAMESPACE", "MODE", "RECORDS", "EXPIRED", "CONFLICTS"];
@@ -39,20 +33,26 @@ pub(crate) struct Restore {
     file: Option<Location>,
     #[command(flatten)]
     at: At,
+    /// Replace a namespace that holds data, and keep that under a dated name
+    #[arg(long, conflicts_with_all = ["merge", "prefix"])]
+    replace: bool,
+    /// Add the keys that a namespace lacks, and leave its other keys and its settings alone
+    #[arg(long, conflicts_with = "slot_shards")]
+    merge: bool,
     /// Restore the namespace given with -n under this name
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
-    /// Shard the namespace given with -n by slot, into this many shards [default: as in the backup]
+    /// Shard the namespace given with -n by slot, into this many shards [default: as it is, or as in the backup]
     #[arg(long, value_name = "N", conflicts_with_all = ["abort", "tokens_only"], value_parser = crate::cmd::ns::slot_shards_parser())]
     slot_shards: Option<u32>,
     /// Also restore the tokens of a full backup, except those whose names are in use or were revoked
     #[arg(long)]
     tokens: bool,
     /// Like --tokens, but leave all namespaces as they are
-    #[arg(long, conflicts_with_all = ["tokens", "new_name"])]
+    #[arg(long, conflicts_with_all = ["tokens", "new_name", "replace", "merge", "prefix"])]
     tokens_only: bool,
-    /// Delete what unfinished restores have loaded, and open their namespaces again; -n selects one
-    #[arg(long, conflicts_with_all = ["file", "at", "new_name", "tokens", "tokens_only"])]
+    /// Delete what unfinished restores and imports have loaded; -n selects one
+    #[arg(long, conflicts_with_all = ["file", "at", "prefix", "new_name", "tokens", "tokens_only", "replace", "merge"])]
     abort: bool,
     #[command(flatten)]
     missing: Missing,
@@ -61,71 +61,39 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(super) async fn run(self, shared: &Shared) -> Result<(), Error> {
-        match &self.file {
-            Some(location) => self.restore(shared, location).await,
-            None => abort(shared).await,
-        }
-    }
-
-    async fn restore(&self, shared: &Shared, location: &Location) -> Result<(), Error> {
-        if self.new_name.is_some() && shared.given_namespace().is_none() {
+    pub(super) async fn run(mut self, shared: &Shared) -> Result<ExitCode, Error> {
+        let only = shared.given_namespace();
+        let Some(location) = self.file.take() else {
+            let (client, only) = (client_of_one_cluster(shared).await?, only.map(str::to_owned));
+            let out = shared.output;
+            return supervise(false, None, move |status| abort(&client, only, out, status)).await;
+        };
+        if self.new_name.is_some() && only.is_none() {
             return Err(Error::Usage("--as renames one namespace: name it with -n".to_owned()));
         }
-        if self.slot_shards.is_some() && shared.given_namespace().is_none() {
-            return Err(Error::Usage(
-                "--slot-shards applies to one namespace: name it with -n".to_owned(),
-            ));
+        if self.slot_shards.is_some() && only.is_none() {
+            let text = "--slot-shards applies to one namespace: name it with -n";
+            return Err(Error::Usage(text.to_owned()));
         }
-        let needs = (shared.given_namespace(), self.missing.accept_missing);
-        let file = self.at.open(location, &self.identities, needs).await?;
-        let contents = verify(location, &file)?;
+        let needs = (only, self.missing.accept_missing);
+        let file = self.at.open(&location, &self.identities, needs).await?;
+        let contents = verify(&location, &file)?;
         warn(&contents);
-        let client = client_of_one_cluster(shared).await?;
-        if self.tokens_only {
-            restore_tokens(&client, &contents.header).await?;
-            return Output::list(shared.output, RESTORED).end();
-        }
-        let mut jobs = self.select(&contents, shared.given_namespace())?;
-        let cluster =
-            client.inspect_restore(jobs.iter().map(|job| job.run.name.clone()).collect()).await?;
-        for (at, job) in jobs.iter_mut().enumerate() {
-            job.run = Run::inspected(&job.run.name, &cluster, at);
-        }
-        if is_repeat(&jobs) {
-            if !self.tokens {
-                let text = "nothing was restored, because this backup is already restored and these namespaces hold data";
-                let names =
-                    jobs.iter().filter(|job| job.holds_data()).map(|job| job.run.name.as_str());
-                let names = Vec::from_iter(names).join(", ");
-                return Err(Error::Io(format!(
-                    "{text}: {names}. With --tokens, the command restores only its tokens"
-                )));
-            }
-            exit::note(
-                "flaredb: this backup is already restored, so its namespaces are left as they are",
-            );
-            jobs.clear();
-        }
-        self.note_earlier_point(location, &contents.header, &jobs).await;
-        check(&client, &jobs, &cluster).await?;
-        if self.at.is_relative() && !jobs.is_empty() {
-            let time = utc(contents.header.created_at_ms);
-            exit::note(&format!(
-                "flaredb: if this restore is interrupted, run it again with --at {time}"
-            ));
-        }
-        for job in jobs.iter_mut().filter(|job| !job.is_done()) {
-            job.choose_sharding(&client, self.slot_shards).await?;
-        }
-        if self.tokens {
-            restore_tokens(&client, &contents.header).await?;
-        } else if shared.given_namespace().is_none() && !contents.header.tokens.is_empty() {
-            exit::note(
-                "flaredb: the backup also holds tokens; to restore them, run the command again with --tokens",
-            );
-        }
+        // A cluster that is down from the start is reported at once.
+        client_of_one_cluster(shared).await?.inspect_restore(Vec::new()).await?;
+        let shared = shared.clone();
+        supervise(false, None, move |status| self.restore((&location, &file), &contents, &shared, status)).await
+    }
 
+    fn restore(
+        &self,
+        (location, file): (&Location, &Input),
+        contents: &Contents,
+        shared: &Shared,
+        status: &Status,
+    ) -> Result<ExitCode, Error> {
+        let (client, only) = (shared.waiting_client()?, shared.given_namespace());
+        let (mut jobs, cluster) = self.plan(&client, contents, only)?;
         let mut decoder = file
             .reader()
             .and_then(|it| Decoder::new(BufReader::new(it)))
@@ -136,261 +104,140 @@ impl Restore {
             Err(why) => Some(Err(unusable(location, &why))),
         });
         let mut blocks = blocks.peekable();
-        let batch_bytes = MAX_BATCH_BYTES.min(cluster.max_request_bytes / 2) as usize;
+        status.lock().begin("", Some(jobs.iter().map(|job| job.summary.records).sum()));
+        for job in &mut jobs {
+            while !matches!(blocks.next().transpose()?, Some(Kind::Namespace(it)) if it == job.summary.namespace) {}
+            let is_data = |block: &Result<Kind, Error>| !matches!(block, Ok(Kind::Namespace(_) | Kind::Trailer(_)));
+            job.write((shared, &client, &cluster), std::iter::from_fn(|| blocks.next_if(is_data)), status)?;
+        }
         let mut out = Output::list(shared.output, RESTORED);
-        let are_compared = jobs.iter().all(Job::has_source);
-        for job in &jobs {
-            if job.is_done() {
-                // That is no error: an application may use the namespaces that are back while the others are not.
-                let name = &job.run.name;
-                exit::note(&match are_compared
-                    || job.run.only_lost
-                    || job.is_unchanged(&client).await?
-                {
-                    true => format!("flaredb: {name} was already restored from this backup"),
-                    false => format!(
-                        "flaredb: warning: {name} was restored from this backup earlier, differs from it by now, and is left as it is. To discard its changes, delete it and run the command again"
-                    ),
-                });
-                continue;
-            }
-            if job.run.target.finishing && job.run.target.source == job.source {
-                finish_earlier(&client, &job.run).await?;
-                continue;
-            }
-            while !matches!(blocks.next().transpose()?, Some(Kind::Namespace(it)) if it == job.summary.namespace)
-            {
-            }
-            let is_data = |block: &Result<Kind, Error>| {
-                !matches!(block, Ok(Kind::Namespace(_) | Kind::Trailer(_)))
-            };
-            let steps =
-                std::iter::from_fn(|| blocks.next_if(is_data)).flat_map(|block| match block {
-                    Ok(block) => steps_of(block, batch_bytes).into_iter().map(Ok).collect(),
-                    Err(error) => vec![Err(error)],
-                });
-            let restored = match job.run.only_lost {
-                true => job.load_lost(&client, steps).await,
-                false => job.load(&client, cluster.max_replicas, steps).await,
-            };
-            let item = restored.inspect_err(|error| {
-                // That rejection has its own advice, and would only be repeated.
-                if !matches!(error, Error::Client(it) if it.reason == Some(Reason::AlreadyExists)) {
-                    exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
-                }
-            })?;
+        for job in jobs {
+            let item = job.publish(status)?;
+            status.lock().finish();
             out.add(item)?;
         }
         out.end()?;
-        self.missing.check(&contents, shared.given_namespace(), "was restored")
-    }
-
-    /// Names the time of the archive from which an occupied namespace was restored.
-    async fn note_earlier_point(
-        &self,
-        location: &Location,
-        header: &backup::Header,
-        jobs: &[Job<'_>],
-    ) {
-        let is_other =
-            |it: &&Job<'_>| it.holds_data() && ![0, it.source].contains(&it.run.target.source);
-        let Some(Job { run, summary, .. }) = jobs.iter().find(is_other) else { return };
-        let is_source = |id: &str| source_of(id, &summary.namespace.name) == run.target.source;
-        if let Some(time) = self.at.time_of(location, &header.backup_id, is_source).await {
-            exit::note(&format!(
-                "flaredb: {} was restored from another point. To finish that restore, give --at {}",
-                run.name,
-                utc(time)
-            ));
+        if self.tokens || self.tokens_only {
+            wait(self.restore_tokens(&client, &contents.header))?;
+        } else if only.is_none() && !contents.header.tokens.is_empty() {
+            exit::note("flaredb: the backup also holds tokens; to restore them, run the command again with --tokens-only");
         }
+        if !self.tokens_only {
+            self.missing.check(contents, only, "was restored")?;
+        }
+        Ok(if self.missing.accept_missing { ExitCode::SUCCESS } else { status.lock().exit_code() })
     }
 
-    fn select<'c>(
-        &self,
+    /// Checks that every namespace can be restored, before any is changed.
+    fn plan<'c>(
+        &'c self,
+        client: &Client,
         contents: &'c Contents,
         only: Option<&str>,
-    ) -> Result<Vec<Job<'c>>, Error> {
-        let selected = contents.namespaces.iter();
-        let selected =
-            selected.filter(|summary| only.is_none_or(|name| name == summary.namespace.name));
-        let jobs: Vec<Job<'_>> = selected
-            .map(|summary| {
-                let name = &summary.namespace.name;
-                Job {
-                    summary,
-                    sharding: None,
-                    source: source_of(&contents.header.backup_id, name),
-                    run: Run::new(self.new_name.as_ref().unwrap_or(name), Target::default()),
-                }
-            })
-            .collect();
-        match only {
-            Some(name) if jobs.is_empty() => Err(Error::Usage(format!(
+    ) -> Result<(Vec<Job<'c>>, InspectResponse), Error> {
+        let all = contents.namespaces.iter().filter(|_| !self.tokens_only);
+        let selected = Vec::from_iter(all.filter(|it| only.is_none_or(|name| name == it.namespace.name)));
+        if let Some(name) = only.filter(|_| selected.is_empty() && !self.tokens_only) {
+            return Err(Error::Usage(format!(
                 "the backup has no namespace {name:?}; `flaredb backup verify` lists its contents"
-            ))),
-            _ => Ok(jobs),
+            )));
         }
+        let names = selected.iter().map(|it| self.new_name.as_ref().unwrap_or(&it.namespace.name).clone());
+        let names = Vec::from_iter(names);
+        let cluster = wait(client.inspect_restore(names.clone()))?;
+        let (mut jobs, mut occupied) = (Vec::new(), Vec::new());
+        for ((summary, name), target) in selected.into_iter().zip(names).zip(&cluster.targets) {
+            let row_bytes = summary.max_row_bytes;
+            let request_bytes = if row_bytes == 0 { 0 } else { row_bytes + STEP_OVERHEAD_BYTES };
+            for (what, largest, limit) in [
+                ("key", summary.max_key_bytes, cluster.max_key_bytes),
+                ("value", summary.max_value_bytes, cluster.max_value_bytes),
+                ("request", request_bytes, cluster.max_request_bytes),
+            ] {
+                if largest > limit {
+                    return Err(Error::Io(format!(
+                        "nothing was restored: namespace {} has a {what} of {largest} bytes, and the cluster accepts {limit}. Raise limits.max_{what} on every store",
+                        summary.namespace.name
+                    )));
+                }
+            }
+            match self.way(target) {
+                Some(way) => jobs.push(Job::new(summary, name, way, self.at.prefix().unwrap_or(""))),
+                None => occupied.push(name),
+            }
+        }
+        if !occupied.is_empty() {
+            return Err(Error::Io(format!(
+                "nothing was restored, because these namespaces hold data: {}. --merge adds the keys that they lack, and --replace puts the backup in their place. -n NAME --as NEW restores one beside itself, and --tokens-only no namespace",
+                occupied.join(", ")
+            )));
+        }
+        Ok((jobs, cluster))
+    }
+
+    fn way(&self, target: &Target) -> Option<Way> {
+        let lost = target.lost.clone();
+        match target {
+            Target { exists: true, .. } if self.merge => Some(Way::Merge { lost, only_lost: false }),
+            Target { has_data: true, .. } if !self.replace => {
+                (!lost.is_empty() && self.slot_shards.is_none()).then_some(Way::Merge { lost, only_lost: true })
+            }
+            _ => Some(Way::Load { replace: self.replace, slot_shards: self.slot_shards }),
+        }
+    }
+
+    async fn restore_tokens(&self, client: &Client, header: &backup::Header) -> Result<(), Error> {
+        if header.tokens.is_empty() {
+            exit::note("flaredb: the backup holds no tokens");
+        }
+        for token in &header.tokens {
+            match client.restore_token(token.clone()).await {
+                Ok(_) => exit::note(&format!("flaredb: restored token {}", token.name)),
+                Err(error) if error.reason == Some(Reason::AlreadyExists) => {
+                    exit::note(&format!("flaredb: skipped: {}", error.message))
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let has_password = |it: &rdb_proto::raft::TokenRow| {
+            it.name == "default" && it.user.as_ref().is_some_and(|it| !it.takes_any_password)
+        };
+        if !header.tokens.iter().any(has_password) || client.auth_status().await?.enabled {
+            crate::cmd::token::warn_if_disabled(client).await;
+            return Ok(());
+        }
+        let text = "the password of the user default is not restored, so anyone who can connect can read and write the data. Start the store with --requirepass, or use TLS and `flaredb auth enable`";
+        match self.missing.accept_missing {
+            true => exit::note(&format!("flaredb: warning: {text}")),
+            false => return Err(Error::Io(text.to_owned())),
+        }
+        Ok(())
     }
 }
 
-/// Supersedes each unfinished restore with one that loads nothing.
-async fn abort(shared: &Shared) -> Result<(), Error> {
-    let client = client_of_one_cluster(shared).await?;
-    let namespaces = match shared.given_namespace() {
-        Some(name) => vec![client.describe_namespace(name).await?],
-        None => client.list_namespaces().await?,
-    };
-    let names: Vec<String> = namespaces.into_iter().map(|it| it.name).collect();
-    let cluster = client.inspect_restore(names.clone()).await?;
-    let runs = names.iter().enumerate().map(|(at, name)| Run::inspected(name, &cluster, at));
-    let runs = Vec::from_iter(runs.filter(|run| run.target.restoring));
-    if runs.is_empty() {
+/// Ends the unfinished loads. A namespace whose restore in place was interrupted is replaced by an empty one.
+fn abort(
+    client: &Client,
+    only: Option<String>,
+    format: Option<crate::args::Format>,
+    status: &Status,
+) -> Result<ExitCode, Error> {
+    let is_meant = |name: &String| only.as_ref().is_none_or(|only| only == name);
+    let closed = wait(client.list_namespaces())?.into_iter().filter(|it| it.restoring);
+    let closed = Vec::from_iter(closed.map(|it| it.name).filter(is_meant));
+    let loading = wait(client.cluster_status())?.loads.into_iter().map(|it| it.target);
+    let names = std::collections::BTreeSet::from_iter(loading.filter(is_meant).chain(closed.clone()));
+    if names.is_empty() {
         exit::note("flaredb: there is no unfinished restore");
     }
-    let mut out = Output::list(shared.output, &["ABORTED"]);
-    for run in runs {
-        match (run.target.finishing, run.target.source) {
-            (false, _) => {
-                run.begin(&client, backup::Begin::default()).await?;
-                run.finish(&client).await?;
-            }
-            (true, 0) => run.finish_earlier(&client).await?,
-            (true, _) => {
-                finish_earlier(&client, &run).await?;
-                continue;
-            }
+    let mut out = Output::list(format, &["ABORTED"]);
+    for name in names {
+        wait(loads::abort(client, &name, 0))?;
+        if closed.contains(&name) {
+            let mut empty = loads::begin(client, &name, backup::Begin::default(), u64::MAX, status)?;
+            loads::publish(&mut empty, &name, status)?;
         }
-        let name = run.name;
-        let after = client.inspect_restore(vec![name.clone()]).await?.targets;
-        let state = match after.iter().all(|it| it.keys == 0) {
-            true => "is empty, strong and open again",
-            false => "is strong and open again, and keeps the keys of the shards that were open",
-        };
-        exit::note(&format!(
-            "flaredb: {name} {state}; check its policies with `flaredb ns describe {name}`"
-        ));
-        out.add(Item {
-            json: json!({ "name": name }),
-            raw: name.clone().into_bytes(),
-            row: vec![name],
-        })?;
+        out.add(Item { json: json!({ "name": name }), raw: name.clone().into_bytes(), row: vec![name] })?;
     }
-    out.end()
-}
-
-async fn finish_earlier(client: &Client, run: &Run) -> Result<(), Error> {
-    run.finish_earlier(client).await?;
-    exit::note(&format!(
-        "flaredb: an interrupted restore had loaded all of {} and opened a part of it, and is now finished",
-        run.name
-    ));
-    Ok(())
-}
-
-async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), Error> {
-    if header.tokens.is_empty() {
-        exit::note("flaredb: the backup holds no tokens");
-    }
-    for token in &header.tokens {
-        match client.restore_token(token.clone()).await {
-            Ok(_) => exit::note(&format!("flaredb: restored token {}", token.name)),
-            Err(error) if error.reason == Some(Reason::AlreadyExists) => {
-                exit::note(&format!("flaredb: skipped: {}", error.message))
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    let has_password = |it: &rdb_proto::raft::TokenRow| {
-        it.name == "default" && it.user.as_ref().is_some_and(|it| !it.takes_any_password)
-    };
-    if header.tokens.iter().any(has_password)
-        && client.auth_status().await.is_ok_and(|it| !it.enabled)
-    {
-        exit::note(
-            "flaredb: warning: the password of the user default is not restored, so anyone who can connect can read and write the data. Start the store with --requirepass, or use TLS and `flaredb auth enable`",
-        );
-        return Ok(());
-    }
-    crate::cmd::token::warn_if_disabled(client).await;
-    Ok(())
-}
-
-/// Identifies a namespace of a backup.
-fn source_of(backup_id: &str, namespace: &str) -> u64 {
-    xxh3_64(format!("{backup_id}/{namespace}").as_bytes())
-}
-
-/// Whether an earlier run restored every namespace, and they are in use.
-fn is_repeat(jobs: &[Job<'_>]) -> bool {
-    jobs.iter().all(Job::was_restored) && jobs.iter().any(Job::holds_data)
-}
-
-/// Checks that every namespace can be restored, before any is changed.
-async fn check(client: &Client, jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
-    if let Some(job) =
-        jobs.iter().find(|job| job.run.only_lost && job.holds_data() && job.run.target.source == 0)
-    {
-        return Err(Error::Io(format!(
-            "nothing was restored, because the lost shards of {0} hold data by now. Do not delete {0}, whose other shards are newer than the backup: restore it with -n {0} --as NEW, and copy the missing keys",
-            job.run.name
-        )));
-    }
-    // Namespaces that an interrupted run finished are skipped. After a complete run, only the unchanged ones are.
-    let (was_complete, mut names) = (jobs.iter().all(Job::has_source), Vec::new());
-    for job in jobs.iter().filter(|job| job.holds_data()) {
-        if !job.is_done() || (was_complete && !job.is_unchanged(client).await?) {
-            names.push(job.run.name.as_str());
-        }
-    }
-    let names = names.join(", ");
-    if !names.is_empty() {
-        return Err(Error::Io(format!(
-            "nothing was restored, because these namespaces hold data: {names}. Delete them, restore another with -n NAME, restore one under another name with -n NAME --as NEW, or use --tokens-only"
-        )));
-    }
-    for job in jobs {
-        let row_bytes = job.summary.max_row_bytes;
-        let request_bytes = if row_bytes == 0 { 0 } else { row_bytes + STEP_OVERHEAD_BYTES };
-        for (what, largest, limit) in [
-            ("key", job.summary.max_key_bytes, cluster.max_key_bytes),
-            ("value", job.summary.max_value_bytes, cluster.max_value_bytes),
-            ("request", request_bytes, cluster.max_request_bytes),
-        ] {
-            if largest > limit {
-                return Err(Error::Io(format!(
-                    "nothing was restored: namespace {} has a {what} of {largest} bytes, and the cluster accepts {limit}. Raise limits.max_{what} on every store",
-                    job.summary.namespace.name
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Splits a block into steps of at most `max_bytes`, or of one item.
-fn steps_of(block: Kind, max_bytes: usize) -> Vec<Step> {
-    fn split<T: Message>(items: Vec<T>, max_bytes: usize, step: fn(Vec<T>) -> Step) -> Vec<Step> {
-        let (mut batches, mut bytes) = (Vec::<Vec<T>>::new(), 0);
-        for item in items {
-            let size = item.encoded_len();
-            bytes += size;
-            match batches.last_mut() {
-                Some(batch) if bytes <= max_bytes => batch.push(item),
-                _ => {
-                    batches.push(vec![item]);
-                    bytes = size;
-                }
-            }
-        }
-        batches.into_iter().map(step).collect()
-    }
-    match block {
-        Kind::Records(batch) => {
-            split(batch.records, max_bytes, |records| Step::Records(backup::Records { records }))
-        }
-        Kind::Conflicts(batch) => split(batch.conflicts, max_bytes, |conflicts| {
-            Step::Conflicts(backup::Conflicts { conflicts })
-        }),
-        Kind::Header(_) | Kind::Namespace(_) | Kind::Trailer(_) => Vec::new(),
-    }
+    out.end().map(|()| ExitCode::SUCCESS)
 }

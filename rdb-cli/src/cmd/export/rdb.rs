@@ -3,8 +3,7 @@
 //! The file starts with its version, which should be the oldest that fits. The namespaces are therefore read twice.
 
 use super::compression::Sink;
-use super::replaced::Replaced;
-use super::source::{Source, warn_if_behind};
+use super::source::Source;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::migration::cluster;
@@ -65,17 +64,14 @@ impl RdbExport {
         shared: &Shared,
         options: ScanOptions,
         dialect: Option<Dialect>,
+        missing: &mut Vec<String>,
     ) -> Result<RdbExport, Error> {
         let (client, mut namespaces) =
             (shared.client()?, BTreeMap::from([(0, shared.namespace.clone())]));
         let (mut empty, mut spare) = (Vec::new(), Vec::new());
         if shared.given_namespace().is_none() {
             let numbering = Numbering::fetch(shared, false).await?;
-            numbering
-                .omissions(&client)
-                .await?
-                .iter()
-                .for_each(|it| exit::note(&format!("flaredb: {it}")));
+            missing.extend(numbering.omissions(&client).await?);
             // A mapped namespace exists only after its first write.
             namespaces.retain(|_, name| numbering.database_of(name) == Some(0));
             for number in numbering.in_use(&client, &options.read).await?.into_keys() {
@@ -132,7 +128,7 @@ impl RdbExport {
     pub(super) async fn write(
         &self,
         out: &mut Sink<'_, '_>,
-        old: &mut Replaced,
+        missing: &mut Vec<String>,
     ) -> Result<usize, Error> {
         let (mut file, mut count, mut open) = (FileWriter::new(self.version), 0, None);
         self.libraries.iter().for_each(|it| put_library(&mut file.buffer, it));
@@ -142,7 +138,6 @@ impl RdbExport {
             while let Some(records) = source.next().await? {
                 for record in records {
                     count += usize::from(!record.is_continuation());
-                    old.note_exported(&record.key);
                     if let Err(why) = check_encoding(&record) {
                         exit::note(&format!(
                             "flaredb: warning: {:.1000}: {why}. Other servers crash on this file",
@@ -153,7 +148,7 @@ impl RdbExport {
                 }
                 out.write(&file.take()).await?;
             }
-            warn_if_behind(namespace, source.stalest(receipt));
+            missing.extend(source.finish(namespace, receipt).1);
         }
         out.write(&file.finish()).await.map(|()| count)
     }

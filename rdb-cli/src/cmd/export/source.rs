@@ -3,6 +3,8 @@
 //! A strong namespace is read with the `Export` call, whose one snapshot covers the elements of collections. A scan
 //! serves the other cases, because it resumes in an eventual namespace.
 
+use std::time::Duration;
+use tokio::time::Instant;
 use crate::exit::{self, Error};
 use crate::records::{Part, Record};
 use crate::text;
@@ -18,12 +20,15 @@ use std::collections::VecDeque;
 
 const PAGE_ELEMENTS: u32 = 1000;
 const MAX_STALENESS_MS: u64 = 5000;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Source {
     reader: Reader,
     /// The number of parts of the current collection so far.
     parts: u64,
     is_csv: bool,
+    /// `None` if the user accepts stale data.
+    has_caught_up: Option<bool>,
 }
 
 enum Reader {
@@ -68,11 +73,19 @@ pub(crate) fn is_behind(receipt: &Receipt) -> bool {
     receipt.mode() == Mode::Eventual && receipt.staleness_bound_ms > MAX_STALENESS_MS
 }
 
-pub(super) fn warn_if_behind(namespace: &str, stalest: Option<Receipt>) {
-    if stalest.as_ref().is_some_and(is_behind) {
-        exit::note(&format!(
-            "flaredb: warning: namespace {namespace} may have writes on a store that cannot be reached, and the export lacks those"
-        ));
+/// Waits until the replica of an eventual namespace has every write that any store had acknowledged by now. Returns false if a store
+/// stays silent.
+async fn catch_up(client: &Client, namespace: &str, key: &[u8]) -> bool {
+    let began = Instant::now();
+    loop {
+        let asked_ms = began.elapsed().as_millis() as u64;
+        let got = client.get(namespace, key.to_vec(), ReadOptions::stale()).await;
+        let receipt = got.ok().and_then(|it| it.receipt).filter(|it| it.mode() == Mode::Eventual);
+        match receipt.map_or(0, |it| it.staleness_bound_ms) {
+            ms if ms <= asked_ms => return true,
+            ms if ms > MAX_STALENESS_MS => return false,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
     }
 }
 
@@ -85,11 +98,12 @@ impl Source {
         is_csv: bool,
     ) -> Result<(Source, Option<Receipt>), Error> {
         // A scan of a sharded namespace is not one point in time, and its export needs a quorum in every region.
-        let probe =
-            client.get(namespace, [&options.prefix[..], b"\0"].concat(), ReadOptions::stale());
+        let key = [&options.prefix[..], b"\0"].concat();
+        let probe = client.get(namespace, key.clone(), ReadOptions::stale());
         let shard =
             probe.await.ok().and_then(|it| it.receipt).filter(|it| it.shard_start.is_some());
         let is_stale = options.read.consistency == ReadOptions::stale().consistency;
+        let has_caught_up = if is_stale { None } else { Some(catch_up(&client, namespace, &key).await) };
         if shard.map_or(!is_csv, |it| it.mode() != Mode::Eventual && !is_stale) {
             let mut pages =
                 client.export(namespace, options.prefix.clone(), options.read.clone()).await?;
@@ -97,7 +111,7 @@ impl Source {
             let receipt = first.receipt.clone();
             if receipt.as_ref().is_none_or(|it| it.mode() != Mode::Eventual) {
                 let reader = Reader::Export(Box::new(pages), Some(first));
-                return Ok((Source { reader, parts: 0, is_csv }, receipt));
+                return Ok((Source { reader, parts: 0, is_csv, has_caught_up }, receipt));
             }
         }
         let read = options.read.clone();
@@ -115,7 +129,7 @@ impl Source {
             snapshot: None,
             stalest: None,
         };
-        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv }, first.receipt))
+        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv, has_caught_up }, first.receipt))
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
@@ -129,12 +143,16 @@ impl Source {
         parts.map(|parts| parts.into_iter().map(|part| self.record(part)).collect()).transpose()
     }
 
-    /// The receipt whose staleness bound covers all pages so far, given the `first`. Each shard has its own bound.
-    pub(super) fn stalest(self, first: Option<Receipt>) -> Option<Receipt> {
-        match self.reader {
+    /// Returns the receipt whose staleness bound covers all pages, given the `first`, and what the export lacks.
+    pub(super) fn finish(self, namespace: &str, first: Option<Receipt>) -> (Option<Receipt>, Option<String>) {
+        let stalest = match self.reader {
             Reader::Export(..) => first,
+            // Each shard has its own bound.
             Reader::Scan(scan) => stalest(first, scan.stalest),
-        }
+        };
+        let lacks = self.has_caught_up.is_some_and(|has| !has || stalest.as_ref().is_some_and(is_behind));
+        let text = format!("namespace {namespace} may have writes on a store that cannot be reached, and the export lacks those");
+        (stalest, lacks.then_some(text))
     }
 
     fn record(&mut self, part: collections::Part) -> Result<Record, Error> {

@@ -9,7 +9,7 @@ use crate::exit::Error;
 use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
 use crate::migration::consent::needs_yes;
-use crate::migration::evicted::Written;
+use crate::migration::importer::{Importer, Permit};
 use crate::migration::libraries::{check_kept, lacks_functions};
 use crate::migration::limits::Limits;
 use crate::migration::numbering::{Numbering, collision};
@@ -32,7 +32,6 @@ use std::process::ExitCode;
 /// A longer string is not read into memory. No store accepts one.
 pub(crate) const MAX_STRING_BYTES: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
-const SORTED_BYTES: usize = 16 << 20;
 
 type Reader<'a> = FileReader<BufReader<Box<dyn Read + 'a>>>;
 
@@ -42,6 +41,7 @@ pub(super) struct RdbImport {
     pub(super) database: Option<u32>,
     pub(super) dry_run: bool,
     pub(super) yes: bool,
+    pub(super) permit: Permit,
     pub(super) shared: Shared,
 }
 
@@ -50,6 +50,9 @@ pub(super) struct RdbImport {
 struct Survey {
     /// The number of keys, by database.
     databases: BTreeMap<u32, u64>,
+    /// The size of each database in the file, and the offset at which its last key ends.
+    bytes: BTreeMap<u32, u64>,
+    last_keys: BTreeMap<u32, u64>,
     libraries: Vec<Bytes>,
 }
 
@@ -59,31 +62,6 @@ enum Verdict {
     Collection(rdb_types::collection::Kind, Spool),
     Expired,
     Omitted(String),
-}
-
-/// Strings that wait to be written in key order, which costs a store less than the file's random order.
-#[derive(Default)]
-struct Sorter {
-    records: Vec<Record>,
-    bytes: usize,
-}
-
-impl Sorter {
-    fn add(&mut self, record: Record, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
-        self.bytes += size_of::<Record>() + record.key.len() + record.value.len();
-        self.records.push(record);
-        if self.bytes < SORTED_BYTES { Ok(()) } else { self.send(cluster, pair) }
-    }
-
-    fn send(&mut self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
-        self.bytes = 0;
-        self.records.sort_by(|a, b| a.key.cmp(&b.key));
-        self.records.drain(..).try_for_each(|it| cluster.write(pair, it))
-    }
-
-    fn flush(&mut self, cluster: &mut Cluster, pair: &Pair) -> Result<(), Error> {
-        self.send(cluster, pair).and_then(|()| cluster.flush(pair)).map(drop)
-    }
 }
 
 fn describe(error: &io::Error, offset: u64) -> String {
@@ -137,16 +115,21 @@ impl RdbImport {
                 cluster.count(number, &pair.namespace)?.filter(|it| *it > 0).map(keys),
             );
             notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
-            notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; those that the file has are overwritten, and the others stay")));
+            notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; {}", self.permit.effect())));
             notes.iter().for_each(|it| status.lock().note(it));
-            if !self.dry_run && !self.yes {
+            if !self.dry_run && !self.yes && self.permit.overwrite {
                 self.check_cutover(&mut cluster, &pair)?;
             }
             pairs.insert(number, pair);
         }
         status.lock().begin("", Some(databases.values().sum()));
         status.lock().is_writing = !self.dry_run;
-        self.write(&mut cluster, &pairs, status)?;
+        for pair in pairs.values() {
+            let existing = self.permit.existing(survey.bytes.get(&pair.database).copied().unwrap_or(0));
+            let mut importer = Importer::open(&mut cluster, pair, existing, self.dry_run, status)?;
+            self.write(&mut importer, pair, survey.last_keys.get(&pair.database).copied(), status)?;
+            importer.finish()?;
+        }
         for pair in pairs.values() {
             if let Err(error) = cluster.load_libraries(pair, &survey.libraries, &[]) {
                 status.lock().list(
@@ -207,51 +190,32 @@ impl RdbImport {
         }
     }
 
-    fn write(
-        &self,
-        cluster: &mut Cluster,
-        pairs: &BTreeMap<u32, Pair>,
-        status: &Status,
-    ) -> Result<(), Error> {
+    /// Imports the keys of one database, which end at the offset `end`.
+    fn write(&self, importer: &mut Importer, pair: &Pair, end: Option<u64>, status: &Status) -> Result<(), Error> {
         let changed =
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
-        let (mut reader, mut current) = (self.open().map_err(changed)?, None::<&Pair>);
+        let mut reader = self.open().map_err(changed)?;
         let changed = |error: io::Error| changed(error.to_string());
-        let mut strings = Sorter::default();
-        let written = pairs
-            .iter()
-            .map(|(number, it)| (*number, Written::new(it.limits.quota.evicts() && !self.dry_run)));
-        let mut written = BTreeMap::from_iter(written);
-        while let Some(item) = reader.item().map_err(changed)? {
+        while Some(reader.offset()) < end
+            && let Some(item) = reader.item().map_err(changed)?
+        {
             let Item::Key { database, name: key, expires_at_ms } = item else { continue };
-            let Some(pair) = pairs.get(&database) else {
+            if database != pair.database {
                 reader.value(&mut |_| Ok(())).map_err(changed)?;
                 continue;
-            };
-            if let Some(earlier) = current.replace(pair).filter(|it| it.database != database) {
-                strings.flush(cluster, earlier)?;
             }
-            let mut noted = |record| {
-                written.entry(database).or_default().add_record(&record);
-                record
-            };
             match read_key(&mut reader, &key, expires_at_ms, &pair.limits).map_err(changed)? {
-                Verdict::String(value) => strings.add(
-                    noted(Record { key, value, expires_at_ms, part: None }),
-                    cluster,
-                    pair,
-                )?,
-                Verdict::Collection(kind, mut spool) => spool
-                    .records(key, kind, expires_at_ms)
-                    .try_for_each(|it| cluster.write(pair, noted(it?)))?,
+                Verdict::String(value) => importer.add(Record { key, value, expires_at_ms, ..Record::default() })?,
+                Verdict::Collection(kind, mut spool) => {
+                    spool.records(key, kind, expires_at_ms).try_for_each(|it| importer.add(it?))?;
+                }
                 Verdict::Expired => status.lock().expired += 1,
                 Verdict::Omitted(why) => {
                     status.lock().list(&key, &format!("{why} (database {database})"))
                 }
             }
         }
-        current.map_or(Ok(()), |pair| strings.flush(cluster, pair))?;
-        written.into_iter().try_for_each(|(number, it)| it.check(cluster, &pairs[&number], status))
+        Ok(())
     }
 }
 
@@ -259,8 +223,11 @@ fn survey(reader: &mut Reader, status: &Status) -> io::Result<Survey> {
     let mut survey = Survey::default();
     while let Some(item) = reader.item()? {
         match item {
-            Item::Key { database, .. } => {
+            Item::Key { database, name, .. } => {
+                let start = reader.offset();
                 reader.value(&mut |_| Ok(()))?;
+                *survey.bytes.entry(database).or_default() += reader.offset() - start + name.len() as u64;
+                survey.last_keys.insert(database, reader.offset());
                 *survey.databases.entry(database).or_default() += 1;
                 status.lock().compared += 1;
             }

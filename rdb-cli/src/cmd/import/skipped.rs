@@ -2,9 +2,13 @@
 
 use crate::records::Parsed;
 use std::ops::RangeInclusive;
-use xxhash_rust::xxh3::xxh3_64;
+use std::io::{self, BufWriter, Read, Seek, Write};
+use xxhash_rust::xxh3::xxh3_128;
 
 const RANGES_PER_NOTE: usize = 20;
+const FILES: usize = 128;
+/// A temporary file stays in memory up to this size.
+const SPOOLED_BYTES: usize = 64 << 10;
 
 /// A set of line numbers, added in ascending order.
 #[derive(Default)]
@@ -32,19 +36,32 @@ impl Lines {
     }
 }
 
-/// The lines whose key appears again later. Takes 16 bytes of memory per record.
-pub(super) fn overwritten(records: impl Iterator<Item = Parsed>) -> Result<Lines, String> {
-    let records =
-        records.filter(|parsed| !parsed.as_ref().is_ok_and(|(_, it)| it.is_continuation()));
-    let hashed = records.map(|parsed| parsed.map(|(line, record)| (xxh3_64(&record.key), line)));
-    let mut keys = hashed.collect::<Result<Vec<_>, _>>()?;
-    keys.sort_unstable();
-    let repeated = keys.windows(2).filter(|pair| pair[0].0 == pair[1].0);
-    let mut earlier: Vec<u64> = repeated.map(|pair| pair[0].1).collect();
+/// Finds the keys that appear again later. Returns their positions in descending order, and their lines.
+///
+/// The hashes of the keys are divided among temporary files, so that only a small part of them is in memory.
+pub(super) fn replaced(records: impl Iterator<Item = Parsed>) -> Result<(Vec<u64>, Lines), String> {
+    let failed = |error: io::Error| format!("cannot use a temporary file: {error}");
+    let mut files = Vec::from_iter((0..FILES).map(|_| BufWriter::new(tempfile::spooled_tempfile(SPOOLED_BYTES))));
+    let records = records.filter(|parsed| !parsed.as_ref().is_ok_and(|(_, it)| it.is_continuation()));
+    for (position, parsed) in (0_u64..).zip(records) {
+        let (line, record) = parsed?;
+        let hash = xxh3_128(&record.key);
+        let entry = [(hash >> 64) as u64, hash as u64, position, line].map(u64::to_be_bytes);
+        files[hash as usize % FILES].write_all(entry.as_flattened()).map_err(failed)?;
+    }
+    let mut earlier = Vec::new();
+    for file in files {
+        let (mut file, mut bytes) = (file.into_inner().map_err(|it| failed(it.into_error()))?, Vec::new());
+        file.rewind().and_then(|()| file.read_to_end(&mut bytes)).map_err(failed)?;
+        let entries = bytes.as_chunks_mut::<8>().0.as_chunks_mut::<4>().0;
+        entries.sort_unstable_by_key(|entry| entry.map(u64::from_be_bytes));
+        let repeated = entries.windows(2).filter(|pair| pair[0][..2] == pair[1][..2]);
+        earlier.extend(repeated.map(|pair| [pair[0][2], pair[0][3]].map(u64::from_be_bytes)));
+    }
     earlier.sort_unstable();
     let mut lines = Lines::default();
-    earlier.into_iter().for_each(|line| lines.add(line));
-    Ok(lines)
+    earlier.iter().for_each(|[_, line]| lines.add(*line));
+    Ok((earlier.into_iter().rev().map(|[position, _]| position).collect(), lines))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::collections;
 use crate::records::Record;
 use bytes::Bytes;
 use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
+use rdb_proto::collections::LoadRequest;
 use rdb_types::Reason;
 use rdb_types::namespace::MAX_TTL_MS;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -50,7 +51,17 @@ pub(crate) async fn load(
     version: Option<u64>,
     no_request_id: bool,
 ) -> Result<bool, ClientError> {
-    for mut request in collections::requests(record, max_request_bytes) {
+    send(client, namespace, collections::requests(record, max_request_bytes), version, no_request_id).await
+}
+
+async fn send(
+    client: &Client,
+    namespace: &str,
+    requests: Vec<LoadRequest>,
+    version: Option<u64>,
+    no_request_id: bool,
+) -> Result<bool, ClientError> {
+    for mut request in requests {
         request.expected_version = version.filter(|_| request.replace);
         request.only_extends = version.is_some() && !request.replace;
         let load = || {
@@ -65,6 +76,24 @@ pub(crate) async fn load(
         }
     }
     Ok(true)
+}
+
+/// The expiry time of a collection that [`create`] has not finished: the last millisecond but one of the year 9999.
+pub(crate) const UNFINISHED_AT_MS: i64 = 253_402_300_799_998;
+
+/// Like [`load`], without a default TTL. Until its last request, a collection is marked as unfinished.
+pub(crate) async fn create(
+    client: &Client,
+    namespace: &str,
+    record: Record,
+    max_request_bytes: u64,
+    (version, is_eventual): (u64, bool),
+) -> Result<bool, ClientError> {
+    let (has_more, mut requests) = (record.has_more(), collections::requests(record, max_request_bytes));
+    let unfinished = requests.len() - usize::from(!has_more);
+    requests[..unfinished].iter_mut().for_each(|it| it.expires_at_ms = UNFINISHED_AT_MS);
+    requests.iter_mut().for_each(|it| it.persists = true);
+    send(client, namespace, requests, Some(version), is_eventual).await
 }
 
 /// Puts a string, or deletes a key. Checks and updates the `version`, which fails in an eventual namespace.

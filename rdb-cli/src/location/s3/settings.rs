@@ -3,9 +3,11 @@
 //! The library panics on a value that does not fit in a URL or a header. It also ignores one that is
 //! not UTF-8, which would send a backup to AWS instead of the chosen endpoint. Both are errors here.
 
-use object_store::ClientConfigKey;
+use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
+use object_store::{ClientConfigKey, ClientOptions};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use reqwest::Url;
+use reqwest::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use std::ffi::OsString;
 use std::io;
 use tonic::transport::Uri;
@@ -78,6 +80,12 @@ impl Settings {
         self
     }
 
+    /// Adds `If-None-Match: *` to every request. The library has no such option for completing an upload.
+    pub(super) fn only_creating(mut self) -> Settings {
+        self.builder = self.builder.with_http_connector(OnlyCreating);
+        self
+    }
+
     pub(super) fn client(self, bucket: &str) -> io::Result<AmazonS3> {
         // This fails only if a provider is installed already.
         #[expect(
@@ -97,6 +105,16 @@ impl Settings {
                 Err(_) => Err(error.into()),
             }
         })
+    }
+}
+
+#[derive(Debug)]
+struct OnlyCreating;
+
+impl HttpConnector for OnlyCreating {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let headers = HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))]);
+        ReqwestConnector::default().connect(&options.clone().with_default_headers(headers))
     }
 }
 

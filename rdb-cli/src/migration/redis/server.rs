@@ -25,6 +25,17 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// Whether it has all that `old` had when it was last asked: it is in the same replication history, and no further back.
+    pub(super) fn continues(&self, old: &Node) -> bool {
+        let offset = |node: &Node, name| node.info.get(name).and_then(|it| it.parse::<i64>().ok());
+        let Some((history, seen)) = old.info.get("master_replid").zip(offset(old, "master_repl_offset")) else {
+            return false;
+        };
+        [("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset")]
+            .into_iter()
+            .any(|(id, end)| self.info.get(id) == Some(history) && offset(self, end) >= Some(seen))
+    }
+
     pub(super) fn open(access: Access) -> Result<Node, Failure> {
         let mut connection = Connection::open(&access).map_err(Failure::Fatal)?;
         log_in(&mut connection, &access)?;

@@ -9,13 +9,8 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::{MetaState, shards};
 use rdb_types::NamespaceId;
 
-/// The local shards of a namespace and the gaps between them, both in the order of their positions.
-pub(super) fn part_of(
-    regions: &Regions,
-    tables: &MetaState,
-    root: &NamespaceRow,
-) -> (Vec<NamespaceRow>, Vec<Gap>) {
-    let gap = |start: Bytes, end: Bytes| {
+/// The keys or slots between two positions. An empty end is none.
+pub(in crate::api) fn gap(root: &NamespaceRow, start: Bytes, end: Bytes) -> Gap {
         let whole = Gap { namespace: root.name.clone(), ..Gap::default() };
         match root
             .sharding()
@@ -28,7 +23,15 @@ pub(super) fn part_of(
             },
             None => Gap { start, end, ..whole },
         }
-    };
+    }
+
+/// The local shards of a namespace and the gaps between them, both in the order of their positions.
+pub(super) fn part_of(
+    regions: &Regions,
+    tables: &MetaState,
+    root: &NamespaceRow,
+) -> (Vec<NamespaceRow>, Vec<Gap>) {
+    let gap = |start, end| gap(root, start, end);
     let (mut held, mut gaps, mut covered) = (Vec::new(), Vec::new(), Some(Bytes::new()));
     // Without a quorum, the map may never record a split that the replicas have applied.
     let local = |row: &NamespaceRow| Some((row.clone(), regions.of_namespace(row)?));

@@ -114,8 +114,8 @@ impl Plan {
 /// Chooses the source of each shard of a point, and names the leaders of the strong ones. `history` gives a shard's last
 /// position, and how often each store has just failed it.
 ///
-/// A strong shard is read from its leader, which is the least stale. Any other stays with its source, because a new one
-/// must send it whole.
+/// A strong shard is read from its leader, which is the least stale. Any other stays with its source while that keeps up, because a
+/// new one must send it whole.
 pub(super) fn point_sources<'p>(
     me: StoreId,
     tables: &MetaState,
@@ -149,7 +149,9 @@ pub(super) fn point_sources<'p>(
             // One failure may be a race with the map.
             let failures = failures.get(store).map_or(0, |count| count / 2);
             let progress = (Some(*store) != leader, Reverse(it.applied_index));
-            (failures, it.resyncing, Some(*store) != preferred, progress, *store != me)
+            let reports = replicas_of(region).map(|(_, report)| *report);
+            let is_behind = !is_strong && lag_ms(*store, row, reports) > SILENCE.as_millis() as u64;
+            (failures, it.resyncing, is_behind, Some(*store) != preferred, progress, *store != me)
         });
         best.map(|(store, _)| *store)
     }));
@@ -160,6 +162,14 @@ pub(super) fn point_sources<'p>(
         }
     }
     (sources, leaders)
+}
+
+/// The age of the oldest eventual write that a replica lacks, according to the others' reports. It may not know of that itself: its
+/// region may be asleep, or its disk too full to receive anything.
+pub(super) fn lag_ms<'r>(store: StoreId, row: &NamespaceRow, reports: impl Iterator<Item = &'r RegionReport>) -> u64 {
+    let of_shard = reports.flat_map(|it| &it.namespaces).filter(|it| it.shard_id.max(it.namespace_id) == row.id);
+    let lags = of_shard.flat_map(|it| &it.lags).filter(|it| it.store_id == u32::from(store.get()) && it.writes > 0);
+    lags.map(|it| it.oldest_ms).max().unwrap_or(0)
 }
 
 /// Whether a store is joining, or got its replica by a move. It then has no data before its first snapshot.

@@ -15,7 +15,7 @@ use rdb_region::meta::{MetaState, shards};
 
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
-use rdb_types::{NamespaceId, Reason, StoreId};
+use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,7 +159,8 @@ impl BackupService {
         if names.is_empty() {
             let now = self.namespaces.refresh(deadline).await?;
             let is_new = |row: &&NamespaceRow| {
-                !row.deleted && !tables.namespaces.contains_key(&NamespaceId(row.id))
+                let before = tables.namespace(&row.name).map(|it| it.id);
+                !row.deleted && !row.is_hidden() && before != Some(row.id)
             };
             if now.namespaces.values().filter(is_new).any(|row| row.mode() == kv::Mode::Strong) {
                 let text = "namespaces were created during every attempt to start the backup; try again, or allow a longer timeout";
@@ -256,6 +257,6 @@ pub(super) fn select<'t>(
         let row = find_row(tables, name)?;
         roots.insert(row.id, row);
     }
-    let all = tables.namespaces.values().filter(|row| names.is_empty() && !row.deleted);
+    let all = tables.namespaces.values().filter(|row| names.is_empty() && !row.deleted && !row.is_hidden());
     Ok(all.chain(roots.into_values()).collect())
 }

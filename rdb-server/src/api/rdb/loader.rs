@@ -4,45 +4,55 @@
 
 use super::super::handles::Handles;
 use super::super::load::LoadService;
+use super::super::loading::LoadingService;
 use super::super::namespaces::{DirectiveService, NamespaceService};
 use super::first_load::{FirstLoad, check_first_load};
 use crate::config::Config;
 use crate::startup::Step;
 use crate::store::StoreCore;
 use bytes::Bytes;
-use futures::stream::FuturesUnordered;
-use futures::{StreamExt, TryFutureExt};
+use rdb_loader::Load;
 use rdb_proto::Shifted;
-use rdb_proto::collections::LoadRequest;
+use rdb_proto::backup::{self, Begin};
+use rdb_proto::collections::{LoadRequest, Part};
 use rdb_proto::raft::ChangeLibraries;
+use rdb_proto::raft::load::Phase;
 use rdb_redis::dump::{Contents, FileReader, Item};
 use rdb_redis::elements::Element;
 use rdb_redis_server::{Redis, elements, library_of};
 use rdb_request::context::{Caller, RequestContext};
+use rdb_request::retry::Policy;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::Instant;
 
-/// A request has about this many bytes of elements.
+/// A part has about this many bytes of elements. The reading thread hands over about as many at a time.
 const PART_BYTES: usize = 256 << 10;
-/// The most requests in flight, and their most bytes, unless there is one.
-const MAX_IN_FLIGHT: [usize; 2] = [256, 16 << 20];
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_ATTEMPTS: u32 = 1200;
+/// How long a call is repeated while the store starts or is busy.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A request, its size, and whether more of its key follow.
-type Part = (LoadRequest, usize, bool);
+/// Parts, each with the number of its database.
+type Page = Vec<(u32, Part)>;
+
+/// What a namespace's settings mean for its keys.
+struct Settings {
+    ttl_ms: i64,
+    is_eventual: bool,
+}
 
 pub(in crate::api) struct Loader {
     handles: Handles,
     catalog: Arc<NamespaceService>,
     loads: Arc<LoadService>,
+    loading: Arc<LoadingService>,
     redis: Arc<Redis>,
 }
 
@@ -50,28 +60,28 @@ fn local() -> RequestContext {
     RequestContext::new(Caller::Local, None)
 }
 
-/// Repeats a call while the store starts or is busy.
-async fn retrying<T, F: Future<Output = Result<T, Error>>>(
-    call: impl Fn() -> F,
-) -> Result<T, Error> {
-    for _ in 1..MAX_ATTEMPTS {
-        match call().await {
-            Err(error) if error.is_transient() || error.is_unknown() => sleep(RETRY_INTERVAL).await,
-            result => return result,
-        }
-    }
-    call().await
+async fn retrying<T, F: Future<Output = Result<T, Error>>>(call: impl Fn() -> F) -> Result<T, Error> {
+    Policy::persistent(Instant::now() + CALL_TIMEOUT).retry(call).await
 }
 
-/// Reads a file, and returns the code of its libraries.
+/// Reads a file, and returns the code of its libraries. Its checksum comes last, so nothing may be published before it returns.
 fn read(
     path: &Path,
-    (databases, max_value_bytes, now_ms): (&BTreeMap<u32, String>, u64, u64),
-    send: &mut dyn FnMut(Part) -> io::Result<()>,
+    (max_value_bytes, now_ms): (u64, u64),
+    pages: &mpsc::Sender<Page>,
 ) -> io::Result<Vec<Bytes>> {
     let file = BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
     let (mut reader, mut libraries) = (FileReader::new(file, max_value_bytes)?, Vec::new());
-    let (is_due, mut numbers) = (|at_ms| (1..=now_ms).contains(&at_ms), BTreeMap::new());
+    let (is_due, mut page, mut page_bytes) = (|at_ms| (1..=now_ms).contains(&at_ms), Page::new(), 0);
+    let mut send = |part: Option<(u32, Part)>, bytes: usize| {
+        page_bytes += size_of::<Part>() + bytes;
+        let is_last = part.map(|it| page.push(it)).is_none();
+        if page_bytes < PART_BYTES && !is_last {
+            return Ok(());
+        }
+        page_bytes = 0;
+        pages.blocking_send(std::mem::take(&mut page)).map_err(io::Error::other)
+    };
     while let Some(item) = reader.item()? {
         let (database, key, expires_at_ms) = match item {
             Item::Key { database, name, expires_at_ms } => (database, name, expires_at_ms),
@@ -85,55 +95,51 @@ fn read(
             reader.value(&mut |_| Ok(()))?;
             continue;
         }
-        let Some(namespace) = databases.get(&database) else {
-            return Err(io::Error::other(format!("it has database {database}: raise --databases")));
-        };
-        if let Some(other) = numbers.insert(namespace, database).filter(|it| *it != database) {
-            return Err(io::Error::other(format!(
-                "databases {other} and {database} would share namespace {namespace}: change --resp-db, and remove the data directory"
-            )));
-        }
-        let (namespace, expires_at_ms) =
-            (namespace.clone(), i64::try_from(expires_at_ms).unwrap_or(i64::MAX));
-        let empty = LoadRequest { namespace, key, expires_at_ms, ..LoadRequest::default() };
-        let (mut request, mut bytes) = (LoadRequest { replace: true, ..empty.clone() }, 0);
+        let expires_at_ms = i64::try_from(expires_at_ms).unwrap_or(i64::MAX);
+        let (mut part, mut bytes) = (Part { key, expires_at_ms, ..Part::default() }, 0);
         let contents = reader.value(&mut |element| {
             if matches!(element, Element::Field { expires_at_ms, .. } if is_due(expires_at_ms)) {
                 return Ok(());
             }
             if bytes > 0 && bytes + element.size() > PART_BYTES {
-                send((
-                    std::mem::replace(&mut request, empty.clone()),
-                    std::mem::take(&mut bytes),
-                    true,
-                ))?;
+                let (elements, r#type) = (std::mem::take(&mut part.elements), element.kind().as_str().to_owned());
+                let full = Part { elements, r#type, more: true, ..part.clone() };
+                send(Some((database, full)), std::mem::take(&mut bytes))?;
             }
             bytes += element.size();
-            request.r#type = element.kind().as_str().to_owned();
-            request.elements.push(elements::to_message(element));
+            part.elements.push(elements::to_message(element));
             Ok(())
         })?;
-        match contents {
-            Contents::Skipped(why) => {
-                let key = String::from_utf8_lossy(&empty.key);
-                return Err(io::Error::other(format!(
-                    "the key {:.200}: {why}",
-                    key.escape_debug().to_string()
-                )));
-            }
-            Contents::String(value) => {
-                let bytes = value.len();
-                send((
-                    LoadRequest { r#type: "string".to_owned(), value, ..request },
-                    bytes,
-                    false,
-                ))?;
-            }
-            Contents::Collection(_) if request.elements.is_empty() => {}
-            Contents::Collection(_) => send((request, bytes, false))?,
-        }
+        let (kind, value) = match contents {
+            Contents::Skipped(why) => return Err(io::Error::other(about_key(&part.key, &why))),
+            Contents::String(value) => (rdb_types::collection::Kind::String, value),
+            Contents::Collection(_) if part.elements.is_empty() => continue,
+            Contents::Collection(kind) => (kind, Bytes::new()),
+        };
+        bytes += part.key.len() + value.len();
+        send(Some((database, Part { r#type: kind.as_str().to_owned(), value, ..part })), bytes)?;
     }
-    Ok(libraries)
+    send(None, 0).map(|()| libraries)
+}
+
+fn about_key(key: &[u8], why: &str) -> String {
+    format!("the key {:.200}: {why}", String::from_utf8_lossy(key).escape_debug().to_string())
+}
+
+impl rdb_loader::Cluster for &Loader {
+    type Error = String;
+
+    async fn step(&self, request: backup::LoadRequest) -> Result<backup::LoadResponse, String> {
+        let step = || async { self.loading.step(&local(), request.clone()).await.map_err(|it| it.error) };
+        retrying(step).await.map_err(|error| error.message)
+    }
+
+    async fn write(&self, request: LoadRequest) -> Result<(), String> {
+        let request_id = uuid::Uuid::now_v7().as_bytes().to_vec().into();
+        let request = LoadRequest { request_id, ..request }.shifted(self.handles.router.clock_lead());
+        let write = || async { self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error) };
+        retrying(write).await.map_err(|error| about_key(&request.key, &error.message))
+    }
 }
 
 impl Loader {
@@ -141,12 +147,14 @@ impl Loader {
         handles: &Handles,
         catalog: &Arc<NamespaceService>,
         loads: &Arc<LoadService>,
+        loading: &Arc<LoadingService>,
         redis: &Arc<Redis>,
     ) -> Loader {
         Loader {
             handles: handles.clone(),
             catalog: catalog.clone(),
             loads: loads.clone(),
+            loading: loading.clone(),
             redis: redis.clone(),
         }
     }
@@ -207,45 +215,19 @@ impl Loader {
             databases.clone().into_iter().partition(|(number, name)| {
                 *name != format!("db{number}") || tables.namespace(name).is_some()
             });
-        let (sender, mut parts) = mpsc::channel(4);
+        let (sender, pages) = mpsc::channel(4);
         let (path, limit, now_ms) =
             (path.to_owned(), config.limits.max_value.as_bytes(), self.handles.router.unix_ms());
-        let reading = tasks::blocking(move || {
-            // The first pass finds a corrupt file before anything is written.
-            read(&path, (&databases, limit, now_ms), &mut |_| Ok(()))?;
-            read(&path, (&databases, limit, now_ms), &mut |part| {
-                sender.blocking_send(part).map_err(io::Error::other)
-            })
-        });
-        let lead = self.handles.router.clock_lead();
-        let writing = async move {
-            let (mut in_flight, mut bytes, mut keys) = (FuturesUnordered::new(), 0, 0);
-            let (mut namespaces, mut is_open) = (BTreeSet::from_iter(present.into_values()), true);
-            while is_open || !in_flight.is_empty() {
-                let has_space = in_flight.len() < MAX_IN_FLIGHT[0] && bytes < MAX_IN_FLIGHT[1];
-                tokio::select! {
-                    part = parts.recv(), if is_open && has_space => match part {
-                        None => is_open = false,
-                        Some((request, size, has_more)) => {
-                            (bytes, keys) = (bytes + size, keys + u64::from(!has_more));
-                            namespaces.insert(request.namespace.clone());
-                            in_flight.push(self.write(request.shifted(lead)).map_ok(move |()| size));
-                            // The parts of one key are written in order.
-                            while has_more && let Some(written) = in_flight.next().await {
-                                bytes -= written?;
-                            }
-                        }
-                    },
-                    Some(written) = in_flight.next() => bytes -= written?,
-                }
-            }
-            Ok::<_, String>((keys, namespaces))
-        };
-        let (read, written) = tokio::join!(reading, writing);
-        let ((keys, namespaces), sources) =
-            (written?, read.flatten().map_err(|it| it.to_string())?);
+        let reading = tasks::blocking(move || read(&path, (limit, now_ms), &sender));
+        let (read, written) = tokio::join!(reading, self.fill(config, &databases, pages));
+        let ((keys, mut loads), sources) = (written?, read.flatten().map_err(|it| it.to_string())?);
+        let mut namespaces = BTreeSet::from_iter(present.into_values());
+        namespaces.extend(loads.keys().map(|number| databases[number].clone()));
         let libraries = sources.iter().map(|it| library_of(it)).collect::<Result<Vec<_>, _>>();
         let add = libraries.map_err(|failure| format!("a function: {failure:?}"))?;
+        for (load, _) in loads.values_mut() {
+            load.publish().await?;
+        }
         let left_out = unused.iter().filter(|(_, name)| !namespaces.contains(*name));
         let left_out = Vec::from_iter(left_out.map(|(number, _)| *number));
         if !add.is_empty() && !left_out.is_empty() {
@@ -277,24 +259,88 @@ impl Loader {
         Ok(keys)
     }
 
-    async fn write(&self, request: LoadRequest) -> Result<(), String> {
-        // Only a part that adds to its key could be applied twice.
-        let request_id = if request.replace {
-            Bytes::new()
-        } else {
-            uuid::Uuid::now_v7().as_bytes().to_vec().into()
-        };
-        let request = &LoadRequest { request_id, ..request };
-        let write = || async {
-            self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error)
-        };
-        let key = || String::from_utf8_lossy(&request.key).escape_debug().to_string();
-        retrying(write).await.map_err(|error| format!("the key {:.200}: {}", key(), error.message))
+    /// Fills a hidden namespace for each database. Returns the number of keys, and each load with its namespace's settings.
+    async fn fill(
+        &self,
+        config: &Config,
+        databases: &BTreeMap<u32, String>,
+        mut pages: mpsc::Receiver<Page>,
+    ) -> Result<(u64, BTreeMap<u32, (Load<&Loader>, Settings)>), String> {
+        let (mut loads, mut keys, mut logged) = (BTreeMap::new(), 0, Instant::now());
+        let (mut last, published) = (None, self.published().await?);
+        while let Some(page) = pages.recv().await {
+            let now_ms = self.handles.router.unix_ms().cast_signed();
+            for (number, mut part) in page {
+                // Only one load holds a run in memory.
+                if let Some(earlier) = last.replace(number).filter(|it| *it != number)
+                    && let Some((load, _)) = loads.get_mut(&earlier)
+                {
+                    Load::flush(load).await?;
+                }
+                let name = databases.get(&number);
+                if name.is_some_and(|it| published.contains(it)) {
+                    keys += u64::from(!part.more);
+                    continue;
+                }
+                if !loads.contains_key(&number)
+                    && let Some(other) = loads.keys().find(|it| databases.get(it) == name)
+                {
+                    return Err(format!(
+                        "databases {other} and {number} would share a namespace: change --resp-db, and remove the data directory"
+                    ));
+                }
+                let (load, settings) = match loads.entry(number) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => new.insert(self.begin(config, databases, number).await?),
+                };
+                if settings.is_eventual && ["list", "stream"].contains(&part.r#type.as_str()) {
+                    return Err(about_key(&part.key, "a list or a stream needs a strong namespace"));
+                }
+                if part.expires_at_ms == 0 && settings.ttl_ms > 0 {
+                    part.expires_at_ms = now_ms.saturating_add(settings.ttl_ms);
+                }
+                keys += u64::from(!part.more);
+                load.add(part).await?;
+            }
+            if logged.elapsed() >= PROGRESS_INTERVAL {
+                logged = Instant::now();
+                tracing::info!(keys, "still loading the RDB file");
+            }
+        }
+        Ok((keys, loads))
+    }
+
+    /// The namespaces that an interrupted load of the same file has completed. It first ends the others.
+    async fn published(&self) -> Result<BTreeSet<String>, String> {
+        let refresh = || self.handles.namespaces.refresh(Instant::now() + CALL_TIMEOUT);
+        for load in retrying(refresh).await.map_err(|it| it.message)?.loads.values() {
+            let abort = Some(backup::load_request::Step::Abort(backup::Abort {}));
+            let request = backup::LoadRequest { namespace: load.target.clone(), load_id: 0, step: abort };
+            rdb_loader::Cluster::step(&self, request).await?;
+        }
+        let tables = self.handles.namespaces.tables();
+        let published = tables.loads.values().filter(|it| it.phase() == Phase::Published);
+        Ok(published.map(|it| it.target.clone()).collect())
+    }
+
+    async fn begin(
+        &self,
+        config: &Config,
+        databases: &BTreeMap<u32, String>,
+        number: u32,
+    ) -> Result<(Load<&Loader>, Settings), String> {
+        let name = databases.get(&number).ok_or_else(|| format!("it has database {number}: raise --databases"))?;
+        let target = (name.as_str(), uuid::Uuid::now_v7().as_u64_pair().1);
+        let load = Load::begin(self, target, Begin::default(), config.limits.max_request.as_bytes()).await?;
+        let tables = self.handles.namespaces.tables();
+        let row = tables.namespace(name);
+        let ttl_ms = row.and_then(|it| it.policies.as_ref()).map_or(0, |it| it.ttl_ms);
+        Ok((load, Settings { ttl_ms, is_eventual: row.is_some_and(crate::namespace::may_be_eventual) }))
     }
 
     async fn create(&self, namespace: &str) -> Result<(), Error> {
         let deadline =
-            tokio::time::Instant::now() + self.handles.config.load().consistency.request_timeout;
+            Instant::now() + self.handles.config.load().consistency.request_timeout;
         self.handles.namespaces.find_or_create(namespace, |_| true, deadline).await.map(drop)
     }
 }

@@ -29,15 +29,12 @@ type CreateStream = ReplyStream<backup::Block>;
         request: Request<backup::InspectRequest>,
     ) -> Reply<backup::InspectResponse> {
         let (context, request) = accept(request);
-        reply(services.api().restore.inspect_restore(&context, &request.namespaces).await)
+        reply(services.api().loading.inspect(&context, &request.namespaces).await)
     }
 
-    async fn restore(
-        services: &Services,
-        request: Request<backup::RestoreRequest>,
-    ) -> Reply<backup::RestoreResponse> {
+    async fn load(services: &Services, request: Request<backup::LoadRequest>) -> Reply<backup::LoadResponse> {
         let (context, request) = accept(request);
-        reply(services.api().restore.restore(&context, request).await)
+        reply(services.api().loading.step(&context, request).await)
     }
 });
 

@@ -255,10 +255,9 @@ mod tests {
     #[test]
     fn items_are_counted_at_any_depth_and_in_any_pieces() {
         let nested = batch(vec![batch(vec![batch(vec![]); 2]), Default::default()]);
-        let restore = backup::RestoreRequest {
-            restore_id: u64::MAX,
-            only_lost: false,
-            step: Some(backup::restore_request::Step::Records(backup::Records {
+        let restore = backup::LoadRequest {
+            load_id: u64::MAX,
+            step: Some(backup::load_request::Step::Records(backup::Records {
                 records: vec![Default::default(); 3],
             })),
             ..Default::default()
@@ -271,7 +270,7 @@ mod tests {
         for (path, message, items) in [
             (BATCH, nested.encode_to_vec(), 4),
             (BATCH, group, 1),
-            ("/flaredb.backup.v1.Backup/Restore", restore.encode_to_vec(), 3),
+            ("/flaredb.backup.v1.Backup/Load", restore.encode_to_vec(), 3),
             ("/flaredb.raft.v1.RaftService/UpdateNamespaceMode", switch.encode_to_vec(), 2),
         ] {
             for piece in 1..=message.len() {

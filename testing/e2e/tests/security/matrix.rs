@@ -171,7 +171,7 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Backup/Confirm", vec![], ROOT),
         ("Backup/Inspect", vec![], ANY_TOKEN),
         ("Backup/Inspect", message!(backup::InspectRequest { namespaces: names(&["shop"]) }), ADMIN_ALL),
-        ("Backup/Restore", message!(backup::RestoreRequest { namespace: "shop" }), ADMIN_ALL),
+        ("Backup/Load", message!(backup::LoadRequest { namespace: "shop" }), ADMIN_ALL),
         ("Collections/Read", message!(rdb_proto::collections::ReadRequest { namespace: "shop", key: "k1" }), READ_KEY),
         ("Collections/Read", message!(rdb_proto::collections::ReadRequest { namespace: "shop", key: "1" }), READ_ALL),
         ("Collections/Export", message!(rdb_proto::collections::ExportRequest { namespace: "shop" }), READ_ALL),

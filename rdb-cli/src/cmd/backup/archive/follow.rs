@@ -30,14 +30,13 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use taker::{Taken, Taker};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-const MAX_QUEUED_POINTS: usize = 100_000;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the queued points may delay the exit.
+/// How long the point that is being stored may delay the exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Each report is a write to the meta region.
@@ -161,8 +160,7 @@ impl Follower<'_> {
             )));
         }
         self.known.replace(index.entries().iter().map(|it| it.id).collect());
-        let present_ms = index.present_ms(now_ms());
-        let Some(last) = index.restorable().rfind(|it| it.time_ms <= present_ms) else {
+        let Some(last) = &self.archive.last_point(&index, |it| index.is_restorable(it)).await else {
             return Ok(());
         };
         let (chain, archive) = (index.chain(last), &self.archive);
@@ -229,25 +227,30 @@ impl Follower<'_> {
     }
 
     /// Runs until a signal arrives, or until an error that a retry cannot end.
+    ///
+    /// A point is taken only when the last has been stored. So a slow target costs resolution, and the archive never falls further behind.
     async fn follow(&self, mut signals: Signals) -> Result<(), Error> {
+        let mut taker = Taker::new(self);
         loop {
-            let (queue, taken) = mpsc::channel(MAX_QUEUED_POINTS);
-            let mut storing = std::pin::pin!(self.store_all(taken));
-            let stopped = tokio::select! {
-                failed = Taker::new(self).run(queue) => return failed.map(|never| match never {}),
-                stored = &mut storing => Some(stored),
-                _ = signals.next() => None,
+            let taken = tokio::select! {
+                taken = taker.next() => taken?,
+                _ = signals.next() => break,
             };
-            let Some(Err(error)) = stopped else {
-                exit::note("flaredb: stopping, because of a signal");
-                return timeout(DRAIN_TIMEOUT, storing).await.unwrap_or(Ok(()));
+            let mut storing = std::pin::pin!(self.store_point(taken));
+            let stored = tokio::select! {
+                stored = &mut storing => stored,
+                _ = signals.next() => {
+                    timeout(DRAIN_TIMEOUT, storing).await.unwrap_or(Ok(()))?;
+                    break;
+                }
             };
-            self.storing.report(self.unless_final(error)?);
-            tokio::select! {
-                () = sleep(RETRY_INTERVAL) => {}
-                _ = signals.next() => return Ok(()),
+            if let Err(error) = stored {
+                self.storing.report(self.unless_final(error)?);
+                taker.retry_after(RETRY_INTERVAL);
             }
         }
+        exit::note("flaredb: stopping, because of a signal");
+        Ok(())
     }
 
     /// Returns the error as a value if a retry may help.
@@ -272,9 +275,7 @@ impl Follower<'_> {
         if is_final { Err(error) } else { Ok(error) }
     }
 
-    /// Writes the points in order. Returns when the queue has closed.
-    async fn store_all(&self, mut queue: mpsc::Receiver<Taken>) -> Result<(), Error> {
-        while let Some(taken) = queue.recv().await {
+    async fn store_point(&self, taken: Taken) -> Result<(), Error> {
             let (point, entry) = (taken.point.clone(), taken.entry);
             let entry = match entry {
                 Some(entry) => {
@@ -298,7 +299,6 @@ impl Follower<'_> {
             self.stored.replace_with(|tip| Tip::after(tip.take(), point, entry));
             self.storing.end("storing points");
             self.wants_reporting.notify_one();
-        }
         Ok(())
     }
 
@@ -408,7 +408,7 @@ impl Follower<'_> {
     async fn prune(&self) -> Result<(), Error> {
         let stored = self.stored.borrow().as_ref().map(|tip| (tip.file, tip.bytes()));
         let Some((last, bytes)) = stored else { return Ok(()) };
-        let index = self.archive.index().await?;
+        let index = self.archive.index_with(Some(last)).await?;
         let found = index.get(last.id).map(|it| index.chain(it).iter().map(|it| it.bytes).sum());
         if !index.is_restorable(&last) || found != Some(bytes) {
             exit::note(

@@ -3,9 +3,6 @@
 use super::name::Entry;
 use std::collections::{HashMap, HashSet};
 
-/// How far the clocks of the stores may be ahead of this machine's.
-const MAX_SKEW_MS: u64 = 5 * 60_000;
-
 pub(super) struct Index {
     /// In the order of their times.
     entries: Vec<Entry>,
@@ -59,13 +56,23 @@ impl Index {
         self.entries.iter().filter(|it| self.is_restorable(it))
     }
 
-    /// The time that stands for `latest`. Points from a clock that was far ahead would otherwise hide the newer ones.
-    pub(super) fn present_ms(&self, now_ms: u64) -> u64 {
-        let limit = now_ms.saturating_add(MAX_SKEW_MS);
-        match (self.entries.first(), self.entries.last()) {
-            (Some(first), Some(last)) if first.time_ms <= limit && last.time_ms > limit => limit,
-            _ => u64::MAX,
+    /// The last wanted point of each chain, by its links. A clock can go back, so the times do not say which that is.
+    pub(super) fn last_of_each_chain(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let mut wanted = Vec::from_iter(self.entries.iter().copied().filter(is_wanted));
+        let mut ancestors = HashSet::new();
+        for point in &wanted {
+            let mut next = self.get(point.parent);
+            while let Some(entry) = next.filter(|it| ancestors.insert(it.id)) {
+                next = self.get(entry.parent);
+            }
         }
+        wanted.retain(|it| !ancestors.contains(&it.id));
+        wanted
+    }
+
+    /// The points whose parents are not listed.
+    pub(super) fn orphans(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|it| it.parent != 0 && self.get(it.parent).is_none())
     }
 
     /// A point and those of its ancestors that exist, the oldest first.
@@ -144,12 +151,11 @@ mod tests {
     }
 
     #[test]
-    fn points_from_the_future_are_the_latest_only_if_there_are_no_others() {
-        let index = Index::new(
-            [1, 3].map(|it| Entry { id: it, time_ms: it * 1_000_000, ..Entry::default() }).into(),
-        );
-        let present = [0, 2_000_000, 2_900_000].map(|now_ms| index.present_ms(now_ms));
-        assert_eq!(present, [u64::MAX, 2_000_000 + MAX_SKEW_MS, u64::MAX]);
+    fn the_last_point_of_a_chain_need_not_have_the_latest_time() {
+        let points = [(1, 0, 500), (2, 1, 900), (3, 2, 600), (4, 3, 700), (5, 0, 100)];
+        let index = Index::new(points.map(|(id, parent, time_ms)| Entry { id, parent, time_ms, ..Entry::default() }).into());
+        let last = |at_ms| Vec::from_iter(index.last_of_each_chain(|it| it.time_ms <= at_ms).iter().map(|it| it.id));
+        assert_eq!([last(u64::MAX), last(650), last(100)], [vec![5, 4], vec![5, 3], vec![5]]);
     }
 
     #[test]

@@ -30,8 +30,8 @@ pub(crate) struct At {
     /// FILE is an archive: use its last point by this time, such as 2027-01-05T10:31:07Z, '10m ago' or latest
     #[arg(long, value_name = "TIME")]
     at: Option<Time>,
-    /// With --at, use only the keys that begin with this
-    #[arg(long, requires = "at")]
+    /// Use only the keys that begin with this
+    #[arg(long)]
     prefix: Option<String>,
     /// With --at, use only a point that has all strong namespaces from one instant
     #[arg(long, requires = "at")]
@@ -39,23 +39,12 @@ pub(crate) struct At {
 }
 
 impl At {
-    /// Whether the same flags may select another point later.
-    pub(crate) fn is_relative(&self) -> bool {
-        matches!(self.at, Some(Time::Latest | Time::Ago(_)))
+    pub(crate) fn is_archive(&self) -> bool {
+        self.at.is_some()
     }
 
-    /// The time of the point whose backup id `is_wanted`. `other_id` is that of another point, with the same flags.
-    pub(crate) async fn time_of(
-        &self,
-        location: &Location,
-        other_id: &str,
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Option<u64> {
-        let (_, selection) = self.at.and(other_id.split_once('-'))?;
-        let index = Archive::open(location).ok()?.index().await.ok()?;
-        let found =
-            index.restorable().rfind(|it| is_wanted(&format!("{:016x}-{selection}", it.id)));
-        found.map(|it| it.time_ms)
+    pub(crate) fn prefix(&self) -> Option<&str> {
+        self.prefix.as_deref()
     }
 
     /// Opens a backup file, or makes one from an archive. `only` names the namespace that is needed.
@@ -74,18 +63,12 @@ impl At {
             return location.open(identities).await;
         };
         let (archive, keys) = (Archive::open(location)?, identities.load()?);
-        let (given_ms, index) = (time.unix_ms(now_ms()), archive.index_to_read().await?);
-        let at_ms = if time == Time::Latest { index.present_ms(now_ms()) } else { given_ms };
-        if at_ms != given_ms {
-            exit::note(
-                "flaredb: ignoring points whose times are in the future, by this machine's clock; `flaredb backup list` shows them",
-            );
-        }
+        let (at_ms, index) = (time.unix_ms(now_ms()), archive.index_to_read().await?);
         let search = Search { archive, index, at_ms, wants_aligned: self.aligned };
         let chain = search.chain().await?;
         let last = &chain[chain.len() - 1];
         let point = search.archive.head(last).await.map_err(|why| search.unusable(last, &why))?;
-        announce(&point, given_ms);
+        announce(&point, at_ms);
         let mut namespaces = select(&point, only)?;
         let check = |flaw: String| match accepts_missing {
             true => {
@@ -217,9 +200,8 @@ impl Search {
     /// The point and its ancestors, the full one first.
     async fn chain(&self) -> Result<Vec<Entry>, Error> {
         let (entries, location) = (self.index.entries(), &self.archive.location);
-        let (earlier, later) =
-            entries.split_at(entries.partition_point(|it| it.time_ms <= self.at_ms));
-        let last = earlier.iter().rfind(|it| self.is_wanted(it));
+        let later = &entries[entries.partition_point(|it| it.time_ms <= self.at_ms)..];
+        let last = self.archive.last_point(&self.index, |it| it.time_ms <= self.at_ms && self.is_wanted(it)).await;
         // The point itself may be the one that is missing. Its child then names it.
         if let Some(next) =
             later.first().filter(|it| it.parent != 0 && self.index.get(it.parent).is_none())
@@ -229,7 +211,7 @@ impl Search {
         {
             return Err(self.missing(&self.archive.path_of(lost)));
         }
-        let Some(last) = last else {
+        let Some(last) = &last else {
             let what = if self.wants_aligned { "aligned point" } else { "point" };
             let advice = self.advice(&self.index);
             return Err(Error::Io(format!("{location} has no {what} by that time. {advice}")));

@@ -1,324 +1,175 @@
-//! Loads one namespace of a backup, and gives it the backup's settings.
+//! Restores one namespace of a backup: beside its target, or key by key into it.
 
-use super::run::Run;
+use crate::args::Shared;
 use crate::cmd::backup::contents::Summary;
-use crate::cmd::backup::format;
+use crate::cmd::export::source::record_of;
 use crate::cmd::import::write::now_ms;
-use crate::exit::{self, Error};
+use crate::exit::Error;
+use crate::migration::cluster::Cluster;
+use crate::migration::importer::{Existing, Importer};
+use crate::migration::loads::{self, Load};
+use crate::migration::progress::Status;
+use crate::migration::{keys, wait};
 use crate::output::Item;
-use rdb_client::{Client, NamespaceOptions, PolicyChange};
-use rdb_proto::backup::{self, block::Kind, restore_request::Step};
-use rdb_proto::{convert, kv, raft};
+use rdb_client::Client;
+use rdb_proto::backup::block::Kind;
+use rdb_proto::backup::load_request::Step;
+use rdb_proto::backup::{self, Begin, Gap, InspectResponse, LoadRequest, Refilled};
+use rdb_proto::kv::Mode;
 use rdb_status::text::mode;
-use rdb_types::{Mode, Reason, Sharding};
+use rdb_types::collection;
+use rdb_types::deadlines::is_due;
+use rdb_types::element::user_key;
 use serde_json::json;
-use std::time::Duration;
 
-/// The restore of one namespace.
-pub(super) struct Job<'c> {
-    pub(super) summary: &'c Summary,
-    /// That of the restored namespace, if it is to be sharded.
-    pub(super) sharding: Option<Sharding>,
-    pub(super) source: u64,
-    pub(super) run: Run,
+/// The size of a part of a collection that is merged.
+const PART_BYTES: usize = 256 << 10;
+
+pub(super) enum Way {
+    Load { replace: bool, slot_shards: Option<u32> },
+    /// `lost` has the shards that a recovery has emptied.
+    Merge { lost: Vec<Gap>, only_lost: bool },
 }
 
-impl Job<'_> {
-    pub(super) fn holds_data(&self) -> bool {
-        self.run.target.keys > 0 && !self.run.target.restoring
+pub(super) struct Job<'c> {
+    pub(super) summary: &'c Summary,
+    /// The namespace's name in the cluster.
+    name: String,
+    way: Way,
+    prefix: &'c [u8],
+    load: Option<Load>,
+    records: u64,
+    expired: u64,
+    conflicts: u64,
+}
+
+fn is_key(record: &backup::Record) -> bool {
+    record.stored_kind() != collection::Kind::Row as u32
+}
+
+impl<'c> Job<'c> {
+    pub(super) fn new(summary: &'c Summary, name: String, way: Way, prefix: &'c str) -> Job<'c> {
+        Job { summary, name, way, prefix: prefix.as_bytes(), load: None, records: 0, expired: 0, conflicts: 0 }
     }
 
-    /// A flush keeps the record of a restore, so at least half of the keys must be there too.
-    pub(super) fn was_restored(&self) -> bool {
-        let Run { target, only_lost, .. } = &self.run;
-        let has_keys = *only_lost || 2 * target.keys >= self.summary.unexpired;
-        self.has_source() && has_keys
-    }
-
-    /// Whether the last restore of the namespace was from this backup, and has finished.
-    pub(super) fn has_source(&self) -> bool {
-        self.run.target.source == self.source && !self.run.target.restoring
-    }
-
-    pub(super) fn is_done(&self) -> bool {
-        self.holds_data() && self.was_restored()
-    }
-
-    /// Whether the namespace holds exactly the keys of the backup, and its functions. Reads all of it, unless it has more keys.
-    pub(super) async fn is_unchanged(&self, client: &Client) -> Result<bool, Error> {
-        if self.run.target.keys > self.summary.records {
-            return Ok(false);
-        }
-        let namespaces = vec![self.run.name.clone()];
-        let request =
-            backup::CreateRequest { namespaces, max_format: format::VERSION, ..Default::default() };
-        let mut blocks = client.start_backup(request).await?;
-        let mut digest = self.summary.digest.counterpart();
-        while let Some(block) = blocks.next().await? {
-            match block.kind {
-                Some(Kind::Records(batch)) => batch.records.iter().for_each(|it| digest.add(it)),
-                Some(Kind::Namespace(now)) => {
-                    let is_kept = |saved: &raft::Library| {
-                        now.libraries.iter().any(|it| it.source == saved.source)
-                    };
-                    if !self.summary.namespace.libraries.iter().all(is_kept) {
-                        return Ok(false);
-                    }
+    /// Writes the namespace's blocks.
+    pub(super) fn write(
+        &mut self,
+        (shared, client, cluster): (&Shared, &Client, &InspectResponse),
+        blocks: impl Iterator<Item = Result<Kind, Error>>,
+        status: &Status,
+    ) -> Result<(), Error> {
+        let Way::Load { replace, slot_shards } = self.way else {
+            return self.merge((shared, client), blocks, status);
+        };
+        let settings = Some(self.settings(cluster.max_replicas, status));
+        let begin = Begin { settings, replace, slot_shards, bytes: self.summary.bytes };
+        let mut load = loads::begin(client, &self.name, begin, cluster.max_request_bytes, status)?;
+        for block in blocks {
+            match block? {
+                Kind::Records(backup::Records { mut records }) => {
+                    status.lock().copied += records.iter().filter(|it| is_key(it)).count() as u64;
+                    records.retain(|it| it.key.starts_with(self.prefix));
+                    self.records += records.iter().filter(|it| is_key(it)).count() as u64;
+                    wait(load.add_records(records))?;
+                }
+                Kind::Conflicts(backup::Conflicts { mut conflicts }) => {
+                    conflicts.retain(|it| user_key(&it.key).starts_with(self.prefix));
+                    self.conflicts += conflicts.len() as u64;
+                    wait(load.add_conflicts(conflicts))?;
                 }
                 _ => {}
             }
         }
-        Ok(digest.matches(&self.summary.digest, now_ms()))
-    }
-
-    /// The backup decides, unless the user does, or the namespace exists: neither kind of sharding converts to the other.
-    pub(super) async fn choose_sharding(
-        &mut self,
-        client: &Client,
-        asked: Option<u32>,
-    ) -> Result<(), Error> {
-        let (saved, name) = (&self.summary.namespace, &self.run.name);
-        let wanted = asked.or(saved.sharded.then_some(saved.slot_shards));
-        let existing = match convert::mode(self.run.target.mode) {
-            Some(_) => Some(client.describe_namespace(name).await?.slot_shards),
-            None => None,
-        };
-        let obstacle = match (wanted, existing) {
-            (None, _) => return Ok(()),
-            (Some(wanted), Some(existing)) if wanted != existing => {
-                "it exists with another sharding, which it keeps"
-            }
-            (Some(wanted), _) => {
-                self.sharding = Some(Sharding::of(wanted));
-                return Ok(());
-            }
-        };
-        let text = match wanted {
-            Some(count) if asked.is_some() => {
-                return Err(Error::Io(format!(
-                    "nothing was restored: {name} cannot get {count} shards, because {obstacle}"
-                )));
-            }
-            Some(0) => format!("is not sharded by key range as in the backup, because {obstacle}"),
-            _ => format!(
-                "does not get the {} shards of slots that it has in the backup, because {obstacle}",
-                saved.slot_shards
-            ),
-        };
-        exit::note(&format!("flaredb: {name} {text}"));
+        (self.expired, self.records) = (load.expired(), self.records - load.expired());
+        self.load = Some(load);
         Ok(())
     }
 
-    /// Loads the shards that a recovery has emptied. The namespace keeps its settings, except for its mode.
-    pub(super) async fn load_lost(
-        &self,
-        client: &Client,
-        steps: impl Iterator<Item = Result<Step, Error>>,
-    ) -> Result<Item, Error> {
-        let (namespace, run, mut steps) = (&self.summary.namespace, &self.run, steps.peekable());
-        exit::note(&format!(
-            "flaredb: restoring only the key ranges of {} that were lost in its recovery",
-            run.name
-        ));
-        run.begin(client, backup::Begin { source: self.source, revision: namespace.revision })
-            .await?;
-        let (expired, records) =
-            run.load(client, std::iter::from_fn(|| steps.next_if(is_records))).await?;
-        let (_, conflicts) = run.load(client, steps).await?;
-        let abort = (records == self.summary.records).then(|| run.superseded());
-        if let Some(abort) = &abort {
-            exit::note(
-                "flaredb: warning: this backup has no key in those ranges. If it was taken after the recovery, restore an earlier one",
-            );
-            abort.begin(client, backup::Begin::default()).await?;
-        }
-        run.switch_to(client, namespace.mode).await?;
-        abort.as_ref().unwrap_or(run).finish(client).await?;
-        Ok(self.item(expired, (records, conflicts)))
-    }
-
-    pub(super) async fn load(
-        &self,
-        client: &Client,
-        max_replicas: u32,
-        steps: impl Iterator<Item = Result<Step, Error>>,
-    ) -> Result<Item, Error> {
-        let (namespace, run) = (&self.summary.namespace, &self.run);
-        let saved = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
-        let policies = PolicyChange::default()
-            .with_durability(saved.durability)
-            .with_max_lag(Duration::from_millis(saved.max_lag_ms))
-            .with_ttl(Duration::from_millis(saved.ttl_ms))
-            .with_conflict_log_bytes(saved.conflict_log_bytes)
-            .with_atomics(convert::atomics(namespace.policies.as_ref()));
-        let replicas = replicas_for(namespace, max_replicas);
-        if let Some(wanted) = namespace.replicas.filter(|it| *it > max_replicas) {
-            let name = &run.name;
-            exit::note(&format!(
-                "flaredb: {name} had {wanted} replicas, and gets one on every store, because the cluster has {max_replicas} voting stores; `flaredb ns update {name} --replicas {wanted}` changes that later"
+    /// The backup's settings, as far as this cluster can have them.
+    fn settings(&self, max_replicas: u32, status: &Status) -> backup::Namespace {
+        let (mut settings, name) = (self.summary.namespace.clone(), &self.name);
+        // It is created strong, but must get the default of an eventual namespace: all stores.
+        settings.replicas = settings.replicas.or((settings.mode() == Mode::Eventual).then_some(0));
+        // With a smaller number, it would not gain replicas as the cluster grows again.
+        if let Some(wanted) = settings.replicas.take_if(|it| *it > max_replicas) {
+            settings.replicas = Some(0);
+            status.lock().note(&format!(
+                "{name} had {wanted} replicas, and gets one on every store, because the cluster has {max_replicas} voting stores; `flaredb ns update {name} --replicas {wanted}` changes that later"
             ));
         }
-        let sharded = self.sharding == Some(Sharding::RANGES);
-        let exists = convert::mode(run.target.mode).is_some();
-        if !exists {
-            let options = NamespaceOptions::new(Mode::Strong)
-                .with_policies(policies.clone())
-                .with_replicas(replicas)
-                .with_sharding(self.sharding);
-            client.create_namespace(&run.name, options).await?;
-        } else if !run.target.restoring {
-            let existing = client.describe_namespace(&run.name).await?;
-            if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
-                exit::note(&format!(
-                    "flaredb: {} exists with another mode or other policies, and gets those of the backup",
-                    run.name
-                ));
-            }
+        let policies = settings.policies.as_mut().filter(|_| max_replicas == 1);
+        if policies.and_then(|it| it.max_unreplicated_ms.take()).is_some_and(|ms| ms > 0) {
+            status.lock().note(&format!("{name} is restored without max_unreplicated, which needs a second store"));
         }
-        let begin = backup::Begin { source: self.source, revision: namespace.revision };
-        run.begin(client, begin).await?;
-        // Before the records, so that few of them have to move.
-        let replicas = replicas.filter(|_| exists && namespace.replicas.is_some());
-        if let Some(replicas) = replicas.filter(|it| *it != run.target.replicas) {
-            if replicas == 1 {
-                client
-                    .change_policies(
-                        &run.name,
-                        PolicyChange::default().with_max_unreplicated(Duration::ZERO),
-                    )
-                    .await?;
-            }
-            client.set_replicas(&run.name, replicas, false).await?;
-        }
-        if sharded && exists {
-            client.shard_namespace(&run.name, false).await?;
-        }
-        // The other settings change after the records, so that an abort until then leaves them alone. They
-        // change before the conflicts, whose log they bound.
-        let mut steps = steps.peekable();
-
-        let records = std::iter::from_fn(|| steps.next_if(is_records));
-        let (expired, _) = run.load(client, records).await?;
-        let bounds = rdb_proto::policies::Bounds::of(namespace.policies.as_ref());
-        let policies = policies
-            .with_reads(convert::reads(namespace.policies.as_ref()))
-            .with_max_staleness(bounds.max_staleness.unwrap_or_default())
-            .with_keyspace_events(namespace.keyspace_events.clone());
-        client.change_policies(&run.name, policies).await?;
-        match client
-            .change_policies(
-                &run.name,
-                PolicyChange::default()
-                    .with_max_unreplicated(bounds.max_unreplicated.unwrap_or_default()),
-            )
-            .await
-        {
-            // The namespace has only one replica here.
-            Err(error) if error.reason == Some(Reason::InvalidArgument) => {
-                exit::note(&format!(
-                    "flaredb: {} is restored without max_unreplicated: {error}",
-                    run.name
-                ));
-            }
-            result => drop(result?),
-        }
-        if !namespace.libraries.is_empty() {
-            add_libraries(client, &run.name, &namespace.libraries).await?;
-        }
-        if let Some(quota) = namespace.quota {
-            let request = raft::SetQuota {
-                namespace: run.name.clone(),
-                max_bytes: Some(quota.max_bytes),
-                max_keys: Some(quota.max_keys),
-                max_rate: Some(quota.max_rate),
-                evict: Some(quota.evict),
-                evict_order: quota.evict_order,
-            };
-            // A cache that kept its own limits could evict the restored keys.
-            let evicts =
-                client.describe_namespace(&run.name).await?.quota.is_some_and(|it| it.evicts());
-            match client.set_quota(request).await {
-                Err(error) if error.is_protected() && !evicts => exit::note(&format!(
-                    "flaredb: {} is restored without the backup's quota: {error}",
-                    run.name
-                )),
-                result => drop(result?),
-            }
-        } else if let Some(quota) = client.describe_namespace(&run.name).await?.quota {
-            // The restored data was no cache.
-            if quota.evict != 0 {
-                let (namespace, evict) = (run.name.clone(), Some(0));
-                client.set_quota(raft::SetQuota { namespace, evict, ..Default::default() }).await?;
-            }
-            if [quota.max_bytes, quota.max_keys, quota.max_rate] != [0; 3] {
-                exit::note(&format!(
-                    "flaredb: {0} keeps its quota, although the backup has none; see `flaredb ns describe {0}`",
-                    run.name
-                ));
-            }
-        }
-        // A restore never removes protection. It follows the quota, because a protected namespace cannot start to evict.
-        if namespace.policies.as_ref().is_some_and(raft::Policies::protect) {
-            client.change_policies(&run.name, PolicyChange::default().with_protect(true)).await?;
-        }
-        run.load(client, steps).await?;
-        run.switch_to(client, namespace.mode).await?;
-        run.finish(client).await?;
-        Ok(self.item(expired, (0, 0)))
+        settings
     }
 
-    /// `left_out` counts the records and the conflicts of other shards.
-    fn item(&self, expired: u64, left_out: (u64, u64)) -> Item {
-        let (mode, conflicts) = (
-            mode(self.summary.namespace.mode),
-            self.summary.conflicts.saturating_sub(left_out.1).to_string(),
-        );
-        let (records, expired) = (
-            self.summary.records.saturating_sub(expired + left_out.0).to_string(),
-            expired.to_string(),
-        );
-        Item {
-            json: json!({ "name": self.run.name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
-            raw: self.run.name.clone().into_bytes(),
-            row: vec![self.run.name.clone(), mode.to_owned(), records, expired, conflicts],
+    fn merge(
+        &mut self,
+        (shared, client): (&Shared, &Client),
+        blocks: impl Iterator<Item = Result<Kind, Error>>,
+        status: &Status,
+    ) -> Result<(), Error> {
+        let (Way::Merge { lost, only_lost }, name) = (&self.way, &self.name) else { return Ok(()) };
+        if *only_lost {
+            status.lock().note(&format!("restoring only the keys of {name} that were lost in its recovery"));
         }
-    }
-}
-
-/// The number of replicas to ask for, or `None` for the cluster's default.
-fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32> {
-    // It is created strong, but must get the default of an eventual namespace: all stores.
-    let default = (namespace.mode() == kv::Mode::Eventual).then_some(0);
-    // With a smaller number, it would not gain replicas as the cluster grows again.
-    namespace.replicas.or(default).map(|it| if it > max_replicas { 0 } else { it })
-}
-
-/// Keeps the namespace's other libraries, unless the backup has one of their functions.
-async fn add_libraries(
-    client: &Client,
-    namespace: &str,
-    restored: &[raft::Library],
-) -> Result<(), Error> {
-    let mut all = restored.to_vec();
-    for old in
-        client.libraries(namespace).await?.iter().flat_map(|it| rdb_redis_server::library_of(it))
-    {
-        let has = |name: &str| old.functions.iter().any(|it| it.name.eq_ignore_ascii_case(name));
-        match restored
-            .iter()
-            .find(|it| it.name == old.name || it.functions.iter().any(|it| has(&it.name)))
-        {
-            None => all.push(old),
-            Some(new) if new.source == old.source => {}
-            Some(_) => exit::note(&format!(
-                "flaredb: the backup replaces library {} of {namespace}",
-                old.name
-            )),
+        let mut cluster = Cluster::new(shared, status.clone(), false, false)?;
+        let (pair, _) = cluster.pair(0, name.clone(), None)?;
+        let mut importer = Importer::open(&mut cluster, &pair, Existing::Counted, false, status)?;
+        let (mut decoder, mut parts) = (rdb_loader::records::Decoder::new(PART_BYTES), Vec::new());
+        let (copied, mut number, mut has_lost_keys) = (status.lock().copied, 0, false);
+        let mut add = |part| record_of(part, &mut number).and_then(|it| importer.add(it));
+        let mut is_wanted = false;
+        for block in blocks {
+            let Kind::Records(batch) = block? else { continue };
+            for record in batch.records {
+                if is_key(&record) {
+                    let is_lost = lost.iter().any(|it| it.contains(&record.key));
+                    has_lost_keys |= is_lost;
+                    is_wanted = record.key.starts_with(self.prefix) && (is_lost || !only_lost);
+                    let kind = collection::Kind::from_number(record.kind).unwrap_or_default();
+                    if is_wanted && is_due(record.expires_at_ms, now_ms()) {
+                        (is_wanted, self.expired) = (false, self.expired + 1);
+                    } else if is_wanted && let Err(why) = pair.limits.kind_of(kind.as_str().as_bytes()) {
+                        is_wanted = false;
+                        status.lock().list(&record.key, &why);
+                    }
+                    status.lock().compared += u64::from(!is_wanted);
+                }
+                if is_wanted {
+                    decoder.decode(record, &mut parts).map_err(Error::Io)?;
+                    parts.drain(..).try_for_each(&mut add)?;
+                }
+            }
         }
+        decoder.finish().map_or(Ok(()), add)?;
+        let kept = importer.finish()?;
+        self.records = status.lock().copied - copied;
+        if kept > 0 {
+            status.lock().note(&format!("{name} already has {} of the backup, which stay as they are", keys(kept)));
+        }
+        if has_lost_keys && self.prefix.is_empty() && status.lock().not_copied == 0 {
+            let step = Some(Step::Refilled(Refilled {}));
+            wait(client.load_step(LoadRequest { namespace: name.clone(), load_id: 0, step }))?;
+        } else if *only_lost && !has_lost_keys {
+            let why = "this backup has no key in them. If it was taken after the recovery, restore an earlier one";
+            status.lock().list(format!("the lost shards of {name}").as_bytes(), why);
+        }
+        Ok(())
     }
-    Ok(client.restore_libraries(namespace, all).await.map(drop)?)
-}
 
-fn is_records(step: &Result<Step, Error>) -> bool {
-    !matches!(step, Ok(Step::Conflicts(_)))
+    pub(super) fn publish(mut self, status: &Status) -> Result<Item, Error> {
+        if let Some(load) = &mut self.load {
+            loads::publish(load, &self.name, status)?;
+        }
+        let (name, mode) = (self.name, mode(self.summary.namespace.mode));
+        let [records, expired, conflicts] = [self.records, self.expired, self.conflicts].map(|it| it.to_string());
+        Ok(Item {
+            json: json!({ "name": name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
+            raw: name.clone().into_bytes(),
+            row: vec![name, mode.to_owned(), records, expired, conflicts],
+        })
+    }
 }

@@ -54,6 +54,14 @@ impl Pins {
         failed.filter_map(|read| Some((read.row.id, read.source.as_ref()?.0)))
     }
 
+    /// The eventual shards that were read, with their sources.
+    pub(super) fn eventual(&mut self) -> impl Iterator<Item = (&NamespaceRow, StoreId, &mut PinnedChanges)> {
+        self.0.iter_mut().filter_map(|Read { row, source }| {
+            let (store, pinned) = source.as_mut().filter(|(_, it)| it.shard.is_some() && !it.is_strong)?;
+            Some((&*row, *store, pinned))
+        })
+    }
+
     pub(super) fn has_whole_shard(&self) -> bool {
         self.0.iter().filter_map(Read::pinned).any(|pinned| pinned.is_whole)
     }

@@ -85,19 +85,15 @@ impl Schedule {
         Duration::from_millis((self.keep_ms.get() / 4).clamp(500, 10 * MINUTE_MS))
     }
 
-    /// `taken` is the latest point, and `stored` the latest that has left the queue. The times are the cluster's.
-    pub(super) fn wanted(&self, taken: &Tip, stored: Option<&Tip>, recipients: u64) -> Wanted {
-        // A full point in the queue has no size yet.
-        let Some(stored) = stored.filter(|it| it.full.id == taken.full.id) else {
-            return Wanted::Changes;
-        };
-        if stored.is_broken || taken.point.recipients != recipients {
+    /// The times are the cluster's.
+    pub(super) fn wanted(&self, stored: &Tip, recipients: u64) -> Wanted {
+        if stored.is_broken || stored.point.recipients != recipients {
             return Wanted::NewChain;
         }
-        let is_old = taken.point.time_ms.abs_diff(stored.full.time_ms)
+        let is_old = stored.point.time_ms.abs_diff(stored.full.time_ms)
             >= self.keep_ms.get().min(24 * HOUR_MS);
         let is_long = stored.changed_bytes > 2 * stored.full.bytes.max(MIN_FULL_BYTES);
-        let is_readable = taken.point.namespaces.iter().all(|it| it.unread.is_empty());
+        let is_readable = stored.point.namespaces.iter().all(|it| it.unread.is_empty());
         if (is_old || is_long || stored.is_unchecked) && is_readable {
             Wanted::Full
         } else {
@@ -172,13 +168,12 @@ mod tests {
     #[test]
     fn a_full_point_is_due_daily_after_twice_its_size_and_when_the_chain_must_end() {
         let full = next(None, 1000, 10 << 20);
-        let wanted = |tip: &Tip| schedule().wanted(tip, Some(tip), 0);
+        let wanted = |tip: &Tip| schedule().wanted(tip, 0);
         let mut short = next(Some(&full), 2000, 20 << 20);
         let long = next(Some(&short), 3000, 1);
         assert_eq!((wanted(&short), wanted(&long)), (Wanted::Changes, Wanted::Full));
         assert_eq!(wanted(&next(Some(&full), 1000 + 24 * HOUR_MS, 0)), Wanted::Full);
-        assert_eq!(schedule().wanted(&next(None, 4000, 1), Some(&long), 0), Wanted::Changes);
-        assert_eq!(schedule().wanted(&short, Some(&short), 5), Wanted::NewChain);
+        assert_eq!(schedule().wanted(&short, 5), Wanted::NewChain);
         short.is_unchecked = true;
         assert_eq!(wanted(&short), Wanted::Full);
         short.break_chain(&full.file);

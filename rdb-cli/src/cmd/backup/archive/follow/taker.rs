@@ -1,7 +1,7 @@
 //! Reads points from the cluster, and encodes them.
 
 use super::Follower;
-use super::chain::{Tip, Wanted};
+use super::chain::Wanted;
 use crate::cmd::backup::archive::drops;
 use crate::cmd::backup::archive::file::Encoder;
 use crate::cmd::backup::archive::name::{Entry, source_of};
@@ -9,20 +9,11 @@ use crate::cmd::backup::client_of_one_cluster;
 use crate::exit::Error;
 use rdb_client::{Client, PointParts};
 use rdb_proto::archive::{End, Point, PointRequest, part::Kind};
-use std::convert::Infallible;
-use std::fs::File;
-use std::io::{Read, Seek, Write};
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
-/// The rest of a larger point is read while its file is written. Behind another such point it goes to a temporary file,
-/// because a store does not wait that long.
+/// The rest of a larger point is read while its file is written. A smaller one frees the stores' views at once.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-const MAX_QUEUED_BYTES: usize = 256 << 20;
-/// About what a queued point takes for each of its shards, beside its file.
-const BYTES_PER_SHARD: usize = 256;
 const MIN_FULL_BACKOFF: Duration = Duration::from_secs(10);
 const ALIGNED_INTERVAL: Duration = Duration::from_secs(60);
 /// A store that sends no part for this long has hung.
@@ -37,10 +28,6 @@ pub(super) struct Taken {
     pub(super) entry: Option<Entry>,
     buffered: Vec<u8>,
     rest: Option<(PointParts, Encoder)>,
-    spool: Option<File>,
-    /// Held by the points that are not all in memory.
-    _large: Option<Arc<()>>,
-    _memory: Option<OwnedSemaphorePermit>,
 }
 
 fn invalid(why: &str) -> Error {
@@ -49,10 +36,6 @@ fn invalid(why: &str) -> Error {
 
 fn unencodable(error: std::io::Error) -> Error {
     Error::Io(format!("cannot encode a point: {error}"))
-}
-
-fn unspoolable(error: std::io::Error) -> Error {
-    Error::Io(format!("cannot keep a point in a temporary file (TMPDIR sets its place): {error}"))
 }
 
 async fn next_part(parts: &mut PointParts) -> Result<Kind, Error> {
@@ -65,26 +48,10 @@ async fn next_part(parts: &mut PointParts) -> Result<Kind, Error> {
 impl Taken {
     /// The next bytes of the file.
     pub(super) async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        if self.buffered.is_empty()
-            && let Some(spool) = &mut self.spool
-        {
-            spool
-                .take(MAX_BUFFERED_BYTES as u64)
-                .read_to_end(&mut self.buffered)
-                .map_err(unspoolable)?;
-        }
         if self.buffered.is_empty() {
             return self.read().await;
         }
         Ok(Some(std::mem::take(&mut self.buffered)))
-    }
-
-    async fn spool_rest(&mut self) -> Result<(), Error> {
-        let mut spool = tempfile::tempfile().map_err(unspoolable)?;
-        while let Some(bytes) = self.read().await? {
-            spool.write_all(&bytes).map_err(unspoolable)?;
-        }
-        self.spool.insert(spool).rewind().map_err(unspoolable)
     }
 
     async fn read(&mut self) -> Result<Option<Vec<u8>>, Error> {
@@ -100,35 +67,36 @@ impl Taken {
 
 pub(super) struct Taker<'f> {
     follower: &'f Follower<'f>,
-    tip: Option<Tip>,
+    ticks: Interval,
     client: Option<Client>,
     /// The number of times that another store was chosen.
     turns: usize,
     lags_since: Option<Instant>,
     aligned_at: Option<Instant>,
-    /// Counts the large points that have not been written.
-    large: Arc<()>,
 }
 
 impl<'f> Taker<'f> {
     pub(super) fn new(follower: &'f Follower<'f>) -> Taker<'f> {
-        let tip = follower.stored.borrow().clone();
-        let (client, large) = (follower.client.borrow().clone(), Arc::default());
-        Taker { follower, tip, client, turns: 0, lags_since: None, aligned_at: None, large }
-    }
-
-    pub(super) async fn run(mut self, queue: mpsc::Sender<Taken>) -> Result<Infallible, Error> {
-        let (follower, memory) = (self.follower, Arc::new(Semaphore::new(MAX_QUEUED_BYTES)));
         let mut ticks = interval(follower.options.every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Taker { follower, ticks, client: None, turns: 0, lags_since: None, aligned_at: None }
+    }
+
+    pub(super) fn retry_after(&mut self, pause: Duration) {
+        self.ticks.reset_after(pause);
+    }
+
+    /// Takes the point that follows the stored one, when it is due. Fails only if a retry cannot help.
+    pub(super) async fn next(&mut self) -> Result<Taken, Error> {
+        let follower = self.follower;
         loop {
-            ticks.tick().await;
+            self.ticks.tick().await;
             let taken = match self.take().await {
                 Ok(taken) => taken,
                 Err(error) => {
                     follower.taking.report(follower.unless_final(error)?);
                     self.note_lag(true)?;
-                    ticks.reset_after(follower.options.every.min(super::RETRY_INTERVAL));
+                    self.retry_after(follower.options.every.min(super::RETRY_INTERVAL));
                     continue;
                 }
             };
@@ -144,12 +112,7 @@ impl<'f> Taker<'f> {
             self.note_lag(
                 taken.point.through_ms + (MAX_LAG.as_millis() as u64) < taken.point.time_ms,
             )?;
-            self.tip = Tip::after(self.tip.take(), taken.point.clone(), taken.entry);
-            let shards: usize = taken.point.namespaces.iter().map(|it| it.shards.len()).sum();
-            let bytes = (taken.buffered.len() + shards * BYTES_PER_SHARD).min(MAX_QUEUED_BYTES);
-            let permit = memory.clone().acquire_many_owned(bytes as u32).await.ok();
-            // The queue closes only together with this task.
-            drop(queue.send(Taken { _memory: permit, ..taken }).await);
+            return Ok(taken);
         }
     }
 
@@ -172,10 +135,9 @@ impl<'f> Taker<'f> {
             Some(client) => client,
             None => self.client.insert(client_of_one_cluster(shared).await?),
         };
-        let (tip, recipients) = (self.tip.as_ref(), options.recipients.fingerprint());
-        let wanted = tip.map_or(Wanted::NewChain, |it| {
-            schedule.wanted(it, stored.borrow().as_ref(), recipients)
-        });
+        let (tip, recipients) = (stored.borrow().clone(), options.recipients.fingerprint());
+        let tip = tip.as_ref();
+        let wanted = tip.map_or(Wanted::NewChain, |it| schedule.wanted(it, recipients));
         let may_be_full =
             self.follower.full_failed_at.get().is_none_or(|at| {
                 at.elapsed() > MIN_FULL_BACKOFF.max(2 * schedule.pruning_interval())
@@ -207,15 +169,7 @@ impl<'f> Taker<'f> {
         tip.iter().for_each(|it| drops::track(&it.point, it.file.time_ms, &mut point));
         let source = source_of(&point.cluster_id, shared.given_namespace());
         let entry = schedule.file_of(&point, tip, source);
-        let mut taken = Taken {
-            point,
-            entry,
-            buffered: Vec::new(),
-            rest: None,
-            spool: None,
-            _large: None,
-            _memory: None,
-        };
+        let mut taken = Taken { point, entry, buffered: Vec::new(), rest: None };
         if entry.is_some() {
             let cipher = options.recipients.cipher(&options.archive)?;
             let (encoder, head) = Encoder::new(&taken.point, cipher).map_err(unencodable)?;
@@ -225,12 +179,6 @@ impl<'f> Taker<'f> {
             && let Some(bytes) = taken.read().await?
         {
             taken.buffered.extend(bytes);
-        }
-        if taken.rest.is_some() {
-            if Arc::strong_count(&self.large) > 1 {
-                taken.spool_rest().await?;
-            }
-            taken._large = Some(self.large.clone());
         }
         Ok(taken)
     }
