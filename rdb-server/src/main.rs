@@ -376,7 +376,6 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let _pid_file = daemon::PidFile::write(&loaded.config.resp.directives);
     service_manager::ready();
     daemon::report_started("");
-    let [on_terminate, on_interrupt] = loaded.config.resp.directives.saves_on_signal;
     let (mut cause, mut saves) = (None, Some(false));
     let fatal_error = {
         let mut rebuild_due = store.rebuild_due(has_tried);
@@ -394,12 +393,12 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
                 }
                 _ = terminate.recv() => {
                     tracing::info!(signal = "SIGTERM", "leaving");
-                    saves = on_terminate;
+                    [saves, _] = store.saves_on_signal();
                     break None;
                 }
                 _ = interrupt.recv() => {
                     tracing::info!(signal = "SIGINT", "leaving");
-                    saves = on_interrupt;
+                    [_, saves] = store.saves_on_signal();
                     break None;
                 }
                 () = &mut shutdown_requested => {

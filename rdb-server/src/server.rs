@@ -344,6 +344,12 @@ impl Store {
         self.shutdown_saving(None)
     }
 
+    /// What `shutdown-on-sigterm` and `shutdown-on-sigint` say now, for [`Store::shutdown_saving`].
+    #[doc(hidden)]
+    pub fn saves_on_signal(&self) -> [Option<bool>; 2] {
+        self.front_ends.core().config().load().resp.directives.saves_on_signal
+    }
+
     /// Like [`Store::shutdown`]. `saves` overrides the rules of `save` on whether to write the RDB file.
     #[doc(hidden)]
     pub fn shutdown_saving(self, saves: Option<bool>) -> BoxFuture<'static, ()> {

@@ -117,6 +117,8 @@ pub(crate) struct Shedding {
     pub(crate) connected: Instant,
     pub(crate) namespace: String,
     pub(crate) is_subscriber: bool,
+    /// Whether it expects something other than the reply to a short command.
+    pub(crate) is_waiting: bool,
 }
 
 struct Client {
@@ -320,9 +322,10 @@ impl Clients {
     fn for_each(&self, is_wanted: impl Fn(&Shedding) -> bool, act: impl Fn(&Client)) {
         let clients: Vec<Arc<Client>> = self.registry.lock().clients.values().cloned().collect();
         for client in clients {
-            let (namespace, is_subscriber) = {
+            let (namespace, is_subscriber, is_fed) = {
                 let settings = &client.state.lock().settings;
-                (settings.namespace.clone(), settings.subscriptions != [0; 3])
+                let is_fed = settings.is_monitor || settings.redirect.is_some();
+                (settings.namespace.clone(), settings.subscriptions != [0; 3], is_fed)
             };
             let (port, connected) = (client.port, client.connected);
             let only_reads_locally = client.only_reads_locally.load(Ordering::Relaxed);
@@ -333,6 +336,7 @@ impl Clients {
                 connected,
                 namespace,
                 is_subscriber,
+                is_waiting: is_subscriber || is_fed || client.gauges.blocked.get() > 0,
             }) {
                 act(&client);
             }

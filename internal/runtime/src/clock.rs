@@ -42,6 +42,8 @@ const CONFIRM: Duration = Duration::from_secs(2);
 const AGREED_WITHIN_MS: u64 = 20;
 /// The row of a recent cluster time. With a lead, a reboot would otherwise go back to the last timestamp.
 const TIME_ROW: &str = "cluster-time";
+/// The row of the clock lead at that time.
+const LEAD_ROW: &str = "clock-lead";
 
 /// The last known skew state. It changes only on new evidence, so a skewed store that is then
 /// partitioned stays skewed.
@@ -88,6 +90,8 @@ struct Comparison {
     skew_state: SkewState,
     /// The time that a majority last agreed to. `None` if none has since the data directory was created.
     agreed: Option<Agreed>,
+    /// Whether a majority had this store's time at the last comparison.
+    has_majority: bool,
     /// Adjustment added to monotonic time since startup, in milliseconds.
     offset_ms: i64,
     /// Cluster time minus wall time, in milliseconds.
@@ -146,7 +150,9 @@ pub struct StoreClock {
     confirmed: Notify,
     /// A lower bound on cluster time at monotonic time zero. The store uses it until its clock is confirmed.
     known_since_ms: i64,
-    /// Whether that bound is an agreed time, rather than derived from the last timestamps.
+    /// [`TIME_ROW`] at monotonic time zero, and [`LEAD_ROW`], as they were at the start.
+    last_run: (i64, i64),
+    /// Whether the lower bound is an agreed time, rather than derived from the last timestamps.
     knows_time: bool,
     hybrid: Mutex<HybridClock>,
     committer: Committer,
@@ -195,6 +201,10 @@ impl StoreClock {
         };
         let known_since_ms =
             (known_ms.max(stored_time_ms) as i64).saturating_sub_unsigned(physical.unix_ms());
+        let last_run = (
+            (stored_time_ms as i64).saturating_sub_unsigned(physical.unix_ms()),
+            time_in(engine, LEAD_ROW, "the last clock lead")? as i64,
+        );
         let clock = StoreClock {
             store,
             physical,
@@ -202,6 +212,7 @@ impl StoreClock {
                 readings: Readings::new(1, max_skew_ms),
                 skew_state: SkewState::Fine,
                 agreed,
+                has_majority: false,
                 offset_ms: 0,
                 lead_ms: 0,
                 stored_time_ms,
@@ -209,6 +220,7 @@ impl StoreClock {
             }),
             confirmed: Notify::new(),
             known_since_ms,
+            last_run,
             knows_time: known_ms == agreed_ms && agreed_ms > 0,
             hybrid: Mutex::new(HybridClock::new(store, bound_ms, max_skew_ms)),
             committer,
@@ -293,7 +305,7 @@ impl StoreClock {
         }
         self.update_lead(&mut compared, before, now_ms);
         let agreed = uptime
-            .filter(|_| verdict == Verdict::Fine)
+            .filter(|_| compared.has_majority)
             .map(|uptime| Agreed {
                 run: uptime.run,
                 began_unix_ms: before_ms
@@ -318,7 +330,17 @@ impl StoreClock {
     fn update_lead(&self, compared: &mut Comparison, before: (SkewState, i64), now_ms: u64) {
         let (wall_ms, is_fine) =
             (compared.corrected_offset_ms(), compared.skew_state == SkewState::Fine);
+        let has_majority = compared.readings.agree_with(now_ms, compared.offset_ms);
+        let had_majority = std::mem::replace(&mut compared.has_majority, has_majority);
+        let (stored_ms, last_lead_ms) = self.last_run;
         let (continued_ms, usual_ms) = match before {
+            // The clock is between its last reading and the cluster time of then, so the store has been off for the difference. Stores
+            // that stayed up have counted that time.
+            (SkewState::Unconfirmed(_), _)
+                if is_fine && (1..=last_lead_ms).contains(&stored_ms.saturating_sub(wall_ms)) =>
+            {
+                (self.known_since_ms.saturating_sub(wall_ms).max(last_lead_ms), last_lead_ms)
+            }
             (SkewState::Unconfirmed(_), _) => (self.known_since_ms.saturating_sub(wall_ms), 0),
             (_, offset_ms) => (offset_ms.saturating_sub(wall_ms), compared.lead_ms),
         };
@@ -327,7 +349,7 @@ impl StoreClock {
             continued_ms,
             usual_ms,
             others_ms: compared.readings.lead_ms(now_ms, wall_ms),
-            is_trusted: is_fine && before.0 == SkewState::Fine,
+            is_trusted: had_majority && has_majority && before.0 == SkewState::Fine,
             observed_ms: ahead_ms.filter(|_| is_fine),
         };
         // A timestamp may be twice the skew ahead, and a restart continues above the bound.
@@ -340,6 +362,7 @@ impl StoreClock {
             compared.stored_time_ms = time_ms;
             let mut batch = WriteBatch::new();
             batch.put(Family::Region, layout::row(TIME_ROW), time_ms.to_be_bytes());
+            batch.put(Family::Region, layout::row(LEAD_ROW), lead_ms.to_be_bytes());
             self.committer.submit(batch, Durability::Written, Box::new(drop));
         }
     }

@@ -171,7 +171,7 @@ impl Conflicts {
         out.end()?;
         if listing.dropped() > 0 {
             exit::note(&format!(
-                "flaredb: the log had no space for {} more, which cannot be restored: raise --conflict-log, and acknowledge this with `flaredb conflicts {} dismiss --dropped`",
+                "flaredb: the log had no space for {} more at least, which cannot be restored. It keeps 64 for each key, and --conflict-log in all. Acknowledge this with `flaredb conflicts {} dismiss --dropped`",
                 listing.dropped(),
                 self.name
             ));

@@ -118,19 +118,14 @@ fn writable(dir: &Path) -> Result<(), StartError> {
 
 /// Compares the configured peers with the members that the data directory records.
 fn check_members(config: &Config, findings: &mut Findings) {
-    let keys = ["plan", "roster"].map(store_keys::row);
-    let keys = keys.each_ref().map(|it| &it[..]);
-    let [bootstrap, roster] = match DataDir::read_rows(&config.store.data_dir, Family::Region, keys)
-    {
-        Ok(rows) => rows,
+    let (bootstrap, roster) = match stored_cluster(&config.store.data_dir) {
+        Ok(Some(rows)) => rows,
+        Ok(None) => return,
         // A start can repair some of what a read-only open cannot.
         Err(error) => {
             return findings.warnings.push(format!("the members were not checked: {error}"));
         }
     };
-    let bootstrap = bootstrap.and_then(|row| BootstrapConfig::decode(row.as_slice()).ok());
-    let roster = roster.and_then(|row| Roster::decode(row.as_slice()).ok());
-    let Some(bootstrap) = bootstrap else { return };
     if !config.cluster.peers.is_empty() {
         let listed = config.members().into_keys().map(u32::from).collect();
         findings.errors.extend(same_members(&bootstrap, roster.as_ref(), &listed).err());
@@ -139,4 +134,19 @@ fn check_members(config: &Config, findings: &mut Findings) {
         let checked = crate::security::check_peers(config, &members);
         findings.errors.extend(checked.err().map(StartError::Disk));
     }
+}
+
+/// What a data directory knows of its cluster. `None` if it is in none yet.
+fn stored_cluster(dir: &Path) -> Result<Option<(BootstrapConfig, Option<Roster>)>, String> {
+    let keys = ["plan", "roster"].map(store_keys::row);
+    let rows = DataDir::read_rows(dir, Family::Region, keys.each_ref().map(|it| &it[..]));
+    let [bootstrap, roster] = rows.map_err(|it| it.to_string())?;
+    let bootstrap = bootstrap.and_then(|row| BootstrapConfig::decode(row.as_slice()).ok());
+    Ok(bootstrap.map(|it| (it, roster.and_then(|row| Roster::decode(row.as_slice()).ok()))))
+}
+
+/// Whether a data directory knows of other stores.
+pub(crate) fn has_other_members(dir: &Path) -> bool {
+    let cluster = stored_cluster(dir).ok().flatten();
+    cluster.is_some_and(|(bootstrap, roster)| roster.map_or(bootstrap.members, |it| it.members).len() > 1)
 }

@@ -7,6 +7,7 @@ use super::session::Session;
 use super::{Port, databases};
 use crate::store::{Download, Save};
 use bytes::Bytes;
+use rand::RngExt;
 use rdb_redis::args::word;
 use rdb_redis::reply::{Reply, quoted, syntax_error};
 use rdb_runtime::tasks::in_place;
@@ -21,6 +22,9 @@ const NO_REPLICAS: &str =
 pub(super) struct Replication {
     is_replica: bool,
     only_functions: bool,
+    /// The bytes that end the file, if the client accepts that instead of a size. Only then does redis-cli truncate the file
+    /// that it overwrites.
+    end_mark: Option<String>,
     /// Set once the client has been given a file.
     pub(super) on_end: Option<tokio_util::sync::DropGuard>,
 }
@@ -51,6 +55,10 @@ impl Session {
             let (options, []) = args[1..].as_chunks() else { return Ok(syntax_error()?) };
             for [option, value] in options {
                 match (&*word(option), &*word(value)) {
+                    ("capa", "eof") => {
+                        let random: u128 = rdb_runtime::tasks::random().random();
+                        self.replication.end_mark = Some(format!("{random:040x}"));
+                    }
                     ("capa" | "rdb-only" | "version", _) => {}
                     ("rdb-filter-only", "functions") => self.replication.only_functions = true,
                     ("listening-port" | "ip-address", _) => self.replication.is_replica = true,
@@ -84,7 +92,9 @@ impl Session {
             .metadata()
             .or_else(|error| err(format_args!("cannot read the RDB file: {error}")))?
             .len();
-        self.output.push_encoded(format!("${size}\r\n").as_bytes());
+        let mark = self.replication.end_mark.as_ref();
+        let end = mark.map_or_else(|| size.to_string(), |mark| format!("EOF:{mark}"));
+        self.output.push_encoded(format!("${end}\r\n").as_bytes());
         (self.download, self.replication.on_end) = (Some(file), on_end);
         Ok(())
     }
@@ -94,9 +104,14 @@ impl Session {
         let Some(file) = self.download.as_ref() else { return };
         let mut chunk = Vec::new();
         let read = in_place(true, || file.take(CHUNK_BYTES).read_to_end(&mut chunk));
-        match read.is_ok_and(|count| count > 0) && self.is_logged_in() {
-            true => self.output.push_encoded(&chunk),
-            false => (self.download, self.is_closing) = (None, true),
+        match read.ok().filter(|_| self.is_logged_in()) {
+            Some(1..) => return self.output.push_encoded(&chunk),
+            Some(0) => {
+                let mark = self.replication.end_mark.take().unwrap_or_default();
+                self.output.push_encoded(mark.as_bytes());
+            }
+            None => {}
         }
+        (self.download, self.is_closing) = (None, true);
     }
 }

@@ -1,7 +1,7 @@
 //! Maps database numbers to namespaces, and runs `SELECT` and `COPY` with `DB`.
 
-use super::atomic;
-use super::failure::{Outcome, err};
+use super::failure::{Failure, Outcome, err};
+use super::{Port, atomic};
 use super::session::Session;
 use crate::Redis;
 use crate::jobs::{Client, Job};
@@ -66,9 +66,10 @@ impl Redis {
         Box::pin(all(self))
     }
 
-    /// Closes the connections that have selected a namespace, after their current commands.
+    /// Closes the connections that have selected a namespace, after their current commands. A Cluster client would reconnect with
+    /// its old slot map, so an idle one stays until [`Session::confirm_database`] has told it to reload that.
     pub fn close_connections_to(&self, namespace: &str) {
-        self.clients.shed(|it| it.namespace == namespace);
+        self.clients.shed(|it| it.namespace == namespace && (it.port != Port::Cluster || it.is_waiting));
     }
 
     /// The other databases' namespaces, if this one is a database.
@@ -104,9 +105,10 @@ impl Session {
         }
         if !redis.is_database_of(self.database.to_string().as_bytes(), &self.namespace) {
             let database = self.database;
-            return err(format_args!(
-                "database {database} is another namespace now: connect again"
-            ));
+            let code = if self.shared.kind == Port::Cluster { "CLUSTERDOWN" } else { "ERR" };
+            return Err(Failure::Command(format!(
+                "{code} database {database} is another namespace now: connect again"
+            )));
         }
         self.selection = Selection::Number(revision);
         Ok(())

@@ -26,8 +26,6 @@ const DATABASE: u8 = 254;
 const END: u8 = 255;
 
 const FIRST_WITH_CHECKSUM: Version = Version(5);
-/// `redis-cli --rdb -` leaves a marker of this many hex digits after the file.
-const TRANSFER_MARKER_BYTES: usize = 40;
 
 fn version_of(magic: &[u8]) -> Option<Version> {
     let digits = magic.strip_prefix(b"REDIS").or(magic.strip_prefix(b"VALKEY"))?;
@@ -157,15 +155,16 @@ impl<R: Read> FileReader<R> {
         {
             return Err(invalid("its checksum does not match"));
         }
-        match self
-            .input
-            .reader
-            .by_ref()
-            .take(TRANSFER_MARKER_BYTES as u64 + 1)
-            .read_to_end(&mut rest)?
-        {
-            0 | TRANSFER_MARKER_BYTES if rest.iter().all(u8::is_ascii_hexdigit) => Ok(()),
-            _ => Err(invalid("it has data after its end, as an append-only file (AOF) does")),
+        // redis-cli leaves its end mark after a file, or the tail of a longer one that it has overwritten. Those hold no keys.
+        self.input.reader.by_ref().take(8).read_to_end(&mut rest)?;
+        match rest[..] {
+            [b'*', b'0'..=b'9', ..] | [b'#', b'T', b'S', ..] => {
+                Err(invalid("it has data after its end, as an append-only file (AOF) does"))
+            }
+            _ if rest.starts_with(b"REDIS") || rest.starts_with(b"VALKEY") => {
+                Err(invalid("it has another RDB file after its end"))
+            }
+            _ => Ok(()),
         }
     }
 }

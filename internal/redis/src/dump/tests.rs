@@ -94,7 +94,7 @@ fn a_length_that_the_input_cannot_hold_is_an_error() {
 }
 
 #[test]
-fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
+fn a_file_with_any_byte_changed_or_missing_or_with_keys_after_its_end_is_rejected() {
     let mut writer = FileWriter::new(Version::REDIS_7);
     put_library(&mut writer.buffer, b"code");
     writer.select(3);
@@ -113,12 +113,10 @@ fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
     assert_eq!(read(&file).unwrap(), [(3, 77, Contents::String("value".into()))]);
     for at in 0..file.len() {
         let changed = [&file[..at], &[file[at] ^ 1], &file[at + 1..]].concat();
-        assert!(
-            [&changed, &file[..at], &[&file, &file[at..]].concat()]
-                .iter()
-                .all(|it| read(it).is_err()),
-            "{at}"
-        );
+        assert!(read(&changed).is_err() && read(&file[..at]).is_err(), "{at}");
+    }
+    for (tail, has_keys) in [(&file[..], true), (b"*2\r\n$6\r\nSELECT", true), (b"#TS:1", true), (&file[9..], false), (&[b'a'; 40], false)] {
+        assert_eq!(read(&[&file, tail].concat()).is_err(), has_keys, "{tail:?}");
     }
 }
 

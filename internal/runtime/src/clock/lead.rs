@@ -10,7 +10,7 @@
 //!
 //! - The clock lead is 0 unless it exceeds what skew and restarts can explain, so deadlines are ordinarily stored as given.
 //! - Stores that agree on the time converge on the largest of their leads, so none has to go back.
-//! - A start never assumes a lead that the last known time does not prove. That could expire every key.
+//! - A start never assumes more of a lead than it had, or than the last known time proves. That could expire every key.
 
 /// What a store knows about the clock lead after it has compared its clock.
 #[derive(Clone, Copy, Debug, Default)]

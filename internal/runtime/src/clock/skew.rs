@@ -150,6 +150,13 @@ impl Readings {
         Verdict::Fine
     }
 
+    /// Whether a majority has the time at `offset_ms`. That says more than [`Verdict::Fine`], which both halves of a split cluster get.
+    pub(crate) fn agree_with(&self, now_ms: u64, offset_ms: i64) -> bool {
+        let agrees =
+            |it: &&Reading| it.ahead_ms(offset_ms).unsigned_abs() <= self.max_skew_ms + it.error_ms;
+        1 + self.fresh(now_ms).filter(agrees).count() >= self.majority()
+    }
+
     /// Whether a step from `from_ms` to `to_ms` is correct: a majority agrees with the new offset within
     /// `max_clock_skew`, and no majority of the machines' clocks with the old one.
     pub(crate) fn agree_to_move(&self, now_ms: u64, from_ms: i64, to_ms: i64) -> bool {

@@ -298,7 +298,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     }
 }
 
-/// Each reboot continues from the bound, so cluster time gains at most one window, and loses the downtime.
+/// Each reboot continues from the bound, so cluster time gains at most one window.
 #[tokio::test(start_paused = true)]
 async fn reboots_take_a_clock_that_is_ahead_no_further() {
     let mut fixture = clock_at(NOW);
@@ -344,4 +344,42 @@ async fn a_reboot_does_not_carry_over_a_positive_lead() {
     let right = clock_of(fixture.engine.clone(), ahead(60_000), 3, 0);
     right.clock.joined(1);
     assert_eq!(right.clock.cluster_ms(), ahead(60_000));
+}
+
+/// One of two stores cannot be outvoted. Its correction must not move cluster time to where its wrong clock was, which would
+/// expire every key.
+#[tokio::test]
+async fn correcting_a_clock_that_no_majority_shared_gives_no_lead() {
+    for restarts in [false, true] {
+        let mut fixture = clock_of(Arc::new(MemoryEngine::new()), ahead(HOUR), 1, 0);
+        fixture.clock.joined(2);
+        let right = Report { lead_ms: Some(0), ..NOW.into() };
+        let compare = |it: &ClockFixture| {
+            it.clock.record_reading(store(2), it.clock.monotonic_ms(), right);
+            it.clock.compare();
+        };
+        compare(&fixture);
+        fixture.step_wall(-HOUR);
+        if restarts {
+            fixture.clock.committer.commit(WriteBatch::new(), Durability::Synced).await.unwrap();
+            fixture = clock_of(fixture.engine.clone(), NOW, 1, 0);
+            fixture.clock.joined(2);
+            assert_eq!(fixture.clock.report().lead_ms, Some(0));
+        }
+        compare(&fixture);
+        assert_eq!((fixture.clock.cluster_ms(), fixture.clock.lead()), (NOW, Shift(0)));
+    }
+}
+
+/// Otherwise a store that stayed up would return with a later time, and end the locks of the meantime early.
+#[tokio::test]
+async fn a_reboot_counts_its_downtime_despite_a_lead() {
+    let fixture = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 0);
+    fixture.clock.joined(1);
+    fixture.step_wall(-HOUR);
+    fixture.clock.compare();
+    fixture.clock.reserve(1).await.unwrap();
+    let rebooted = clock_of(fixture.engine.clone(), ahead(25_000 - HOUR), 2, 0);
+    rebooted.clock.joined(1);
+    assert_eq!((rebooted.clock.cluster_ms(), rebooted.clock.lead()), (NOW + 25_000, Shift(HOUR)));
 }

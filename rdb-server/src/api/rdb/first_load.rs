@@ -9,6 +9,7 @@
 use super::known_files::{Origin, fingerprint, note_file, origin};
 use super::{directory_of, sync_directory_of};
 use crate::config::{Config, EngineKind};
+use crate::server::preflight::has_other_members;
 use rdb_storage::{DataDir, DataDirError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,8 +40,8 @@ fn neighbors(data_dir: &Path) -> Vec<PathBuf> {
     paths.filter(|it| matches!(DataDir::owner(it), Ok(Some(_)))).collect()
 }
 
-/// Whether a directory has a name that the port and `dir` choose for `dump.rdb`. One that the user has renamed, in order to restore a
-/// file, has another.
+/// Whether a directory has a name that the port and `dir` choose for `dump.rdb`. One that the user has copied, or renamed in order to
+/// restore a file, has another.
 fn is_for_default_file(data_dir: &Path) -> bool {
     let name = data_dir.file_name().and_then(|it| it.to_str()).unwrap_or_default();
     let port = name.strip_prefix("data-").filter(|it| it.parse::<u16>().is_ok());
@@ -56,7 +57,8 @@ fn is_running(data_dir: &Path) -> bool {
 /// How the store's RDB file relates to it. Stores on several ports may share one, so each takes the others' files for its own.
 fn origin_of_file(config: &Config) -> Option<Origin> {
     let (dir, path) = (&config.store.data_dir, config.rdb_file());
-    let is_shared = || neighbors(dir).iter().any(|it| origin(it, &path) == Some(Origin::Own));
+    let is_own = |it: &PathBuf| is_for_default_file(it) && origin(it, &path) == Some(Origin::Own);
+    let is_shared = || neighbors(dir).iter().any(is_own);
     origin(dir, &path).map(|it| if it == Origin::Own || is_shared() { Origin::Own } else { it })
 }
 
@@ -90,7 +92,8 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     let is_new = marker.is_none() || matches!(DataDir::owner(dir), Ok(None));
     let unfinished =
         marker.as_ref().and_then(|it| std::fs::read_to_string(it).ok()).filter(|_| !is_new);
-    if let Some(path) = directives.aof_paths.iter().find(|it| is_new && has_data(it)) {
+    let aof = directives.aof_paths.iter().find(|it| has_data(it));
+    if let Some(path) = aof.filter(|_| is_new) {
         return Err(format!(
             "{} holds the append-only files of Redis, which FlareDB does not read, and an RDB file beside them may be older. \
              Start Redis there once more, send it SHUTDOWN SAVE, and move {0} away: FlareDB then loads the RDB file",
@@ -127,7 +130,21 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
     }
     let is_alone = config.members().len() == 1 && config.cluster.join.is_empty();
     let skipped = directives.rdb_file.as_ref().filter(|_| file.is_none());
+    // A store of a cluster must come back by itself. Its founder has no flag that names the others.
+    let may_stop = || is_alone && !has_other_members(dir);
     let (mut warning, mut notice) = (None, None);
+    if let Some(path) = aof {
+        let text = format!(
+            "{0} holds append-only files, so Redis has run here and this store lacks its writes. To start from them, send that Redis SHUTDOWN SAVE, \
+             move {0} away and run `mv {1} {1}.old`. Otherwise only move {0} away",
+            path.display(),
+            dir.display()
+        );
+        if may_stop() {
+            return Err(text);
+        }
+        warning = Some(format!("{} holds the append-only files of Redis, which are not read", path.display()));
+    }
     if let Some((path, found)) = skipped.and_then(|path| Some((path, origin_of_file(config)?))) {
         let what = match found {
             Origin::Own => "is not loaded, because this store has its own data",
@@ -145,8 +162,7 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
         );
         match found {
             Origin::Own => notice = Some(text),
-            _ if is_alone => return Err(text),
-            // A store of a cluster must come back by itself.
+            _ if may_stop() => return Err(text),
             _ => {
                 warning = Some(format!(
                     "{} is not this store's own file, so it is neither loaded nor replaced by the rules of `save`: move it away; `flaredb import` can add its keys",

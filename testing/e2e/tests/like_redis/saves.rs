@@ -154,3 +154,51 @@ async fn stores_with_their_own_data_directories_share_no_file() {
     store.stop("-TERM").await;
     assert!(store.has_saved("in-image"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_over_a_larger_file_leaves_none_of_it() {
+    let Some(tool) = Tool::find("redis-cli") else { return };
+    for mut server in both() {
+        let args = "--dir . --repl-diskless-sync-delay 0 --rdbcompression no";
+        let set = format!("SET gone {}secret", "0123456789".repeat(99));
+        let steps = [(&*set, "+OK"), ("SET k v", "+OK"), ("SAVE", "+OK"), ("DEL gone", ":1")];
+        server.start(args).await.expect(&steps).await;
+        let (path, before) = (server.path("dump.rdb"), server.path("dump.rdb").metadata().unwrap().len());
+        server.cli(&tool, &format!("--rdb {}", path.display())).await;
+        assert!(path.metadata().unwrap().len() < before);
+        server.kill().await;
+        server.start(args).await.expect(&[("DBSIZE", ":1")]).await;
+
+        // Such a tail is in the files of servers that send a size.
+        let mut other = Server::of(&server.program);
+        std::fs::write(other.path("dump.rdb"), [std::fs::read(path).unwrap(), b"old tail".to_vec()].concat()).unwrap();
+        other.start(args).await.expect(&[("GET k", r#""v""#)]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_the_data_directory_does_not_hide_a_file_that_is_put_back() {
+    let mut store = Server::flaredb();
+    store.start("--dir .").await.expect(&[("SET k v", "+OK")]).await;
+    store.stop("-TERM").await;
+    let copy = std::fs::read(store.path("dump.rdb")).unwrap();
+    let mut cp = tokio::process::Command::new("cp");
+    cp.args(["-a", "flaredb-data", "flaredb-data.bak"]).current_dir(store.dir.path());
+    assert!(cp.status().await.unwrap().success());
+    store.start("--dir .").await.expect(&[("FLUSHALL", "+OK")]).await;
+    store.stop("-TERM").await;
+    std::fs::write(store.path("dump.rdb"), copy).unwrap();
+    store.refuses("--dir .", "only a new store loads it").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_does_not_start_beside_the_later_writes_of_redis() {
+    let mut store = Server::flaredb();
+    let steps = [("CONFIG SET shutdown-on-sigterm nosave", "+OK"), ("SET unsaved v", "+OK")];
+    store.start("--dir . --appendonly yes").await.expect(&steps).await;
+    store.stop("-TERM").await;
+    assert!(!store.has_saved("unsaved"));
+    std::fs::create_dir(store.path("appendonlydir")).unwrap();
+    std::fs::write(store.path("appendonlydir/appendonly.aof.manifest"), "file").unwrap();
+    store.refuses("--dir . --appendonly yes", "Redis has run here").await;
+}

@@ -120,3 +120,15 @@ async fn pipelined_reads_across_shards_find_no_expired_key() {
         redis.pipeline(&[("GET a", "$-1"), ("GET c", r#""kept""#), ("GET b", "$-1")]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_client_is_told_to_reload_its_map_when_its_database_changes() {
+    let stores = Stores::start(3, &[], "--slot-shards 6").await;
+    let (mut idle, mut subscriber) = (stores.node(0).await, stores.node(0).await);
+    idle.expect(&[("DBSIZE", ":0")]).await;
+    subscriber.run("SUBSCRIBE news").await;
+    stores.run("cluster databases 0=default --yes").await.unwrap();
+    assert_eq!(subscriber.reply().await, "closed");
+    let reply = idle.run("DBSIZE").await;
+    assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
+}
