@@ -89,7 +89,9 @@ impl Location {
 
     /// The error for a file that is not replaced.
     fn kept(&self) -> Error {
-        Error::Usage(format!("{self} exists. It is unchanged: choose another name, or give --yes to replace it"))
+        Error::Usage(format!(
+            "{self} exists. It is unchanged: choose another name, or give --yes to replace it"
+        ))
     }
 
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
@@ -242,7 +244,9 @@ impl Guarded {
         let is_earlier = |path: &Path| {
             let mut head = Vec::new();
             let read = File::open(path).and_then(|it| it.take(64).read_to_end(&mut head));
-            read.is_ok() && (head.starts_with(magic) || (self.is_encrypted && encryption::is_encrypted(&head)))
+            read.is_ok()
+                && (head.starts_with(magic)
+                    || (self.is_encrypted && encryption::is_encrypted(&head)))
         };
         let previous = path.with_added_extension("previous");
         match is_earlier(path) && (!has_data(&previous) || is_earlier(&previous)) {

@@ -12,7 +12,8 @@ mod open;
 mod rows;
 mod scanner;
 
-pub(crate) use open::{HEAD_BYTES, decompress, read};
+pub(crate) use expiry::now_ms;
+pub(crate) use open::{decompress, read};
 
 use crate::location::Location;
 use bytes::Bytes;
@@ -83,7 +84,7 @@ impl Record {
     /// Gives it this lifetime from now, unless that is 0 or it has an expiry.
     pub(crate) fn with_default_ttl(mut self, ttl_ms: u64) -> Record {
         if self.expires_at_ms == 0 && ttl_ms > 0 {
-            self.expires_at_ms = crate::cmd::import::write::now_ms() + ttl_ms;
+            self.expires_at_ms = now_ms() + ttl_ms;
         }
         self
     }

@@ -118,19 +118,19 @@ pub use flaredb::slowlog::v1 as slowlog;
 pub mod convert;
 mod databases;
 mod dropped;
+mod loads;
 mod migration;
 #[doc(hidden)]
 pub mod policies;
 mod quota;
 mod sharding;
 mod shifted;
-mod loads;
 mod slow_request;
 mod txn;
 
-pub use quota::EVICTION_POLICIES;
 #[doc(hidden)]
 pub use loads::is_hidden_name;
+pub use quota::EVICTION_POLICIES;
 pub use shifted::Shifted;
 
 /// The paths of the methods that are declared with `NO_SIDE_EFFECTS`. Their timeouts report no outcome.

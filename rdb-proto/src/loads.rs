@@ -37,7 +37,9 @@ impl Gap {
     /// Whether a key belongs to it.
     pub fn contains(&self, key: &Bytes) -> bool {
         match self.first_slot {
-            Some(first) => (first..=self.last_slot).contains(&rdb_types::sharding::slot_of(key).into()),
+            Some(first) => {
+                (first..=self.last_slot).contains(&rdb_types::sharding::slot_of(key).into())
+            }
             None => *key >= self.start && (self.end.is_empty() || *key < self.end),
         }
     }

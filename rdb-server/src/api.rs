@@ -186,7 +186,11 @@ impl Api {
         if gate.config().auth.declares_users() || core.has_stored_users() {
             handles.access.startup().require(crate::startup::Step::Users);
         }
-        rdb::Loader::new(handles, &catalog, &loads, &loading, &redis).start(core, directives, saver.clone());
+        rdb::Loader::new(handles, &catalog, &loads, &loading, &redis).start(
+            core,
+            directives,
+            saver.clone(),
+        );
         // A simulated store writes no files.
         if core.has_data_dir() || gate.config().resp.directives.rdb_file.is_some() {
             core.tasks().spawn_vital(saver.clone().follow_rules());

@@ -28,10 +28,16 @@ pub trait Cluster: Sync {
     type Error: Send;
 
     /// Runs a step.
-    fn step(&self, request: LoadRequest) -> impl Future<Output = Result<LoadResponse, Self::Error>> + Send;
+    fn step(
+        &self,
+        request: LoadRequest,
+    ) -> impl Future<Output = Result<LoadResponse, Self::Error>> + Send;
 
     /// Writes to one key, once.
-    fn write(&self, request: collections::LoadRequest) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    fn write(
+        &self,
+        request: collections::LoadRequest,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
 /// A load that has begun.
@@ -87,7 +93,10 @@ impl<C: Cluster> Load<C> {
     }
 
     /// Sends conflicts.
-    pub async fn add_conflicts(&mut self, conflicts: Vec<backup::Conflict>) -> Result<(), C::Error> {
+    pub async fn add_conflicts(
+        &mut self,
+        conflicts: Vec<backup::Conflict>,
+    ) -> Result<(), C::Error> {
         self.send(conflicts, |conflicts| Step::Conflicts(backup::Conflicts { conflicts })).await
     }
 
@@ -95,7 +104,8 @@ impl<C: Cluster> Load<C> {
     ///
     /// A collection must be added only once, because its rows would mix with those of the first time.
     pub async fn add(&mut self, part: Part) -> Result<(), C::Error> {
-        let (is_first, bytes) = (!std::mem::replace(&mut self.is_continued, part.more), part.encoded_len());
+        let (is_first, bytes) =
+            (!std::mem::replace(&mut self.is_continued, part.more), part.encoded_len());
         // The store builds a large collection, so that it is never held whole.
         if part.more || !is_first || (bytes > MAX_BATCH_BYTES && !part.elements.is_empty()) {
             return self.write(part, is_first).await;
@@ -110,8 +120,14 @@ impl<C: Cluster> Load<C> {
         let mut run = std::mem::take(&mut self.run);
         self.run_bytes = 0;
         run.sort_by(|one, other| one.key.cmp(&other.key));
-        run.dedup_by(|later, earlier| later.key == earlier.key && { std::mem::swap(later, earlier); true });
-        let (mut encoder, mut records, mut others) = (records::Encoder::default(), Vec::with_capacity(run.len()), Vec::new());
+        run.dedup_by(|later, earlier| {
+            later.key == earlier.key && {
+                std::mem::swap(later, earlier);
+                true
+            }
+        });
+        let (mut encoder, mut records, mut others) =
+            (records::Encoder::default(), Vec::with_capacity(run.len()), Vec::new());
         for part in run {
             // The store knows what is wrong with these, if anything is.
             match part.key.starts_with(PREFIX) {
@@ -140,18 +156,32 @@ impl<C: Cluster> Load<C> {
     }
 
     async fn step(&self, step: Step) -> Result<LoadResponse, C::Error> {
-        let request = LoadRequest { namespace: self.target.clone(), load_id: self.id, step: Some(step) };
+        let request =
+            LoadRequest { namespace: self.target.clone(), load_id: self.id, step: Some(step) };
         self.cluster.step(request).await
     }
 
     async fn write(&self, part: Part, replace: bool) -> Result<(), C::Error> {
         let Part { key, r#type, expires_at_ms, value, elements, more: _ } = part;
         let namespace = self.hidden.clone();
-        let request = collections::LoadRequest { namespace, key, r#type, expires_at_ms, value, elements, replace, ..Default::default() };
+        let request = collections::LoadRequest {
+            namespace,
+            key,
+            r#type,
+            expires_at_ms,
+            value,
+            elements,
+            replace,
+            ..Default::default()
+        };
         self.cluster.write(request).await
     }
 
-    async fn send<T: Message>(&mut self, items: Vec<T>, step_of: fn(Vec<T>) -> Step) -> Result<(), C::Error> {
+    async fn send<T: Message>(
+        &mut self,
+        items: Vec<T>,
+        step_of: fn(Vec<T>) -> Step,
+    ) -> Result<(), C::Error> {
         let (mut batches, mut bytes) = (Vec::<Vec<T>>::new(), 0);
         for item in items {
             let size = item.encoded_len();
@@ -165,7 +195,8 @@ impl<C: Cluster> Load<C> {
             }
         }
         let steps = Vec::from_iter(batches.into_iter().map(|batch| self.step(step_of(batch))));
-        let responses: Vec<_> = stream::iter(steps).buffer_unordered(BATCHES_IN_FLIGHT).try_collect().await?;
+        let responses: Vec<_> =
+            stream::iter(steps).buffer_unordered(BATCHES_IN_FLIGHT).try_collect().await?;
         self.expired += responses.iter().map(|it| it.expired).sum::<u64>();
         Ok(())
     }

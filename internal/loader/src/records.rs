@@ -22,7 +22,12 @@ impl Encoder {
         let (key, expires_at_ms) = (&part.key, part.expires_at_ms.unsigned_abs());
         let Some(kind) = Kind::named(part.r#type.as_bytes()) else { return Err(Box::new(part)) };
         if kind == Kind::String {
-            out.push(Record { key: part.key, value: part.value, expires_at_ms, ..Record::default() });
+            out.push(Record {
+                key: part.key,
+                value: part.value,
+                expires_at_ms,
+                ..Record::default()
+            });
             return Ok(());
         }
         let elements: Option<Vec<_>> = part.elements.iter().cloned().map(from_message).collect();
@@ -33,7 +38,14 @@ impl Encoder {
         if elements.and_then(load).is_none() {
             return Err(Box::new(part));
         }
-        let record = |kind, subkey, value| Record { key: key.clone(), value, expires_at_ms, kind, subkey, version: 0 };
+        let record = |kind, subkey, value| Record {
+            key: key.clone(),
+            value,
+            expires_at_ms,
+            kind,
+            subkey,
+            version: 0,
+        };
         let Some((header, rows)) = self.0.take(key) else { return Ok(()) };
         out.push(record(kind as u32, Bytes::new(), header));
         // A field with a deadline takes the place of its index row.
@@ -69,7 +81,12 @@ impl Decoder {
         if kind != Kind::Row {
             out.extend(self.finish());
             let expires_at_ms = i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX);
-            let part = Part { key: record.key, r#type: kind.as_str().to_owned(), expires_at_ms, ..Part::default() };
+            let part = Part {
+                key: record.key,
+                r#type: kind.as_str().to_owned(),
+                expires_at_ms,
+                ..Part::default()
+            };
             if kind == Kind::String {
                 out.push(Part { value: record.value, ..part });
                 return Ok(());
@@ -83,7 +100,8 @@ impl Decoder {
         let (part, rows, bytes) = self.open.as_mut().ok_or("a row follows no collection")?;
         let timed = parse_subkey(&record.subkey).filter(|_| record.kind == BACKUP_KIND);
         let (deadline_ms, subkey) = timed.unwrap_or((0, record.subkey));
-        let Some(mut element) = rows.decode(subkey, record.value).map_err(|it| it.to_string())? else {
+        let Some(mut element) = rows.decode(subkey, record.value).map_err(|it| it.to_string())?
+        else {
             return Ok(());
         };
         if let Element::Field { expires_at_ms, .. } = &mut element {
@@ -118,13 +136,22 @@ mod tests {
 
     #[test]
     fn every_type_survives_both_conversions_in_parts_of_any_size() {
-        let field = |name: &'static str, expires_at_ms| Element::Field { name: name.into(), value: "v".into(), expires_at_ms };
+        let field = |name: &'static str, expires_at_ms| Element::Field {
+            name: name.into(),
+            value: "v".into(),
+            expires_at_ms,
+        };
         let (id, group) = (StreamId { ms: 1, sequence: 1 }, Bytes::from("g"));
         let stream = vec![
             Element::State { last_id: id, max_deleted_id: StreamId::default(), entries_added: 1 },
             Element::Entry { id, fields: vec![("f".into(), "v".into())] },
             Element::Group { name: group.clone(), last_delivered_id: id, entries_read: Some(1) },
-            Element::Consumer { group: group.clone(), name: "c".into(), seen_at_ms: 5, active_at_ms: Some(4) },
+            Element::Consumer {
+                group: group.clone(),
+                name: "c".into(),
+                seen_at_ms: 5,
+                active_at_ms: Some(4),
+            },
             Element::Pending { group, id, consumer: "c".into(), delivered_at_ms: 3, deliveries: 2 },
         ];
         let scored = |member: &'static str, score| Element::Scored { member: member.into(), score };
@@ -135,7 +162,12 @@ mod tests {
             part(vec![Element::Member("m".into())]),
             part(vec![scored("low", -1.5), scored("high", f64::INFINITY)]),
             part(stream),
-            Part { key: "k".into(), r#type: "string".to_owned(), value: "v".into(), ..Part::default() },
+            Part {
+                key: "k".into(),
+                r#type: "string".to_owned(),
+                value: "v".into(),
+                ..Part::default()
+            },
         ] {
             let mut records = Vec::new();
             encoder.encode(given.clone(), &mut records).unwrap();

@@ -276,7 +276,10 @@ impl Verdict {
             statuses.flat_map(|status| &status.regions).flat_map(|region| &region.namespaces);
         let ids: BTreeSet<u32> =
             reports.filter(|report| report.restoring).map(|report| report.namespace_id).collect();
-        let rows = answer.namespaces.iter().filter(|row| !row.deleted && !row.is_hidden() && ids.contains(&row.id));
+        let rows = answer
+            .namespaces
+            .iter()
+            .filter(|row| !row.deleted && !row.is_hidden() && ids.contains(&row.id));
         let names: Vec<&str> = rows.map(|row| row.name.as_str()).collect();
         if !names.is_empty() {
             self.degraded.push(format!(

@@ -77,7 +77,9 @@ impl Backup {
             Backup::List(list) => list.run(shared).await?,
             Backup::Verify { file, at, missing, identities } => {
                 if at.prefix().is_some() && !at.is_archive() {
-                    return Err(Error::Usage("--prefix needs --at: a file is verified whole".to_owned()));
+                    return Err(Error::Usage(
+                        "--prefix needs --at: a file is verified whole".to_owned(),
+                    ));
                 }
                 let needs = (shared.given_namespace(), missing.accept_missing);
                 let contents = verify(&file, &at.open(&file, &identities, needs).await?)?;

@@ -50,14 +50,15 @@ impl Debug {
         let file = file.unwrap_or_else(|| Location::Path(format!("{name}.tar.gz").into()));
         check_target(&file, force)?;
         let unencrypted = crate::location::Recipients::default();
-        let written = file.write(&unencrypted, async |out| {
-            let archive = collect::collect(shared).await?;
-            let packed = archive.pack(&name, now_ms);
-            out.write(&packed.map_err(|error| Error::io("cannot pack the bundle", &error))?)
-                .await?;
-            // The file may have appeared in the meantime.
-            check_target(&file, force).map(|()| archive.missing)
-        });
+        let written =
+            file.write((&unencrypted, crate::location::InTheWay::Replaced), async |out| {
+                let archive = collect::collect(shared).await?;
+                let packed = archive.pack(&name, now_ms);
+                out.write(&packed.map_err(|error| Error::io("cannot pack the bundle", &error))?)
+                    .await?;
+                // The file may have appeared in the meantime.
+                check_target(&file, force).map(|()| archive.missing)
+            });
         let missing = written.await?;
         for (part, why) in &missing {
             exit::note(&format!("flaredb: the bundle lacks {part}: {}", cell(why.as_bytes())));

@@ -132,9 +132,18 @@ impl Export {
             timeout: shared.timeout,
         };
         let (yes, accepts_missing) = (self.yes, self.accept_missing);
-        Migration { access, mode, takes_all, permit: Default::default(), accepts_missing, dry_run: false, yes, shared: shared.clone() }
-            .run()
-            .await
+        Migration {
+            access,
+            mode,
+            takes_all,
+            permit: Default::default(),
+            accepts_missing,
+            dry_run: false,
+            yes,
+            shared: shared.clone(),
+        }
+        .run()
+        .await
     }
 
     async fn export_to_file(&self, file: &Location, shared: &Shared) -> Result<(), Error> {
@@ -161,7 +170,14 @@ impl Export {
             }
             _ if rdb_for.is_some() => return Err(usage("--rdb-for applies only to an RDB file")),
             _ => {
-                self.write_text(file, (format == FileFormat::Csv, is_gzip), options, shared, &mut missing).await?
+                self.write_text(
+                    file,
+                    (format == FileFormat::Csv, is_gzip),
+                    options,
+                    shared,
+                    &mut missing,
+                )
+                .await?
             }
         };
         if *file != Location::Standard {

@@ -89,7 +89,10 @@ impl Import {
                 Err(usage("--format, --database and --identity apply only to a file"))
             }
             Some(address) => {
-                self.server.migration(address, (self.dry_run, self.yes, self.permit), shared)?.run().await
+                self.server
+                    .migration(address, (self.dry_run, self.yes, self.permit), shared)?
+                    .run()
+                    .await
             }
             None if self.server != Server::default() => Err(usage(
                 "--follow, --verify and the other flags for a server apply only to a Redis URL",
@@ -99,7 +102,17 @@ impl Import {
     }
 
     async fn import_file(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let Import { source, format, dry_run, database, identities, yes, permit, without_leases, .. } = self;
+        let Import {
+            source,
+            format,
+            dry_run,
+            database,
+            identities,
+            yes,
+            permit,
+            without_leases,
+            ..
+        } = self;
         let file = location(&source).map_err(|why| usage(&why))?;
         if let Location::Path(path) = &file
             && let Some(advice) = foreign::advice_for_directory(path)
@@ -118,12 +131,32 @@ impl Import {
             format.or(FileFormat::of(&file).filter(|_| !is_text)) == Some(FileFormat::Rdb);
         match is_named || rdb_redis::dump::is_file(&head) {
             true => {
-                rdb::RdbImport { file, input, database, dry_run, yes, permit, shared: shared.clone() }
-                    .run()
-                    .await
+                rdb::RdbImport {
+                    file,
+                    input,
+                    database,
+                    dry_run,
+                    yes,
+                    permit,
+                    shared: shared.clone(),
+                }
+                .run()
+                .await
             }
             false if database.is_some() => Err(usage("--database applies only to an RDB file")),
-            false => file::FileImport { file, input, format, dry_run, permit, without_leases, shared: shared.clone() }.run().await,
+            false => {
+                file::FileImport {
+                    file,
+                    input,
+                    format,
+                    dry_run,
+                    permit,
+                    without_leases,
+                    shared: shared.clone(),
+                }
+                .run()
+                .await
+            }
         }
     }
 }
@@ -152,7 +185,16 @@ impl Server {
         if permit.replace && self.mode.is_beyond_copy() {
             return Err(usage("--replace excludes --follow, --delete and --verify"));
         }
-        Ok(Migration { access, mode: self.mode, takes_all: !names_one, permit, accepts_missing: false, dry_run, yes, shared: shared.clone() })
+        Ok(Migration {
+            access,
+            mode: self.mode,
+            takes_all: !names_one,
+            permit,
+            accepts_missing: false,
+            dry_run,
+            yes,
+            shared: shared.clone(),
+        })
     }
 }
 

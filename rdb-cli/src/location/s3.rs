@@ -9,9 +9,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Error::{BadSegment, EmptySegment};
 use object_store::path::Path;
-use object_store::{
-    GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt, PutPayloadMut,
-};
+use object_store::{GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt, PutPayloadMut};
 use settings::Settings;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -114,18 +112,28 @@ impl Object {
         }
         let is_absent = match client.head(&self.key).await {
             Ok(_) => return Err(io::ErrorKind::AlreadyExists.into()),
-            Err(error @ (NotFound { .. } | PermissionDenied { .. })) => matches!(error, NotFound { .. }),
+            Err(error @ (NotFound { .. } | PermissionDenied { .. })) => {
+                matches!(error, NotFound { .. })
+            }
             Err(error) => return Err(error.into()),
         };
         let conditional = Settings::from_env()?.only_creating().client(&self.bucket)?;
-        Ok(Upload { creating: Some((conditional, is_absent)), ..Upload::begin(&client, &self.key).await? })
+        Ok(Upload {
+            creating: Some((conditional, is_absent)),
+            ..Upload::begin(&client, &self.key).await?
+        })
     }
 }
 
 /// Gives up on a request after a time that depends on its size, so that a small one without a reply is soon repeated.
-async fn timed<T>(bytes: u64, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+async fn timed<T>(
+    bytes: u64,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> io::Result<T> {
     let limit = MIN_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {} s", limit.as_secs()));
+    let silent = |_| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {} s", limit.as_secs()))
+    };
     Ok(tokio::time::timeout(limit, request).await.map_err(silent)??)
 }
 
@@ -156,7 +164,12 @@ impl Prefix {
         let (mut page_token, mut max_keys) = (None, PAGE_KEYS);
         loop {
             let offset = Some(last.clone()).filter(|it| !it.is_empty() && page_token.is_none());
-            let options = PaginatedListOptions { offset, page_token: page_token.clone(), max_keys: Some(max_keys), ..Default::default() };
+            let options = PaginatedListOptions {
+                offset,
+                page_token: page_token.clone(),
+                max_keys: Some(max_keys),
+                ..Default::default()
+            };
             let listing = self.client.list_paginated(Some(&prefix), options);
             let page = match timed(PAGE_BYTES, listing.map(Ok)).await? {
                 // Another program's key, such as `a//b`, fails its whole page. Smaller pages isolate it.
@@ -164,7 +177,9 @@ impl Prefix {
                     max_keys /= 2;
                     continue;
                 }
-                Err(object_store::Error::InvalidPath { source: EmptySegment { path } | BadSegment { path, .. } }) if path > last => {
+                Err(object_store::Error::InvalidPath {
+                    source: EmptySegment { path } | BadSegment { path, .. },
+                }) if path > last => {
                     (last, page_token, max_keys) = (path, None, PAGE_KEYS);
                     continue;
                 }
@@ -173,9 +188,16 @@ impl Prefix {
             let before = last.clone();
             for object in page.result.objects.iter().filter(|it| *it.location.as_ref() > *before) {
                 last = last.max(object.location.to_string());
-                object.location.as_ref().strip_prefix(&prefix).inspect(|name| visit(name, object.size));
+                object
+                    .location
+                    .as_ref()
+                    .strip_prefix(&prefix)
+                    .inspect(|name| visit(name, object.size));
             }
-            if std::mem::replace(&mut page_token, page.page_token).is_none() && page_token.is_none() && last == before {
+            if std::mem::replace(&mut page_token, page.page_token).is_none()
+                && page_token.is_none()
+                && last == before
+            {
                 return Ok(());
             }
         }
@@ -270,7 +292,12 @@ impl Upload {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
                 // The service may lack conditional writes.
-                Err(_) if *was_absent && matches!(self.client.head(&self.key).await, Err(object_store::Error::NotFound { .. })) => {}
+                Err(_)
+                    if *was_absent
+                        && matches!(
+                            self.client.head(&self.key).await,
+                            Err(object_store::Error::NotFound { .. })
+                        ) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -280,14 +307,17 @@ impl Upload {
     pub(super) async fn abort(mut self) {
         self.in_flight.shutdown().await;
         // Parts that remain are invisible, and the error that caused the abort matters more.
-        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.client.abort_multipart(&self.key, &self.id)).await;
+        let _ =
+            tokio::time::timeout(ABORT_TIMEOUT, self.client.abort_multipart(&self.key, &self.id))
+                .await;
     }
 
     fn send_part(&mut self) {
         let part = std::mem::take(&mut self.part).freeze();
         let (client, key, id) = (self.client.clone(), self.key.clone(), self.id.clone());
         let number = self.sent.len() + self.in_flight.len();
-        self.in_flight.spawn(async move { Ok((number, client.put_part(&key, &id, number, part).await?)) });
+        self.in_flight
+            .spawn(async move { Ok((number, client.put_part(&key, &id, number, part).await?)) });
     }
 
     async fn wait_until_in_flight(&mut self, at_most: usize) -> io::Result<()> {

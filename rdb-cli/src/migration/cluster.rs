@@ -10,8 +10,9 @@ use super::wait;
 use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
 use crate::cmd::export::source::{is_behind, record_of};
-use crate::cmd::import::write::{UNFINISHED_AT_MS, is_loaded, now_ms, within_rate};
+use crate::cmd::import::write::{UNFINISHED_AT_MS, is_loaded, within_rate};
 use crate::exit::Error;
+use crate::records::now_ms;
 use crate::records::{Part, Record};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -213,6 +214,7 @@ impl Cluster {
                 value,
                 expires_at_ms: expires_at_ms.unsigned_abs(),
                 part,
+                has_lease: false,
             };
             Event::Record(shift(record, -self.numbering.clock_offset_ms))
         };
@@ -332,10 +334,15 @@ impl Side for Cluster {
             && self.writer.watched.is_empty()
         {
             if pair.limits.is_eventual && record.part.as_ref().is_some_and(|it| !it.kind.merges()) {
-                return Err(Error::Io(format!("a list or a stream needs a strong namespace, and {target} is eventual")));
+                return Err(Error::Io(format!(
+                    "a list or a stream needs a strong namespace, and {target} is eventual"
+                )));
             }
             self.status.lock().copied += u64::from(!record.has_more());
-            let record = shift(record.with_default_ttl(pair.limits.default_ttl_ms), self.numbering.clock_offset_ms);
+            let record = shift(
+                record.with_default_ttl(pair.limits.default_ttl_ms),
+                self.numbering.clock_offset_ms,
+            );
             let mut parts = loads::parts_of(record, pair.limits.cluster.max_request_bytes);
             return Ok(parts.try_for_each(|part| wait(load.add(part)))?);
         }
@@ -363,10 +370,23 @@ impl Side for Cluster {
         if replacing.is_none() && pair.limits.quota.size_limits() != [u64::MAX; 2] {
             return Ok(None);
         }
-        let begin = Begin { replace: replacing.is_some(), bytes: replacing.unwrap_or(0), ..Begin::default() };
+        let begin = Begin {
+            replace: replacing.is_some(),
+            bytes: replacing.unwrap_or(0),
+            ..Begin::default()
+        };
         let load = match loads::begin(&self.client, name, begin, max_bytes, &self.status) {
             // It has data, the token is for less than all namespaces, or a replica is missing.
-            Err(error) if replacing.is_none() && (error.is_denied() || matches!(error.reason, Some(Reason::AlreadyExists | Reason::Refused))) => return Ok(None),
+            Err(error)
+                if replacing.is_none()
+                    && (error.is_denied()
+                        || matches!(
+                            error.reason,
+                            Some(Reason::AlreadyExists | Reason::Refused)
+                        )) =>
+            {
+                return Ok(None);
+            }
             load => load?,
         };
         // The namespace may be new, with the settings that the stores declare.

@@ -130,17 +130,23 @@ impl Copier {
 
     /// Goes through the source's keys. If it `compares` their values, it returns one that differs from the target's.
     fn visit_source(&mut self, at: usize, compares: bool) -> Result<Option<Bytes>, Error> {
-        let (Database { pair, ledger, .. }, mut found, mut changed) = (&mut self.databases[at], Digests::default(), None);
+        let (Database { pair, ledger, .. }, mut found, mut changed) =
+            (&mut self.databases[at], Digests::default(), None);
         ledger.begin_survey();
         if !compares {
-            return self.source.list(pair, &mut |key, _| ledger.note_in_source(Id::of(&key))).map(|()| None);
+            return self
+                .source
+                .list(pair, &mut |key, _| ledger.note_in_source(Id::of(&key)))
+                .map(|()| None);
         }
         self.source.read_all(pair, &mut |event| {
             if !matches!(event, Event::Gone(_)) && found.add(event) {
                 for (key, value) in found.0.drain() {
                     let id = Id::of(&key);
                     ledger.note_in_source(id);
-                    if ledger.knows(id) && value.is_ok_and(|it| !ledger.has_contents(id, &it.fingerprint())) {
+                    if ledger.knows(id)
+                        && value.is_ok_and(|it| !ledger.has_contents(id, &it.fingerprint()))
+                    {
                         changed.get_or_insert(key);
                     }
                 }

@@ -155,7 +155,8 @@ impl Copier {
             }
         }
         let mut database = Database::new(pair.clone(), &self.options);
-        let is_reverse = |it: &Migration| it.is_export == self.options.is_import && it.state() == State::CutOver;
+        let is_reverse =
+            |it: &Migration| it.is_export == self.options.is_import && it.state() == State::CutOver;
         database.is_way_back = earlier.iter().any(is_reverse);
         let mut note =
             |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
@@ -201,7 +202,8 @@ impl Copier {
         for database in databases.iter_mut() {
             if options.is_import && !options.mirrors() {
                 let (existing, pair) = (options.permit.existing(0), &database.pair);
-                let importer = Importer::open(&mut *target.side, pair, existing, options.dry_run, status);
+                let importer =
+                    Importer::open(&mut *target.side, pair, existing, options.dry_run, status);
                 let mut importer = importer?.with_repeats();
                 source.read_all(pair, &mut |event| {
                     target.host.check_lease()?;

@@ -88,7 +88,12 @@ impl Database {
     }
 
     /// Like [`Database::mirror`], for a target that held nothing. It sees the keys only once all are there.
-    pub(super) fn load(&mut self, source: &mut dyn Side, target: &mut Target, written: &mut Written) -> Result<(), Error> {
+    pub(super) fn load(
+        &mut self,
+        source: &mut dyn Side,
+        target: &mut Target,
+        written: &mut Written,
+    ) -> Result<(), Error> {
         let has_keys = source.count(self.pair.database, &self.pair.namespace)? != Some(0);
         let hidden = if has_keys { target.side.begin_load(&self.pair, None)? } else { None };
         let Some(hidden) = hidden else { return self.mirror(source, target, written) };

@@ -178,8 +178,7 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     /// Stands for any value that cannot be read.
-    pub(super) const OPAQUE: Fingerprint =
-        Fingerprint { hash: 1, expiry_s: 0, fields: Vec::new() };
+    pub(super) const OPAQUE: Fingerprint = Fingerprint { hash: 1, expiry_s: 0, fields: Vec::new() };
 
     pub(super) fn of(value: &Result<Digest, String>) -> Fingerprint {
         value.as_ref().map_or(Fingerprint::OPAQUE, Digest::fingerprint)

@@ -4,9 +4,9 @@ use super::digest::{Digest, Digests, is_fading};
 use super::progress::Status;
 use super::side::{Event, Eviction, Pair, Side};
 use super::spool::KeyList;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
 use crate::records::Record;
+use crate::records::now_ms;
 use bytes::Buf;
 
 /// The keys that were written to one database. The default keeps none.

@@ -11,9 +11,9 @@ use super::progress::Status;
 use super::side::{Eviction, Pair, Side};
 use super::table::{Id, Table};
 use super::update::Update;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
 use crate::records::Record;
+use crate::records::now_ms;
 use clap::Args;
 
 /// A key that another client keeps creating and deleting is given up after this many attempts.
@@ -55,7 +55,9 @@ impl Permit {
     pub(crate) fn effect(self) -> &'static str {
         match self {
             Permit { replace: true, .. } => "they are kept under a dated name",
-            Permit { overwrite: true, .. } => "those that the source has are overwritten, and the others stay",
+            Permit { overwrite: true, .. } => {
+                "those that the source has are overwritten, and the others stay"
+            }
             _ => "they all stay as they are",
         }
     }
@@ -115,7 +117,10 @@ impl<'a> Importer<'a> {
         self.is_hidden = Some(hidden.is_some());
         match hidden {
             Some(hidden) => (self.pair, self.existing) = (hidden, Existing::Overwritten),
-            None => (self.written, self.seen) = (Written::new(self.side.eviction(&self.pair)? != Eviction::Never), None),
+            None => {
+                (self.written, self.seen) =
+                    (Written::new(self.side.eviction(&self.pair)? != Eviction::Never), None)
+            }
         }
         Ok(())
     }
@@ -170,7 +175,8 @@ impl<'a> Importer<'a> {
                 break;
             }
             let keys = Vec::from_iter(missing.iter().map(|it| it.key.clone()));
-            let mut found = Digests::of(|emit| self.side.watch(&self.pair.for_reading(), &keys, emit))?;
+            let mut found =
+                Digests::of(|emit| self.side.watch(&self.pair.for_reading(), &keys, emit))?;
             for update in std::mem::take(&mut missing) {
                 let found = found.take(&update.key);
                 let is_collection = found.as_ref().is_ok_and(|it| it.is_collection());
@@ -180,21 +186,30 @@ impl<'a> Importer<'a> {
                     missing.push(update);
                     continue;
                 }
-                let difference = found.map_or(Some("it cannot be read"), |it| self.difference(&update, &it));
+                let difference =
+                    found.map_or(Some("it cannot be read"), |it| self.difference(&update, &it));
                 match (difference, self.existing) {
                     // An earlier attempt has written it.
                     (None, _) if attempt > 0 => copied += 1,
                     (_, Existing::Counted) => self.kept += 1,
                     (None, _) => copied += 1,
                     (Some(why), _) => {
-                        let why = format!("the namespace has this key, and {why}; --overwrite replaces it");
+                        let why = format!(
+                            "the namespace has this key, and {why}; --overwrite replaces it"
+                        );
                         self.status.lock().list(&update.key, &why);
                     }
                 }
             }
-            let ttl_ms = if self.existing == Existing::Counted { 0 } else { self.pair.limits.default_ttl_ms };
+            let ttl_ms = if self.existing == Existing::Counted {
+                0
+            } else {
+                self.pair.limits.default_ttl_ms
+            };
             for update in &mut missing {
-                update.for_each_record(|it| self.side.create(&self.pair, it.with_default_ttl(ttl_ms)))?;
+                update.for_each_record(|it| {
+                    self.side.create(&self.pair, it.with_default_ttl(ttl_ms))
+                })?;
             }
             if self.side.flush(&self.pair)? {
                 copied += std::mem::take(&mut missing).len() as u64;
@@ -202,13 +217,17 @@ impl<'a> Importer<'a> {
         }
         let mut progress = self.status.lock();
         progress.copied = copied;
-        missing.iter().for_each(|it| progress.list(&it.key, "another client keeps changing it, or it repeats an element"));
+        missing.iter().for_each(|it| {
+            progress.list(&it.key, "another client keeps changing it, or it repeats an element")
+        });
         Ok(())
     }
 
     fn difference(&self, update: &Update, found: &super::digest::Digest) -> Option<&'static str> {
         let has_no_expiry = update.record.as_ref().is_some_and(|it| it.expires_at_ms == 0);
-        let got_default_ttl = has_no_expiry && self.pair.limits.default_ttl_ms > 0 && update.digest.has_contents_of(found);
+        let got_default_ttl = has_no_expiry
+            && self.pair.limits.default_ttl_ms > 0
+            && update.digest.has_contents_of(found);
         update.digest.difference(found, now_ms()).filter(|_| !got_default_ttl)
     }
 }

@@ -4,8 +4,8 @@
 
 use super::progress::Status;
 use super::wait;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
+use crate::records::now_ms;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use rdb_client::{Client, ClientError};

@@ -213,7 +213,8 @@ impl Ledger {
     pub(super) fn tally(&mut self, now_ms: u64) -> Tally {
         let mut tally = Tally::default();
         self.entries.retain(|id, it| {
-            let may_be_gone = it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms) && !self.doubts.contains_key(&id);
+            let may_be_gone = it.fingerprint(self.fields.get(&id)).may_be_gone(now_ms)
+                && !self.doubts.contains_key(&id);
             match it.is_in_source {
                 true => tally.shared += 1,
                 _ if may_be_gone => {}

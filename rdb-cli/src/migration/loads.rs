@@ -22,10 +22,16 @@ impl rdb_loader::Cluster for Remote {
     }
 
     async fn write(&self, request: collections::LoadRequest) -> Result<(), ClientError> {
-        let (namespace, expires_at_ms) = (request.namespace.clone(), request.expires_at_ms.unsigned_abs());
+        let (namespace, expires_at_ms) =
+            (request.namespace.clone(), request.expires_at_ms.unsigned_abs());
         match self.0.load_collection(&namespace, request, WriteOptions::default()).await {
             // A stream that expires between two parts has lost the groups that the second one needs.
-            Err(error) if error.code == tonic::Code::InvalidArgument && is_due(expires_at_ms, crate::cmd::import::write::now_ms()) => Ok(()),
+            Err(error)
+                if error.code == tonic::Code::InvalidArgument
+                    && is_due(expires_at_ms, crate::records::now_ms()) =>
+            {
+                Ok(())
+            }
             written => written.map(drop),
         }
     }
@@ -65,7 +71,8 @@ pub(crate) async fn abort(client: &Client, target: &str, load_id: u64) -> Result
 
 /// Splits a record into parts that each fit in a request.
 pub(super) fn parts_of(record: Record, max_request_bytes: u64) -> impl Iterator<Item = Part> {
-    let (has_more, requests) = (record.has_more(), crate::cmd::import::collections::requests(record, max_request_bytes));
+    let (has_more, requests) =
+        (record.has_more(), crate::cmd::import::collections::requests(record, max_request_bytes));
     let last = requests.len() - 1;
     requests.into_iter().enumerate().map(move |(at, request)| {
         let collections::LoadRequest { key, r#type, expires_at_ms, value, elements, .. } = request;

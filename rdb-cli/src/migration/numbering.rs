@@ -5,8 +5,8 @@ use super::side::Pair;
 use super::{cluster, libraries::clash};
 use crate::args::Shared;
 use crate::cmd::export::source::is_behind;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
+use crate::records::now_ms;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rdb_client::{Client, ClientError, ReadOptions, ScanOptions};
@@ -201,7 +201,8 @@ impl Numbering {
     pub(crate) async fn omissions(&self, client: &Client) -> Result<Vec<String>, ClientError> {
         let (mut notes, mut unnumbered) = (Vec::new(), Vec::new());
         let namespaces = client.list_namespaces().await?.into_iter();
-        for name in namespaces.filter(|it| it.keys > 0 || it.missing_regions > 0).map(|it| it.name) {
+        for name in namespaces.filter(|it| it.keys > 0 || it.missing_regions > 0).map(|it| it.name)
+        {
             notes.extend(self.numbers_of(&name).skip(1).map(|it| format!("database {it} is a second number of namespace {name}, and needs an export of its own")));
             unnumbered.extend(self.database_of(&name).is_none().then_some(name));
         }
@@ -216,7 +217,11 @@ impl Numbering {
         let hidden = Vec::from_iter(
             self.selectable.iter().filter(|(_, it)| is_hidden(it)).map(|(number, _)| number),
         );
-        notes.extend((!hidden.is_empty()).then(|| format!("the token may not read the databases {hidden:?}, so any keys there are left out")));
+        notes.extend((!hidden.is_empty()).then(|| {
+            format!(
+                "the token may not read the databases {hidden:?}, so any keys there are left out"
+            )
+        }));
         notes.extend((!unnumbered.is_empty()).then(|| format!("these namespaces have no database number, and need an export of their own with -n: {}", unnumbered.join(", "))));
         Ok(notes)
     }

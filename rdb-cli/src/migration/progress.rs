@@ -2,9 +2,9 @@
 //! line every few seconds.
 
 use super::changes::Changes;
-use crate::cmd::import::write::now_ms;
 use crate::exit;
 use crate::records::Record;
+use crate::records::now_ms;
 use crate::text;
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -175,11 +175,7 @@ impl Progress {
                 format!("retrying: at least {} s behind", now_ms().saturating_sub(since_ms) / 1000)
             }
             (Some((keys, lag)), ..) => {
-                format!(
-                    "following: {} and {:.1} s behind",
-                    super::keys(keys),
-                    lag.as_secs_f64()
-                )
+                format!("following: {} and {:.1} s behind", super::keys(keys), lag.as_secs_f64())
             }
             (.., Some(total)) => format!(
                 "{label}{done} of {} ({}%), {rate:.0} keys/s",

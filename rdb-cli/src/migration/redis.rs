@@ -320,12 +320,17 @@ impl Side for Redis {
         let addresses =
             Vec::from_iter(self.topology.nodes.iter().map(|it| it.access.address.to_string()));
         self.status.lock().note(&format!("connected again, to {}", addresses.join(", ")));
-        let is_continued = self.topology.nodes.iter().all(|new| old.nodes.iter().any(|old| new.continues(old)));
+        let is_continued =
+            self.topology.nodes.iter().all(|new| old.nodes.iter().any(|old| new.continues(old)));
         let has_restarted = |new: &Node| {
-            let is_other = |old: &Node| old.access.address == new.access.address && old.info.get("run_id") != new.info.get("run_id");
+            let is_other = |old: &Node| {
+                old.access.address == new.access.address
+                    && old.info.get("run_id") != new.info.get("run_id")
+            };
             !new.is_replica && old.nodes.iter().any(is_other)
         };
-        let (has_restarted, (identity, flushes)) = (self.topology.nodes.iter().any(has_restarted), self.last_seen.clone());
+        let (has_restarted, (identity, flushes)) =
+            (self.topology.nodes.iter().any(has_restarted), self.last_seen.clone());
         Ok(match self.take_note() {
             _ if has_restarted => Continuity::Restarted,
             _ if self.last_seen.0 == identity && self.last_seen.1 > flushes => Continuity::Flushed,

@@ -1,8 +1,8 @@
 //! Connects the engine to a real server and a real cluster, and tells the user what it will do.
 
-use super::importer::Permit;
 use super::cluster::Cluster;
 use super::copier::{Copier, Options};
+use super::importer::Permit;
 use super::lease::Lease;
 use super::limits::Limits;
 use super::numbering::Numbering;
@@ -11,8 +11,8 @@ use super::redis::{Redis, Role};
 use super::settings::Settings;
 use super::side::{Host, Pair, Side};
 use super::{Migration, keys, wait};
-use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
+use crate::records::now_ms;
 use rdb_proto::migrations;
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ struct Setup {
 }
 
 pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Result<Copier, Error> {
-    let Migration { access, mode, takes_all, permit, accepts_missing, dry_run, yes, shared } = migration.clone();
+    let Migration { access, mode, takes_all, permit, accepts_missing, dry_run, yes, shared } =
+        migration.clone();
     let (is_import, database) = (access.role == Role::Source, access.address.database.unwrap_or(0));
     let mut redis = Redis::connect(access.clone(), lease.server_ids.clone(), status.clone())?;
     if !(is_import || yes || (mode.delete && takes_all)) {
@@ -54,9 +55,10 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
             let others =
                 Vec::from_iter(others.map(|(number, count)| format!("{number} ({})", keys(count))))
                     .join(", ");
-            notes.extend((!others.is_empty()).then(|| {
-                format!("other databases need an import of their own: {others}")
-            }));
+            notes.extend(
+                (!others.is_empty())
+                    .then(|| format!("other databases need an import of their own: {others}")),
+            );
             if database > 0
                 && shared.given_namespace().is_none()
                 && let Ok(name) = numbering.namespace_of(database)
@@ -69,7 +71,10 @@ pub(super) fn connect(migration: Migration, lease: Lease, status: Status) -> Res
             for omission in wait(numbering.omissions(&client))? {
                 match accepts_missing || mode.is_beyond_copy() {
                     true => notes.push(omission),
-                    false => status.lock().list(b"other namespaces", &format!("{omission}. --accept-missing accepts that")),
+                    false => status.lock().list(
+                        b"other namespaces",
+                        &format!("{omission}. --accept-missing accepts that"),
+                    ),
                 }
             }
             wait(numbering.spare_libraries(&client, &read, |it| notes.push(it)))?;

@@ -86,7 +86,7 @@ impl Spool {
         let count = (self.part_bytes.len() + self.unwritten.len() + 1) as u64;
         self.parts().zip(1..).map(move |(elements, number)| {
             let part = Some(Part { kind, number, more: number < count, elements: elements? });
-            Ok(Record { key: key.clone(), expires_at_ms, part, value: Bytes::new() })
+            Ok(Record { key: key.clone(), expires_at_ms, part, ..Record::default() })
         })
     }
 }

@@ -64,11 +64,12 @@ fn no_run_destroys_data_or_hides_a_missing_key() {
     for seed in 0..seeds {
         let world = Rc::new(RefCell::new(World::new(seed)));
         for _ in 0..3 {
-            let [follow, delete, merge, yes] =
-                [0.85, 0.4, 0.5, 0.2].map(|it| world.borrow_mut().rng.random_bool(it));
+            let [follow, delete, merge, yes, overwrite] =
+                [0.85, 0.4, 0.5, 0.2, 0.8].map(|it| world.borrow_mut().rng.random_bool(it));
             let mode = Mode { follow, delete, merge: merge && !delete, ..Mode::default() };
             let options = Options {
                 mode,
+                permit: super::importer::Permit { overwrite, replace: false },
                 is_import: seed % 2 == 0,
                 database: None,
                 dry_run: false,

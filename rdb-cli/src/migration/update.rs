@@ -47,7 +47,10 @@ impl Update {
         }
     }
 
-    pub(super) fn for_each_record(&mut self, mut visit: impl FnMut(Record) -> Result<(), Error>) -> Result<(), Error> {
+    pub(super) fn for_each_record(
+        &mut self,
+        mut visit: impl FnMut(Record) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         match (&self.record, &mut self.parts) {
             (None, _) => Ok(()),
             (Some(record), None) => visit(record.clone()),

@@ -8,8 +8,9 @@ use super::progress::Status;
 use super::side::Pair;
 use super::wait;
 use crate::cmd::import::collections::footprint;
-use crate::cmd::import::write::{create, is_loaded, load, now_ms, replace, write};
+use crate::cmd::import::write::{create, is_loaded, load, replace, write};
 use crate::exit::Error;
+use crate::records::now_ms;
 use crate::records::{Part, Record};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -135,7 +136,9 @@ impl Writer {
         if self.has_raced {
             return Ok(());
         }
-        let (Write::Record(Record { key, .. }) | Write::New(Record { key, .. }) | Write::Delete(key)) = &write;
+        let (Write::Record(Record { key, .. })
+        | Write::New(Record { key, .. })
+        | Write::Delete(key)) = &write;
         let (seen, was_whole) =
             (self.watched.get(key).copied(), self.status.lock().incomplete.is_none());
         let (mut weight, mut is_part, mut has_more) = (1, false, false);
@@ -146,7 +149,11 @@ impl Writer {
                 self.drain(pair)?;
                 self.status.lock().begin_part(record);
             }
-            weight = if record.part.is_some() || matches!(write, Write::New(_)) { COLLECTION_WEIGHT } else { 1 };
+            weight = if record.part.is_some() || matches!(write, Write::New(_)) {
+                COLLECTION_WEIGHT
+            } else {
+                1
+            };
             self.batch.bytes += record.key.len()
                 + record.value.len()
                 + record.elements().iter().map(footprint).sum::<usize>();

@@ -3,10 +3,9 @@
 //! A key or value that is binary, or that a spreadsheet could run as a formula, is percent-encoded
 //! and named in the row's `encoded` cell. All other cells are literal.
 
-use super::expiry::Lifetime;
+use super::expiry::{Lifetime, now_ms};
 use super::rows::Rows;
 use super::{BOM, Parsed, Record, not_utf8};
-use crate::cmd::import::write::now_ms;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use rdb_status::text::utc;
@@ -81,7 +80,9 @@ impl Columns {
         Some(Columns {
             key: position("key")?,
             value: position("value")?,
-            lifetimes: Vec::from_iter(names.iter().enumerate().filter_map(|(at, it)| Some((at, Lifetime::of(it)?)))),
+            lifetimes: Vec::from_iter(
+                names.iter().enumerate().filter_map(|(at, it)| Some((at, Lifetime::of(it)?))),
+            ),
             encoded: position("encoded"),
             names,
         })
@@ -118,9 +119,15 @@ impl Columns {
             Some(cell) if encoded.contains(name) => Ok(percent_decode_str(cell).collect()),
             Some(cell) => Ok(Bytes::copy_from_slice(cell.as_bytes())),
         };
-        let mut given = self.lifetimes.iter().map(|(at, it)| (&self.names[*at], it, optional(Some(*at)))).filter(|it| !it.2.is_empty());
+        let mut given = self
+            .lifetimes
+            .iter()
+            .map(|(at, it)| (&self.names[*at], it, optional(Some(*at))))
+            .filter(|it| !it.2.is_empty());
         let expires_at_ms = match (given.next(), given.next()) {
-            (Some(one), Some(other)) => return Err(format!("the record has both {} and {}", one.0, other.0)),
+            (Some(one), Some(other)) => {
+                return Err(format!("the record has both {} and {}", one.0, other.0));
+            }
             (Some((name, lifetime, text)), None) => lifetime.parse(name, text, now_ms())?,
             _ => 0,
         };
@@ -327,6 +334,10 @@ mod tests {
                 "line 2: text follows a closing quote on line 4",
             ),
             (b"key,value,expires_at\na,b,01/02/2030\n", "line 2: expires_at is \"01/02/2030\""),
+            (
+                b"key,value,ttl,expires\na,b,1,2085429540\n",
+                "line 2: the record has both ttl and expires",
+            ),
             (b"key,value,encoded\na,b,yes\n", "line 2: the encoded column"),
         ] {
             let found = read(file).unwrap_err();

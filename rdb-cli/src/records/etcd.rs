@@ -76,7 +76,7 @@ impl<R: BufRead> Reader<R> {
                     self.position = self.field()?;
                     continue;
                 }
-                (BeforeEntry, Some(b'{')) => return self.entry(note).map(Some),
+                (BeforeEntry, Some(b'{')) => return self.entry().map(Some),
                 (Outside, Some(b'{')) => {
                     self.has_more = false;
                     BeforeField
@@ -113,10 +113,9 @@ impl<R: BufRead> Reader<R> {
         Ok(Position::AfterField)
     }
 
-    fn entry(&mut self, note: &dyn Fn(String)) -> Result<(u64, Record), String> {
+    fn entry(&mut self) -> Result<(u64, Record), String> {
         let line = self.scanner.line;
-        let note = |text| note(format!("line {line}: {text}"));
-        let record = self.scanner.value(|text| parse(&Fields::parse(text)?, &note))?;
+        let record = self.scanner.value(|text| parse(&Fields::parse(text)?))?;
         *self.has_values.get_or_insert(false) |= !record.value.is_empty();
         self.position = Position::AfterEntry;
         Ok((line, record))

@@ -25,14 +25,22 @@ pub(super) enum Lifetime {
 impl Lifetime {
     /// Takes a name in lower case, with `_` between its words.
     pub(super) fn of(name: &str) -> Option<Lifetime> {
-        let words = Vec::from_iter(name.split(|it: char| !it.is_alphanumeric()).filter(|it| !it.is_empty()));
+        let words = Vec::from_iter(
+            name.split(|it: char| !it.is_alphanumeric()).filter(|it| !it.is_empty()),
+        );
         Some(match &*words.concat() {
             _ if name == "expires_at" => Lifetime::At,
             "expiresatms" => Lifetime::AtMs,
-            "expires" | "expire" | "expiry" | "expiration" | "expiresat" | "expireat" => Lifetime::Any,
-            "ttl" | "ttls" | "ttlsec" | "ttlseconds" | "timetolive" | "expiresin" => Lifetime::After(1000),
+            "expires" | "expire" | "expiry" | "expiration" | "expiresat" | "expireat" => {
+                Lifetime::Any
+            }
+            "ttl" | "ttls" | "ttlsec" | "ttlseconds" | "timetolive" | "expiresin" => {
+                Lifetime::After(1000)
+            }
             "ttlms" | "pttl" => Lifetime::After(1),
-            _ if words.iter().any(|it| *it == "ttl" || it.starts_with("expir")) => Lifetime::Unknown,
+            _ if words.iter().any(|it| *it == "ttl" || it.starts_with("expir")) => {
+                Lifetime::Unknown
+            }
             _ => return None,
         })
     }
@@ -41,18 +49,28 @@ impl Lifetime {
     pub(super) fn parse(self, name: &str, text: &str, now_ms: u64) -> Result<u64, String> {
         let unclear = |what: &str| Err(format!("{name} is {text:?}, {what}"));
         match (self, text.strip_suffix(".0").unwrap_or(text).parse::<i64>().ok()) {
-            (Lifetime::At, _) | (Lifetime::Any, None) => parse_time(text).map_err(|why| why.replacen("expires_at", name, 1)),
+            (Lifetime::At, _) | (Lifetime::Any, None) => {
+                parse_time(text).map_err(|why| why.replacen("expires_at", name, 1))
+            }
             (Lifetime::AtMs, _) => parse_ms(text),
             // Redis gives -1 for a key without an expiry.
             (Lifetime::Any, Some(-1 | 0)) | (Lifetime::After(_), Some(-1)) => Ok(0),
             (Lifetime::Any, Some(ms @ EARLIEST_MS..)) => Ok(ms.unsigned_abs()),
             (Lifetime::Any, Some(seconds @ EARLIEST_S..)) => Ok(seconds.unsigned_abs() * 1000),
-            (Lifetime::Any, Some(_)) => unclear("which looks like a duration; name the column ttl if it holds seconds"),
-            (Lifetime::After(unit_ms), Some(count @ 1..)) if count < EARLIEST_S * 1000 / unit_ms => {
+            (Lifetime::Any, Some(_)) => {
+                unclear("which looks like a duration; name the column ttl if it holds seconds")
+            }
+            (Lifetime::After(unit_ms), Some(count @ 1..))
+                if count < EARLIEST_S * 1000 / unit_ms =>
+            {
                 Ok(now_ms + (count * unit_ms).unsigned_abs())
             }
-            (Lifetime::After(_), Some(1..)) => unclear("which looks like a Unix time; name the column expires if it is one"),
-            (Lifetime::After(_), _) => unclear("not a positive whole number; leave it empty for a record that never expires"),
+            (Lifetime::After(_), Some(1..)) => {
+                unclear("which looks like a Unix time; name the column expires if it is one")
+            }
+            (Lifetime::After(_), _) => unclear(
+                "not a positive whole number; leave it empty for a record that never expires",
+            ),
             (Lifetime::Unknown, _) => unclear(
                 "which may be a lifetime; name the column ttl for seconds or expires for a time, or delete it to import permanent keys",
             ),
@@ -60,17 +78,7 @@ impl Lifetime {
     }
 }
 
-/// Returns the Unix time in milliseconds from the fields `expires_at` and `expires_at_ms`, or 0 if both are empty.
-pub(super) fn parse(expires_at: &str, expires_at_ms: &str) -> Result<u64, String> {
-    match (expires_at, expires_at_ms) {
-        ("", "") => Ok(0),
-        (time, "") => parse_time(time),
-        ("", ms) => parse_ms(ms),
-        _ => Err("the record has both expires_at and expires_at_ms".to_owned()),
-    }
-}
-
-fn parse_ms(text: &str) -> Result<u64, String> {
+pub(super) fn parse_ms(text: &str) -> Result<u64, String> {
     // pandas writes a column with gaps as floats.
     match text.strip_suffix(".0").unwrap_or(text).parse::<u64>() {
         Ok(ms) if ms == 0 || ms >= EARLIEST_MS.unsigned_abs() => Ok(ms),
@@ -82,7 +90,7 @@ fn parse_ms(text: &str) -> Result<u64, String> {
 }
 
 /// A time without a zone is ambiguous, and is rejected.
-fn parse_time(text: &str) -> Result<u64, String> {
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
     // PostgreSQL omits the minutes of an offset.
     let short_offset = |_| DateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S%.f%#z");
     let time = text.parse::<DateTime<FixedOffset>>().or_else(short_offset);
@@ -95,6 +103,15 @@ fn parse_time(text: &str) -> Result<u64, String> {
             "expires_at is {text:?}; write a time with its zone, such as 2030-01-31T23:59:00Z or 2030-01-31T23:59:00+02:00"
         )),
     }
+}
+
+/// This machine's Unix time.
+#[expect(clippy::disallowed_methods, reason = "a command reads this machine's clock")]
+pub(crate) fn now_ms() -> u64 {
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64
 }
 
 #[cfg(test)]
@@ -116,7 +133,11 @@ mod tests {
             ("expires", "60", None),
             ("ttl_days", "2", None),
         ] {
-            assert_eq!(Lifetime::of(name).unwrap().parse(name, text, 5).ok(), expected, "{name} {text}");
+            assert_eq!(
+                Lifetime::of(name).unwrap().parse(name, text, 5).ok(),
+                expected,
+                "{name} {text}"
+            );
         }
         assert!(Lifetime::of("bottle").is_none());
     }
@@ -131,9 +152,9 @@ mod tests {
             "2036-01-31 23:59:00+02",
             "2036-01-31 21:59:00 UTC",
         ] {
-            assert_eq!(parse(time, ""), Ok(2_085_429_540_000), "{time}");
+            assert_eq!(parse_time(time), Ok(2_085_429_540_000), "{time}");
         }
-        assert_eq!(parse("", "2085429540000.0"), Ok(2_085_429_540_000));
+        assert_eq!(parse_ms("2085429540000.0"), Ok(2_085_429_540_000));
     }
 
     #[test]
@@ -144,9 +165,8 @@ mod tests {
             ("", "2.08543E+12", "not a whole number"),
             ("1970-01-01T00:00:00Z", "", "placeholder"),
             ("2036-01-31T23:59:00", "", "with its zone"),
-            ("2036-01-31T23:59:00Z", "2085429540000", "both"),
         ] {
-            let error = parse(time, ms).unwrap_err();
+            let error = if time.is_empty() { parse_ms(ms) } else { parse_time(time) }.unwrap_err();
             assert!(error.contains(why), "{error}");
         }
     }

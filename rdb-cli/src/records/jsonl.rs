@@ -138,11 +138,19 @@ fn parse(object: &str, note: &dyn Fn(String)) -> Result<Record, String> {
     Ok(Record {
         key: fields.bytes("key")?,
         value: if part.is_some() { Bytes::new() } else { fields.bytes("value")? },
-        expires_at_ms: expiry::parse(
-            &fields.text("expires_at")?.unwrap_or_default(),
-            &fields.text("expires_at_ms")?.unwrap_or_default(),
-        )?,
+        expires_at_ms: match ["expires_at", "expires_at_ms"]
+            .map(|it| fields.text(it).map(|it| it.filter(|it| !it.is_empty())))
+        {
+            [Err(why), _] | [_, Err(why)] => return Err(why),
+            [Ok(Some(_)), Ok(Some(_))] => {
+                return Err("the record has both expires_at and expires_at_ms".to_owned());
+            }
+            [Ok(Some(time)), _] => expiry::parse_time(&time)?,
+            [_, Ok(Some(ms))] => expiry::parse_ms(&ms)?,
+            _ => 0,
+        },
         part,
+        has_lease: false,
     })
 }
 

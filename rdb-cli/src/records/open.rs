@@ -9,7 +9,7 @@ type Contents<'a> = Box<dyn Read + 'a>;
 
 const GZIP_MAGIC: &[u8] = b"\x1F\x8B\x08";
 /// The format is recognized from this many bytes.
-pub(crate) const HEAD_BYTES: u64 = 8 << 10;
+const HEAD_BYTES: u64 = 8 << 10;
 
 /// Reads a text file, and passes `note` a message for each thing that is not imported. The caller must stop at
 /// the first error.

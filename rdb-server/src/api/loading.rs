@@ -91,7 +91,9 @@ impl LoadingService {
         let Some(root) = tables.namespace(name) else { return Ok(backup::Target::default()) };
         let shards = self.at_each_shard(root, 0, None, deadline).await?;
         // A restore in place left the mark.
-        let lost = shards.iter().filter(|(it, row)| rdb_region::meta::shards::is_lost(row) && !it.is_restored);
+        let lost = shards
+            .iter()
+            .filter(|(it, row)| rdb_region::meta::shards::is_lost(row) && !it.is_restored);
         Ok(backup::Target {
             exists: true,
             has_data: shards.iter().any(|(it, _)| it.keys > 0),
@@ -120,7 +122,9 @@ impl LoadingService {
             match step {
                 Step::Begin(_) if id == 0 => Err(invalid("load_id", "load_id must not be 0")),
                 Step::Begin(begin) => Box::pin(self.begin((name, id), begin, deadline)).await,
-                Step::Publish(_) => self.await_publishing(tables.load_of(name, id)?, deadline).await,
+                Step::Publish(_) => {
+                    self.await_publishing(tables.load_of(name, id)?, deadline).await
+                }
                 Step::Abort(_) => {
                     let is_meant = |it: &&Load| it.is_unfinished() && [0, it.id].contains(&id);
                     if let Some(load) = tables.loads.get(name).filter(is_meant) {
@@ -147,12 +151,17 @@ impl LoadingService {
     }
 
     /// Hands a load to the publisher, and waits for the outcome for as long as the request may take.
-    async fn await_publishing(&self, load: &Load, deadline: Instant) -> Result<LoadResponse, Error> {
+    async fn await_publishing(
+        &self,
+        load: &Load,
+        deadline: Instant,
+    ) -> Result<LoadResponse, Error> {
         let target = &load.target;
         if load.phase() == Phase::Loading {
             let mut date = rdb_status::text::utc(self.router.unix_ms());
             date.retain(|it| it.is_ascii_digit());
-            let kept_as = format!("{target:.KEPT_NAME_BYTES$}.before-{}-{}", &date[..8], &date[8..14]);
+            let kept_as =
+                format!("{target:.KEPT_NAME_BYTES$}.before-{}-{}", &date[..8], &date[8..14]);
             self.change(load, Change::StartPublishing(kept_as), deadline).await?;
         }
         let limit = hold_limit(Instant::now(), deadline);
@@ -161,9 +170,14 @@ impl LoadingService {
             let load = tables.load_of(target, load.id)?;
             let new = tables.row(NamespaceId(load.hidden_id));
             match load.phase() {
-                Phase::Failed => return Err(refused(format!("{target} is unchanged: {}", load.failure))),
+                Phase::Failed => {
+                    return Err(refused(format!("{target} is unchanged: {}", load.failure)));
+                }
                 Phase::Published if !new.is_some_and(is_switching) => {
-                    if let Some(end) = new.and_then(|it| it.last_switch.as_ref()).filter(|it| it.attempt == 1 && !it.done) {
+                    if let Some(end) = new
+                        .and_then(|it| it.last_switch.as_ref())
+                        .filter(|it| it.attempt == 1 && !it.done)
+                    {
                         return Err(refused(format!(
                             "{target} has the new data, but is strong, because {}: run `flaredb ns set-mode {target} eventual`",
                             end.why
@@ -180,7 +194,10 @@ impl LoadingService {
 
     async fn change(&self, load: &Load, change: Change, deadline: Instant) -> Result<(), Error> {
         let change = ChangeLoad { target: load.target.clone(), id: load.id, change: Some(change) };
-        self.regions.require(RegionId::META)?.propose(command::Kind::ChangeLoad(change), deadline).await
+        self.regions
+            .require(RegionId::META)?
+            .propose(command::Kind::ChangeLoad(change), deadline)
+            .await
     }
 
     async fn fail(&self, load: &Load, why: String, deadline: Instant) -> Result<(), Error> {
@@ -203,7 +220,8 @@ impl LoadingService {
 
     /// The event's id makes a repeated step count once, on whichever store.
     fn record(&self, load: &Load, kind: kind::Kind, what: &str) {
-        let (namespace, noun) = (load.target.clone(), load.settings.as_ref().map_or("import", |_| "restore"));
+        let (namespace, noun) =
+            (load.target.clone(), load.settings.as_ref().map_or("import", |_| "restore"));
         let event = kind.event(format!("the {noun} of namespace {namespace} {what}"));
         let id = format!("{:016x}-{}", load.id, kind.name);
         self.regions.context().events.record(Event { id, namespace, ..event });

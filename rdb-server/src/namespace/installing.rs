@@ -78,7 +78,12 @@ impl Namespaces {
     }
 
     /// Opens a namespace that is closed for a load of which the tables know nothing.
-    async fn reopen(&self, region: &Region, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
+    async fn reopen(
+        &self,
+        region: &Region,
+        row: &NamespaceRow,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let generation = region.generation(NamespaceId(row.id));
         if generation <= row.generation || self.tables().is_publishing(root_id(row)) {
             return Ok(());

@@ -148,5 +148,7 @@ fn stored_cluster(dir: &Path) -> Result<Option<(BootstrapConfig, Option<Roster>)
 /// Whether a data directory knows of other stores.
 pub(crate) fn has_other_members(dir: &Path) -> bool {
     let cluster = stored_cluster(dir).ok().flatten();
-    cluster.is_some_and(|(bootstrap, roster)| roster.map_or(bootstrap.members, |it| it.members).len() > 1)
+    cluster.is_some_and(|(bootstrap, roster)| {
+        roster.map_or(bootstrap.members, |it| it.members).len() > 1
+    })
 }

@@ -2,7 +2,7 @@
 
 mod archive;
 mod archive_lag;
-mod backup;
+pub(crate) mod backup;
 mod bench;
 mod caches;
 mod collections;
@@ -17,6 +17,7 @@ mod export;
 mod fixtures;
 mod forwarded;
 mod import_redis;
+mod loading;
 mod lock;
 mod modes;
 mod placement;

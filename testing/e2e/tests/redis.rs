@@ -28,6 +28,7 @@ mod pipelines;
 mod protection;
 mod protocol;
 mod pubsub;
+mod replacing;
 mod restores;
 mod scripts;
 mod server;

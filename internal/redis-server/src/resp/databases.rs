@@ -1,8 +1,8 @@
 //! Maps database numbers to namespaces, and runs `SELECT` and `COPY` with `DB`.
 
 use super::failure::{Failure, Outcome, err};
-use super::{Port, atomic};
 use super::session::Session;
+use super::{Port, atomic};
 use crate::Redis;
 use crate::jobs::{Client, Job};
 use crate::store::Pending;
@@ -69,7 +69,8 @@ impl Redis {
     /// Closes the connections that have selected a namespace, after their current commands. A Cluster client would reconnect with
     /// its old slot map, so an idle one stays until [`Session::confirm_database`] has told it to reload that.
     pub fn close_connections_to(&self, namespace: &str) {
-        self.clients.shed(|it| it.namespace == namespace && (it.port != Port::Cluster || it.is_waiting));
+        self.clients
+            .shed(|it| it.namespace == namespace && (it.port != Port::Cluster || it.is_waiting));
     }
 
     /// The other databases' namespaces, if this one is a database.

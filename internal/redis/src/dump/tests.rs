@@ -115,7 +115,13 @@ fn a_file_with_any_byte_changed_or_missing_or_with_keys_after_its_end_is_rejecte
         let changed = [&file[..at], &[file[at] ^ 1], &file[at + 1..]].concat();
         assert!(read(&changed).is_err() && read(&file[..at]).is_err(), "{at}");
     }
-    for (tail, has_keys) in [(&file[..], true), (b"*2\r\n$6\r\nSELECT", true), (b"#TS:1", true), (&file[9..], false), (&[b'a'; 40], false)] {
+    for (tail, has_keys) in [
+        (&file[..], true),
+        (b"*2\r\n$6\r\nSELECT", true),
+        (b"#TS:1", true),
+        (&file[9..], false),
+        (&[b'a'; 40], false),
+    ] {
         assert_eq!(read(&[&file, tail].concat()).is_err(), has_keys, "{tail:?}");
     }
 }

@@ -18,7 +18,9 @@ use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::restore_row::Phase;
 use rdb_proto::raft::write_result::Applied;
-use rdb_proto::raft::{BeginRestore, CloseNamespace, FinishRestore, NamespaceRow, RestoreRow, WriteOp};
+use rdb_proto::raft::{
+    BeginRestore, CloseNamespace, FinishRestore, NamespaceRow, RestoreRow, WriteOp,
+};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::collection::{Header, Kind, parse_row_key, row_key};
@@ -195,7 +197,8 @@ impl Applier<'_> {
 
     pub(super) fn close_namespace(&mut self, close: &CloseNamespace) -> Answer {
         let namespace = NamespaceId(close.namespace_id);
-        let (index, min) = (self.state.applied.map_or(0, |id| id.index), close.min.unwrap_or_default());
+        let (index, min) =
+            (self.state.applied.map_or(0, |id| id.index), close.min.unwrap_or_default());
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return refuse(self.missing_namespace_error(namespace));
         };

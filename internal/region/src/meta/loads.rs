@@ -63,7 +63,9 @@ impl MetaState {
         let load = match (&command.change, known) {
             (Some(Change::Begin(begin)), Err(_)) => self.begin_load(&mut rows, begin)?,
             (_, Err(error)) => return Err(error),
-            (Some(Change::StartPublishing(kept_as)), Ok(load)) if load.phase() == Phase::Loading => {
+            (Some(Change::StartPublishing(kept_as)), Ok(load))
+                if load.phase() == Phase::Loading =>
+            {
                 self.start_publishing(&mut rows, Load { kept_as: kept_as.clone(), ..load })?
             }
             (Some(Change::Publish(publish)), Ok(load)) if load.phase() == Phase::Publishing => {
@@ -93,19 +95,26 @@ impl MetaState {
         if self.by_name.contains_key(&name) {
             return Err(superseded());
         }
-        let create = CreateNamespaceCommand { name, mode, ..begin.create.clone().unwrap_or_default() };
+        let create =
+            CreateNamespaceCommand { name, mode, ..begin.create.clone().unwrap_or_default() };
         let (hidden, created) = self.create_any_namespace(&create)?;
         rows.extend(created);
         let (namespace, add) = (create.name, begin.libraries.clone());
-        rows.extend(self.change_libraries(&ChangeLibraries { namespace, add, ..Default::default() })?);
+        rows.extend(self.change_libraries(&ChangeLibraries {
+            namespace,
+            add,
+            ..Default::default()
+        })?);
         let load = Load { hidden_id: hidden.id, ..load };
         self.published_row(&load).map(|_| load)
     }
 
     /// The hidden namespace with its final name and settings. Its `target` is the mode that it is to get.
     fn published_row(&self, load: &Load) -> Result<NamespaceRow, Error> {
-        let (hidden, old) = (self.live(load.hidden_id).ok_or_else(superseded)?, self.namespace(&load.target));
-        let settings = load.settings.as_ref().or(old).ok_or_else(|| super::not_found(&load.target))?;
+        let (hidden, old) =
+            (self.live(load.hidden_id).ok_or_else(superseded)?, self.namespace(&load.target));
+        let settings =
+            load.settings.as_ref().or(old).ok_or_else(|| super::not_found(&load.target))?;
         let mut row = NamespaceRow {
             name: load.target.clone(),
             target: match load.phase() {
@@ -146,7 +155,12 @@ impl MetaState {
         Ok(Load { phase: Phase::Publishing.into(), ..load })
     }
 
-    fn publish(&mut self, rows: &mut Rows, mut load: Load, publish: Publish) -> Result<Load, Error> {
+    fn publish(
+        &mut self,
+        rows: &mut Rows,
+        mut load: Load,
+        publish: Publish,
+    ) -> Result<Load, Error> {
         let refused = |text: &str| Err(super::members::refused(text.to_owned()));
         let new = NamespaceRow { first_epoch: publish.epoch, ..self.published_row(&load)? };
         let last = self.by_name.get(&load.target).map(|id| self.namespaces[id].clone());
@@ -157,11 +171,14 @@ impl MetaState {
         {
             return refused("the namespace was created or deleted meanwhile");
         }
-        if is_switching(&self.namespaces[&NamespaceId(new.id)]) || old.as_ref().is_some_and(is_switching) {
+        if is_switching(&self.namespaces[&NamespaceId(new.id)])
+            || old.as_ref().is_some_and(is_switching)
+        {
             return refused("the namespace is being switched");
         }
         if publish.keeps_old {
-            self.check_unprotected(&load.target).or_else(|it| if load.replace { Err(it) } else { Ok(()) })?;
+            self.check_unprotected(&load.target)
+                .or_else(|it| if load.replace { Err(it) } else { Ok(()) })?;
             if self.namespace(&load.kept_as).is_some() {
                 return refused("the name for the old namespace is in use");
             }
@@ -180,12 +197,17 @@ impl MetaState {
         self.by_name.remove(&load.hidden_name());
         match old {
             Some(old) if publish.keeps_old => {
-                self.reopen(rows, NamespaceRow { name: load.kept_as.clone(), votes: Vec::new(), ..old }, &load);
+                self.reopen(
+                    rows,
+                    NamespaceRow { name: load.kept_as.clone(), votes: Vec::new(), ..old },
+                    &load,
+                );
             }
             // Under another name, its deletion concerns nothing that goes by the target's.
             Some(old) => {
                 let (name, generation) = (load.hidden_name(), old.generation + 1);
-                let old = NamespaceRow { name, generation, deleted: true, votes: Vec::new(), ..old };
+                let old =
+                    NamespaceRow { name, generation, deleted: true, votes: Vec::new(), ..old };
                 self.put_namespace(rows, old);
             }
             None => {}
@@ -224,8 +246,12 @@ impl MetaState {
     /// A recovery can leave the tables behind the regions that a load has closed.
     pub(crate) fn reopen_namespace(&mut self, command: &ReopenNamespace) -> Rows {
         let (mut rows, generation) = (Rows::new(), command.generation);
-        let root = self.row(NamespaceId(command.namespace_id)).and_then(|it| self.live(shards::root_id(it)));
-        if let Some(root) = root.filter(|it| it.generation < generation && !self.is_publishing(it.id)) {
+        let root = self
+            .row(NamespaceId(command.namespace_id))
+            .and_then(|it| self.live(shards::root_id(it)));
+        if let Some(root) =
+            root.filter(|it| it.generation < generation && !self.is_publishing(it.id))
+        {
             self.put_namespace(&mut rows, NamespaceRow { generation, ..root });
         }
         rows

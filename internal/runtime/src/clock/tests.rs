@@ -1,9 +1,9 @@
 //! Tests the store clock with scripted readings from other stores.
 
-use rdb_types::Reason;
 use super::timestamps::CONFIRM_WRITES;
 use super::*;
 use rdb_storage::{MemoryEngine, View};
+use rdb_types::Reason;
 use rdb_types::timestamp::EPOCH_UNIX_MS;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use tokio::time::advance;

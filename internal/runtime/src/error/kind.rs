@@ -69,7 +69,12 @@ static FORMS: &[Form] = &[
         code: Code::Unavailable,
         name: None,
     },
-    Form { kind: Kind::Replaced, marker: ("replaced", "true"), code: Code::Unavailable, name: None },
+    Form {
+        kind: Kind::Replaced,
+        marker: ("replaced", "true"),
+        code: Code::Unavailable,
+        name: None,
+    },
     denial(Kind::Unauthenticated, Code::Unauthenticated, Reason::Unauthenticated),
     denial(Kind::NoCredentials, Code::Unauthenticated, Reason::Unauthenticated),
     denial(Kind::PermissionDenied, Code::PermissionDenied, Reason::PermissionDenied),

@@ -3,7 +3,8 @@
 use super::*;
 use rdb_proto::admin::{AnnouncedPrimary, DiscoveryPorts, TokenExpiry};
 use rdb_proto::raft::{
-    ClockStatus, Member, NamespaceReport, Quota, RegionDescriptor, SecurityStatus, ServedRequests,
+    ClockStatus, Member, NamespaceReport, Quota, RegionDescriptor, RegionReport, SecurityStatus,
+    ServedRequests, StoreStatus,
 };
 
 const HOUR: u64 = 3_600_000;

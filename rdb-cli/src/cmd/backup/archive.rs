@@ -55,7 +55,8 @@ impl Archive {
         let failed = |error| Error::Io(format!("cannot list {}: {error}", self.location));
         let listed = Index::new(self.folder.list(Entry::parse).await.map_err(failed)?);
         let (mut wanted, mut found) = (Vec::from_iter(known), Vec::<Entry>::new());
-        let parent_of = async |child: &Entry| Entry::parse(&self.head(child).await.ok()?.parent_file, 0);
+        let parent_of =
+            async |child: &Entry| Entry::parse(&self.head(child).await.ok()?.parent_file, 0);
         for orphan in listed.orphans() {
             wanted.extend(parent_of(orphan).await);
         }

@@ -186,10 +186,13 @@ format!("the {part} of namespace {name:?} had no replica on that store, and are 
 
     /// Whether it lacks data of this namespace, or of any if none is given. A stale backup was asked to lack the latest writes.
     pub(super) fn is_partial(&self, only: Option<&str>) -> bool {
-        let Header { gaps, absent_namespaces, skipped_namespaces, missed_stores, stale_store, .. } = &self.header;
+        let Header {
+            gaps, absent_namespaces, skipped_namespaces, missed_stores, stale_store, ..
+        } = &self.header;
         let has_missed = *stale_store == 0 && !missed_stores.is_empty();
         let namespaces = self.namespaces.iter().map(|it| &it.namespace);
-        let eventual = namespaces.filter(|it| has_missed && it.mode() == rdb_proto::kv::Mode::Eventual);
+        let eventual =
+            namespaces.filter(|it| has_missed && it.mode() == rdb_proto::kv::Mode::Eventual);
         let with_gaps = gaps.iter().map(|gap| &gap.namespace).chain(eventual.map(|it| &it.name));
         let mut names = with_gaps.chain(absent_namespaces).chain(skipped_namespaces);
         names.any(|name| only.is_none_or(|only| only == name))

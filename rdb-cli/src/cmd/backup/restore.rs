@@ -82,7 +82,10 @@ impl Restore {
         // A cluster that is down from the start is reported at once.
         client_of_one_cluster(shared).await?.inspect_restore(Vec::new()).await?;
         let shared = shared.clone();
-        supervise(false, None, move |status| self.restore((&location, &file), &contents, &shared, status)).await
+        supervise(false, None, move |status| {
+            self.restore((&location, &file), &contents, &shared, status)
+        })
+        .await
     }
 
     fn restore(
@@ -106,9 +109,17 @@ impl Restore {
         let mut blocks = blocks.peekable();
         status.lock().begin("", Some(jobs.iter().map(|job| job.summary.records).sum()));
         for job in &mut jobs {
-            while !matches!(blocks.next().transpose()?, Some(Kind::Namespace(it)) if it == job.summary.namespace) {}
-            let is_data = |block: &Result<Kind, Error>| !matches!(block, Ok(Kind::Namespace(_) | Kind::Trailer(_)));
-            job.write((shared, &client, &cluster), std::iter::from_fn(|| blocks.next_if(is_data)), status)?;
+            while !matches!(blocks.next().transpose()?, Some(Kind::Namespace(it)) if it == job.summary.namespace)
+            {
+            }
+            let is_data = |block: &Result<Kind, Error>| {
+                !matches!(block, Ok(Kind::Namespace(_) | Kind::Trailer(_)))
+            };
+            job.write(
+                (shared, &client, &cluster),
+                std::iter::from_fn(|| blocks.next_if(is_data)),
+                status,
+            )?;
         }
         let mut out = Output::list(shared.output, RESTORED);
         for job in jobs {
@@ -120,7 +131,9 @@ impl Restore {
         if self.tokens || self.tokens_only {
             wait(self.restore_tokens(&client, &contents.header))?;
         } else if only.is_none() && !contents.header.tokens.is_empty() {
-            exit::note("flaredb: the backup also holds tokens; to restore them, run the command again with --tokens-only");
+            exit::note(
+                "flaredb: the backup also holds tokens; to restore them, run the command again with --tokens-only",
+            );
         }
         if !self.tokens_only {
             self.missing.check(contents, only, "was restored")?;
@@ -136,13 +149,15 @@ impl Restore {
         only: Option<&str>,
     ) -> Result<(Vec<Job<'c>>, InspectResponse), Error> {
         let all = contents.namespaces.iter().filter(|_| !self.tokens_only);
-        let selected = Vec::from_iter(all.filter(|it| only.is_none_or(|name| name == it.namespace.name)));
+        let selected =
+            Vec::from_iter(all.filter(|it| only.is_none_or(|name| name == it.namespace.name)));
         if let Some(name) = only.filter(|_| selected.is_empty() && !self.tokens_only) {
             return Err(Error::Usage(format!(
                 "the backup has no namespace {name:?}; `flaredb backup verify` lists its contents"
             )));
         }
-        let names = selected.iter().map(|it| self.new_name.as_ref().unwrap_or(&it.namespace.name).clone());
+        let names =
+            selected.iter().map(|it| self.new_name.as_ref().unwrap_or(&it.namespace.name).clone());
         let names = Vec::from_iter(names);
         let cluster = wait(client.inspect_restore(names.clone()))?;
         let (mut jobs, mut occupied) = (Vec::new(), Vec::new());
@@ -162,7 +177,9 @@ impl Restore {
                 }
             }
             match self.way(target) {
-                Some(way) => jobs.push(Job::new(summary, name, way, self.at.prefix().unwrap_or(""))),
+                Some(way) => {
+                    jobs.push(Job::new(summary, name, way, self.at.prefix().unwrap_or("")))
+                }
                 None => occupied.push(name),
             }
         }
@@ -178,10 +195,12 @@ impl Restore {
     fn way(&self, target: &Target) -> Option<Way> {
         let lost = target.lost.clone();
         match target {
-            Target { exists: true, .. } if self.merge => Some(Way::Merge { lost, only_lost: false }),
-            Target { has_data: true, .. } if !self.replace => {
-                (!lost.is_empty() && self.slot_shards.is_none()).then_some(Way::Merge { lost, only_lost: true })
+            Target { exists: true, .. } if self.merge => {
+                Some(Way::Merge { lost, only_lost: false })
             }
+            Target { has_data: true, .. } if !self.replace => (!lost.is_empty()
+                && self.slot_shards.is_none())
+            .then_some(Way::Merge { lost, only_lost: true }),
             _ => Some(Way::Load { replace: self.replace, slot_shards: self.slot_shards }),
         }
     }
@@ -226,7 +245,8 @@ fn abort(
     let closed = wait(client.list_namespaces())?.into_iter().filter(|it| it.restoring);
     let closed = Vec::from_iter(closed.map(|it| it.name).filter(is_meant));
     let loading = wait(client.cluster_status())?.loads.into_iter().map(|it| it.target);
-    let names = std::collections::BTreeSet::from_iter(loading.filter(is_meant).chain(closed.clone()));
+    let names =
+        std::collections::BTreeSet::from_iter(loading.filter(is_meant).chain(closed.clone()));
     if names.is_empty() {
         exit::note("flaredb: there is no unfinished restore");
     }
@@ -234,10 +254,15 @@ fn abort(
     for name in names {
         wait(loads::abort(client, &name, 0))?;
         if closed.contains(&name) {
-            let mut empty = loads::begin(client, &name, backup::Begin::default(), u64::MAX, status)?;
+            let mut empty =
+                loads::begin(client, &name, backup::Begin::default(), u64::MAX, status)?;
             loads::publish(&mut empty, &name, status)?;
         }
-        out.add(Item { json: json!({ "name": name }), raw: name.clone().into_bytes(), row: vec![name] })?;
+        out.add(Item {
+            json: json!({ "name": name }),
+            raw: name.clone().into_bytes(),
+            row: vec![name],
+        })?;
     }
     out.end().map(|()| ExitCode::SUCCESS)
 }

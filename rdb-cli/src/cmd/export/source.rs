@@ -3,9 +3,7 @@
 //! A strong namespace is read with the `Export` call, whose one snapshot covers the elements of collections. A scan
 //! serves the other cases, because it resumes in an eventual namespace.
 
-use std::time::Duration;
-use tokio::time::Instant;
-use crate::exit::{self, Error};
+use crate::exit::Error;
 use crate::records::{Part, Record};
 use crate::text;
 use bytes::Bytes;
@@ -17,6 +15,8 @@ use rdb_proto::kv::{Mode, ValueType};
 use rdb_types::Reason;
 use rdb_types::collection::Kind;
 use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
 
 const PAGE_ELEMENTS: u32 = 1000;
 const MAX_STALENESS_MS: u64 = 5000;
@@ -103,7 +103,8 @@ impl Source {
         let shard =
             probe.await.ok().and_then(|it| it.receipt).filter(|it| it.shard_start.is_some());
         let is_stale = options.read.consistency == ReadOptions::stale().consistency;
-        let has_caught_up = if is_stale { None } else { Some(catch_up(&client, namespace, &key).await) };
+        let has_caught_up =
+            if is_stale { None } else { Some(catch_up(&client, namespace, &key).await) };
         if shard.map_or(!is_csv, |it| it.mode() != Mode::Eventual && !is_stale) {
             let mut pages =
                 client.export(namespace, options.prefix.clone(), options.read.clone()).await?;
@@ -129,7 +130,10 @@ impl Source {
             snapshot: None,
             stalest: None,
         };
-        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv, has_caught_up }, first.receipt))
+        Ok((
+            Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv, has_caught_up },
+            first.receipt,
+        ))
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
@@ -144,14 +148,21 @@ impl Source {
     }
 
     /// Returns the receipt whose staleness bound covers all pages, given the `first`, and what the export lacks.
-    pub(super) fn finish(self, namespace: &str, first: Option<Receipt>) -> (Option<Receipt>, Option<String>) {
+    pub(super) fn finish(
+        self,
+        namespace: &str,
+        first: Option<Receipt>,
+    ) -> (Option<Receipt>, Option<String>) {
         let stalest = match self.reader {
             Reader::Export(..) => first,
             // Each shard has its own bound.
             Reader::Scan(scan) => stalest(first, scan.stalest),
         };
-        let lacks = self.has_caught_up.is_some_and(|has| !has || stalest.as_ref().is_some_and(is_behind));
-        let text = format!("namespace {namespace} may have writes on a store that cannot be reached, and the export lacks those");
+        let lacks =
+            self.has_caught_up.is_some_and(|has| !has || stalest.as_ref().is_some_and(is_behind));
+        let text = format!(
+            "namespace {namespace} may have writes on a store that cannot be reached, and the export lacks those"
+        );
         (stalest, lacks.then_some(text))
     }
 
@@ -177,7 +188,7 @@ pub(crate) fn record_of(part: collections::Part, parts: &mut u64) -> Result<Reco
     let number = *parts + 1;
     *parts = if more { number } else { 0 };
     let part = kind.is_collection().then_some(Part { kind, number, more, elements });
-    Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part })
+    Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part, has_lease: false })
 }
 
 impl Scan {

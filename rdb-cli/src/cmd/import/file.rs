@@ -61,7 +61,9 @@ impl FileImport {
         let mut cluster = Cluster::new(&self.shared, status.clone(), self.dry_run, false)?;
         let (pair, mut notes) = cluster.pair(0, namespace.clone(), Some(survey.keys))?;
         let earlier = cluster.count(0, namespace)?.filter(|it| *it > 0 && self.dry_run);
-        notes.extend(earlier.map(|it| format!("namespace {namespace} already has {}; {}", keys(it), self.permit.effect())));
+        notes.extend(earlier.map(|it| {
+            format!("namespace {namespace} already has {}; {}", keys(it), self.permit.effect())
+        }));
         notes.iter().for_each(|it| status.lock().note(it));
         if survey.keys == 0 {
             self.report(status, ["the file has no records".to_owned()]);
@@ -70,7 +72,8 @@ impl FileImport {
         let existing = self.permit.existing(survey.bytes);
         let mut importer = Importer::open(&mut cluster, &pair, existing, self.dry_run, status)?;
         status.lock().is_writing = !self.dry_run;
-        let changed = |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
+        let changed =
+            |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let (mut expired, mut position, mut is_skipped) = (Lines::default(), 0, false);
         for parsed in self.records(None).map_err(changed)? {
             let (line, record) = parsed.map_err(changed)?;
@@ -78,7 +81,8 @@ impl FileImport {
                 let is_replaced = survey.replaced.pop_if(|it| *it == position).is_some();
                 let has_expired = !is_replaced && ttl_of(&record) == Some(Duration::ZERO);
                 let lacks_lifetime = !is_replaced && record.has_lease && !self.without_leases;
-                (position, is_skipped) = (position + 1, is_replaced || has_expired || lacks_lifetime);
+                (position, is_skipped) =
+                    (position + 1, is_replaced || has_expired || lacks_lifetime);
                 if has_expired {
                     status.lock().expired += 1;
                     expired.add(line);
@@ -110,7 +114,8 @@ impl FileImport {
             }
             survey.keys += u64::from(!record.is_continuation());
             survey.bytes += record.size_bytes();
-            survey.needs_strong |= ttl != Some(Duration::ZERO) && record.part.as_ref().is_some_and(|it| !it.kind.merges());
+            survey.needs_strong |= ttl != Some(Duration::ZERO)
+                && record.part.as_ref().is_some_and(|it| !it.kind.merges());
             status.lock().compared = survey.keys;
             is_ascending &= last_key < record.key || record.is_continuation();
             (last_key, last_line) = (record.key, line);
@@ -120,7 +125,8 @@ impl FileImport {
         // An export is sorted, so it repeats no key.
         if !is_ascending {
             let lines;
-            (survey.replaced, lines) = self.records(None).and_then(skipped::replaced).map_err(invalid)?;
+            (survey.replaced, lines) =
+                self.records(None).and_then(skipped::replaced).map_err(invalid)?;
             self.report(status, lines.notes("replaced by a later record of the same key"));
         }
         Ok(survey)
@@ -133,8 +139,13 @@ impl FileImport {
     }
 
     /// Reads the file from its start. With a `status`, it reports what it ignores.
-    fn records<'f>(&'f self, status: Option<&'f Status>) -> Result<Box<dyn Iterator<Item = Parsed> + 'f>, String> {
-        let note = move |note| status.into_iter().zip([note]).for_each(|(status, note)| self.report(status, [note]));
+    fn records<'f>(
+        &'f self,
+        status: Option<&'f Status>,
+    ) -> Result<Box<dyn Iterator<Item = Parsed> + 'f>, String> {
+        let note = move |note| {
+            status.into_iter().zip([note]).for_each(|(status, note)| self.report(status, [note]))
+        };
         records::read(self.input.reader()?, &self.file, self.format, note)
     }
 }

@@ -3,7 +3,6 @@
 //! Invariant: the whole file is decoded, and its checksum checked, before the first write.
 
 use super::collections::request_capacity;
-use super::write::now_ms;
 use crate::args::Shared;
 use crate::exit::Error;
 use crate::location::{Input, Location};
@@ -18,6 +17,7 @@ use crate::migration::side::{Pair, Side};
 use crate::migration::spool::Spool;
 use crate::migration::table::{Id, Table};
 use crate::migration::{keys, report, supervise, wait};
+use crate::records::now_ms;
 use crate::records::{self, Record};
 use crate::text;
 use bytes::Bytes;
@@ -115,7 +115,11 @@ impl RdbImport {
                 cluster.count(number, &pair.namespace)?.filter(|it| *it > 0).map(keys),
             );
             notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
-            notes.extend(earlier.map(|it| format!("namespace {name} already has {it}; {}", self.permit.effect())));
+            notes.extend(
+                earlier.map(|it| {
+                    format!("namespace {name} already has {it}; {}", self.permit.effect())
+                }),
+            );
             notes.iter().for_each(|it| status.lock().note(it));
             if !self.dry_run && !self.yes && self.permit.overwrite {
                 self.check_cutover(&mut cluster, &pair)?;
@@ -125,7 +129,8 @@ impl RdbImport {
         status.lock().begin("", Some(databases.values().sum()));
         status.lock().is_writing = !self.dry_run;
         for pair in pairs.values() {
-            let existing = self.permit.existing(survey.bytes.get(&pair.database).copied().unwrap_or(0));
+            let existing =
+                self.permit.existing(survey.bytes.get(&pair.database).copied().unwrap_or(0));
             let mut importer = Importer::open(&mut cluster, pair, existing, self.dry_run, status)?;
             self.write(&mut importer, pair, survey.last_keys.get(&pair.database).copied(), status)?;
             importer.finish()?;
@@ -191,7 +196,13 @@ impl RdbImport {
     }
 
     /// Imports the keys of one database, which end at the offset `end`.
-    fn write(&self, importer: &mut Importer, pair: &Pair, end: Option<u64>, status: &Status) -> Result<(), Error> {
+    fn write(
+        &self,
+        importer: &mut Importer,
+        pair: &Pair,
+        end: Option<u64>,
+        status: &Status,
+    ) -> Result<(), Error> {
         let changed =
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let mut reader = self.open().map_err(changed)?;
@@ -205,7 +216,9 @@ impl RdbImport {
                 continue;
             }
             match read_key(&mut reader, &key, expires_at_ms, &pair.limits).map_err(changed)? {
-                Verdict::String(value) => importer.add(Record { key, value, expires_at_ms, ..Record::default() })?,
+                Verdict::String(value) => {
+                    importer.add(Record { key, value, expires_at_ms, ..Record::default() })?
+                }
                 Verdict::Collection(kind, mut spool) => {
                     spool.records(key, kind, expires_at_ms).try_for_each(|it| importer.add(it?))?;
                 }
@@ -226,7 +239,8 @@ fn survey(reader: &mut Reader, status: &Status) -> io::Result<Survey> {
             Item::Key { database, name, .. } => {
                 let start = reader.offset();
                 reader.value(&mut |_| Ok(()))?;
-                *survey.bytes.entry(database).or_default() += reader.offset() - start + name.len() as u64;
+                *survey.bytes.entry(database).or_default() +=
+                    reader.offset() - start + name.len() as u64;
                 survey.last_keys.insert(database, reader.offset());
                 *survey.databases.entry(database).or_default() += 1;
                 status.lock().compared += 1;

@@ -1,8 +1,8 @@
 //! Finds and reports the lines whose records an import does not keep.
 
 use crate::records::Parsed;
-use std::ops::RangeInclusive;
 use std::io::{self, BufWriter, Read, Seek, Write};
+use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::xxh3_128;
 
 const RANGES_PER_NOTE: usize = 20;
@@ -41,8 +41,11 @@ impl Lines {
 /// The hashes of the keys are divided among temporary files, so that only a small part of them is in memory.
 pub(super) fn replaced(records: impl Iterator<Item = Parsed>) -> Result<(Vec<u64>, Lines), String> {
     let failed = |error: io::Error| format!("cannot use a temporary file: {error}");
-    let mut files = Vec::from_iter((0..FILES).map(|_| BufWriter::new(tempfile::spooled_tempfile(SPOOLED_BYTES))));
-    let records = records.filter(|parsed| !parsed.as_ref().is_ok_and(|(_, it)| it.is_continuation()));
+    let mut files = Vec::from_iter(
+        (0..FILES).map(|_| BufWriter::new(tempfile::spooled_tempfile(SPOOLED_BYTES))),
+    );
+    let records =
+        records.filter(|parsed| !parsed.as_ref().is_ok_and(|(_, it)| it.is_continuation()));
     for (position, parsed) in (0_u64..).zip(records) {
         let (line, record) = parsed?;
         let hash = xxh3_128(&record.key);
@@ -51,7 +54,8 @@ pub(super) fn replaced(records: impl Iterator<Item = Parsed>) -> Result<(Vec<u64
     }
     let mut earlier = Vec::new();
     for file in files {
-        let (mut file, mut bytes) = (file.into_inner().map_err(|it| failed(it.into_error()))?, Vec::new());
+        let (mut file, mut bytes) =
+            (file.into_inner().map_err(|it| failed(it.into_error()))?, Vec::new());
         file.rewind().and_then(|()| file.read_to_end(&mut bytes)).map_err(failed)?;
         let entries = bytes.as_chunks_mut::<8>().0.as_chunks_mut::<4>().0;
         entries.sort_unstable_by_key(|entry| entry.map(u64::from_be_bytes));

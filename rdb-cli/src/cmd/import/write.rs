@@ -2,12 +2,13 @@
 
 use super::collections;
 use crate::records::Record;
+use crate::records::now_ms;
 use bytes::Bytes;
 use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
 use rdb_proto::collections::LoadRequest;
 use rdb_types::Reason;
 use rdb_types::namespace::MAX_TTL_MS;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 const MAX_EXPIRY_DRIFT: Duration = Duration::from_millis(1500);
 
@@ -51,7 +52,14 @@ pub(crate) async fn load(
     version: Option<u64>,
     no_request_id: bool,
 ) -> Result<bool, ClientError> {
-    send(client, namespace, collections::requests(record, max_request_bytes), version, no_request_id).await
+    send(
+        client,
+        namespace,
+        collections::requests(record, max_request_bytes),
+        version,
+        no_request_id,
+    )
+    .await
 }
 
 async fn send(
@@ -89,7 +97,8 @@ pub(crate) async fn create(
     max_request_bytes: u64,
     (version, is_eventual): (u64, bool),
 ) -> Result<bool, ClientError> {
-    let (has_more, mut requests) = (record.has_more(), collections::requests(record, max_request_bytes));
+    let (has_more, mut requests) =
+        (record.has_more(), collections::requests(record, max_request_bytes));
     let unfinished = requests.len() - usize::from(!has_more);
     requests[..unfinished].iter_mut().for_each(|it| it.expires_at_ms = UNFINISHED_AT_MS);
     requests.iter_mut().for_each(|it| it.persists = true);
@@ -154,10 +163,4 @@ pub(crate) async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
 pub(crate) fn ttl_of(record: &Record) -> Option<Duration> {
     (record.expires_at_ms > 0)
         .then(|| Duration::from_millis(record.expires_at_ms.saturating_sub(now_ms())))
-}
-
-/// This machine's Unix time.
-#[expect(clippy::disallowed_methods, reason = "a command reads this machine's clock")]
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -3,9 +3,9 @@
 //! The library panics on a value that does not fit in a URL or a header. It also ignores one that is
 //! not UTF-8, which would send a backup to AWS instead of the chosen endpoint. Both are errors here.
 
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::{ClientConfigKey, ClientOptions};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use reqwest::Url;
 use reqwest::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use std::ffi::OsString;

@@ -3,8 +3,8 @@
 //! Invariant: a key of one record is replaced atomically. A larger one grows, and has its expiry from the first part on.
 
 use super::server::Node;
-use crate::cmd::import::write::now_ms;
 use crate::records::Record;
+use crate::records::now_ms;
 use bytes::Bytes;
 use rdb_proto::collections::element::Kind as Contents;
 use rdb_redis::dump::Payload;

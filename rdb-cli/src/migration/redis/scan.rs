@@ -11,12 +11,12 @@ use super::pages::Pages;
 use super::reply::{Failure, Reply, changed, unexpected};
 use super::server::Node;
 use crate::cmd::import::collections::request_capacity;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
 use crate::migration::limits::Limits;
 use crate::migration::side::{Emit, Event, Pair};
 use crate::migration::spool::Spool;
 use crate::records::Record;
+use crate::records::now_ms;
 use bytes::Bytes;
 use rdb_proto::collections::Element;
 use rdb_proto::collections::element::Kind as Contents;
@@ -134,7 +134,7 @@ impl Scan<'_> {
                 }
                 let (value, expires_at_ms) = (value.bytes()?, expiry(ttl, now_ms)?);
                 self.limits.check_value(value.len() as u64).map_err(Failure::Key)?;
-                Ok(Record { key: key.clone(), value, expires_at_ms, part: None })
+                Ok(Record { key: key.clone(), value, expires_at_ms, ..Record::default() })
             };
             match read() {
                 Ok(record) => self.send(Ok(Event::Record(record)))?,

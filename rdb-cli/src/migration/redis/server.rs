@@ -28,7 +28,9 @@ impl Node {
     /// Whether it has all that `old` had when it was last asked: it is in the same replication history, and no further back.
     pub(super) fn continues(&self, old: &Node) -> bool {
         let offset = |node: &Node, name| node.info.get(name).and_then(|it| it.parse::<i64>().ok());
-        let Some((history, seen)) = old.info.get("master_replid").zip(offset(old, "master_repl_offset")) else {
+        let Some((history, seen)) =
+            old.info.get("master_replid").zip(offset(old, "master_repl_offset"))
+        else {
             return false;
         };
         [("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset")]

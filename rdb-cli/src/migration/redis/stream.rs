@@ -4,7 +4,7 @@
 
 use super::connection::Connection;
 use super::reply::{Failure, Reply, unexpected};
-use crate::cmd::import::write::now_ms;
+use crate::records::now_ms;
 use bytes::Bytes;
 use rdb_proto::collections::element::{
     Consumer, Entry, Field, Group, Kind as Contents, Pending, StreamId, StreamState,

@@ -7,9 +7,9 @@
 use super::Role;
 use super::reply::{Failure, Reply, unexpected};
 use super::server::{Node, fatal};
-use crate::cmd::import::write::now_ms;
 use crate::migration::changes::Changes;
 use crate::migration::progress::Status;
+use crate::records::now_ms;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};

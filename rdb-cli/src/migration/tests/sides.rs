@@ -106,6 +106,7 @@ impl Side for Memory {
                     value: item.clone(),
                     expires_at_ms,
                     part,
+                    has_lease: false,
                 }))?;
             }
         }

@@ -11,19 +11,17 @@ use rdb_types::NamespaceId;
 
 /// The keys or slots between two positions. An empty end is none.
 pub(in crate::api) fn gap(root: &NamespaceRow, start: Bytes, end: Bytes) -> Gap {
-        let whole = Gap { namespace: root.name.clone(), ..Gap::default() };
-        match root
-            .sharding()
-            .slots_in(&(start.clone(), Some(end.clone()).filter(|it| !it.is_empty())))
-        {
-            Some(slots) => Gap {
-                first_slot: Some((*slots.start()).into()),
-                last_slot: (*slots.end()).into(),
-                ..whole
-            },
-            None => Gap { start, end, ..whole },
-        }
+    let whole = Gap { namespace: root.name.clone(), ..Gap::default() };
+    match root.sharding().slots_in(&(start.clone(), Some(end.clone()).filter(|it| !it.is_empty())))
+    {
+        Some(slots) => Gap {
+            first_slot: Some((*slots.start()).into()),
+            last_slot: (*slots.end()).into(),
+            ..whole
+        },
+        None => Gap { start, end, ..whole },
     }
+}
 
 /// The local shards of a namespace and the gaps between them, both in the order of their positions.
 pub(super) fn part_of(

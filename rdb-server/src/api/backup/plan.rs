@@ -1,5 +1,6 @@
 //! Decides which store supplies each namespace of a backup, and which leaders must pause. No I/O.
 
+use crate::stores::SILENCE;
 use rdb_proto::archive::Position;
 use rdb_proto::kv;
 use rdb_proto::raft::backup_step::{Open, Report};
@@ -166,9 +167,17 @@ pub(super) fn point_sources<'p>(
 
 /// The age of the oldest eventual write that a replica lacks, according to the others' reports. It may not know of that itself: its
 /// region may be asleep, or its disk too full to receive anything.
-pub(super) fn lag_ms<'r>(store: StoreId, row: &NamespaceRow, reports: impl Iterator<Item = &'r RegionReport>) -> u64 {
-    let of_shard = reports.flat_map(|it| &it.namespaces).filter(|it| it.shard_id.max(it.namespace_id) == row.id);
-    let lags = of_shard.flat_map(|it| &it.lags).filter(|it| it.store_id == u32::from(store.get()) && it.writes > 0);
+pub(super) fn lag_ms<'r>(
+    store: StoreId,
+    row: &NamespaceRow,
+    reports: impl Iterator<Item = &'r RegionReport>,
+) -> u64 {
+    let of_shard = reports
+        .flat_map(|it| &it.namespaces)
+        .filter(|it| it.shard_id.max(it.namespace_id) == row.id);
+    let lags = of_shard
+        .flat_map(|it| &it.lags)
+        .filter(|it| it.store_id == u32::from(store.get()) && it.writes > 0);
     lags.map(|it| it.oldest_ms).max().unwrap_or(0)
 }
 

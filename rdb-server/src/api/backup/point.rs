@@ -200,12 +200,21 @@ impl BackupService {
         let is_missed = |store: &StoreId| !statuses.get(store).is_some_and(Result::is_ok);
         for (row, store, pinned) in pins.eventual() {
             let region = rdb_region::placement::own_region(row);
-            let reports = statuses.values().flatten().flat_map(|it| &it.regions).filter(|it| it.region_id == region.0);
+            let reports = statuses
+                .values()
+                .flatten()
+                .flat_map(|it| &it.regions)
+                .filter(|it| it.region_id == region.0);
             pinned.lag_ms = pinned.lag_ms.max(super::plan::lag_ms(store, row, reports));
             // A store that does not respond may have taken writes ever since.
-            let silences = tables.holders(region).into_iter().filter(is_missed).map(|it| self.stores.contact_age(it));
+            let silences = tables
+                .holders(region)
+                .into_iter()
+                .filter(is_missed)
+                .map(|it| self.stores.contact_age(it));
             let silences_ms = silences.map(|age| age.map_or(u64::MAX, |it| it.as_millis() as u64));
-            pinned.staleness_ms = silences_ms.fold(pinned.staleness_ms.max(pinned.lag_ms), u64::max);
+            pinned.staleness_ms =
+                silences_ms.fold(pinned.staleness_ms.max(pinned.lag_ms), u64::max);
         }
         for (shard, store) in pins.failures() {
             *failures.entry(shard).or_default().entry(store).or_default() += 1;

@@ -257,6 +257,9 @@ pub(super) fn select<'t>(
         let row = find_row(tables, name)?;
         roots.insert(row.id, row);
     }
-    let all = tables.namespaces.values().filter(|row| names.is_empty() && !row.deleted && !row.is_hidden());
+    let all = tables
+        .namespaces
+        .values()
+        .filter(|row| names.is_empty() && !row.deleted && !row.is_hidden());
     Ok(all.chain(roots.into_values()).collect())
 }

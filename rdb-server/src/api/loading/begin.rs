@@ -59,10 +59,12 @@ impl LoadingService {
             clock_lead_ms: self.router.clock_lead().0,
             ..Load::default()
         };
-        let create = CreateNamespaceCommand { avoid: self.namespaces.unfit_stores(), ..layout(&begin, old) };
+        let create =
+            CreateNamespaceCommand { avoid: self.namespaces.unfit_stores(), ..layout(&begin, old) };
         check_sharding(&create)?;
         let libraries = begin.settings.map(|it| it.libraries).unwrap_or_default();
-        let command = change_load::Begin { load: Some(load.clone()), create: Some(create), libraries };
+        let command =
+            change_load::Begin { load: Some(load.clone()), create: Some(create), libraries };
         self.change(&load, Change::Begin(command), deadline).await?;
         let tables = self.namespaces.tables();
         let hidden = tables.namespace(&load.hidden_name()).ok_or_else(superseded)?;
@@ -87,14 +89,20 @@ impl LoadingService {
     }
 
     /// Shards are taken to be of equal size.
-    async fn check_space(&self, tables: &MetaState, hidden: &NamespaceRow, total: u64) -> Result<(), Error> {
+    async fn check_space(
+        &self,
+        tables: &MetaState,
+        hidden: &NamespaceRow,
+        total: u64,
+    ) -> Result<(), Error> {
         let (regions, mut needed) = (tables.regions_of(hidden), BTreeMap::<StoreId, u64>::new());
         for store in regions.iter().flat_map(|it| tables.holders(*it)) {
             *needed.entry(store).or_default() += total / regions.len() as u64;
         }
         for (store, status) in self.stores.query(needed.keys().copied(), &Query::brief()).await {
             let disk = status.ok().and_then(|it| it.disk).filter(|it| it.total_bytes > 0);
-            let free = disk.map(|it| (it.free_bytes + it.held_bytes).saturating_sub(it.reserve_bytes));
+            let free =
+                disk.map(|it| (it.free_bytes + it.held_bytes).saturating_sub(it.reserve_bytes));
             if let Some(free) = free.filter(|free| *free < needed[&store]) {
                 let text = format!(
                     "the new data takes {} on store {store} beside the old, but only {} are free: free space, or delete the namespace first",
@@ -116,7 +124,12 @@ fn layout(begin: &Begin, old: Option<&NamespaceRow>) -> CreateNamespaceCommand {
         None => (old.map(|it| it.replicas), old.is_some_and(|it| it.shard.is_some()), 0),
     };
     let slot_shards = begin.slot_shards.or(own_slots).unwrap_or(saved_slots);
-    CreateNamespaceCommand { replicas, slot_shards, sharded: is_sharded && slot_shards == 0, ..Default::default() }
+    CreateNamespaceCommand {
+        replicas,
+        slot_shards,
+        sharded: is_sharded && slot_shards == 0,
+        ..Default::default()
+    }
 }
 
 fn settings_of(saved: &backup::Namespace) -> Result<NamespaceRow, Error> {
@@ -126,7 +139,9 @@ fn settings_of(saved: &backup::Namespace) -> Result<NamespaceRow, Error> {
         mode: saved.mode,
         policies: Some(policies_of(saved.policies.as_ref())?),
         quota: saved.quota,
-        keyspace_events: events.map_err(|_| invalid("keyspace_events", "a class of events is unknown"))?.0,
+        keyspace_events: events
+            .map_err(|_| invalid("keyspace_events", "a class of events is unknown"))?
+            .0,
         ..NamespaceRow::default()
     })
 }

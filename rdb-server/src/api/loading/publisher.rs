@@ -37,7 +37,9 @@ impl LoadingService {
     /// Clients wait while the namespace is closed, so a load that cannot be published in the time of a switch is given up.
     async fn finish(&self, load: &Load) {
         let deadline = Instant::now() + self.gate.config().consistency.switch_timeout;
-        if let Err(error) = Policy::persistent(deadline).retry(|| self.publish(load, deadline)).await {
+        if let Err(error) =
+            Policy::persistent(deadline).retry(|| self.publish(load, deadline)).await
+        {
             // The next round tries again.
             let _ = self.fail(load, error.message, self.gate.default_deadline()).await;
         }
@@ -80,7 +82,8 @@ impl LoadingService {
         if load.settings.is_none() {
             check_quota(last, &loaded)?;
         }
-        self.change(load, Change::Publish(Publish { epoch: min.epoch, keeps_old }), deadline).await?;
+        self.change(load, Change::Publish(Publish { epoch: min.epoch, keeps_old }), deadline)
+            .await?;
         self.record_end(load);
         Ok(())
     }
@@ -92,7 +95,11 @@ impl LoadingService {
         min: Counters,
         deadline: Instant,
     ) -> Result<Vec<LoadReply>, Error> {
-        let close = CloseNamespace { generation: root.generation + 1, min: Some(min), ..Default::default() };
+        let close = CloseNamespace {
+            generation: root.generation + 1,
+            min: Some(min),
+            ..Default::default()
+        };
         let closed = self.at_each_shard(root, load.id, Some(Step::Close(close)), deadline).await?;
         Ok(closed.into_iter().map(|(reply, _)| reply).collect())
     }
@@ -105,7 +112,9 @@ fn check_quota(target: Option<&NamespaceRow>, loaded: &[LoadReply]) -> Result<()
     let bytes: u64 = loaded.iter().map(|it| it.bytes).sum();
     for (unit, used, limit) in [("keys", keys, quota.max_keys), ("bytes", bytes, quota.max_bytes)] {
         if (1..used).contains(&limit) {
-            return Err(refused(format!("the new data has {used} {unit}, and its quota is {limit}")));
+            return Err(refused(format!(
+                "the new data has {used} {unit}, and its quota is {limit}"
+            )));
         }
     }
     Ok(())

@@ -76,10 +76,13 @@ impl LoadingService {
             let reply = self.at_shard(&shard, id, Some(step_of(items)), deadline).await;
             // The first item carries the reply.
             let mut expired = reply.map(|it| it.expired);
-            Vec::from_iter((0..count).map(|_| expired.as_mut().map(std::mem::take).map_err(|it| it.clone())))
+            Vec::from_iter(
+                (0..count).map(|_| expired.as_mut().map(std::mem::take).map_err(|it| it.clone())),
+            )
         };
         let items = items.into_iter().map(|it| (key_of(&it), it)).collect();
-        let results = Box::pin(self.router.divide(root, items, (CONCURRENT_SHARDS, deadline), load)).await;
+        let results =
+            Box::pin(self.router.divide(root, items, (CONCURRENT_SHARDS, deadline), load)).await;
         results.into_iter().sum::<Result<u64, Error>>().map_err(partly_applied)
     }
 
@@ -91,7 +94,8 @@ impl LoadingService {
         deadline: Instant,
     ) -> Result<LoadReply, Error> {
         let shard_end = row.shard.as_ref().map(|shard| shard.end.clone());
-        let step = peer_request::Body::Load(LoadStep { namespace_id: row.id, load_id, shard_end, step });
+        let step =
+            peer_request::Body::Load(LoadStep { namespace_id: row.id, load_id, shard_end, step });
         let mut search = Search::new(&self.regions, true, deadline);
         loop {
             let tables = self.namespaces.tables();

@@ -16,14 +16,23 @@ use tokio::time::Instant;
 
 impl LoadingService {
     /// Runs a step that a store has authorized. After `Kind::Moved`, repeat it in the namespace's new place.
-    pub(in crate::api) async fn serve_step(&self, step: LoadStep, deadline: Instant) -> Result<LoadReply, Error> {
+    pub(in crate::api) async fn serve_step(
+        &self,
+        step: LoadStep,
+        deadline: Instant,
+    ) -> Result<LoadReply, Error> {
         let (id, mut tables) = (NamespaceId(step.namespace_id), self.namespaces.tables());
         if tables.row(id).is_none() {
             tables = self.namespaces.refresh(deadline).await?;
         }
-        let mut row = tables.row(id).ok_or_else(|| Error::joining().kind(error::Kind::Moved))?.clone();
+        let mut row =
+            tables.row(id).ok_or_else(|| Error::joining().kind(error::Kind::Moved))?.clone();
         if row.deleted {
-            return Err(if row.is_hidden() { meta::loads::superseded() } else { meta::not_found(&row.name) });
+            return Err(if row.is_hidden() {
+                meta::loads::superseded()
+            } else {
+                meta::not_found(&row.name)
+            });
         }
         if let Some(shard) = &mut row.shard {
             shard.end = step.shard_end.unwrap_or_default();
@@ -50,12 +59,21 @@ impl Run<'_> {
         let (region, namespace_id) = (&self.region, self.row.id);
         match step {
             Some(Step::Records(batch)) => {
-                return Ok(LoadReply { expired: self.load(batch.records).await?, ..Default::default() });
+                return Ok(LoadReply {
+                    expired: self.load(batch.records).await?,
+                    ..Default::default()
+                });
             }
             Some(Step::Conflicts(batch)) => self.load_conflicts(batch.conflicts).await?,
             Some(Step::Begin(min_revision)) => {
                 let (restore_id, is_hidden) = (self.id, true);
-                let begin = raft::BeginRestore { namespace_id, restore_id, source: 0, min_revision, is_hidden };
+                let begin = raft::BeginRestore {
+                    namespace_id,
+                    restore_id,
+                    source: 0,
+                    min_revision,
+                    is_hidden,
+                };
                 self.propose(command::Kind::BeginRestore(begin)).await?;
             }
             Some(Step::Close(close)) => {
@@ -69,7 +87,8 @@ impl Run<'_> {
         let is_left_over = state.as_ref().is_some_and(|it| restore::admit(it, 0).is_err());
         let (keys, bytes) = region.usage(id).filter(|_| !is_left_over).unwrap_or_default();
         let mut reports = region.report().namespaces.into_iter();
-        let has_conflicts = reports.any(|it| it.shard_id.max(it.namespace_id) == id.0 && it.conflicts > 0);
+        let has_conflicts =
+            reports.any(|it| it.shard_id.max(it.namespace_id) == id.0 && it.conflicts > 0);
         Ok(LoadReply {
             expired: 0,
             keys,

@@ -143,7 +143,10 @@ pub(crate) fn check_first_load(config: &Config) -> Result<FirstLoad, String> {
         if may_stop() {
             return Err(text);
         }
-        warning = Some(format!("{} holds the append-only files of Redis, which are not read", path.display()));
+        warning = Some(format!(
+            "{} holds the append-only files of Redis, which are not read",
+            path.display()
+        ));
     }
     if let Some((path, found)) = skipped.and_then(|path| Some((path, origin_of_file(config)?))) {
         let what = match found {

@@ -60,7 +60,9 @@ fn local() -> RequestContext {
     RequestContext::new(Caller::Local, None)
 }
 
-async fn retrying<T, F: Future<Output = Result<T, Error>>>(call: impl Fn() -> F) -> Result<T, Error> {
+async fn retrying<T, F: Future<Output = Result<T, Error>>>(
+    call: impl Fn() -> F,
+) -> Result<T, Error> {
     Policy::persistent(Instant::now() + CALL_TIMEOUT).retry(call).await
 }
 
@@ -72,7 +74,8 @@ fn read(
 ) -> io::Result<Vec<Bytes>> {
     let file = BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
     let (mut reader, mut libraries) = (FileReader::new(file, max_value_bytes)?, Vec::new());
-    let (is_due, mut page, mut page_bytes) = (|at_ms| (1..=now_ms).contains(&at_ms), Page::new(), 0);
+    let (is_due, mut page, mut page_bytes) =
+        (|at_ms| (1..=now_ms).contains(&at_ms), Page::new(), 0);
     let mut send = |part: Option<(u32, Part)>, bytes: usize| {
         page_bytes += size_of::<Part>() + bytes;
         let is_last = part.map(|it| page.push(it)).is_none();
@@ -102,7 +105,8 @@ fn read(
                 return Ok(());
             }
             if bytes > 0 && bytes + element.size() > PART_BYTES {
-                let (elements, r#type) = (std::mem::take(&mut part.elements), element.kind().as_str().to_owned());
+                let (elements, r#type) =
+                    (std::mem::take(&mut part.elements), element.kind().as_str().to_owned());
                 let full = Part { elements, r#type, more: true, ..part.clone() };
                 send(Some((database, full)), std::mem::take(&mut bytes))?;
             }
@@ -130,14 +134,18 @@ impl rdb_loader::Cluster for &Loader {
     type Error = String;
 
     async fn step(&self, request: backup::LoadRequest) -> Result<backup::LoadResponse, String> {
-        let step = || async { self.loading.step(&local(), request.clone()).await.map_err(|it| it.error) };
+        let step =
+            || async { self.loading.step(&local(), request.clone()).await.map_err(|it| it.error) };
         retrying(step).await.map_err(|error| error.message)
     }
 
     async fn write(&self, request: LoadRequest) -> Result<(), String> {
         let request_id = uuid::Uuid::now_v7().as_bytes().to_vec().into();
-        let request = LoadRequest { request_id, ..request }.shifted(self.handles.router.clock_lead());
-        let write = || async { self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error) };
+        let request =
+            LoadRequest { request_id, ..request }.shifted(self.handles.router.clock_lead());
+        let write = || async {
+            self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error)
+        };
         retrying(write).await.map_err(|error| about_key(&request.key, &error.message))
     }
 }
@@ -294,7 +302,10 @@ impl Loader {
                     Entry::Vacant(new) => new.insert(self.begin(config, databases, number).await?),
                 };
                 if settings.is_eventual && ["list", "stream"].contains(&part.r#type.as_str()) {
-                    return Err(about_key(&part.key, "a list or a stream needs a strong namespace"));
+                    return Err(about_key(
+                        &part.key,
+                        "a list or a stream needs a strong namespace",
+                    ));
                 }
                 if part.expires_at_ms == 0 && settings.ttl_ms > 0 {
                     part.expires_at_ms = now_ms.saturating_add(settings.ttl_ms);
@@ -315,7 +326,8 @@ impl Loader {
         let refresh = || self.handles.namespaces.refresh(Instant::now() + CALL_TIMEOUT);
         for load in retrying(refresh).await.map_err(|it| it.message)?.loads.values() {
             let abort = Some(backup::load_request::Step::Abort(backup::Abort {}));
-            let request = backup::LoadRequest { namespace: load.target.clone(), load_id: 0, step: abort };
+            let request =
+                backup::LoadRequest { namespace: load.target.clone(), load_id: 0, step: abort };
             rdb_loader::Cluster::step(&self, request).await?;
         }
         let tables = self.handles.namespaces.tables();
@@ -329,18 +341,24 @@ impl Loader {
         databases: &BTreeMap<u32, String>,
         number: u32,
     ) -> Result<(Load<&Loader>, Settings), String> {
-        let name = databases.get(&number).ok_or_else(|| format!("it has database {number}: raise --databases"))?;
+        let name = databases
+            .get(&number)
+            .ok_or_else(|| format!("it has database {number}: raise --databases"))?;
         let target = (name.as_str(), uuid::Uuid::now_v7().as_u64_pair().1);
-        let load = Load::begin(self, target, Begin::default(), config.limits.max_request.as_bytes()).await?;
+        let load =
+            Load::begin(self, target, Begin::default(), config.limits.max_request.as_bytes())
+                .await?;
         let tables = self.handles.namespaces.tables();
         let row = tables.namespace(name);
         let ttl_ms = row.and_then(|it| it.policies.as_ref()).map_or(0, |it| it.ttl_ms);
-        Ok((load, Settings { ttl_ms, is_eventual: row.is_some_and(crate::namespace::may_be_eventual) }))
+        Ok((
+            load,
+            Settings { ttl_ms, is_eventual: row.is_some_and(crate::namespace::may_be_eventual) },
+        ))
     }
 
     async fn create(&self, namespace: &str) -> Result<(), Error> {
-        let deadline =
-            Instant::now() + self.handles.config.load().consistency.request_timeout;
+        let deadline = Instant::now() + self.handles.config.load().consistency.request_timeout;
         self.handles.namespaces.find_or_create(namespace, |_| true, deadline).await.map(drop)
     }
 }

@@ -3,8 +3,8 @@
 use super::real_stores::{TIMEOUT, client, endpoints, json, prepare, put_all, records, start};
 use super::{flaredb, run, run_with_input};
 use futures::StreamExt;
-use rdb_client::{Change, Client, NamespaceOptions, PutOptions, ReadOptions, WatchOptions};
-use rdb_proto::backup::{Begin, Record, Records, RestoreRequest, restore_request::Step};
+use rdb_client::{Change, Client, NamespaceOptions, PutOptions, WatchOptions};
+use rdb_proto::backup::{Begin, LoadRequest, Record, Records, load_request::Step};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
@@ -150,8 +150,13 @@ async fn a_backup_under_load_is_one_point_in_time_and_names_missed_stores() {
 
     cluster.kill(2);
     let partial = run(&at, &["backup", "create", &file, "-n", "cart", "-o", "json"]);
-    assert!(partial.err.contains("store 3 was unreachable"), "{}", partial.err);
-    let listed = json(&at, &["backup", "verify", &file]);
+    assert!(partial.code == 1 && partial.err.contains("store 3"), "{}", partial.err);
+    assert_eq!(run(&at, &["backup", "verify", &file]).code, 1);
+    assert_eq!(run(&at, &["export", "-n", "cart"]).code, 1);
+    assert_eq!(run(&at, &["export", "-n", "cart", "--accept-missing"]).code, 0);
+    let listed = json(&at, &["backup", "verify", &file, "--accept-missing"]);
+    let previous = json(&at, &["backup", "verify", &format!("{file}.previous")]);
+    assert_eq!(previous["missed_stores"], json!([]));
     assert_eq!(listed["missed_stores"], json!([3]));
     assert_eq!(listed["namespaces"].as_array().unwrap().len(), 1);
 }
@@ -205,67 +210,23 @@ async fn old_versions_and_watch_positions_are_rejected_after_a_restore() {
     assert!(fresh.any(async |message| !message.unwrap().events.is_empty()).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
-    let (old, mut new) = tokio::join!(start(1, &EVENTUAL_CART), start(1, &[]));
-    let (source, target, to) = (client(&old), client(&new), endpoints(&new));
-    put(&source, "default", "k", "v").await;
-    put(&source, "cart", "k", "v").await;
-    let file = path(&old, "all.backup");
-    json(&endpoints(&old), &["backup", "create", &file]);
-
-    // The first namespace is restored, and the second stops halfway through another file.
-    json(&to, &["backup", "restore", &file, "-n", "default"]);
-    json(&to, &["ns", "create", "cart", "--mode", "strong"]);
-    let step = |step| {
-        target.restore_step(RestoreRequest {
-            namespace: "cart".into(),
-            restore_id: 7,
-            only_lost: false,
-            step: Some(step),
-        })
-    };
-    let leftovers = numbered(5000, 1).map(|(key, value)| Record {
-        key: key.into(),
-        value: value.into(),
-        ..Record::default()
-    });
-    let leftovers = Step::Records(Records { records: leftovers.collect() });
-    step(Step::Begin(Begin::default())).await.unwrap();
-    step(leftovers.clone()).await.unwrap();
-    new.kill(0);
-    new.restart(0).await.unwrap();
-    for command in
-        [&["get", "k"][..], &["get", "k", "--stale"], &["scan"], &["put", "k", "x"], &["watch"]]
-    {
-        let ran = run(&to, &[command, &["-n", "cart"]].concat());
-        assert_eq!((ran.code, ran.out()), (4, ""), "{command:?}");
-        assert!(ran.err.contains("being restored"), "{}", ran.err);
-    }
-    assert_eq!(json(&to, &["status"])["verdict"], "degraded");
-    let meanwhile = json(&to, &["backup", "create", &path(&new, "meanwhile.backup")]);
-    assert_eq!(meanwhile["skipped_namespaces"], json!(["cart"]));
-
-    json(&to, &["backup", "restore", &file]);
-    assert_eq!(records(&target, "cart").await, records(&source, "cart").await);
-    assert!(target.get("default", "k", ReadOptions::default()).await.unwrap().found);
-    assert_eq!(step(leftovers).await.unwrap_err().reason, Some(Reason::AlreadyExists));
+pub(crate) async fn step(
+    client: &Client,
+    namespace: &str,
+    step: Step,
+) -> Result<rdb_proto::backup::LoadResponse, rdb_client::ClientError> {
+    client
+        .load_step(LoadRequest { namespace: namespace.into(), load_id: 7, step: Some(step) })
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unfinished_restore_can_be_aborted() {
-    let cluster = start(1, &[]).await;
-    let (client, at) = (client(&cluster), endpoints(&cluster));
-    json(&at, &["ns", "create", "cart", "--mode", "strong"]);
-    let step = |namespace: &str, step| {
-        client.restore_step(RestoreRequest {
-            namespace: namespace.into(),
-            restore_id: 7,
-            only_lost: false,
-            step: Some(step),
-        })
-    };
-    // An abort needs more than one log entry to clear this many records.
+async fn an_interrupted_load_is_invisible_until_a_rerun_or_an_abort_deletes_it() {
+    let mut cluster = start(1, &EVENTUAL_CART).await;
+    let (client, at, file) = (client(&cluster), endpoints(&cluster), path(&cluster, "all.backup"));
+    put(&client, "cart", "k", "saved").await;
+    json(&at, &["backup", "create", &file]);
+    put(&client, "cart", "k", "live").await;
     let loaded = numbered(5000, 1).map(|(key, value)| Record {
         key: key.into(),
         value: value.into(),
@@ -273,32 +234,38 @@ async fn an_unfinished_restore_can_be_aborted() {
     });
     let loaded = Step::Records(Records { records: loaded.collect() });
     for namespace in ["default", "cart"] {
-        step(namespace, Step::Begin(Begin::default())).await.unwrap();
-        step(namespace, loaded.clone()).await.unwrap();
+        step(&client, namespace, Step::Begin(Begin { replace: true, ..Begin::default() }))
+            .await
+            .unwrap();
+        step(&client, namespace, loaded.clone()).await.unwrap();
     }
-    // Simulates a restore that stopped just before its last step.
-    json(&at, &["ns", "set-mode", "cart", "eventual"]);
-    let advice = "`flaredb backup restore --abort`";
+    cluster.kill(0);
+    cluster.restart(0).await.unwrap();
+    assert_eq!(records(&client, "default").await, []);
+    assert_eq!(records(&client, "cart").await, [("k".into(), "live".into(), 0)]);
+    let names = |listed: &Value| {
+        Vec::from_iter(listed.as_array().unwrap().iter().map(|it| it["name"].to_string()))
+    };
+    assert_eq!(names(&json(&at, &["ns", "list"])).len(), 2);
+    assert_eq!(
+        names(&json(&at, &["backup", "create", &path(&cluster, "meanwhile")])["namespaces"]).len(),
+        2
+    );
+    let advice = "backup restore --abort";
     assert!(run(&at, &["status"]).out().contains(advice));
-    assert!(run(&at, &["get", "k"]).err.contains(advice));
 
-    let backup = run(&at, &["backup", "create", "-"]);
-    assert!(backup.code == 1 && backup.err.contains(advice), "{}", backup.err);
-    put(&client, "kept", "k", "v").await;
-
+    json(&at, &["backup", "restore", &file, "-n", "cart", "--replace"]);
+    assert_eq!(records(&client, "cart").await, [("k".into(), "saved".into(), 0)]);
     let abort = |args: &[&str]| json(&at, &[&["backup", "restore", "--abort"], args].concat());
-    assert_eq!(abort(&["-n", "kept"]), json!([]));
-    assert_eq!(abort(&["-n", "cart"]), json!([{ "name": "cart" }]));
+    assert_eq!(abort(&["-n", "cart"]), json!([]));
     assert_eq!(abort(&[]), json!([{ "name": "default" }]));
-    assert_eq!(abort(&[]), json!([]));
     assert!(!run(&at, &["status"]).out().contains(advice));
-    for namespace in ["default", "cart", "kept"] {
-        let late = step(namespace, loaded.clone()).await;
-        assert!(late.is_err(), "{namespace}");
-        put(&client, namespace, "new", "v").await;
-        let count = records(&client, namespace).await.len();
-        assert_eq!(count, 1 + usize::from(namespace == "kept"), "{namespace}");
+    for namespace in ["default", "cart"] {
+        for late in [loaded.clone(), Step::Publish(Default::default())] {
+            assert!(step(&client, namespace, late).await.is_err(), "{namespace}");
+        }
     }
+    assert_eq!(records(&client, "default").await, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -406,16 +373,10 @@ async fn a_restore_keeps_more_conflicts_than_one_list_may_hold() {
         ..Default::default()
     });
     let rows = rdb_proto::backup::Conflicts { conflicts: rows.collect() };
-    for step in
-        [Step::Begin(Begin::default()), Step::Conflicts(rows), Step::Finish(Default::default())]
+    for it in
+        [Step::Begin(Begin::default()), Step::Conflicts(rows), Step::Publish(Default::default())]
     {
-        let request = RestoreRequest {
-            namespace: "source".to_owned(),
-            restore_id: 7,
-            step: Some(step),
-            ..Default::default()
-        };
-        client.restore_step(request).await.unwrap();
+        step(&client, "source", it).await.unwrap();
     }
     json(&at, &["backup", "create", &file, "-n", "source"]);
     json(&at, &["backup", "restore", &file, "-n", "source", "--as", "cart"]);

@@ -163,7 +163,8 @@ async fn a_download_over_a_larger_file_leaves_none_of_it() {
         let set = format!("SET gone {}secret", "0123456789".repeat(99));
         let steps = [(&*set, "+OK"), ("SET k v", "+OK"), ("SAVE", "+OK"), ("DEL gone", ":1")];
         server.start(args).await.expect(&steps).await;
-        let (path, before) = (server.path("dump.rdb"), server.path("dump.rdb").metadata().unwrap().len());
+        let (path, before) =
+            (server.path("dump.rdb"), server.path("dump.rdb").metadata().unwrap().len());
         server.cli(&tool, &format!("--rdb {}", path.display())).await;
         assert!(path.metadata().unwrap().len() < before);
         server.kill().await;
@@ -171,7 +172,11 @@ async fn a_download_over_a_larger_file_leaves_none_of_it() {
 
         // Such a tail is in the files of servers that send a size.
         let mut other = Server::of(&server.program);
-        std::fs::write(other.path("dump.rdb"), [std::fs::read(path).unwrap(), b"old tail".to_vec()].concat()).unwrap();
+        std::fs::write(
+            other.path("dump.rdb"),
+            [std::fs::read(path).unwrap(), b"old tail".to_vec()].concat(),
+        )
+        .unwrap();
         other.start(args).await.expect(&[("GET k", r#""v""#)]).await;
     }
 }

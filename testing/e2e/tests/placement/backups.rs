@@ -3,7 +3,7 @@
 use super::*;
 use bytes::Bytes;
 use rdb_client::{BackupBlocks, NamespaceOptions, PutOptions};
-use rdb_proto::backup::{self, CreateRequest, block::Kind, restore_request::Step};
+use rdb_proto::backup::{self, CreateRequest, block::Kind, load_request::Step};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -176,20 +176,12 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
     let [(2, scrub)] = &scrubs.await[..] else { panic!("only store 2 holds the namespace") };
     assert!(scrub.error.is_empty() && scrub.corruption.is_empty() && scrub.read_bytes > 12 << 20);
 
-    let step = async |step| {
-        let request = backup::RestoreRequest {
-            namespace: "default".into(),
-            restore_id: 7,
-            only_lost: false,
-            step,
-        };
-        store.restore_step(request).await.unwrap()
-    };
+    let step = async |step| crate::cli::backup::step(&store, "default", step).await.unwrap();
     let load = async |number: u32| {
         let record = backup::Record { key: number.to_string().into(), ..Default::default() };
-        step(Some(Step::Records(backup::Records { records: vec![record] }))).await
+        step(Step::Records(backup::Records { records: vec![record] })).await
     };
-    step(Some(Step::Begin(backup::Begin { source: 9, revision: 1 }))).await;
+    let hidden = step(Step::Begin(backup::Begin::default())).await.hidden_namespace;
     let (is_done, mut count) = (AtomicBool::new(false), 0);
     let loading = async {
         while !is_done.load(SeqCst) {
@@ -199,18 +191,18 @@ async fn a_backup_and_a_restore_outlast_splits_and_moves() {
         }
     };
     tokio::join!(loading, async {
-        client.set_replicas("default", 1, false).await.unwrap();
-        let region = region_where(&client, "default", |it| it.stores.len() == 1 && is_settled(it));
+        client.set_replicas(&hidden, 1, false).await.unwrap();
+        let region = region_where(&client, &hidden, |it| it.stores.len() == 1 && is_settled(it));
         let from = region.await.stores[0];
-        move_replica(&client, "default", from, if from == 1 { 2 } else { 1 }).await;
+        move_replica(&client, &hidden, from, if from == 1 { 2 } else { 1 }).await;
         is_done.store(true, SeqCst);
     });
     let all = Backup::read(store.start_backup(Default::default()).await.unwrap()).await;
-    assert_eq!(all.header.skipped_namespaces, ["default"]);
+    assert!(all.header.skipped_namespaces.is_empty() && all.pairs("default").is_empty());
     load(count).await;
-    step(Some(Step::Finish(backup::Finish {}))).await;
+    while !step(Step::Publish(backup::Publish {})).await.is_published {}
+    let all = Backup::read(store.start_backup(Default::default()).await.unwrap()).await;
+    assert_eq!(all.pairs("default").len(), count as usize + 1);
     let found = store.inspect_restore(vec!["default".to_owned()]).await.unwrap();
-    let backup::Target { keys, restoring, source, replicas, .. } = found.targets[0];
-    assert_eq!((keys, restoring, source, replicas), (u64::from(count) + 1, false, 9, 1));
     assert_eq!(found.max_replicas, 3);
 }

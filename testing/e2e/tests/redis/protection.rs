@@ -7,7 +7,6 @@ use rdb_client::PolicyChange;
 use rdb_e2e::cluster::{Cluster, START};
 use rdb_e2e::resp::Resp;
 use rdb_e2e::wait::eventually;
-use rdb_proto::backup::{Begin, Record, Records, RestoreRequest, restore_request::Step};
 use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{TxnOp, TxnRequest};
 use rdb_proto::raft::SetQuota;
@@ -109,19 +108,8 @@ async fn protection_survives_an_older_client_and_a_restore() {
     ] {
         flaredb(&cluster, line).await;
     }
-    let records = vec![Record { key: "left".into(), ..Default::default() }];
-    for step in [Step::Begin(Begin { source: 1, revision: 0 }), Step::Records(Records { records })]
-    {
-        let request = RestoreRequest {
-            namespace: "empty".into(),
-            restore_id: 1,
-            step: Some(step),
-            only_lost: false,
-        };
-        cluster.client().restore_step(request).await.unwrap();
-    }
-    flaredb(&cluster, "backup restore --abort").await;
-    assert_eq!(cluster.client().describe_namespace("empty").await.unwrap().keys, 0);
+    let replace = ["backup", "restore", &file, "-n", "shop", "--replace"];
+    cluster.cli_says(0, &replace, "is protected").await;
     flaredb(&cluster, &format!("backup restore {file} -n default --as empty")).await;
     rdb_e2e::modes::replace_policies(&cluster, "shop").await;
     for name in ["shop", "copy", "empty"] {

@@ -2,28 +2,21 @@
 //! transaction results and restores.
 //!
 //! Stores 1 to 3 formed the cluster, store 4 joined as a non-voter, and store 3 was removed. The fixture has no
-//! certificates, because they would expire.
+//! certificates, because they would expire. This file in release 0.5.0 has the code that wrote it.
 
+use crate::compat::TIMEOUT;
 use crate::compat::fixture::{self, Fixture, SHORT_DOWNTIME, converged_listing, put, with_id};
-use crate::compat::{LONG_TIMEOUTS, TIMEOUT, released};
 use futures::future::join_all;
-use rdb_client::proto::admin::RemoveMemberRequest;
-use rdb_client::proto::auth::{CreateTokenRequest, EnableRequest, RotateTokenRequest};
-use rdb_client::proto::backup::{Begin, RestoreRequest, restore_request::Step};
-use rdb_client::proto::raft::{MemberState, SetQuota};
 use rdb_client::{
-    Client, ClientError, ClientOptions, Compare, Credentials, NamespaceOptions, ReadOptions, TxnOp,
-    TxnRequest, TxnResponse, WriteOptions,
+    Client, ClientError, ClientOptions, Compare, Credentials, ReadOptions, TxnOp, TxnRequest,
+    TxnResponse, WriteOptions,
 };
-use rdb_e2e::cluster::Cluster;
 use rdb_e2e::wait::eventually;
 use rdb_server::config::Config;
 use rdb_server::server::Store;
-use rdb_testkit::node::Node;
 use rdb_testkit::security::{Authority, ROOT_TOKEN, in_a_year};
-use rdb_testkit::wait::ensure;
 use rdb_tls::Identity;
-use rdb_types::{Mode, Reason};
+use rdb_types::Reason;
 use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -184,118 +177,4 @@ async fn listing(clients: &[Client]) -> String {
         );
     }
     text + &converged_listing(clients).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "overwrites the fixtures; needs the released binaries"]
-async fn write_fixtures_of_0_2_0() {
-    let args = [&["--reserve", "0", "--snapshot-after", "100"][..], &LONG_TIMEOUTS].concat();
-    let mut cluster = Cluster::prepare(3, &args);
-    let mut joining = Node::new(
-        &released("rdb-server"),
-        cluster.dir(),
-        3,
-        &[&args[..], &["--non-voting"]].concat(),
-    )
-    .unwrap();
-    joining.set_flag("--join", &cluster.addr(0).to_string());
-    cluster.nodes.push(joining);
-    let ca = Authority::create(cluster.dir().join("certs")).unwrap();
-    for node in &mut cluster.nodes {
-        node.set_program(&released("rdb-server"));
-        ca.secure(node).unwrap();
-    }
-    (0..4).for_each(|store| cluster.launch(store));
-    let anonymous = client(cluster.addr(0), &ca.anonymous());
-    wait_for_members(&anonymous, 4).await;
-    let enable = EnableRequest { secret: ROOT_TOKEN.to_owned() };
-    anonymous.enable_auth(enable).await.unwrap();
-    let root = ca.anonymous().with_token(ROOT_TOKEN);
-    let clients = [0, 1, 3].map(|store| client(cluster.addr(store), &root));
-    populate(&clients[0]).await;
-    let remove = RemoveMemberRequest { store_id: 3, ..Default::default() };
-    clients[0].remove_member(remove).await.unwrap();
-    assert!(cluster.node_mut(2).wait_exit(TIMEOUT).await.unwrap().success());
-    wait_for_members(&clients[0], 3).await;
-    converged_listing(&clients).await;
-
-    // One store flushes its data, and two must replay their write-ahead logs.
-    cluster.kill_all(&[1, 3]);
-    assert!(cluster.stop(0).await.success());
-    fixture::pack(NAME, &cluster, 1..=4);
-    [0, 1, 3].into_iter().for_each(|store| cluster.launch(store));
-    wait_for_members(&clients[0], 3).await;
-    fs::write(fixture::path(NAME, "txt"), listing(&clients).await).unwrap();
-}
-
-/// Waits until `count` members are up, and no change is pending.
-async fn wait_for_members(client: &Client, count: usize) {
-    eventually(TIMEOUT, "the members are up", async || {
-        let members = client.list_members().await.map_err(|it| it.to_string())?;
-        let up = members.iter().filter(|it| it.state() == MemberState::Up && it.reachable);
-        ensure(
-            up.count() == count && members.iter().all(|it| it.pending.is_empty()),
-            format!("{members:?}"),
-        )
-    })
-    .await;
-}
-
-async fn populate(client: &Client) {
-    for (name, mode, max_keys, max_bytes, max_rate) in [
-        ("shop", Mode::Strong, 4, 0, 0),
-        ("cart", Mode::Eventual, 0, 1 << 20, 5000),
-        ("restoring", Mode::Strong, 0, 0, 0),
-    ] {
-        client.create_namespace(name, NamespaceOptions::new(mode)).await.unwrap();
-        let quota = SetQuota {
-            namespace: name.to_owned(),
-            max_keys: Some(max_keys),
-            max_bytes: Some(max_bytes),
-            max_rate: Some(max_rate),
-            evict: None,
-            ..Default::default()
-        };
-        client.set_quota(quota).await.unwrap();
-    }
-    put(client, "shop", "public/price", "12.").await;
-    put(client, "shop", "old/1", "x").await;
-    put(client, "cart", "item", "x").await;
-    transactions(client).await.unwrap();
-    // Changes what the transactions read, so that only their stored results can match. Also causes a Raft snapshot.
-    for _ in 0..250 {
-        put(client, "shop", "balance", "100").await;
-    }
-
-    let ttl_ms = TTL.as_millis() as u64;
-    for (name, grant, ttl_ms, client_certificate) in [
-        ("app", "write:shop", 0, true),
-        ("reader", "read:shop/public/", ttl_ms, false),
-        ("revoked", "root", 0, false),
-    ] {
-        let token = CreateTokenRequest {
-            name: name.to_owned(),
-            grants: vec![grant.to_owned()],
-            ttl_ms,
-            client_certificate,
-            secret: secret(name),
-            ..Default::default()
-        };
-        client.create_token(token).await.unwrap();
-    }
-    let rotate = RotateTokenRequest {
-        name: "app".to_owned(),
-        overlap_ms: ttl_ms,
-        secret: secret("app-rotated"),
-    };
-    client.rotate_token(rotate).await.unwrap();
-    client.revoke_token("revoked").await.unwrap();
-
-    let begin = RestoreRequest {
-        namespace: "restoring".to_owned(),
-        restore_id: 1,
-        only_lost: false,
-        step: Some(Step::Begin(Begin { source: 2, revision: 3 })),
-    };
-    client.restore_step(begin).await.unwrap();
 }

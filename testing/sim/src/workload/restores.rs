@@ -1,24 +1,31 @@
-//! Restores a few keys with the steps of the CLI. An attempt may be killed during any step, and is then run again.
+//! Replaces a namespace with the real loader, again and again. An attempt may be killed at any point.
 //!
-//! Once one succeeds, an export must have every key.
+//! The namespace must then be one whole load, and never an earlier one than has been seen. A write that it has acknowledged must be
+//! in the namespace that is kept.
 
-use super::requests::{delete, number, number_of};
-use crate::client::{Client, Target, Workload};
+use super::requests::{number, number_of};
+use crate::client::{Client, Workload};
 use crate::features::{Counts, Feature};
 use crate::invariants::members::WITHIN_MS;
 use crate::operator::{Done, Operator};
 use bytes::Bytes;
 use rand::RngExt;
-use rdb_client::{ClientError, ReadOptions};
-use rdb_proto::backup::restore_request::Step;
-use rdb_proto::backup::{Begin, Finish, Record, Records, RestoreRequest};
-use rdb_proto::kv::DeleteRequest;
+use rdb_client::{ClientError, PutOptions, ReadOptions, WriteOptions};
+use rdb_loader::Load;
+use rdb_proto::backup::{Begin, LoadRequest, LoadResponse, Namespace};
+use rdb_proto::collections::{self, Part};
+use rdb_proto::kv::Mode;
 use std::time::Duration;
 use tokio::time::timeout;
 
 pub(crate) const RESTORED: &str = "restored";
 const FINISH: &str = "interrupted restores finish";
 const COMPLETE: &str = "restores are complete";
+const KEPT: &str = "a replaced namespace keeps its writes";
+/// A client writes it between the start of a load and its publication.
+const WRITTEN: &str = "q33";
+/// So small that a load has several batches.
+const MAX_REQUEST_BYTES: u64 = 128;
 
 fn keys() -> impl Iterator<Item = Bytes> {
     (10..60).step_by(6).map(|number| format!("q{number}").into())
@@ -37,18 +44,33 @@ pub(crate) async fn export(
     Ok(found)
 }
 
+struct Remote<'a>(&'a rdb_client::Client);
+
+impl rdb_loader::Cluster for Remote<'_> {
+    type Error = ClientError;
+
+    async fn step(&self, request: LoadRequest) -> Result<LoadResponse, ClientError> {
+        self.0.load_step(request).await
+    }
+
+    async fn write(&self, request: collections::LoadRequest) -> Result<(), ClientError> {
+        let namespace = request.namespace.clone();
+        self.0.load_collection(&namespace, request, WriteOptions::default()).await.map(drop)
+    }
+}
+
 pub(crate) struct Restores {
     operator: Operator,
     counts: Counts,
-    /// Identifies the backup, and is the value of its keys.
-    source: u64,
+    /// Counts the attempts, and is the value of the last one's keys.
+    attempt: u64,
+    /// The latest attempt that is known to be published.
+    published: u64,
 }
 
 impl Workload for Restores {
     async fn step(&mut self, client: &mut Client) {
-        let mut leftovers = Vec::from_iter(keys().filter(|_| self.source > 0));
-        self.source += 1;
-        while let Err(why) = self.attempt(client, &mut leftovers).await {
+        while let Err(why) = self.attempt(client).await {
             client.trace_call("restore", Some("failed"));
             if client.now_ms() > client.env.until_ms + WITHIN_MS {
                 return client.env.findings.report(FINISH, why);
@@ -56,71 +78,92 @@ impl Workload for Restores {
             client.sleep_ms(20..300).await;
         }
         self.counts.exercise(Feature::Restores);
+        let tables = self.operator.tables();
+        let kept = tables
+            .namespaces
+            .values()
+            .filter(|it| !it.deleted && it.name.starts_with("restored.before-"));
+        for name in Vec::from_iter(kept.map(|it| it.name.clone())) {
+            // The next step tries again.
+            let _ = self.operator.delete(&name).await;
+        }
     }
 }
 
 impl Restores {
     pub(crate) fn new(operator: Operator, counts: Counts) -> Restores {
-        Restores { operator, counts, source: 0 }
+        Restores { operator, counts, attempt: 0, published: 0 }
     }
 
-    async fn attempt(&self, client: &mut Client, leftovers: &mut Vec<Bytes>) -> Done {
-        while let Some(key) = leftovers.last().cloned() {
-            let request_id = [&key[..], &number(self.source)].concat().into();
-            let request = DeleteRequest {
-                namespace: RESTORED.to_owned(),
-                key,
-                request_id,
-                ..DeleteRequest::default()
-            };
-            client.call(Target::Any, "delete", delete(request)).await.map_err(|it| it.message)?;
-            leftovers.pop();
-        }
+    async fn attempt(&mut self, client: &mut Client) -> Done {
+        self.attempt += 1;
         let cli = self.operator.cli(client.pick_store())?;
-        let target =
-            cli.inspect_restore(vec![RESTORED.to_owned()]).await.map_err(|it| it.message)?.targets
-                [0];
-        if target.finishing {
-            self.send(client, &cli, target.restore_id, Step::Finish(Finish {})).await?;
-        } else if target.restoring || target.source != self.source {
-            let (id, begin) =
-                (client.rng.random::<u64>().max(1), Begin { source: self.source, revision: 0 });
-            while self.send(client, &cli, id, Step::Begin(begin)).await? > 0 {}
-            let records =
-                keys().map(|key| Record { key, value: number(self.source), ..Record::default() });
-            self.send(client, &cli, id, Step::Records(Records { records: records.collect() }))
-                .await?;
-            self.send(client, &cli, id, Step::Finish(Finish {})).await?;
+        let is_killed = client.now_ms() < client.env.until_ms && client.rng.random_bool(0.6);
+        let limit_ms = if is_killed {
+            client.rng.random_range(1..20) << client.rng.random_range(0..6)
+        } else {
+            WITHIN_MS
+        };
+        let loaded = timeout(Duration::from_millis(limit_ms), self.load(client, &cli)).await;
+        let loaded =
+            loaded.map_err(|_| "killed".to_owned()).and_then(|it| it.map_err(|it| it.message));
+        match loaded {
+            Ok(()) => self.published = self.attempt,
+            Err(_) if is_killed => self.counts.add("restores killed"),
+            Err(_) => {}
         }
-        let found =
-            export(&cli, RESTORED, ReadOptions::linearizable()).await.map_err(|it| it.message)?;
-        if !found.iter().cloned().eq(keys().map(|key| (key, self.source))) {
-            client.env.findings.report(COMPLETE, format!("restore {} left {found:?}", self.source));
+        let reader = self.operator.cli(client.pick_store())?;
+        let mut found =
+            export(&reader, RESTORED, ReadOptions::default()).await.map_err(|it| it.message)?;
+        found.retain(|(key, _)| key.starts_with(b"q") && key != WRITTEN);
+        let seen = found.first().map_or(0, |it| it.1);
+        let whole = keys().filter(|_| seen > 0).map(|key| (key, seen));
+        if seen < self.published || !found.iter().cloned().eq(whole) {
+            let text = format!(
+                "restore {} left {found:?}, after {} was published",
+                self.attempt, self.published
+            );
+            client.env.findings.report(COMPLETE, text);
+        }
+        self.published = seen;
+        loaded
+    }
+
+    /// A restore, which may change the mode, or an import.
+    async fn load(&self, client: &mut Client, cli: &rdb_client::Client) -> Result<(), ClientError> {
+        let tables = self.operator.tables();
+        let settings =
+            tables.namespace(RESTORED).filter(|_| client.rng.random()).map(|row| Namespace {
+                mode: if client.rng.random_bool(0.3) { Mode::Eventual } else { Mode::Strong }
+                    .into(),
+                replicas: Some(row.replicas),
+                sharded: row.shard.is_some(),
+                ..Namespace::default()
+            });
+        let (id, begin) = (
+            client.rng.random::<u64>().max(1),
+            Begin { settings, replace: true, ..Begin::default() },
+        );
+        let mut load = Load::begin(Remote(cli), (RESTORED, id), begin, MAX_REQUEST_BYTES).await?;
+        let value = number(self.attempt);
+        for key in keys() {
+            load.add(Part {
+                key,
+                r#type: "string".to_owned(),
+                value: value.clone(),
+                ..Part::default()
+            })
+            .await?;
+        }
+        load.flush().await?;
+        cli.put(RESTORED, WRITTEN, value.clone(), PutOptions::default()).await?;
+        let kept_as = load.publish().await?.unwrap_or_default();
+        let is_lost = |it: rdb_client::GetResponse| it.value != value;
+        if kept_as.is_empty()
+            || cli.get(&kept_as, WRITTEN, ReadOptions::default()).await.is_ok_and(is_lost)
+        {
+            client.env.findings.report(KEPT, format!("restore {} kept {kept_as:?}", self.attempt));
         }
         Ok(())
-    }
-
-    /// Returns the number of keys that an earlier attempt has left.
-    async fn send(
-        &self,
-        client: &mut Client,
-        cli: &rdb_client::Client,
-        restore_id: u64,
-        step: Step,
-    ) -> Result<u64, String> {
-        let is_killed = client.now_ms() < client.env.until_ms && client.rng.random_bool(0.35);
-        let limit_ms = if is_killed { client.rng.random_range(1..25) } else { WITHIN_MS };
-        let request = RestoreRequest {
-            namespace: RESTORED.to_owned(),
-            restore_id,
-            only_lost: false,
-            step: Some(step),
-        };
-        let Ok(result) = timeout(Duration::from_millis(limit_ms), cli.restore_step(request)).await
-        else {
-            self.counts.add("restores killed");
-            return Err("killed".to_owned());
-        };
-        Ok(result.map_err(|it| it.message)?.leftover_keys)
     }
 }

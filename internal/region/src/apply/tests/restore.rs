@@ -16,6 +16,7 @@ impl Region {
             restore_id,
             source: 0,
             min_revision: 1000,
+            is_hidden: false,
         })))
     }
 

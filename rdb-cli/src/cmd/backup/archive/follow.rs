@@ -14,9 +14,9 @@ mod taker;
 use super::name::{Entry, source_of};
 use super::{Archive, file};
 use crate::args::{self, Shared};
-use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
 use crate::location::{Keys, Location, NewFile, Recipients};
+use crate::records::now_ms;
 use crate::signals::Signals;
 use chain::{Schedule, Tip};
 use clap::Args;
@@ -160,7 +160,8 @@ impl Follower<'_> {
             )));
         }
         self.known.replace(index.entries().iter().map(|it| it.id).collect());
-        let Some(last) = &self.archive.last_point(&index, |it| index.is_restorable(it)).await else {
+        let Some(last) = &self.archive.last_point(&index, |it| index.is_restorable(it)).await
+        else {
             return Ok(());
         };
         let (chain, archive) = (index.chain(last), &self.archive);
@@ -276,29 +277,29 @@ impl Follower<'_> {
     }
 
     async fn store_point(&self, taken: Taken) -> Result<(), Error> {
-            let (point, entry) = (taken.point.clone(), taken.entry);
-            let entry = match entry {
-                Some(entry) => {
-                    let bytes = self.store(&entry, taken).await;
-                    self.known.borrow_mut().insert(entry.id);
-                    if entry.parent == 0 {
-                        self.full_failed_at.set(bytes.is_err().then(Instant::now));
-                    }
-                    Some(Entry { bytes: bytes?, ..entry })
+        let (point, entry) = (taken.point.clone(), taken.entry);
+        let entry = match entry {
+            Some(entry) => {
+                let bytes = self.store(&entry, taken).await;
+                self.known.borrow_mut().insert(entry.id);
+                if entry.parent == 0 {
+                    self.full_failed_at.set(bytes.is_err().then(Instant::now));
                 }
-                None => None,
-            };
-            if let Some(entry) = entry.filter(|it| it.parent == 0 || !self.has_begun.get()) {
-                self.claim(&entry).await?;
-                let kind = if entry.parent == 0 { "a full point" } else { "a point" };
-                let (time, size) = (utc(entry.time_ms), bytes(entry.bytes));
-                exit::note(&format!("flaredb: stored {kind} of {time}, {size}"));
-                self.has_begun.set(true);
-                self.wants_pruning.notify_one();
+                Some(Entry { bytes: bytes?, ..entry })
             }
-            self.stored.replace_with(|tip| Tip::after(tip.take(), point, entry));
-            self.storing.end("storing points");
-            self.wants_reporting.notify_one();
+            None => None,
+        };
+        if let Some(entry) = entry.filter(|it| it.parent == 0 || !self.has_begun.get()) {
+            self.claim(&entry).await?;
+            let kind = if entry.parent == 0 { "a full point" } else { "a point" };
+            let (time, size) = (utc(entry.time_ms), bytes(entry.bytes));
+            exit::note(&format!("flaredb: stored {kind} of {time}, {size}"));
+            self.has_begun.set(true);
+            self.wants_pruning.notify_one();
+        }
+        self.stored.replace_with(|tip| Tip::after(tip.take(), point, entry));
+        self.storing.end("storing points");
+        self.wants_reporting.notify_one();
         Ok(())
     }
 

@@ -153,8 +153,16 @@ mod tests {
     #[test]
     fn the_last_point_of_a_chain_need_not_have_the_latest_time() {
         let points = [(1, 0, 500), (2, 1, 900), (3, 2, 600), (4, 3, 700), (5, 0, 100)];
-        let index = Index::new(points.map(|(id, parent, time_ms)| Entry { id, parent, time_ms, ..Entry::default() }).into());
-        let last = |at_ms| Vec::from_iter(index.last_of_each_chain(|it| it.time_ms <= at_ms).iter().map(|it| it.id));
+        let index = Index::new(
+            points
+                .map(|(id, parent, time_ms)| Entry { id, parent, time_ms, ..Entry::default() })
+                .into(),
+        );
+        let last = |at_ms| {
+            Vec::from_iter(
+                index.last_of_each_chain(|it| it.time_ms <= at_ms).iter().map(|it| it.id),
+            )
+        };
         assert_eq!([last(u64::MAX), last(650), last(100)], [vec![5, 4], vec![5, 3], vec![5]]);
     }
 

@@ -7,9 +7,9 @@ use super::name::Entry;
 use super::time::Time;
 use super::{Archive, file};
 use crate::cmd::backup::format::Encoder;
-use crate::cmd::import::write::now_ms;
 use crate::exit::{self, Error};
 use crate::location::{Identities, Input, Keys, Location};
+use crate::records::now_ms;
 use crate::signals::Signals;
 use clap::Args;
 use futures::StreamExt;
@@ -201,7 +201,10 @@ impl Search {
     async fn chain(&self) -> Result<Vec<Entry>, Error> {
         let (entries, location) = (self.index.entries(), &self.archive.location);
         let later = &entries[entries.partition_point(|it| it.time_ms <= self.at_ms)..];
-        let last = self.archive.last_point(&self.index, |it| it.time_ms <= self.at_ms && self.is_wanted(it)).await;
+        let last = self
+            .archive
+            .last_point(&self.index, |it| it.time_ms <= self.at_ms && self.is_wanted(it))
+            .await;
         // The point itself may be the one that is missing. Its child then names it.
         if let Some(next) =
             later.first().filter(|it| it.parent != 0 && self.index.get(it.parent).is_none())

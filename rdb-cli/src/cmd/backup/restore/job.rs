@@ -3,7 +3,6 @@
 use crate::args::Shared;
 use crate::cmd::backup::contents::Summary;
 use crate::cmd::export::source::record_of;
-use crate::cmd::import::write::now_ms;
 use crate::exit::Error;
 use crate::migration::cluster::Cluster;
 use crate::migration::importer::{Existing, Importer};
@@ -11,6 +10,7 @@ use crate::migration::loads::{self, Load};
 use crate::migration::progress::Status;
 use crate::migration::{keys, wait};
 use crate::output::Item;
+use crate::records::now_ms;
 use rdb_client::Client;
 use rdb_proto::backup::block::Kind;
 use rdb_proto::backup::load_request::Step;
@@ -26,9 +26,15 @@ use serde_json::json;
 const PART_BYTES: usize = 256 << 10;
 
 pub(super) enum Way {
-    Load { replace: bool, slot_shards: Option<u32> },
+    Load {
+        replace: bool,
+        slot_shards: Option<u32>,
+    },
     /// `lost` has the shards that a recovery has emptied.
-    Merge { lost: Vec<Gap>, only_lost: bool },
+    Merge {
+        lost: Vec<Gap>,
+        only_lost: bool,
+    },
 }
 
 pub(super) struct Job<'c> {
@@ -49,7 +55,16 @@ fn is_key(record: &backup::Record) -> bool {
 
 impl<'c> Job<'c> {
     pub(super) fn new(summary: &'c Summary, name: String, way: Way, prefix: &'c str) -> Job<'c> {
-        Job { summary, name, way, prefix: prefix.as_bytes(), load: None, records: 0, expired: 0, conflicts: 0 }
+        Job {
+            summary,
+            name,
+            way,
+            prefix: prefix.as_bytes(),
+            load: None,
+            records: 0,
+            expired: 0,
+            conflicts: 0,
+        }
     }
 
     /// Writes the namespace's blocks.
@@ -100,7 +115,9 @@ impl<'c> Job<'c> {
         }
         let policies = settings.policies.as_mut().filter(|_| max_replicas == 1);
         if policies.and_then(|it| it.max_unreplicated_ms.take()).is_some_and(|ms| ms > 0) {
-            status.lock().note(&format!("{name} is restored without max_unreplicated, which needs a second store"));
+            status.lock().note(&format!(
+                "{name} is restored without max_unreplicated, which needs a second store"
+            ));
         }
         settings
     }
@@ -113,7 +130,9 @@ impl<'c> Job<'c> {
     ) -> Result<(), Error> {
         let (Way::Merge { lost, only_lost }, name) = (&self.way, &self.name) else { return Ok(()) };
         if *only_lost {
-            status.lock().note(&format!("restoring only the keys of {name} that were lost in its recovery"));
+            status
+                .lock()
+                .note(&format!("restoring only the keys of {name} that were lost in its recovery"));
         }
         let mut cluster = Cluster::new(shared, status.clone(), false, false)?;
         let (pair, _) = cluster.pair(0, name.clone(), None)?;
@@ -132,7 +151,9 @@ impl<'c> Job<'c> {
                     let kind = collection::Kind::from_number(record.kind).unwrap_or_default();
                     if is_wanted && is_due(record.expires_at_ms, now_ms()) {
                         (is_wanted, self.expired) = (false, self.expired + 1);
-                    } else if is_wanted && let Err(why) = pair.limits.kind_of(kind.as_str().as_bytes()) {
+                    } else if is_wanted
+                        && let Err(why) = pair.limits.kind_of(kind.as_str().as_bytes())
+                    {
                         is_wanted = false;
                         status.lock().list(&record.key, &why);
                     }
@@ -148,7 +169,10 @@ impl<'c> Job<'c> {
         let kept = importer.finish()?;
         self.records = status.lock().copied - copied;
         if kept > 0 {
-            status.lock().note(&format!("{name} already has {} of the backup, which stay as they are", keys(kept)));
+            status.lock().note(&format!(
+                "{name} already has {} of the backup, which stay as they are",
+                keys(kept)
+            ));
         }
         if has_lost_keys && self.prefix.is_empty() && status.lock().not_copied == 0 {
             let step = Some(Step::Refilled(Refilled {}));
@@ -165,7 +189,8 @@ impl<'c> Job<'c> {
             loads::publish(load, &self.name, status)?;
         }
         let (name, mode) = (self.name, mode(self.summary.namespace.mode));
-        let [records, expired, conflicts] = [self.records, self.expired, self.conflicts].map(|it| it.to_string());
+        let [records, expired, conflicts] =
+            [self.records, self.expired, self.conflicts].map(|it| it.to_string());
         Ok(Item {
             json: json!({ "name": name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
             raw: name.clone().into_bytes(),

@@ -55,9 +55,12 @@ impl Pins {
     }
 
     /// The eventual shards that were read, with their sources.
-    pub(super) fn eventual(&mut self) -> impl Iterator<Item = (&NamespaceRow, StoreId, &mut PinnedChanges)> {
+    pub(super) fn eventual(
+        &mut self,
+    ) -> impl Iterator<Item = (&NamespaceRow, StoreId, &mut PinnedChanges)> {
         self.0.iter_mut().filter_map(|Read { row, source }| {
-            let (store, pinned) = source.as_mut().filter(|(_, it)| it.shard.is_some() && !it.is_strong)?;
+            let (store, pinned) =
+                source.as_mut().filter(|(_, it)| it.shard.is_some() && !it.is_strong)?;
             Some((&*row, *store, pinned))
         })
     }

@@ -1,0 +1,140 @@
+//! Tests the rules of every load: it changes nothing that exists unless it is told to, and exits with 0 only if it is complete.
+
+use super::archive::Shell;
+use super::real_stores::prepare;
+use rdb_e2e::resp::{Resp, add_ports};
+use rdb_testkit::cluster::Cluster;
+
+async fn start(count: usize) -> (Cluster, Shell, Resp, Vec<rdb_testkit::ports::Port>) {
+    let mut cluster = prepare(count, &[]);
+    let ports = add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let (shell, redis) = (Shell::of(&cluster), Resp::connect(ports[0].addr()).await);
+    (cluster, shell, redis, ports)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_replaces_a_key_only_if_it_is_told_to() {
+    let (_cluster, shell, mut redis, _ports) = start(1).await;
+    for file in ["stubs.jsonl", "stubs.rdb"] {
+        let stubs = [
+            ("FLUSHDB", "+OK"),
+            ("MSET count 1 same v new v", "+OK"),
+            ("HSET h stub v", ":1"),
+            ("RPUSH q stub", ":1"),
+        ];
+        redis.expect(&stubs).await;
+        shell.expect(&format!("export {file}"), 0, "").await;
+        let live = [
+            ("FLUSHDB", "+OK"),
+            ("MSET count 5000 same v other v", "+OK"),
+            ("HSET h f v", ":1"),
+            ("RPUSH q a b", ":2"),
+        ];
+        redis.expect(&live).await;
+
+        let said = shell.expect(&format!("import {file}"), 1, "--overwrite").await;
+        assert!(said.contains("count") && !said.contains("same"), "{said}");
+        let kept =
+            [("MGET count new", r#"["5000", "v"]"#), ("HKEYS h", r#"["f"]"#), ("LLEN q", ":2")];
+        redis.expect(&kept).await;
+
+        shell.expect(&format!("import {file} --overwrite"), 0, "").await;
+        redis
+            .expect(&[
+                ("MGET count other", r#"["1", "v"]"#),
+                ("HKEYS h", r#"["stub"]"#),
+                ("LLEN q", ":1"),
+            ])
+            .await;
+        shell.expect(&format!("import {file}"), 0, "").await;
+
+        shell
+            .expect(&format!("import {file} --replace"), 0, "is kept as namespace default.before-")
+            .await;
+        redis.expect(&[("EXISTS other", ":0"), ("DBSIZE", ":5")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_merges_or_replaces_and_does_neither_by_default() {
+    let (_cluster, shell, mut redis, _ports) = start(1).await;
+    let steps = [
+        ("MSET order:1 a order:2 b user:1 c", "+OK"),
+        ("HSET order:3 f v", ":1"),
+        ("EXPIRE order:3 3600", ":1"),
+    ];
+    redis.expect(&steps).await;
+    shell.expect("backup create saved", 0, "").await;
+    redis
+        .expect(&[("DEL order:1 order:3 user:1", ":3"), ("MSET order:2 later order:4 d", "+OK")])
+        .await;
+
+    let said = shell.expect("backup restore saved", 1, "--merge").await;
+    assert!(said.contains("--replace"), "{said}");
+    shell
+        .expect(
+            "backup restore saved -n default --prefix order: --replace",
+            1,
+            "cannot be used with",
+        )
+        .await;
+    shell.expect("backup restore saved -n default --prefix order: --merge", 0, "").await;
+    let all = "MGET order:1 order:2 order:4 user:1";
+    redis.expect(&[(all, r#"["a", "later", "d", $-1]"#), ("HGET order:3 f", r#""v""#)]).await;
+    redis.until_within("TTL order:3", 3000..=3600).await;
+
+    // The backup has no quota, so neither has the restored namespace.
+    shell.expect("ns update default --max-keys 4", 0, "").await;
+    shell.expect("backup restore saved --replace", 0, "default.before-").await;
+    redis.expect(&[(all, r#"["a", "b", $-1, "c"]"#), ("SET fifth v", "+OK")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacing_restore_changes_the_number_of_shards() {
+    let (_cluster, shell, mut redis, _ports) = start(3).await;
+    redis.expect(&[("SET a 1", "+OK"), ("RPUSH b x y", ":2"), ("SET c 3", "+OK")]).await;
+    shell.expect("backup create saved", 0, "").await;
+    for shards in [3, 2] {
+        shell
+            .expect(
+                &format!("backup restore saved -n default --replace --slot-shards {shards}"),
+                0,
+                "",
+            )
+            .await;
+        shell.expect("ns describe default -o json", 0, &format!(r#""slot_shards":{shards}"#)).await;
+        redis.expect(&[("DBSIZE", ":3"), ("GET a", r#""1""#), ("LLEN b", ":2")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_key_is_imported_without_its_lifetime() {
+    let (cluster, shell, mut redis, _ports) = start(1).await;
+    for (name, text) in [
+        ("ttl.csv", "key,value,TTL\na,v,600\n"),
+        ("expires.csv", "key,value,Expires\nb,v,2099-01-01T00:00:00Z\n"),
+        ("unknown.csv", "key,value,ttl_days\nc,v,3\n"),
+        ("etcd.json", r#"{"header":{},"kvs":[{"key":"ZA==","value":"dg==","lease":7}],"count":1}"#),
+    ] {
+        std::fs::write(cluster.dir().join(name), text).unwrap();
+    }
+    shell.expect("import ttl.csv", 0, "").await;
+    shell.expect("import expires.csv", 0, "").await;
+    shell.expect("import unknown.csv", 1, "may be a lifetime").await;
+    shell.expect("import etcd.json", 1, "--without-leases").await;
+    redis.until_within("TTL a", 500..=600).await;
+    redis.expect(&[("EXPIRETIME b", ":4070908800"), ("EXISTS c d", ":0")]).await;
+    shell.expect("import etcd.json --without-leases", 0, "").await;
+    redis.expect(&[("TTL d", ":-1")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_rdb_export_names_the_namespaces_that_it_leaves_out() {
+    let (_cluster, shell, mut redis, _ports) = start(1).await;
+    redis.expect(&[("SET k v", "+OK")]).await;
+    shell.expect("-n named put k v", 0, "").await;
+    shell.expect("export all.rdb", 1, "named").await;
+    shell.expect("export all.rdb --yes --accept-missing", 0, "named").await;
+    shell.expect("import all.rdb -n copy", 0, "").await;
+}
