@@ -1,4 +1,4 @@
-//! The text formats of `flaredb export` and `flaredb import`. `docs/reference/import-export.md` specifies them.
+//! The text formats of `flaredb export` and `flaredb import`. `docs/reference/formats.md` specifies them.
 
 mod consul;
 pub(crate) mod csv;

@@ -2,6 +2,7 @@
 
 mod archive;
 mod archive_lag;
+mod archive_sources;
 pub(crate) mod backup;
 mod bench;
 mod caches;

@@ -12,6 +12,7 @@
 //! | `switches.rs`, `joins.rs`, `removals.rs`, `moves.rs` | tests and their bounds |
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
 //! | `closing.rs` | the model of a shard that closes for a merge |
+//! | `loads.rs` | the model of a load that replaces a namespace |
 //! | `reads.rs` | the model of a follower's linearizable read |
 //! | `leases.rs` | the model of a leader's linearizable read, by a round or from a lease |
 //! | `ahead.rs` | the model of batches of jobs that are evaluated before their predecessors have committed |
@@ -42,6 +43,7 @@ mod gc;
 mod joins;
 mod leader;
 mod leases;
+mod loads;
 mod log;
 mod membership;
 mod model;

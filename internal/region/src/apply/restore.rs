@@ -13,7 +13,7 @@ use super::{Applier, done, refuse};
 use crate::change::Kind as ChangeKind;
 use crate::layout;
 use crate::meta::loads::{replaced, superseded};
-use crate::state::NamespaceState;
+use crate::state::{NamespaceState, RegionState};
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::restore_row::Phase;
@@ -58,6 +58,33 @@ pub fn check_row(state: &NamespaceState, row: &NamespaceRow) -> Result<(), Error
     admit(state, 0)?;
     let is_open = state.generation <= row.generation && (!state.is_restoring() || row.is_hidden());
     if is_open { Ok(()) } else { Err(replaced(&row.name)) }
+}
+
+/// Stops serving the rows of earlier generations, and ends the epoch. A repeated command changes nothing.
+///
+/// # Errors
+/// The namespace is eventual, so closing it here would not stop its other replicas.
+pub fn close(region: &mut RegionState, command: &CloseNamespace) -> Result<(), Error> {
+    let (index, min) = (region.applied.map_or(0, |id| id.index), command.min.unwrap_or_default());
+    let state = region.namespaces.get_mut(&NamespaceId(command.namespace_id));
+    // A shard that has closed for a merge has reported its generation.
+    let Some(state) = state.filter(|it| it.generation < command.generation && it.closed.is_none()) else {
+        return Ok(());
+    };
+    if state.mode != Mode::Strong {
+        let text = "the namespace has become eventual again";
+        return Err(Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied));
+    }
+    state.generation = command.generation;
+    state.epoch = Epoch(min.epoch.max(state.epoch.0 + 1));
+    // No history contains this change, so earlier positions of watches are invalid.
+    state.changed = Some((index, 1));
+    if let Some(restore) = state.restore.as_mut().filter(|it| it.id == command.load_id) {
+        restore.set_phase(Phase::Finished);
+    }
+    region.revision = min.revision.max(region.revision + 1);
+    region.last_timestamp = region.last_timestamp.max(Timestamp(min.timestamp));
+    Ok(())
 }
 
 /// Whether anything is stored. The rows of a deleted collection count, because a restored header would not hide them.
@@ -195,32 +222,13 @@ impl Applier<'_> {
         Ok(done())
     }
 
-    pub(super) fn close_namespace(&mut self, close: &CloseNamespace) -> Answer {
-        let namespace = NamespaceId(close.namespace_id);
-        let (index, min) =
-            (self.state.applied.map_or(0, |id| id.index), close.min.unwrap_or_default());
-        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+    pub(super) fn close_namespace(&mut self, command: &CloseNamespace) -> Answer {
+        let namespace = NamespaceId(command.namespace_id);
+        if !self.state.namespaces.contains_key(&namespace) {
             return refuse(self.missing_namespace_error(namespace));
-        };
-        // A shard that has closed for a merge has reported its generation.
-        if state.generation >= close.generation || state.closed.is_some() {
-            return done();
         }
-        if state.mode != Mode::Strong {
-            let text = "the namespace has become eventual again";
-            return refuse(Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied));
-        }
-        state.generation = close.generation;
-        state.epoch = Epoch(min.epoch.max(state.epoch.0 + 1));
-        // No history contains this change, so earlier positions of watches are invalid.
-        state.changed = Some((index, 1));
-        if let Some(restore) = state.restore.as_mut().filter(|it| it.id == close.load_id) {
-            restore.set_phase(Phase::Finished);
-        }
-        self.state.revision = min.revision.max(self.state.revision + 1);
-        self.state.last_timestamp = self.state.last_timestamp.max(Timestamp(min.timestamp));
         self.touched.insert(namespace);
-        done()
+        close(self.state, command).map_or_else(refuse, |()| done())
     }
 
     /// Removes a batch of records, starting at the key `from`. Returns the last key removed.

@@ -58,7 +58,7 @@ impl MetaState {
     }
 
     /// A command that is repeated changes nothing.
-    pub(crate) fn change_load(&mut self, command: &ChangeLoad) -> Result<Rows, Error> {
+    pub fn change_load(&mut self, command: &ChangeLoad) -> Result<Rows, Error> {
         let (mut rows, known) = (Rows::new(), self.load_of(&command.target, command.id).cloned());
         let load = match (&command.change, known) {
             (Some(Change::Begin(begin)), Err(_)) => self.begin_load(&mut rows, begin)?,

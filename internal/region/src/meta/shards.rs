@@ -120,7 +120,7 @@ pub fn check_splits(row: &NamespaceRow) -> Result<(), Error> {
     }
     let (name, count) = (&row.name, row.sharding().slot_shards());
     Err(refused(format!(
-        "namespace {name} is sharded by slot, and always has {count} shards: to change that, stop its writers, back it up, and run `flaredb backup restore FILE -n {name} --as NEW --slot-shards N`"
+        "namespace {name} is sharded by slot, and always has {count} shards: to change that, stop its writers, back it up, and run `flaredb backup restore FILE -n {name} --replace --slot-shards N`"
     )))
 }
 

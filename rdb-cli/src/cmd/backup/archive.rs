@@ -1,4 +1,4 @@
-//! An archive: a folder with one file for each point of a continuous backup. `docs/reference/backup.md` specifies it.
+//! An archive: a folder with one file for each point of a continuous backup. `docs/reference/formats.md` specifies it.
 //!
 //! [`follow`] writes it, [`list`] describes it, and [`replay`] turns one of its points into an ordinary backup.
 

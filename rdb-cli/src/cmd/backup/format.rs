@@ -1,4 +1,4 @@
-//! The backup file format. `docs/reference/backup.md` specifies it.
+//! The backup file format. `docs/reference/formats.md` specifies it.
 //!
 //! ```text
 //! file    magic "FLAREBAK", version u32, frame...

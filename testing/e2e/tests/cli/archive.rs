@@ -39,7 +39,7 @@ impl Shell {
         command
     }
 
-    async fn run(&self, line: &str) -> Ran {
+    pub(super) async fn run(&self, line: &str) -> Ran {
         let output = self.command(line).output().await.unwrap();
         let err = String::from_utf8(output.stderr).unwrap();
         Ran { code: output.status.code().unwrap(), out: output.stdout, err }

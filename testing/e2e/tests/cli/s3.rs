@@ -3,6 +3,7 @@
 //! Every command gets a loopback endpoint and static keys, so the S3 client contacts nothing else.
 
 mod archive;
+mod bad_service;
 mod faults;
 
 use super::real_stores::{client, endpoints, put_all, records, start};
@@ -107,8 +108,8 @@ async fn a_backup_goes_to_s3_and_back() {
     for (secret, args, error) in [
         (SECRET, &["create", url][..], ""),
         // Neither failure replaces the good backup.
-        (SECRET, &["create", url, "-n", "missing"], "no namespace"),
-        ("wrong", &["create", url], "SignatureDoesNotMatch"),
+        (SECRET, &["create", url, "-n", "missing", "--yes"], "no namespace"),
+        ("wrong", &["create", url, "--yes"], "SignatureDoesNotMatch"),
         (SECRET, &["verify", "s3://backups/absent"], "cannot read s3://backups/absent"),
         (SECRET, &["restore", url, "-n", "default", "--as", "copy"], ""),
     ] {
@@ -120,11 +121,12 @@ async fn a_backup_goes_to_s3_and_back() {
     assert!(records(&client, "copy").await == records(&client, "default").await);
 
     put_all(&client, "small", [("k".into(), "v".into())]).await;
-    let ran = s3.flaredb(&at, SECRET, &["backup", "create", url, "-n", "small"]).await;
-    let stderr = String::from_utf8_lossy(&ran.stderr);
-    let kept = stderr.split_once("kept as ").and_then(|it| it.1.split_once(". ")).expect(&stderr).0;
-    let ran = s3.flaredb(&at, SECRET, &["backup", "verify", kept]).await;
-    assert!(String::from_utf8_lossy(&ran.stdout).contains("default"), "{ran:?}");
+    for (flags, code, saved) in [(&[][..], 2, "default"), (&["--yes"], 0, "small")] {
+        let ran = s3.flaredb(&at, SECRET, &[&["backup", "create", url, "-n", "small"], flags].concat()).await;
+        assert_eq!(ran.status.code(), Some(code), "{ran:?}");
+        let ran = s3.flaredb(&at, SECRET, &["backup", "verify", url]).await;
+        assert!(String::from_utf8_lossy(&ran.stdout).contains(saved), "{ran:?}");
+    }
 
     let url = "s3://backups/small.csv.gz";
     for args in [["export", url, "-n", "small"], ["import", url, "-n", "imported"]] {
@@ -137,7 +139,7 @@ async fn a_backup_goes_to_s3_and_back() {
 async fn an_object_that_cannot_be_examined_is_not_replaced() {
     use axum::http::{Method, StatusCode};
     let answer =
-        async |method| if method == Method::GET { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+        async |method| if method == Method::HEAD { StatusCode::BAD_REQUEST } else { StatusCode::OK };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let answer = move |method: Method| async move {
@@ -152,5 +154,5 @@ async fn an_object_that_cannot_be_examined_is_not_replaced() {
     command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
     command.args(["--endpoints", &endpoints(&cluster), "backup", "create", "s3://backups/b"]);
     let stderr = String::from_utf8(command.output().await.unwrap().stderr).unwrap();
-    assert!(stderr.contains("cannot check what it would replace"), "{stderr}");
+    assert!(stderr.contains("cannot write s3://backups/b"), "{stderr}");
 }

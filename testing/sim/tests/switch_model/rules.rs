@@ -140,6 +140,12 @@ pub enum Rule {
     SnapshotCoversBase,
     /// A linked job runs only if the job before it is pending or recorded.
     LinkAwaitsRecord,
+    /// A load is published only once every shard of its target has closed.
+    PublishAfterClosing,
+    /// A target counts as empty only by what it held when it closed.
+    EmptyWhenClosed,
+    /// A load's namespace starts above the epochs of its target.
+    EpochAboveTarget,
 }
 
 /// The enabled rules: all, or all but one.

@@ -44,7 +44,7 @@ async fn work(redis: &mut Resp) -> Infallible {
     }
 }
 
-fn shell_of(cluster: &Cluster, s3: std::net::SocketAddr) -> Shell {
+pub(super) fn shell_of(cluster: &Cluster, s3: std::net::SocketAddr) -> Shell {
     let mut shell = Shell::of(cluster);
     shell.archive = "s3://backups/prod/";
     shell.env = vec![
