@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 pub(super) const PART_BYTES: usize = 16 << 20;
 const PARTS_IN_FLIGHT: usize = 3;
 const MIN_TIMEOUT: Duration = Duration::from_secs(10);
+const ATTEMPTS: u32 = 4;
 const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 /// The keys in a page of a listing, as in S3, and about its size.
 const PAGE_KEYS: usize = 1000;
@@ -125,16 +126,19 @@ impl Object {
     }
 }
 
-/// Gives up on a request after a time that depends on its size, so that a small one without a reply is soon repeated.
-async fn timed<T>(
+/// Repeats a request that gets no reply. The first timeout depends on its size, so that a small one is soon repeated. Each further one
+/// is twice as long, so that a slow service still works.
+async fn timed<T, F: Future<Output = object_store::Result<T>>>(
     bytes: u64,
-    request: impl Future<Output = object_store::Result<T>>,
+    request: impl Fn() -> F,
 ) -> io::Result<T> {
-    let limit = MIN_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-    let silent = |_| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {} s", limit.as_secs()))
-    };
-    Ok(tokio::time::timeout(limit, request).await.map_err(silent)??)
+    let first = MIN_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    for doublings in 0..ATTEMPTS {
+        if let Ok(result) = tokio::time::timeout(first * (1 << doublings), request()).await {
+            return Ok(result?);
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::TimedOut, format!("no reply to {ATTEMPTS} attempts")))
 }
 
 /// The objects under a prefix, with one client for all of them.
@@ -170,8 +174,8 @@ impl Prefix {
                 max_keys: Some(max_keys),
                 ..Default::default()
             };
-            let listing = self.client.list_paginated(Some(&prefix), options);
-            let page = match timed(PAGE_BYTES, listing.map(Ok)).await? {
+            let listing = || self.client.list_paginated(Some(&prefix), options.clone()).map(Ok);
+            let page = match timed(PAGE_BYTES, listing).await? {
                 // Another program's key, such as `a//b`, fails its whole page. Smaller pages isolate it.
                 Err(object_store::Error::InvalidPath { .. }) if max_keys > 1 => {
                     max_keys /= 2;
@@ -208,11 +212,13 @@ impl Prefix {
         if bytes == 0 {
             return Ok(Bytes::new());
         }
-        timed(bytes, self.client.get_range(&self.key(name), 0..bytes)).await
+        let key = self.key(name);
+        timed(bytes, || self.client.get_range(&key, 0..bytes)).await
     }
 
     pub(super) async fn size(&self, name: &str) -> io::Result<u64> {
-        Ok(timed(0, self.client.head(&self.key(name))).await?.size)
+        let key = self.key(name);
+        Ok(timed(0, || self.client.head(&key)).await?.size)
     }
 
     pub(super) async fn download(&self, name: &str, out: &mut impl Write) -> io::Result<()> {
@@ -220,7 +226,9 @@ impl Prefix {
     }
 
     pub(super) async fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        timed(bytes.len() as u64, self.client.put(&self.key(name), bytes.into())).await.map(drop)
+        let (key, size, payload) =
+            (self.key(name), bytes.len() as u64, object_store::PutPayload::from(bytes));
+        timed(size, || self.client.put(&key, payload.clone())).await.map(drop)
     }
 
     pub(super) async fn upload(&self, name: &str) -> io::Result<Upload> {
@@ -228,7 +236,8 @@ impl Prefix {
     }
 
     pub(super) async fn remove(&self, name: &str) -> io::Result<()> {
-        timed(0, self.client.delete(&self.key(name))).await
+        let key = self.key(name);
+        timed(0, || self.client.delete(&key)).await
     }
 }
 

@@ -163,7 +163,10 @@ impl Copier {
         }
         let (options, is_start) = (self.options.clone(), !self.status.lock().is_writing);
         let may_be_older = !is_start && self.gap >= Continuity::Replaced;
-        let may_replace = options.mode.delete || options.permit.overwrite || options.yes;
+        let may_replace = options.mode.delete
+            || options.permit.overwrite
+            || options.yes
+            || self.databases[at].is_rerun;
         let keeps_values = is_start && options.is_import && options.mode.follow && !may_replace;
         let changed = self.visit_source(at, may_be_older || keeps_values)?;
         let database = &mut self.databases[at];

@@ -158,6 +158,7 @@ impl Copier {
         let is_reverse =
             |it: &Migration| it.is_export == self.options.is_import && it.state() == State::CutOver;
         database.is_way_back = earlier.iter().any(is_reverse);
+        database.is_rerun = earlier.iter().any(|it| it.is_export != self.options.is_import);
         let mut note =
             |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
         if is_start && !self.options.yes {

@@ -45,7 +45,7 @@ fn run(world: &Rc<RefCell<World>>, options: Options) -> &'static str {
         "complete" => missing.is_empty(),
         "stopped at a write" => world.has_met(Fault::ForeignWrite),
         "stopped at a loss" => world.has_met(Fault::Flush),
-        "refused a loss" => world.has_met(Fault::Flush) || world.has_met(Fault::ForeignWrite),
+        "refused a loss" => options.mode.delete && !options.yes,
         "not equal" => {
             world.has_met(Fault::ForeignWrite)
                 || (missing.is_empty() && !options.mode.merge && !options.mode.delete)

@@ -164,8 +164,8 @@ mod tests {
     fn what_the_file_lacks_is_reported() {
         let file = response(r#"{"key":"YQ==","lease":7587899867986747145}"#, r#","more":true"#);
         let read = read_all("-", file).unwrap();
-        assert_eq!(read.len(), 4, "{read:?}");
-        for (line, part) in read.iter().zip(["lease of a ", "a=", "--limit", "--keys-only"]) {
+        assert_eq!(read.len(), 3, "{read:?}");
+        for (line, part) in read.iter().zip(["a=", "--limit", "--keys-only"]) {
             assert!(line.contains(part), "{read:?}");
         }
     }

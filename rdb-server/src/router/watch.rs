@@ -19,6 +19,7 @@ use rdb_proto::kv::{WatchRequest, WatchResponse};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
+use rdb_region::session::{self, Token};
 use rdb_request::locate::{is_moved, is_out_of_range};
 use rdb_request::retry::is_about_replica;
 use rdb_runtime::error::{Error, Kind};
@@ -77,6 +78,7 @@ impl Router {
         self.learn_shards(&spec.session, deadline).await?;
         let row = self.namespaces.find(namespace, deadline).await;
         let row = row.map_err(Error::without_outcome)?;
+        self.check_not_replaced(&row, &spec.session)?;
         let _permit = self.regions.watches().enter()?;
         let source = match row.shard {
             Some(_) => {
@@ -87,6 +89,25 @@ impl Router {
             ),
         };
         Ok(ActiveWatch { router: self.clone(), source, until, ended: false, _permit })
+    }
+
+    /// A position from before a load belongs to the namespace that had the name then. Its consumer must read the keys again.
+    fn check_not_replaced(&self, row: &NamespaceRow, session: &[u8]) -> Result<(), Error> {
+        let id = match session::decode(session) {
+            Ok(Some(Token::Session(token))) => Some(token.namespace()),
+            Ok(Some(Token::Watch(token))) => token.0.first().map(|it| it.seen.namespace()),
+            _ => None,
+        };
+        let tables = self.namespaces.tables();
+        let root_id = id.map(|id| tables.row(id).map_or(id.0, rdb_region::meta::shards::root_id));
+        if row.generation == 0 || root_id.is_none_or(|id| id >= row.id) {
+            return Ok(());
+        }
+        let text = format!(
+            "a restore or an import has replaced namespace {:?}: read it again, and watch from there",
+            row.name
+        );
+        Err(Error::new(Reason::Compacted, text).with("namespace", &row.name))
     }
 }
 

@@ -68,7 +68,8 @@ pub fn close(region: &mut RegionState, command: &CloseNamespace) -> Result<(), E
     let (index, min) = (region.applied.map_or(0, |id| id.index), command.min.unwrap_or_default());
     let state = region.namespaces.get_mut(&NamespaceId(command.namespace_id));
     // A shard that has closed for a merge has reported its generation.
-    let Some(state) = state.filter(|it| it.generation < command.generation && it.closed.is_none()) else {
+    let Some(state) = state.filter(|it| it.generation < command.generation && it.closed.is_none())
+    else {
         return Ok(());
     };
     if state.mode != Mode::Strong {

@@ -76,9 +76,13 @@ impl MetaState {
             }
             _ => return Ok(rows),
         };
+        self.put_load(&mut rows, load);
+        Ok(rows)
+    }
+
+    fn put_load(&mut self, rows: &mut Rows, load: Load) {
         rows.push(([ROW, load.target.as_bytes()].concat().into(), load.encode_to_vec().into()));
         Arc::make_mut(&mut self.loads).insert(load.target.clone(), load);
-        Ok(rows)
     }
 
     fn live(&self, id: u32) -> Option<NamespaceRow> {
@@ -87,13 +91,26 @@ impl MetaState {
 
     fn begin_load(&mut self, rows: &mut Rows, begin: &Begin) -> Result<Load, Error> {
         let load = begin.load.clone().unwrap_or_default();
-        if let Some(earlier) = self.loads.get(&load.target).filter(|it| it.is_unfinished()) {
-            self.fail_load(rows, earlier.clone(), "");
-        }
         let (name, mode) = (load.hidden_name(), Mode::Strong.into());
-        // The delayed command of a load that has been superseded must not supersede the next.
-        if self.by_name.contains_key(&name) {
+        // The delayed command of a load that has ended must not supersede the next.
+        if self.by_name.contains_key(&name) || self.loads.contains_key(&name) {
             return Err(superseded());
+        }
+        match self.loads.get(&load.target).cloned() {
+            Some(earlier) if earlier.is_unfinished() => drop(self.fail_load(rows, earlier, "")),
+            // Its namespace has another name now, so a row must stand for its id.
+            Some(it) if it.phase() == Phase::Published => {
+                self.put_load(
+                    rows,
+                    Load {
+                        target: it.hidden_name(),
+                        id: it.id,
+                        phase: it.phase,
+                        ..Load::default()
+                    },
+                );
+            }
+            _ => {}
         }
         let create =
             CreateNamespaceCommand { name, mode, ..begin.create.clone().unwrap_or_default() };

@@ -83,7 +83,8 @@ async fn catch_up(client: &Client, namespace: &str, key: &[u8]) -> bool {
         let receipt = got.ok().and_then(|it| it.receipt).filter(|it| it.mode() == Mode::Eventual);
         match receipt.map_or(0, |it| it.staleness_bound_ms) {
             ms if ms <= asked_ms => return true,
-            ms if ms > MAX_STALENESS_MS => return false,
+            // Just after a switch, it may have yet to hear from the others.
+            _ if asked_ms > MAX_STALENESS_MS => return false,
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }

@@ -294,7 +294,8 @@ impl Loader {
                     && let Some(other) = loads.keys().find(|it| databases.get(it) == name)
                 {
                     return Err(format!(
-                        "databases {other} and {number} would share a namespace: change --resp-db, and remove the data directory"
+                        "databases {other} and {number} would share namespace {}: change --resp-db, and remove the data directory",
+                        databases[other]
                     ));
                 }
                 let (load, settings) = match loads.entry(number) {

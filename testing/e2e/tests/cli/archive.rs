@@ -225,11 +225,7 @@ async fn a_missing_or_damaged_file_is_named_before_anything_is_written() {
     let mut follower = shell.follow("");
     shell.settle().await;
     let restore = "backup restore ARCHIVE --at latest -n default --as copy";
-    let said = shell.expect(restore, 0, "again with --at ").await;
-    let time = said.lines().find_map(|it| it.split_once("again with --at ")).unwrap().1;
-    shell.settle().await;
-    shell.expect(restore, 1, &format!("that restore, give --at {time}")).await;
-    shell.expect(&restore.replace("latest", time), 1, "already restored").await;
+    shell.expect(restore, 0, "").await;
     assert_eq!(records(&client, "copy").await, records(&client, "default").await);
     let full_points =
         || shell.files().iter().filter(|it| it.to_string_lossy().contains("_full_")).count();

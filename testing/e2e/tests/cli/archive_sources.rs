@@ -27,7 +27,7 @@ fn an_eventual_namespace_leaves_a_source_whose_disk_is_full() {
         put_all(&healthy, "cart", (0..50).map(|key| (vec![key], vec![key]))).await;
         let has_all = async || {
             let ran = shell.run("backup verify ARCHIVE --at latest -n cart -o json").await;
-            ensure(ran.code == 0 && ran.out().contains(r#""records":"50""#), ran.json() + &ran.err)
+            ensure(ran.code == 0 && ran.out().contains(r#""records": "50""#), ran.json() + &ran.err)
         };
         eventually(TIMEOUT, "the archive has the writes", has_all).await.unwrap();
     });
@@ -51,7 +51,9 @@ async fn the_latest_point_is_the_last_although_the_clock_was_set_back() {
     cluster.restart(0).await.unwrap();
     shell.expect("put k late", 0, "").await;
     let is_latest = async || {
-        shell.expect("backup restore ARCHIVE --at latest -n default --as copy --replace", 0, "").await;
+        shell
+            .expect("backup restore ARCHIVE --at latest -n default --as copy --replace", 0, "")
+            .await;
         ensure(records(&client, "copy").await == records(&client, "default").await, "it is older")
     };
     eventually(TIMEOUT, "the latest point has the write", is_latest).await.unwrap();

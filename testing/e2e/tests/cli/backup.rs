@@ -216,7 +216,11 @@ pub(crate) async fn step(
     step: Step,
 ) -> Result<rdb_proto::backup::LoadResponse, rdb_client::ClientError> {
     client
-        .load_step(LoadRequest { namespace: namespace.into(), load_id: 7, step: Some(step) })
+        .load_step(LoadRequest {
+            namespace: namespace.into(),
+            load_id: namespace.len() as u64,
+            step: Some(step),
+        })
         .await
 }
 

@@ -114,12 +114,12 @@ async fn every_type_survives_a_backup_and_an_export() {
     assert_eq!(restored[0]["records"], "8");
     assert_eq!(dump(&mut redis, 1).await, expected);
 
-    // An import replaces keys of any type, so a second run changes nothing.
+    // `--overwrite` replaces keys of any type, and a second run changes nothing.
     run_all(&mut redis, &["SELECT 2", "SET list old", "SADD set old", "SADD string old"]).await;
     assert_eq!(json(&at, &["import", &export, "-n", "db2", "--dry-run"])["records"], "8");
     redis.expect(&[("GET list", "\"old\"")]).await;
     for _ in 0..2 {
-        assert_eq!(json(&at, &["import", &export, "-n", "db2"])["records"], "8");
+        assert_eq!(json(&at, &["import", &export, "-n", "db2", "--overwrite"])["records"], "8");
         assert_eq!(dump(&mut redis, 2).await, expected);
     }
 

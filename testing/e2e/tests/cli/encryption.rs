@@ -43,7 +43,7 @@ async fn files_open_only_with_an_identity_and_whole() {
         ("backup", "backup create", "backup restore -n default --as"),
         ("jsonl", "export", "import -n"),
         ("csv.gz", "export", "import -n"),
-        ("rdb", "export", "import -n"),
+        ("rdb", "export -n default", "import -n"),
     ] {
         let (file, name) = (format!("data.{format}.age"), &format[..3]);
         expect(&format!("{write} {file} --encrypt-to {} --encrypt-to {}", keys[0], keys[1]), 0, "");

@@ -44,7 +44,6 @@ async fn one_survivor_tells_the_whole_history() {
     let kinds = json!([
         "namespace.created",
         "namespace.deleted",
-        "namespace.created",
         "restore.started",
         "restore.finished",
         "switch.started",

@@ -20,7 +20,7 @@ fn an_interrupted_export_of_a_strong_namespace_fails_and_keeps_the_old_file() {
     std::fs::write(&file, "old").unwrap();
     for args in [&[file.to_str().unwrap()], &["-"], &["--stale"], &["--format=csv"]] {
         store.net.state().scan_breaks.push_back(1);
-        let ran = run(&store.address, &[&["export"], &args[..]].concat());
+        let ran = run(&store.address, &[&["export", "--yes"], &args[..]].concat());
         assert_eq!(ran.code, 4, "{}", ran.err);
         assert!(ran.err.contains("snapshot was lost"), "{}", ran.err);
     }

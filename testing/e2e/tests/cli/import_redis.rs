@@ -215,7 +215,7 @@ async fn every_type_is_copied_in_and_out_with_its_expiry() {
     }
     target.expect(&[("DBSIZE", ":3"), ("GET list", "\"old\"")]).await;
 
-    assert_eq!(json(&at, &["import", &url])["records"], total);
+    assert_eq!(json(&at, &["import", &url, "--overwrite"])["records"], total);
     assert_same(&mut source.redis, &mut target).await;
 
     let mut back = Valkey::start(&[]).await.unwrap();
@@ -333,6 +333,8 @@ async fn an_import_that_stops_early_says_so_and_can_be_run_again() {
         .lua("for i = 1, 80 do redis.call('RPUSH', 'list', i .. string.rep('x', 140000)) end")
         .await;
     json(&at, &["ns", "create", "slow", "--max-rate", "1"]);
+    // A namespace with data is written in place.
+    json(&at, &["put", "-n", "slow", "other", "v"]);
     let mut command = flaredb(&at);
     command.args(["import", &url, "-n", "slow", "--timeout", "30s"]);
     let start = async |command: &mut std::process::Command| {

@@ -24,7 +24,7 @@ async fn an_import_replaces_a_key_only_if_it_is_told_to() {
             ("RPUSH q stub", ":1"),
         ];
         redis.expect(&stubs).await;
-        shell.expect(&format!("export {file}"), 0, "").await;
+        shell.expect(&format!("export {file} --accept-missing"), 0, "").await;
         let live = [
             ("FLUSHDB", "+OK"),
             ("MSET count 5000 same v other v", "+OK"),
@@ -75,7 +75,7 @@ async fn a_restore_merges_or_replaces_and_does_neither_by_default() {
     shell
         .expect(
             "backup restore saved -n default --prefix order: --replace",
-            1,
+            2,
             "cannot be used with",
         )
         .await;
@@ -103,7 +103,9 @@ async fn a_replacing_restore_changes_the_number_of_shards() {
                 "",
             )
             .await;
-        shell.expect("ns describe default -o json", 0, &format!(r#""slot_shards":{shards}"#)).await;
+        shell
+            .expect("ns describe default -o json", 0, &format!(r#""slot_shards": {shards}"#))
+            .await;
         redis.expect(&[("DBSIZE", ":3"), ("GET a", r#""1""#), ("LLEN b", ":2")]).await;
     }
 }

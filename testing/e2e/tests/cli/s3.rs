@@ -122,7 +122,9 @@ async fn a_backup_goes_to_s3_and_back() {
 
     put_all(&client, "small", [("k".into(), "v".into())]).await;
     for (flags, code, saved) in [(&[][..], 2, "default"), (&["--yes"], 0, "small")] {
-        let ran = s3.flaredb(&at, SECRET, &[&["backup", "create", url, "-n", "small"], flags].concat()).await;
+        let ran = s3
+            .flaredb(&at, SECRET, &[&["backup", "create", url, "-n", "small"], flags].concat())
+            .await;
         assert_eq!(ran.status.code(), Some(code), "{ran:?}");
         let ran = s3.flaredb(&at, SECRET, &["backup", "verify", url]).await;
         assert!(String::from_utf8_lossy(&ran.stdout).contains(saved), "{ran:?}");
@@ -138,8 +140,9 @@ async fn a_backup_goes_to_s3_and_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_object_that_cannot_be_examined_is_not_replaced() {
     use axum::http::{Method, StatusCode};
-    let answer =
-        async |method| if method == Method::HEAD { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+    let answer = async |method| {
+        if method == Method::HEAD { StatusCode::BAD_REQUEST } else { StatusCode::OK }
+    };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let answer = move |method: Method| async move {

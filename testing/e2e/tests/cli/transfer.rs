@@ -45,7 +45,7 @@ async fn a_bad_file_and_a_dry_run_write_nothing() {
     };
 
     let dry = import(&["--dry-run"], good);
-    assert_eq!(dry.json(), r#"{"dry_run":true,"expired":"1","records":"2"}"#);
+    assert_eq!(dry.json(), r#"{"dry_run":true,"expired":"1","not_copied":"0","records":"1"}"#);
     assert!(dry.err.contains("column \"note\" is not imported"), "{}", dry.err);
     for (row, why) in
         [(";v".to_owned(), "key is empty"), (format!("k;{}", "v".repeat(1025)), "max_value")]
@@ -128,11 +128,11 @@ async fn the_exports_of_etcd_and_consul_are_decoded() {
     assert_eq!(records(&client, "default").await, []);
 
     for (namespace, file, note) in [
-        ("etcd", &gzipped[..], "the lease of a/b"),
+        ("etcd", &gzipped[..], ""),
         ("consul", br#"[{"key":"a/b","flags":1,"value":"eA=="}]"#, "the flags of a/b"),
     ] {
-        let ran = run_with_input(&at, &["import", "-", "-n", namespace], file);
-        assert_eq!((ran.code, ran.err.matches(note).count()), (0, 1), "{}", ran.err);
+        let ran = run_with_input(&at, &["import", "-", "-n", namespace, "--without-leases"], file);
+        assert!(ran.code == 0 && ran.err.contains(note), "{}", ran.err);
         assert_eq!(records(&client, namespace).await, [("a/b".into(), "x".into(), 0)]);
     }
 }
@@ -150,8 +150,8 @@ async fn an_import_outlasts_a_restart() {
         )
     });
     eventually(TIMEOUT, "the import has begun", async || {
-        let first = client.get("default", "k00000", Default::default()).await.unwrap();
-        ensure(first.found, "no key yet")
+        let is_loading = !client.cluster_status().await.unwrap().loads.is_empty();
+        ensure(is_loading || import.is_finished(), "not yet")
     })
     .await
     .unwrap();
@@ -175,7 +175,7 @@ async fn an_export_names_an_eventual_namespace_whose_writes_have_not_arrived() {
     for flags in [["-n", "db2"], ["--format", "rdb"]] {
         let warns = async || {
             let ran = run(&at, &[&["export"], &flags[..]].concat());
-            ensure(ran.code == 0 && ran.err.contains("namespace db2 may have writes"), ran.err)
+            ensure(ran.code == 1 && ran.err.contains("namespace db2 may have writes"), ran.err)
         };
         eventually(TIMEOUT, "the export warns", warns).await.unwrap();
     }

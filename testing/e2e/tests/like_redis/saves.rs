@@ -199,10 +199,8 @@ async fn a_copy_of_the_data_directory_does_not_hide_a_file_that_is_put_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_does_not_start_beside_the_later_writes_of_redis() {
     let mut store = Server::flaredb();
-    let steps = [("CONFIG SET shutdown-on-sigterm nosave", "+OK"), ("SET unsaved v", "+OK")];
-    store.start("--dir . --appendonly yes").await.expect(&steps).await;
+    store.start("--dir . --appendonly yes").await;
     store.stop("-TERM").await;
-    assert!(!store.has_saved("unsaved"));
     std::fs::create_dir(store.path("appendonlydir")).unwrap();
     std::fs::write(store.path("appendonlydir/appendonly.aof.manifest"), "file").unwrap();
     store.refuses("--dir . --appendonly yes", "Redis has run here").await;

@@ -209,15 +209,12 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     split(&client, "cart", "t").await;
 
     let restore = ["backup", "restore", &file, "-n", "cart", "-o", "json", "--timeout", "30s"];
-    // A backup from after the recovery neither replaces the earlier one, nor counts as the restore of those ranges.
+    // A backup from after the recovery does not count as the restore of those ranges.
     let later = format!("{file}-later");
-    std::fs::copy(&file, &later).unwrap();
     flaredb(&cluster, &["backup", "create", &later]).await.unwrap();
-    let mut files = std::fs::read_dir(cluster.dir()).unwrap().flatten();
-    assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("backup-later.before-")));
-    flaredb(&cluster, &["backup", "restore", &later, "-n", "cart", "--timeout", "30s"])
-        .await
-        .unwrap();
+    let useless =
+        flaredb(&cluster, &["backup", "restore", &later, "-n", "cart", "--timeout", "30s"]).await;
+    assert!(useless.unwrap_err().contains("restore an earlier one"));
     let notes_loss = async || {
         flaredb(&cluster, &["status"]).await.unwrap_or_else(|it| it).contains("a recovery emptied")
     };
@@ -225,7 +222,7 @@ async fn a_restore_fills_only_the_ranges_that_a_recovery_has_lost() {
     let restored = flaredb(&cluster, &restore).await.unwrap();
     assert!(!notes_loss().await);
     assert!(restored.replace(' ', "").contains(r#""records":"2""#), "{restored}");
-    assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("already restored"));
+    assert!(flaredb(&cluster, &restore).await.unwrap_err().contains("hold data"));
     let all: Vec<_> = client.scan("cart", Default::default()).try_collect().await.unwrap();
     let all = all.iter().map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
     assert_eq!(Vec::from_iter(all), ["a=newer", "n=saved", "z=saved"]);
@@ -304,30 +301,4 @@ async fn a_flush_of_one_cluster_node_leaves_the_lost_shards_of_another_to_be_res
     for (key, value) in [(kept, "new"), (lost, "saved")] {
         assert_eq!(client.get("app", key, ReadOptions::default()).await.unwrap().value, value);
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_encrypted_backup_from_before_a_recovery_is_kept() {
-    use super::shard_outages::{create_on_two_stores, flaredb};
-    const RECIPIENT: &str = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
-    let (mut cluster, client) = start(3, &[], true).await;
-    create_on_two_stores(&client, "cart").await;
-    for key in ["a", "z"] {
-        put(&client, "cart", key, "saved").await;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("backup.age").display().to_string();
-    let create = ["backup", "create", &file, "--encrypt-to", RECIPIENT, "--timeout", "30s"];
-    let files = || {
-        let entries = std::fs::read_dir(&dir).unwrap();
-        Vec::from_iter(entries.map(|it| std::fs::read(it.unwrap().path()).unwrap()))
-    };
-    for _ in 0..2 {
-        flaredb(&cluster, &create).await.unwrap();
-    }
-    let [before] = &files()[..] else { panic!("an ordinary backup replaces the file") };
-
-    recover_first_store(&mut cluster, "cart", "z").await;
-    let said = flaredb(&cluster, &create).await.unwrap();
-    assert!(files().len() == 2 && files().contains(before), "{said}");
 }

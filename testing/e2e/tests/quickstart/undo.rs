@@ -17,7 +17,13 @@ fn the_guide_for_undoing_a_mistake_works_as_documented() {
         redis-cli() { command redis-cli -u redis://127.0.0.1:50054 "$@"; }"#;
     let (_, output) = run_script(&format!("{before}\n{page}kill $(jobs -pr); wait"));
     assert_eq!(failed_commands(&output), [""; 0], "{output}");
-    for said in ["--no-protect", "went from 6 keys to 0", "using the point of", "\nshipped\n", "shipped\npaid\nshipped\n"] {
+    for said in [
+        "--no-protect",
+        "went from 6 keys to 0",
+        "using the point of",
+        "\nshipped\n",
+        "shipped\npaid\nshipped\n",
+    ] {
         assert!(output.contains(said), "it does not say {said:?}: {output}");
     }
 }

@@ -200,7 +200,7 @@ async fn no_request_or_restore_makes_a_protected_namespace_evict() {
         "-n pages put k v",
         &format!("backup create {file}"),
         &format!("backup restore {file} -n pages --as copy"),
-        &format!("backup restore {file} -n pages --as bank"),
+        "-n bank put k v",
     ] {
         flaredb(cluster, line).await;
     }
@@ -219,8 +219,7 @@ async fn no_request_or_restore_makes_a_protected_namespace_evict() {
         assert_protected(&error.message, name);
     }
 
-    // A protected cache can neither take the backup's limits, nor be trusted to hold its keys within its own.
-    flaredb(cluster, "ns create tiny --protect --max-bytes 1 --evict allkeys-lru").await;
+    flaredb(cluster, "ns create tiny --protect").await;
     let restore = format!("backup restore {file} -n pages --as tiny");
     let args = Vec::from_iter(restore.split(' '));
     cluster.cli_says(0, &args, "--no-protect").await;

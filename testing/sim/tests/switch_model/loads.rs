@@ -106,22 +106,33 @@ impl State {
         let (id, mut region) = ((row.id, shard), RegionState::empty(RegionDescriptor::default()));
         region.namespaces.insert(NamespaceId(row.id), self.real(id));
         let min = Some(Counters { epoch, ..Counters::default() });
-        let command = CloseNamespace { namespace_id: row.id, generation: row.generation + 1, min, load_id: 0 };
+        let command = CloseNamespace {
+            namespace_id: row.id,
+            generation: row.generation + 1,
+            min,
+            load_id: 0,
+        };
         restore::close(&mut region, &command).unwrap();
         let closed = &region.namespaces[&NamespaceId(row.id)];
-        let closed = Shard { generation: closed.generation, epoch: closed.epoch.0, ..self.shard(id) };
+        let closed =
+            Shard { generation: closed.generation, epoch: closed.epoch.0, ..self.shard(id) };
         self.shards.insert(id, closed);
         closed
     }
 
     /// The tables from which a load's publisher works.
     fn publishing(&self, id: u64) -> Option<Arc<MetaState>> {
-        let is_due = |it: &&Arc<MetaState>| it.load_of(NAME, id).is_ok_and(|it| it.phase() == Phase::Publishing);
+        let is_due = |it: &&Arc<MetaState>| {
+            it.load_of(NAME, id).is_ok_and(|it| it.phase() == Phase::Publishing)
+        };
         self.versions.0.iter().find(is_due).cloned()
     }
 
     fn commit(&mut self, action: Action, id: u64, change: Change) {
-        let (mut tables, command) = (self.latest().clone(), ChangeLoad { target: NAME.to_owned(), id, change: Some(change) });
+        let (mut tables, command) = (
+            self.latest().clone(),
+            ChangeLoad { target: NAME.to_owned(), id, change: Some(change) },
+        );
         if tables.change_load(&command).is_ok_and(|rows| !rows.is_empty()) {
             self.commands.push(action);
             self.versions.0.push(Arc::new(tables));
@@ -144,7 +155,13 @@ impl Model for Loads {
             ..Default::default()
         });
         let mode = rdb_proto::kv::Mode::Strong.into();
-        tables.create_namespace(&CreateNamespaceCommand { name: NAME.to_owned(), mode, ..Default::default() }).unwrap();
+        tables
+            .create_namespace(&CreateNamespaceCommand {
+                name: NAME.to_owned(),
+                mode,
+                ..Default::default()
+            })
+            .unwrap();
         vec![State {
             commands: Vec::new(),
             versions: Versions(vec![Arc::new(tables)]),
@@ -166,10 +183,15 @@ impl Model for Loads {
                 continue;
             }
             actions.extend((0..2).map(|shard| Action::Close(id, shard)));
-            let replies = Vec::from_iter((0..2).filter_map(|shard| state.replies.get(&(id, shard))));
+            let replies =
+                Vec::from_iter((0..2).filter_map(|shard| state.replies.get(&(id, shard))));
             if replies.len() > usize::from(rules.keep(Rule::PublishAfterClosing)) {
-                let epochs = replies.iter().map(|it| it.epoch).filter(|_| rules.keep(Rule::EpochAboveTarget));
-                let keeps_old = replies.iter().any(|it| it.has_writes) && rules.keep(Rule::EmptyWhenClosed);
+                let epochs = replies
+                    .iter()
+                    .map(|it| it.epoch)
+                    .filter(|_| rules.keep(Rule::EpochAboveTarget));
+                let keeps_old =
+                    replies.iter().any(|it| it.has_writes) && rules.keep(Rule::EmptyWhenClosed);
                 actions.push(Action::Publish(id, epochs.max().unwrap_or(0) + 1, keeps_old));
             }
         }
@@ -177,7 +199,10 @@ impl Model for Loads {
             actions.push(Action::Apply);
         } else if state.writes < MAX_WRITES {
             let versions = 0..state.versions.0.len();
-            actions.extend(versions.flat_map(|version| (0..2).map(move |shard| Action::Route { version, shard })));
+            actions.extend(
+                versions
+                    .flat_map(|version| (0..2).map(move |shard| Action::Route { version, shard })),
+            );
         }
     }
 
@@ -186,9 +211,15 @@ impl Model for Loads {
         match action {
             Action::Begin(id) => {
                 let load = Load { target: NAME.to_owned(), id, replace: true, ..Load::default() };
-                next.commit(action, id, Change::Begin(Begin { load: Some(load), ..Begin::default() }));
+                next.commit(
+                    action,
+                    id,
+                    Change::Begin(Begin { load: Some(load), ..Begin::default() }),
+                );
             }
-            Action::StartPublishing(id) => next.commit(action, id, Change::StartPublishing(format!("kept{id}"))),
+            Action::StartPublishing(id) => {
+                next.commit(action, id, Change::StartPublishing(format!("kept{id}")))
+            }
             Action::Fail(id) => next.commit(action, id, Change::Fail(String::new())),
             Action::Close(id, shard) => {
                 let reply = next.close(state.publishing(id)?.namespace(NAME)?, shard, 0);
@@ -206,14 +237,16 @@ impl Model for Loads {
                 let row = state.versions.0[version].namespace(NAME)?;
                 let id = (row.id, shard);
                 restore::check_row(&state.real(id), row).ok()?;
-                (next.in_flight, next.writes) = (Some((id, state.shard(id).epoch)), state.writes + 1);
+                (next.in_flight, next.writes) =
+                    (Some((id, state.shard(id).epoch)), state.writes + 1);
             }
             Action::Apply => {
                 let (id, epoch) = next.in_flight.take()?;
                 if epoch == state.shard(id).epoch || !self.0.keep(Rule::EpochOfWrites) {
                     next.shards.insert(id, Shard { has_writes: true, ..state.shard(id) });
                     next.wrote_to_old |= state.latest().namespace(NAME)?.id != id.0;
-                    next.went_back |= state.last_write.is_some_and(|last| last.0 != id.0 && last.1 >= epoch);
+                    next.went_back |=
+                        state.last_write.is_some_and(|last| last.0 != id.0 && last.1 >= epoch);
                     next.last_write = Some((id.0, epoch));
                 }
             }
@@ -223,17 +256,25 @@ impl Model for Loads {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("a write goes to the namespace that has the name", |_, it: &State| !it.wrote_to_old),
+            Property::always("a write goes to the namespace that has the name", |_, it: &State| {
+                !it.wrote_to_old
+            }),
             Property::always("a later namespace has higher epochs", |_, it: &State| !it.went_back),
             Property::always("no write is deleted", |_, it: &State| {
                 let is_live = |id| it.latest().row(NamespaceId(id)).is_some_and(|row| !row.deleted);
                 it.shards.iter().all(|(id, shard)| !shard.has_writes || is_live(id.0))
             }),
-            Property::always("a namespace is closed only while a load is published", |_, it: &State| {
-                let mut rows = it.latest().namespaces.values().filter(|row| !row.deleted);
-                let is_open = |row: &NamespaceRow| (0..2).all(|shard| restore::check_row(&it.real((row.id, shard)), row).is_ok());
-                rows.all(|row| is_open(row) || it.latest().is_publishing(row.id))
-            }),
+            Property::always(
+                "a namespace is closed only while a load is published",
+                |_, it: &State| {
+                    let mut rows = it.latest().namespaces.values().filter(|row| !row.deleted);
+                    let is_open = |row: &NamespaceRow| {
+                        (0..2)
+                            .all(|shard| restore::check_row(&it.real((row.id, shard)), row).is_ok())
+                    };
+                    rows.all(|row| is_open(row) || it.latest().is_publishing(row.id))
+                },
+            ),
             Property::sometimes("both loads keep their targets", |_, it: &State| {
                 ["kept1", "kept2"].iter().all(|name| it.latest().namespace(name).is_some())
             }),
@@ -244,7 +285,12 @@ impl Model for Loads {
 #[test]
 fn a_load_replaces_a_namespace_without_losing_a_write() {
     holds(Loads(Rules::default()));
-    for rule in [Rule::PublishAfterClosing, Rule::EmptyWhenClosed, Rule::EpochAboveTarget, Rule::EpochOfWrites] {
+    for rule in [
+        Rule::PublishAfterClosing,
+        Rule::EmptyWhenClosed,
+        Rule::EpochAboveTarget,
+        Rule::EpochOfWrites,
+    ] {
         caught(rule, Loads(Rules::without(rule)));
     }
 }

@@ -1,7 +1,7 @@
 //! `flaredb backup follow`: asks for a point at every interval, stores it, and prunes the archive.
 //!
-//! [`Taker`] reads points from the cluster into a bounded queue, and [`Follower::store_all`] writes them, so points continue
-//! during a long upload. After a failed write, both start again from the last point that was stored.
+//! [`Taker`] reads a point from the cluster, and [`Follower::follow`] stores it before it takes the next. After a failed write, both
+//! start again from the last point that was stored.
 //!
 //! # Invariants
 //!

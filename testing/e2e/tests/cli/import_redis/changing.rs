@@ -45,7 +45,7 @@ async fn a_list_that_shifts_is_copied_whole() {
             .lua("redis.call('DEL', 'jobs') for i = 1, 400 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 1000)) end")
             .await;
         let url = with_worker(&source, "LRANGE", script).await;
-        let ran = run(&endpoints(&cluster), &["import", &url]);
+        let ran = run(&endpoints(&cluster), &["import", &url, "--overwrite"]);
         assert!(ran.code == 0 && ran.out().contains(r#""records":"1""#), "{}", ran.err);
         let all = "LRANGE jobs 0 -1";
         assert!(target.run(all).await == source.redis.run(all).await, "{script}");
@@ -70,7 +70,7 @@ async fn a_large_list_that_keeps_shifting_is_named_and_keeps_its_old_value() {
         ("redis.call('RPUSH', 'jobs', 'new')", false),
     ] {
         let url = with_worker(&source, "LRANGE", script).await;
-        let ran = run(&endpoints(&cluster), &["import", &url, "--timeout", "1m"]);
+        let ran = run(&endpoints(&cluster), &["import", &url, "--overwrite", "--timeout", "1m"]);
         let is_named = ran.err.contains("not copied: jobs: it changed");
         assert_eq!((ran.code, is_named), (i32::from(shifts), shifts), "{}", ran.err);
         let copied = source.redis.run("LRANGE jobs 0 179").await;

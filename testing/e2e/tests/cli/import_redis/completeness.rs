@@ -45,7 +45,12 @@ async fn each_database_goes_where_select_finds_it() {
     }
     for (target, load) in [(&url, "PING"), (&file, "DEBUG RELOAD NOSAVE")] {
         run_all(&mut valkey.redis, &["FLUSHALL", "SAVE"]).await;
-        expect(&at, &["export", target], 0, "database 2 is a second number of namespace cart");
+        expect(
+            &at,
+            &["export", target, "--yes"],
+            1,
+            "database 2 is a second number of namespace cart",
+        );
         run_all(&mut valkey.redis, &[load]).await;
         valkey.redis.expect(&found).await;
     }

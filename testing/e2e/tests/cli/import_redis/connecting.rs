@@ -53,7 +53,9 @@ async fn a_password_comes_from_the_url_or_the_environment() {
     expect(&[&url], SECRET, 0, ONE_KEY);
     expect(&[&with(&format!(":{SECRET}"))], "other", 0, ONE_KEY);
     expect(&[&with(&format!(":{SECRET}3"))], "", 1, "rejected the user or the password");
-    expect(&[&with(&format!("reader:{SECRET}/%40%25"))], "", 0, ONE_KEY);
+    let reader = with(&format!("reader:{SECRET}/%40%25"));
+    expect(&[&reader], "", 2, "needs INFO");
+    expect(&[&format!("{reader}/0")], "", 0, ONE_KEY);
     expect(&[&with("reader")], &format!("{SECRET}/@%"), 0, ONE_KEY);
     expect(&[&format!("{url}/99")], SECRET, 1, "cannot select database 99");
 

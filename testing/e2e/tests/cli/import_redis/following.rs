@@ -143,7 +143,7 @@ async fn earlier_keys_of_the_target_are_deleted_only_on_request() {
         assert!(follower.finish(1).await.contains(r#"only in the target","key":"earlier""#));
         target.expect(&[("GET earlier", "\"1\"")]).await;
         run_all(source, &["SET kept 1"]).await;
-        Follower::start(&at, &[command, &url, "--delete"]).await.finish(0).await;
+        Follower::start(&at, &[command, &url, "--delete", "--yes"]).await.finish(0).await;
         target.expect(&[("EXISTS earlier", ":0")]).await;
 
         run_all(target, &[&format!("SELECT {database}"), "RPUSH jobs done"]).await;

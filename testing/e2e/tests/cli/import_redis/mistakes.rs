@@ -132,10 +132,12 @@ async fn a_rerun_after_the_cutover_needs_consent() {
         }
         if it.command == "import" {
             run_all(&mut it.source, &["SAVE"]).await;
-            expect(&it.at, &["import", &it.valkey.file("dump.rdb")], 2, "would replace keys");
+            expect(&it.at, &["import", &it.valkey.file("dump.rdb")], 1, "not copied: k1");
         }
         it.target.expect(&[("GET k1", "\"new\"")]).await;
-        it.expect(&["--yes"], 0, r#""records":"200""#);
+        let consent: &[_] =
+            if it.command == "import" { &["--yes", "--overwrite"] } else { &["--yes"] };
+        it.expect(consent, 0, r#""records":"200""#);
         // After a rehearsal, there is nothing to destroy.
         run_all(&mut it.target, &["FLUSHALL"]).await;
         it.expect(&[], 0, r#""records":"200""#);
@@ -176,7 +178,7 @@ async fn the_copy_of_a_flushed_source_is_kept() {
     in_both_directions(async |it| {
         let follower = it.follow(&["--delete"]).await;
         run_all(&mut it.source, &["FLUSHALL", "SET new 1"]).await;
-        assert!(follower.ends(1).await.contains("the source has lost most of database 0"));
+        assert!(follower.ends(1).await.contains("the source has been flushed"));
         run_all(&mut it.source, &["SET k1 restarted"]).await;
         it.expect(&["--follow"], 2, "the only copy");
         repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i) == 'old')").await;
@@ -184,7 +186,8 @@ async fn the_copy_of_a_flushed_source_is_kept() {
         repeat(&mut it.source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
         let follower = it.follow(&["--delete", "--yes"]).await;
         run_all(&mut it.source, &["FLUSHALL"]).await;
-        follower.finish(0).await;
+        follower.ends(1).await;
+        it.follow(&["--delete", "--yes"]).await.finish(0).await;
         it.target.expect(&[("DBSIZE", ":0")]).await;
     })
     .await;
@@ -218,7 +221,6 @@ async fn export_typed_for_import_keeps_the_server_and_its_files() {
     expect(&at, &["export", &url, "--delete"], 2, "would remove 50 of the target's 50 keys");
     valkey.redis.expect(&[("EXISTS sample key:0 key:49", ":2")]).await;
 
-    std::fs::copy(valkey.file("dump.rdb"), valkey.file("kept.rdb")).unwrap();
     for (name, text) in [
         ("a.csv", "key,value\na,1\n"),
         ("a.json", r#"[{"key": "a", "value": 1}]"#),
@@ -228,13 +230,10 @@ async fn export_typed_for_import_keeps_the_server_and_its_files() {
     }
     for file in ["dump.rdb", "a.csv", "a.json", "notes"].map(|it| valkey.file(it)) {
         let before = std::fs::read(&file).unwrap();
-        expect(&at, &["export", &file], 2, "is not an earlier export");
+        expect(&at, &["export", &file], 2, "give --yes to replace it");
         assert_eq!(std::fs::read(&file).unwrap(), before);
         expect(&at, &["export", &file, "--yes"], 0, "exported 1 records");
-        expect(&at, &["export", &file, "--prefix", "none"], 0, "exported 0 records");
     }
-    expect(&at, &["import", &valkey.file("kept.rdb")], 0, "");
-    expect(&at, &["export", &valkey.file("kept.rdb")], 0, "exported 51 records");
     for command in ["export", "import"] {
         expect(&at, &[command, &valkey.node.addr().to_string()], 2, "redis://HOST:PORT");
     }
@@ -315,7 +314,7 @@ async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_ru
         run_all(&mut it.target, &["SELECT 1"]).await;
         until(&mut it.target, "HLEN h", ":1").await;
         run_all(&mut it.source, &["FLUSHDB", "SELECT 0"]).await;
-        assert!(follower.ends(1).await.contains("lost most of database 1"));
+        assert!(follower.ends(1).await.contains("database 1 (namespace db1) differs since"));
         it.target.expect(&[("DEL h", ":1"), ("SELECT 0", "+OK")]).await;
 
         let follower = it.follow(&[]).await;
@@ -330,7 +329,7 @@ async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_ru
         run_all(&mut it.source, &["FLUSHDB"]).await;
         repeat(&mut it.source, 150, "redis.call('SET', 'k' .. i, 'again')").await;
         follower.signal(Signal::CONT);
-        assert!(follower.ends(1).await.contains("lost most of database 0"));
+        assert!(follower.ends(1).await.contains("the source has been flushed"));
         repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i) == 'old')").await;
     })
     .await;

@@ -26,13 +26,21 @@ type Shared = Arc<Mutex<Bucket>>;
 fn list(bucket: &Bucket, query: &BTreeMap<String, String>) -> String {
     let after = query.get("start-after").map_or("", String::as_str);
     let limit = query.get("max-keys").map_or(PAGE_KEYS, |it| PAGE_KEYS.min(it.parse().unwrap()));
-    let mut keys = bucket.objects.iter().filter(|(key, _)| key.starts_with(&query["prefix"]) && key.as_str() > after);
+    let mut keys = bucket
+        .objects
+        .iter()
+        .filter(|(key, _)| key.starts_with(&query["prefix"]) && key.as_str() > after);
     let entry = |(key, bytes): (&String, &Bytes)| {
         let size = bytes.len();
-        format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>2027-01-01T00:00:00Z</LastModified></Contents>")
+        format!(
+            "<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>2027-01-01T00:00:00Z</LastModified></Contents>"
+        )
     };
     let page = String::from_iter(keys.by_ref().take(limit).map(entry));
-    format!("<ListBucketResult><IsTruncated>{}</IsTruncated>{page}</ListBucketResult>", keys.next().is_some())
+    format!(
+        "<ListBucketResult><IsTruncated>{}</IsTruncated>{page}</ListBucketResult>",
+        keys.next().is_some()
+    )
 }
 
 async fn serve(
@@ -52,7 +60,9 @@ async fn serve(
         bucket.objects.insert(key.to_owned(), body);
         return [("etag", "1")].into_response();
     }
-    let Some(object) = bucket.objects.get(key) else { return StatusCode::NOT_FOUND.into_response() };
+    let Some(object) = bucket.objects.get(key) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
     let Some(range) = headers.get("range") else { return object.clone().into_response() };
     let end: usize = range.to_str().unwrap().trim_start_matches("bytes=0-").parse().unwrap();
     let part = object.slice(..object.len().min(end + 1));
@@ -82,7 +92,9 @@ async fn the_latest_point_is_stored_at_once_after_a_silence_and_is_found() {
     eventually(TIMEOUT, "the follower gives up on the upload", has_resumed).await.unwrap();
     shell.expect("put k last", 0, "").await;
     let is_stored = async || {
-        shell.expect("backup restore ARCHIVE --at latest -n default --as copy --replace", 0, "").await;
+        shell
+            .expect("backup restore ARCHIVE --at latest -n default --as copy --replace", 0, "")
+            .await;
         let value = shell.expect("get k -n copy", 0, "").await;
         ensure(value == "last", value)
     };

@@ -16,6 +16,7 @@ const BACKUP: &[u8] = include_bytes!("../../../../../rdb-cli/tests/fixtures/form
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Request {
+    Head,
     Get,
     Create,
     Part,
@@ -100,6 +101,7 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
     input.read_exact(&mut body)?;
     let line: Vec<&str> = head[0].split([' ', '?']).collect();
     let request = match line[0] {
+        "HEAD" => Request::Head,
         "GET" => Request::Get,
         "PUT" => Request::Part,
         "DELETE" => Request::Abort,
@@ -115,6 +117,10 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
     let version = if bucket.is_rewritten { bucket.requests.len() } else { 0 };
     let (mut status, mut extra) = (200, String::new());
     let reply: Vec<u8> = match request {
+        Request::Head => {
+            status = if bucket.object.is_empty() { 404 } else { 200 };
+            Vec::new()
+        }
         Request::Get => {
             let range = headers.get("range").and_then(|it| it.split(['=', '-']).nth(1));
             let (start, size) = (range.map_or(0, |it| it.parse().unwrap()), bucket.object.len());

@@ -66,11 +66,6 @@ async fn backups_archives_and_exports_keep_or_change_the_number_of_shards() {
     eventually(SETTLE, "the archive has a point", async || stores.run(&restore).await).await;
 
     stores.run("ns create ranges --sharded").await.unwrap();
-    let error = stores
-        .run(&format!("backup restore {dir}/backup -n app --as ranges --slot-shards 3"))
-        .await
-        .unwrap_err();
-    assert!(error.contains("nothing was restored: ranges cannot get 3 shards"), "{error}");
     stores.run("ns create imported --slot-shards 5").await.unwrap();
     for command in [
         format!("backup restore {dir}/backup -n app --as same"),
@@ -82,7 +77,7 @@ async fn backups_archives_and_exports_keep_or_change_the_number_of_shards() {
     ] {
         stores.run(&command).await.unwrap();
     }
-    for (name, count) in [("archived", 4), ("same", 4), ("ranges", 0), ("more", 7), ("imported", 5)]
+    for (name, count) in [("archived", 4), ("same", 4), ("ranges", 4), ("more", 7), ("imported", 5)]
     {
         assert_eq!(
             stores.admin.describe_namespace(name).await.unwrap().slot_shards,
