@@ -160,7 +160,7 @@ enum Command {
     Export(cmd::export::Export),
     /// Copy a file or a running Redis or Valkey into a namespace
     ///
-    /// Overwrites existing keys. A file is an RDB file, holds JSON or CSV records, or is the output of
+    /// A key that exists is replaced only with --overwrite. A file is an RDB file, holds JSON or CSV records, or is the output of
     /// `etcdctl get -w json` or `consul kv export`. It may be gzipped. If it is damaged, nothing is imported.
     ///
     /// The copy of a server is not a snapshot, so stop its writers first, or use --follow. Whatever

@@ -166,6 +166,8 @@ impl Prefix {
     pub(super) async fn list(&self, mut visit: impl FnMut(&str, u64)) -> io::Result<()> {
         let (prefix, mut last) = (format!("{}/", self.path), String::new());
         let (mut page_token, mut max_keys) = (None, PAGE_KEYS);
+        // Whether the listing has probably ended, so that a service without `start-after` is believed.
+        let (mut has_tokens, mut seems_complete) = (false, false);
         loop {
             let offset = Some(last.clone()).filter(|it| !it.is_empty() && page_token.is_none());
             let options = PaginatedListOptions {
@@ -184,12 +186,23 @@ impl Prefix {
                 Err(object_store::Error::InvalidPath {
                     source: EmptySegment { path } | BadSegment { path, .. },
                 }) if path > last => {
-                    (last, page_token, max_keys) = (path, None, PAGE_KEYS);
+                    (last, page_token, max_keys, seems_complete) = (path, None, PAGE_KEYS, false);
                     continue;
                 }
+                Err(_) if seems_complete => return Ok(()),
                 page => page?,
             };
             let before = last.clone();
+            let first = page.result.objects.first().map(|it| it.location.as_ref());
+            if options.offset.is_some() && first.is_some_and(|it| *it < *before) {
+                let error = io::Error::other(
+                    "the service may have ended its listing early, and ignores start-after",
+                );
+                return if seems_complete { Ok(()) } else { Err(error) };
+            }
+            has_tokens |= page.page_token.is_some();
+            seems_complete =
+                page.page_token.is_none() && (has_tokens || page.result.objects.len() < max_keys);
             for object in page.result.objects.iter().filter(|it| *it.location.as_ref() > *before) {
                 last = last.max(object.location.to_string());
                 object

@@ -9,6 +9,7 @@ use super::side::{Continuity, Emit, Event, Eviction, Pair, Side};
 use super::wait;
 use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
+use crate::cmd::export::source::catch_up;
 use crate::cmd::export::source::{is_behind, record_of};
 use crate::cmd::import::write::{UNFINISHED_AT_MS, is_loaded, within_rate};
 use crate::exit::Error;
@@ -357,11 +358,27 @@ impl Side for Cluster {
     }
 
     fn is_unfinished(&mut self, pair: &Pair, key: &Bytes) -> Result<bool, Error> {
-        let options = PageOptions::default().with_limit(1);
-        match wait(self.client.read_collection(&pair.namespace, key.clone(), options)) {
+        let first = || PageOptions::default().with_limit(1);
+        match wait(within_rate(true, || {
+            self.client.read_collection(&pair.namespace, key.clone(), first())
+        })) {
             Err(error) if error.reason == Some(Reason::WrongType) => Ok(false),
             page => Ok(page?.expires_at_ms == UNFINISHED_AT_MS),
         }
+    }
+
+    fn await_replicas(&mut self, pair: &Pair) -> Result<(), Error> {
+        let (name, is_stale) =
+            (&pair.namespace, self.read.consistency == ReadOptions::stale().consistency);
+        if is_stale
+            || !pair.limits.is_eventual
+            || (wait(catch_up(&self.client, name, b"\0")) && self.check_current(pair).is_ok())
+        {
+            return Ok(());
+        }
+        Err(Error::Io(format!(
+            "a store that cannot be reached may have later writes of the eventual namespace {name}, which this would replace. Start it, or give those up with `flaredb ns set-mode {name} strong --accept-missing STORE`"
+        )))
     }
 
     fn begin_load(&mut self, pair: &Pair, replacing: Option<u64>) -> Result<Option<Pair>, Error> {

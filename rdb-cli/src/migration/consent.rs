@@ -163,19 +163,17 @@ impl Copier {
         }
         let (options, is_start) = (self.options.clone(), !self.status.lock().is_writing);
         let may_be_older = !is_start && self.gap >= Continuity::Replaced;
-        let may_replace = options.mode.delete
-            || options.permit.overwrite
-            || options.yes
-            || self.databases[at].is_rerun;
-        let keeps_values = is_start && options.is_import && options.mode.follow && !may_replace;
+        let keeps_values = is_start && options.mode.follow && !options.may_replace();
         let changed = self.visit_source(at, may_be_older || keeps_values)?;
         let database = &mut self.databases[at];
         let Tally { shared, surplus, protected } = database.ledger.tally(self.target.host.now_ms());
         let (database, Pair { database: number, namespace, .. }) = (&*database, &database.pair);
         let place = format!("database {number} (namespace {namespace})");
+        // A rerun updates its own copies, unless the source lacks keys: it may have been flushed in between.
+        let is_update = database.is_rerun && protected == 0;
         if may_be_older && (surplus > 0 || changed.is_some()) {
             return Err(self.target.loss(&database.pair, &database.ledger));
-        } else if let Some(key) = changed {
+        } else if let Some(key) = changed.filter(|_| !is_update) {
             return Err(Error::Usage(format!(
                 "the target has other values in {place}, such as that of {:.200}. To replace them, add --overwrite. Nothing was changed",
                 text::cell(&key)

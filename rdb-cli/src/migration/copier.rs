@@ -39,6 +39,14 @@ impl Options {
         self.mode.delete && self.yes
     }
 
+    /// Whether it may replace the values that the target had at the start.
+    pub(super) fn may_replace(&self) -> bool {
+        !self.is_import
+            || self.mode.delete
+            || self.permit != Permit::default()
+            || (self.yes && self.mode.follow)
+    }
+
     /// Whether it keeps a ledger of the target.
     fn mirrors(&self) -> bool {
         self.mode.follow || self.mode.delete
@@ -107,14 +115,14 @@ impl Copier {
     }
 
     fn first_databases(&mut self) -> Result<BTreeSet<u32>, Error> {
-        let Options { mode, database: None, dry_run, .. } = &self.options else {
+        let Options { mode, permit, database: None, dry_run, .. } = &self.options else {
             return Ok(self.options.database.into_iter().collect());
         };
         let mut all = BTreeSet::from_iter(self.source.databases()?.into_keys().chain([0]));
         // Keys that only the target has are differences too.
         let others = match dry_run {
             true => self.target.side.databases().unwrap_or_default(),
-            false if mode.is_beyond_copy() => self.target.side.databases()?,
+            false if mode.is_beyond_copy() || permit.replace => self.target.side.databases()?,
             false => return Ok(all),
         };
         for number in others.into_keys() {

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 /// Expiry times may differ by this much, because they move by the latency of a copy and with the clocks.
 const TOLERANCE_MS: u64 = 3000;
 /// The same, between two times that are rounded to seconds.
-const TOLERANCE_S: u32 = 4;
+pub(super) const TOLERANCE_S: u32 = 4;
 /// A key is not written again to move its expiry by this much.
 const NEGLIGIBLE_MS: u64 = 100;
 pub(super) const MISSING_IN_TARGET: &str = "missing in the target";

@@ -232,6 +232,9 @@ impl Follower {
 
     fn copy_all(&mut self) -> Result<(), Error> {
         if self.copier.status.lock().following.is_some() {
+            // The report of a flush may be among those changes.
+            self.refresh()?;
+            self.copier.changes.take();
             self.note("copying everything again, because changes may have been missed");
         }
         self.copier.copy_all()?;

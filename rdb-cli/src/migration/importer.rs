@@ -118,6 +118,9 @@ impl<'a> Importer<'a> {
         match hidden {
             Some(hidden) => (self.pair, self.existing) = (hidden, Existing::Overwritten),
             None => {
+                if self.existing != Existing::Overwritten {
+                    self.side.await_replicas(&self.pair)?;
+                }
                 (self.written, self.seen) =
                     (Written::new(self.side.eviction(&self.pair)? != Eviction::Never), None)
             }
@@ -177,14 +180,25 @@ impl<'a> Importer<'a> {
             let keys = Vec::from_iter(missing.iter().map(|it| it.key.clone()));
             let mut found =
                 Digests::of(|emit| self.side.watch(&self.pair.for_reading(), &keys, emit))?;
-            for update in std::mem::take(&mut missing) {
+            for mut update in std::mem::take(&mut missing) {
                 let found = found.take(&update.key);
-                let is_collection = found.as_ref().is_ok_and(|it| it.is_collection());
-                if found.as_ref().is_ok_and(|it| !it.exists())
-                    || (is_collection && self.side.is_unfinished(&self.pair, &update.key)?)
-                {
-                    missing.push(update);
-                    continue;
+                match &found {
+                    Ok(it) if !it.exists() => {
+                        missing.push(update);
+                        continue;
+                    }
+                    Ok(it)
+                        if it.is_collection()
+                            && self.side.is_unfinished(&self.pair, &update.key)? =>
+                    {
+                        let why = "the namespace has a part of it, which has changed since it was written; delete it, and run the command again";
+                        match update.begins_with(it, self.pair.limits.cluster.max_request_bytes)? {
+                            true => missing.push(update),
+                            false => self.status.lock().list(&update.key, why),
+                        }
+                        continue;
+                    }
+                    _ => {}
                 }
                 let difference =
                     found.map_or(Some("it cannot be read"), |it| self.difference(&update, &it));

@@ -227,7 +227,9 @@ impl Ledger {
     }
 
     pub(super) fn has_contents(&self, id: Id, value: &Fingerprint) -> bool {
-        self.entries.get(id).is_some_and(|it| it.hash == value.hash)
+        let is_close =
+            |it: Entry| it.expiry_s.abs_diff(value.expiry_s) <= super::digest::TOLERANCE_S;
+        self.entries.get(id).is_some_and(|it| it.hash == value.hash && is_close(it))
     }
 
     /// Ends a copy of everything, and drops the keys that neither side has.

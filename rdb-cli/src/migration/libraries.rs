@@ -2,6 +2,7 @@
 
 use super::copier::Copier;
 use super::database::Database;
+use super::progress::Status;
 use super::side::Pair;
 use crate::exit::Error;
 use bytes::Bytes;
@@ -29,6 +30,28 @@ pub(crate) fn clash(one: &Bytes, other: &Bytes) -> bool {
 pub(crate) fn check_kept(own: &[Bytes], new: &[Bytes]) -> Result<(), Error> {
     let replaced = own.iter().find(|old| new.iter().any(|it| clash(old, it))).and_then(name_of);
     replaced.map_or(Ok(()), |name| Err(Error::Io(format!("it keeps its own library {name}"))))
+}
+
+/// Leaves out and lists the `new` libraries that would replace one of a namespace's `own`.
+pub(crate) fn without_clashes(
+    new: &[Bytes],
+    own: &[Bytes],
+    pair: &Pair,
+    status: &Status,
+) -> Vec<Bytes> {
+    let is_free = |code: &&Bytes| {
+        let Some(kept) = own.iter().find(|it| clash(it, code)).and_then(name_of) else {
+            return true;
+        };
+        let what = format!("library {}", name_of(code).unwrap_or_default());
+        let why = format!(
+            "namespace {} keeps its own library {kept}; --overwrite replaces it",
+            pair.namespace
+        );
+        status.lock().list(what.as_bytes(), &why);
+        false
+    };
+    new.iter().filter(is_free).cloned().collect()
 }
 
 /// The warning about a database without keys.
@@ -61,6 +84,7 @@ impl Copier {
         let is_complete = wanted.iter().all(|(_, all)| all.is_ok());
         let is_gone = |name: &str| is_complete && !first.contains_key(name);
         for (pair, all) in wanted {
+            let all = all.and_then(|all| self.permitted(&pair, all));
             match all.and_then(|all| self.load_libraries(&pair, all, is_gone)) {
                 Err(error) if !self.options.mode.follow => self.status.lock().list(
                     format!("the functions of {}", pair.namespace).as_bytes(),
@@ -84,6 +108,19 @@ impl Copier {
             }
         }
         Ok(())
+    }
+
+    /// An import replaces the target's own libraries only if it may replace its keys.
+    fn permitted(&mut self, pair: &Pair, all: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
+        let is_rerun =
+            self.databases.iter().any(|it| it.is_rerun && it.pair.namespace == pair.namespace);
+        if all.is_empty() || is_rerun || self.options.may_replace() || self.options.dry_run {
+            return Ok(all);
+        }
+        let mut own = self.target.side.libraries(pair)?;
+        let copied = self.libraries.get(&pair.namespace).map_or(&[][..], Vec::as_slice);
+        own.retain(|it| copied.iter().all(|copy| name_of(copy) != name_of(it)));
+        Ok(without_clashes(&all, &own, pair, &self.status))
     }
 
     fn check_replaceable(&mut self, pair: &Pair, all: &[Bytes]) -> Result<(), Error> {

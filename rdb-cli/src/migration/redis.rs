@@ -270,8 +270,23 @@ impl Redis {
         keys: &[Bytes],
         emit: Emit,
     ) -> Result<(), Error> {
-        keys.chunks(KEYS_PER_READ)
-            .try_for_each(|keys| self.on(node, |node| Scan::run(node, pair, keys, emit))?)
+        let is_followed = !self.trackers.is_empty() && self.access().role == Role::Source;
+        for keys in keys.chunks(KEYS_PER_READ) {
+            self.on(node, |node| {
+                let mut has_emitted = false;
+                let read = Scan::run(node, pair, keys, &mut |event| {
+                    has_emitted = true;
+                    emit(event)
+                });
+                // What it has passed on may be copied, even if the server never responds again.
+                node.read_through.take_if(|_| has_emitted);
+                match read? {
+                    Ok(()) if is_followed => node.note_offset().map(Ok),
+                    result => Ok(result),
+                }
+            })??;
+        }
+        Ok(())
     }
 
     fn queue(
@@ -310,8 +325,7 @@ impl Side for Redis {
             && !self.trackers.iter().any(Tracker::has_failed)
             && self.topology.is_current() == Ok(true)
         {
-            self.take_note();
-            return Ok(Continuity::Unbroken);
+            return Ok(if self.take_note() { Continuity::Flushed } else { Continuity::Unbroken });
         }
         (self.is_broken, self.trackers) = (true, Vec::new());
         let new = self.topology.rediscover().map_err(|it| self.access().error(it))?;

@@ -30,7 +30,7 @@ pub(crate) enum Continuity {
     Unbroken,
     /// Changes may have gone unreported.
     Reconnected,
-    /// A replica has taken over that had all the data of the last refresh, but maybe not the writes since.
+    /// A replica has taken over that has all that was read. It may lack what was written.
     FailedOver,
     /// Another server has taken over, whose data may be of any age.
     Replaced,
@@ -100,6 +100,10 @@ pub(crate) trait Side {
     /// Whether [`Side::create`] has written only a part of a collection.
     fn is_unfinished(&mut self, _: &Pair, _key: &Bytes) -> Result<bool, Error> {
         Ok(false)
+    }
+    /// Waits until a key that it lacks is also missing on every other replica, or fails.
+    fn await_replicas(&mut self, _: &Pair) -> Result<(), Error> {
+        Ok(())
     }
     /// Begins to fill a hidden namespace, and returns a pair that stands for it. Returns `None` if the keys must be written in place.
     /// With `replacing`, the estimated size, the target may have data.

@@ -26,7 +26,7 @@ fn run(world: &Rc<RefCell<World>>, options: Options) -> &'static str {
         Copier::open(options.clone(), sides, memory(TARGET), status).and_then(|mut copier| {
             match options.mode.follow {
                 true => follow::run(copier).map(|it| it.is_equal()),
-                false => copier.copy_all().map(|()| true),
+                false => copier.copy_all().map(|()| copier.status.lock().not_copied == 0),
             }
         });
     let mut world = world.borrow_mut();
@@ -48,6 +48,7 @@ fn run(world: &Rc<RefCell<World>>, options: Options) -> &'static str {
         "refused a loss" => options.mode.delete && !options.yes,
         "not equal" => {
             world.has_met(Fault::ForeignWrite)
+                || (!options.mode.follow && !options.may_replace())
                 || (missing.is_empty() && !options.mode.merge && !options.mode.delete)
         }
         _ => true,

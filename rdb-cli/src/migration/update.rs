@@ -4,8 +4,9 @@ use super::digest::Digest;
 use super::side::{Event, Pair, Side};
 use super::spool::Spool;
 use super::table::{Id, Table};
+use crate::cmd::import::collections::requests;
 use crate::exit::Error;
-use crate::records::Record;
+use crate::records::{Part, Record};
 use bytes::Bytes;
 use rdb_proto::collections::Element;
 use rdb_proto::collections::element::{Field, Kind as Contents, Scored};
@@ -58,6 +59,25 @@ impl Update {
                 .records(self.key.clone(), last.kind(), last.expires_at_ms)
                 .try_for_each(|it| visit(it?)),
         }
+    }
+
+    /// Whether `found` is what its first requests write, and no more.
+    pub(super) fn begins_with(
+        &mut self,
+        found: &Digest,
+        max_request_bytes: u64,
+    ) -> Result<bool, Error> {
+        let (mut written, mut is_prefix) = (Digest::default(), false);
+        self.for_each_record(|record| {
+            let kind = record.kind();
+            for request in requests(record, max_request_bytes) {
+                let part = Some(Part { kind, number: 1, more: true, elements: request.elements });
+                written.add(&Record { part, ..Record::default() });
+                is_prefix |= written.short_hash() == found.short_hash();
+            }
+            Ok(())
+        })?;
+        Ok(is_prefix)
     }
 
     /// Writes the parts from this one on, without the fields and members that the target has by now. A stream takes no older entries.

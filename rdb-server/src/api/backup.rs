@@ -184,9 +184,19 @@ impl BackupService {
 
     /// A namespace's settings, without its revision.
     fn settings_of(&self, tables: &MetaState, row: &NamespaceRow) -> backup::Namespace {
+        // A load makes an eventual namespace strong for a moment, before and after it is published.
+        let mode = match tables.loads.get(&row.name) {
+            Some(load) if load.old_id == row.id && load.is_unfinished() => load.old_mode,
+            Some(load)
+                if load.hidden_id == row.id && rdb_region::meta::modes::is_switching(row) =>
+            {
+                row.target
+            }
+            _ => row.mode,
+        };
         backup::Namespace {
             name: row.name.clone(),
-            mode: row.mode,
+            mode,
             policies: self.catalog.describe(row).policies,
             revision: 0,
             quota: row.quota,

@@ -122,7 +122,11 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
     Ok(())
 }
 
-async fn require_keys(client: &Client, namespace: &str, expected: u64) -> Result<(), Error> {
+pub(crate) async fn require_keys(
+    client: &Client,
+    namespace: &str,
+    expected: u64,
+) -> Result<(), Error> {
     let mut pages = client.scanner(namespace, ScanOptions::default().with_keys_only(true));
     let mut found = 0;
     while let Some(page) = pages.next().await {

@@ -36,6 +36,7 @@ mod flaredb;
 mod floor;
 mod host;
 pub mod import;
+pub mod load;
 pub mod memory;
 mod plot;
 mod record;

@@ -7,8 +7,8 @@
 
 use clap::Parser;
 use rdb_bench::{
-    archive, backup, churn, console, eventual, failover, import, memory, redis_failover, scale,
-    sites, soak, suite, switching, upgrade,
+    archive, backup, churn, console, eventual, failover, import, load, memory, redis_failover,
+    scale, sites, soak, suite, switching, upgrade,
 };
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
@@ -56,6 +56,10 @@ enum Command {
     ///
     /// Needs valkey-server, valkey-benchmark, and flaredb next to the rdb-server.
     Import(import::Args),
+    /// Measure the CPU time of an import, a restore and a first dump.rdb in one store, beside Kvrocks
+    ///
+    /// Needs valkey-server, valkey-benchmark, kvrocks, and flaredb next to the rdb-server.
+    Load(load::Args),
     /// Measure the peak memory of one store under a budget, and its restart after kill -9
     Memory(memory::Args),
     /// Measure the writes that redis-py loses, and its longest pause, when the primary fails
@@ -110,6 +114,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Churn(plan)) => churn::measure(plan, print).await,
         Some(Command::Console(args)) => console::measure(args, print).await,
         Some(Command::Failover(args)) => failover::measure(args).await,
+        Some(Command::Load(args)) => load::measure(args, print).await,
         Some(Command::Import(args)) => import::measure(args, print).await,
         Some(Command::Memory(args)) => memory::measure(args, print).await,
         Some(Command::RedisFailover(args)) => redis_failover::measure(args).await,

@@ -414,7 +414,7 @@ fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
 #[test]
 fn the_runbooks_recover_with_tls_and_auth() {
     let last =
-        format!("{APP_READS}; flaredb backup restore recovered.backup --tokens; {APP_READS}");
+        format!("{APP_READS}; flaredb backup restore recovered.backup --tokens-only; {APP_READS}");
     let output = rehearse_recovery("https", APP_READS, &last);
     assert_eq!(app_reads(&output), ["100", "100", "UNAUTHENTICATED", "100"], "{output}");
 }

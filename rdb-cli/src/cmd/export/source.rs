@@ -75,7 +75,7 @@ pub(crate) fn is_behind(receipt: &Receipt) -> bool {
 
 /// Waits until the replica of an eventual namespace has every write that any store had acknowledged by now. Returns false if a store
 /// stays silent.
-async fn catch_up(client: &Client, namespace: &str, key: &[u8]) -> bool {
+pub(crate) async fn catch_up(client: &Client, namespace: &str, key: &[u8]) -> bool {
     let began = Instant::now();
     loop {
         let asked_ms = began.elapsed().as_millis() as u64;

@@ -9,7 +9,7 @@ use crate::location::{Input, Location};
 use crate::migration::cluster::Cluster;
 use crate::migration::consent::needs_yes;
 use crate::migration::importer::{Importer, Permit};
-use crate::migration::libraries::{check_kept, lacks_functions};
+use crate::migration::libraries::{check_kept, lacks_functions, without_clashes};
 use crate::migration::limits::Limits;
 use crate::migration::numbering::{Numbering, collision};
 use crate::migration::progress::Status;
@@ -93,8 +93,16 @@ impl RdbImport {
             .map_err(|why| Error::Io(format!("{}: {why}. Nothing was imported", self.file)))?;
         let (mut cluster, mut pairs) =
             (Cluster::new(&self.shared, status.clone(), self.dry_run, false)?, BTreeMap::new());
-        let databases = self.select(survey.databases)?;
+        let mut databases = self.select(survey.databases)?;
         let numbering = wait(Numbering::fetch(&self.shared, self.dry_run))?;
+        let takes_all = self.database.is_none() && self.shared.given_namespace().is_none();
+        if takes_all && self.permit.replace {
+            let filled =
+                wait(self.shared.client()?.list_namespaces())?.into_iter().filter(|it| it.keys > 0);
+            for number in filled.filter_map(|it| numbering.database_of(&it.name)) {
+                databases.entry(number).or_default();
+            }
+        }
         if numbering.clock_offset_ms != 0 {
             status.lock().note(&format!("warning: this machine's clock differs from the cluster's by {} s, and decides which keys have expired", numbering.clock_offset_ms.abs() / 1000));
         }
@@ -136,14 +144,17 @@ impl RdbImport {
             importer.finish()?;
         }
         for pair in pairs.values() {
-            if let Err(error) = cluster.load_libraries(pair, &survey.libraries, &[]) {
+            let keeps_own =
+                self.permit == Permit::default() && !self.dry_run && !survey.libraries.is_empty();
+            let own = if keeps_own { cluster.libraries(pair) } else { Ok(Vec::new()) };
+            let new = own.map(|own| without_clashes(&survey.libraries, &own, pair, status));
+            if let Err(error) = new.and_then(|new| cluster.load_libraries(pair, &new, &[])) {
                 status.lock().list(
                     format!("the functions, to {}", pair.namespace).as_bytes(),
                     &error.to_string(),
                 );
             }
         }
-        let takes_all = self.database.is_none() && self.shared.given_namespace().is_none();
         if takes_all && !self.dry_run && !survey.libraries.is_empty() {
             let (all, note) = wait(numbering.for_functions(&self.shared.client()?))?;
             note.iter().for_each(|it| status.lock().note(it));

@@ -21,21 +21,32 @@ pub(super) struct Node {
     /// `standalone`, `sentinel` or `cluster`.
     pub(super) mode: String,
     pub(super) is_replica: bool,
+    /// The replication id and offset that cover what has been read from it, if they are known.
+    pub(super) read_through: Option<(String, u64)>,
+    /// Its calls of `SWAPDB` before this connection.
+    swaps: u64,
     pub(super) has_field_expiry: bool,
 }
 
 impl Node {
-    /// Whether it has all that `old` had when it was last asked: it is in the same replication history, and no further back.
+    /// Whether it has all that was read from `old`: it is in the same replication history, and no further back.
     pub(super) fn continues(&self, old: &Node) -> bool {
-        let offset = |node: &Node, name| node.info.get(name).and_then(|it| it.parse::<i64>().ok());
-        let Some((history, seen)) =
-            old.info.get("master_replid").zip(offset(old, "master_repl_offset"))
-        else {
-            return false;
-        };
-        [("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset")]
-            .into_iter()
-            .any(|(id, end)| self.info.get(id) == Some(history) && offset(self, end) >= Some(seen))
+        let Some((history, seen)) = &old.read_through else { return false };
+        let is_swapped =
+            self.info.get("run_id") == old.info.get("run_id") && self.swaps != old.swaps;
+        let has =
+            |(id, end)| self.info.get(id) == Some(history) && self.info.number(end) >= Some(*seen);
+        !is_swapped
+            && [("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset")]
+                .into_iter()
+                .any(has)
+    }
+
+    /// Records that all that has been read so far is within its present replication offset.
+    pub(super) fn note_offset(&mut self) -> Result<(), Failure> {
+        let info = Info::of(&mut self.connection, "replication")?;
+        self.read_through = info.offset();
+        Ok(())
     }
 
     pub(super) fn open(access: Access) -> Result<Node, Failure> {
@@ -49,9 +60,12 @@ impl Node {
             info: Info::default(),
             mode: String::new(),
             is_replica: false,
+            read_through: None,
+            swaps: 0,
             has_field_expiry,
         };
         node.survey()?;
+        (node.read_through, node.swaps) = (node.info.offset(), node.info.calls("swapdb"));
         // It could be the other side, and a collection would be replaced while it is read.
         if node.info.get("server_name") == Some("flaredb") {
             return fatal(
@@ -310,6 +324,10 @@ impl Info {
 
     pub(super) fn flushes(&self) -> u64 {
         self.calls("flushall") + self.calls("flushdb")
+    }
+
+    fn offset(&self) -> Option<(String, u64)> {
+        self.get("master_replid").map(str::to_owned).zip(self.number("master_repl_offset"))
     }
 
     fn mode(&self) -> Option<&str> {

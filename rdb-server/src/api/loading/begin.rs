@@ -53,7 +53,7 @@ impl LoadingService {
         let load = Load {
             target: target.to_owned(),
             id,
-            replace: begin.replace && has_data,
+            replace: begin.replace,
             settings: begin.settings.as_ref().map(settings_of).transpose()?,
             started_at_ms: self.router.unix_ms(),
             clock_lead_ms: self.router.clock_lead().0,

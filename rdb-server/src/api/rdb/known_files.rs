@@ -14,6 +14,7 @@ const KNOWN_FILES: &str = "known-rdb-files";
 const EXPECTED_FILES: &str = "expected-rdb-files";
 /// A file of the data directory that the store does not change.
 const WITNESS: &str = "STORE";
+const MARK_BYTES: usize = 40;
 
 /// Held while a running store changes the lists.
 static LISTS: Mutex<()> = Mutex::new(());
@@ -34,13 +35,17 @@ pub(super) fn fingerprint(path: &Path) -> io::Result<String> {
     fingerprint_of(&std::fs::File::open(path)?)
 }
 
-/// Leaves the file at its start.
+/// Leaves the file at its start. The end mark of a download, which redis-cli leaves in a pipe, does not count.
 pub(super) fn fingerprint_of(mut file: &std::fs::File) -> io::Result<String> {
-    let (size, mut checksum) = (file.metadata()?.len(), Vec::new());
-    file.seek(SeekFrom::Start(size.saturating_sub(8)))?;
-    file.take(8).read_to_end(&mut checksum)?;
+    let (mut size, mut tail) = (file.metadata()?.len(), Vec::new());
+    file.seek(SeekFrom::Start(size.saturating_sub(8 + MARK_BYTES as u64)))?;
+    file.take(8 + MARK_BYTES as u64).read_to_end(&mut tail)?;
     file.rewind()?;
-    Ok(format!("{size} {checksum:02x?}\n"))
+    if tail.last_chunk::<MARK_BYTES>().is_some_and(|it| it.iter().all(u8::is_ascii_hexdigit)) {
+        tail.truncate(tail.len() - MARK_BYTES);
+        size -= MARK_BYTES as u64;
+    }
+    Ok(format!("{size} {:02x?}\n", &tail[tail.len().saturating_sub(8)..]))
 }
 
 /// Two lines: one that a copy changes, and one that any change of the inode does.

@@ -140,3 +140,53 @@ async fn an_rdb_export_names_the_namespaces_that_it_leaves_out() {
     shell.expect("export all.rdb --yes --accept-missing", 0, "named").await;
     shell.expect("import all.rdb -n copy", 0, "").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_keeps_a_live_library_and_replaces_a_database_that_the_file_lacks_only_if_told() {
+    let (_cluster, shell, mut redis, _ports) = start(1).await;
+    let library = |result| {
+        format!("#!lua name=lib\nredis.register_function('f', function() return {result} end)")
+    };
+    redis.expect(&[("SET k v", "+OK")]).await;
+    redis.call(&["FUNCTION", "LOAD", &library(1)]).await;
+    shell.expect("export old.rdb", 0, "").await;
+    redis.call(&["FUNCTION", "LOAD", "REPLACE", &library(2)]).await;
+    shell.expect("put junk v -n db1", 0, "").await;
+    shell.expect("import old.rdb", 1, "keeps its own library lib").await;
+    redis.expect(&[("FCALL f 0", ":2")]).await;
+    shell.expect("import old.rdb --replace", 0, "db1.before-").await;
+    redis.expect(&[("FCALL f 0", ":1"), ("SELECT 1", "+OK"), ("DBSIZE", ":0")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_merge_does_not_replace_the_writes_of_a_store_that_is_down() {
+    let (mut cluster, shell, _redis, _ports) = start(3).await;
+    shell.expect("ns create cart --mode eventual", 0, "").await;
+    shell.expect("put k saved -n cart", 0, "").await;
+    shell.expect("backup create saved -n cart", 0, "").await;
+    shell.expect("del k -n cart", 0, "").await;
+    cluster.kill(2);
+    shell.expect("backup restore saved --merge", 1, "may have later writes").await;
+    cluster.restart(2).await.unwrap();
+    shell.expect("backup restore saved --merge", 0, "").await;
+    shell.expect("verify cart", 0, "").await;
+    shell.expect("get k -n cart", 0, "saved").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rerun_keeps_an_unfinished_collection_that_an_application_has_changed() {
+    let (cluster, shell, mut redis, _ports) = start(1).await;
+    let first = r#"{"key":"q","type":"list","elements":["a"],"more":true}"#;
+    let second = r#"{"key":"q","type":"list","elements":["b"],"part":2}"#;
+    std::fs::write(cluster.dir().join("q.jsonl"), [first, second].join("\n")).unwrap();
+    for (push, code, left) in
+        [("RPUSH q a", 0, r#"["a", "b"]"#), ("RPUSH q a job", 1, r#"["a", "job"]"#)]
+    {
+        // This time marks a collection whose last part has not been written.
+        for command in ["DEL q", push, "PEXPIREAT q 253402300799998"] {
+            redis.run(command).await;
+        }
+        shell.expect("import q.jsonl", code, "").await;
+        redis.expect(&[("LRANGE q 0 -1", left)]).await;
+    }
+}

@@ -223,7 +223,7 @@ async fn no_request_or_restore_makes_a_protected_namespace_evict() {
     let restore = format!("backup restore {file} -n pages --as tiny");
     let args = Vec::from_iter(restore.split(' '));
     cluster.cli_says(0, &args, "--no-protect").await;
-    assert!(client.get("tiny", "k", Default::default()).await.is_err());
+    assert!(!client.get("tiny", "k", Default::default()).await.unwrap().found);
     flaredb(cluster, "ns update tiny --no-protect").await;
     flaredb(cluster, &restore).await;
     assert_eq!(flaredb(cluster, "-n tiny get k").await.trim(), "v");

@@ -49,7 +49,7 @@ fn a_restore_never_removes_what_a_client_wrote() {
     let mut region = Region::new();
     assert_eq!(region.load(0, 1), None);
     assert_eq!(region.begin(7), Some(Reason::AlreadyExists));
-    assert_eq!(region.load(7, 2), Some(Reason::AlreadyExists));
+    assert_eq!(region.load(7, 2), Some(Reason::Refused));
     assert_eq!(region.keys(), 1);
 }
 
@@ -63,7 +63,7 @@ fn repeated_steps_change_nothing() {
         (region.begin(7), region.finish(7), region.finish(7), region.begin(7)),
         (None, None, None, None)
     );
-    assert_eq!(region.load(7, 9), Some(Reason::AlreadyExists));
+    assert_eq!(region.load(7, 9), Some(Reason::Refused));
     assert_eq!(region.begin(8), Some(Reason::AlreadyExists));
     assert_eq!(region.keys(), 3);
     assert_eq!(region.get(&[0; 4]).unwrap().expires_at_ms, T0 + 60_000);
@@ -91,8 +91,8 @@ fn a_new_restore_clears_an_unfinished_one_in_batches() {
     assert_eq!((region.begin(7), region.load(7, 5000), region.begin(8)), (None, None, None));
     assert_eq!(region.keys(), 904);
     for id in [7, 8] {
-        assert_eq!(region.load(id, 1), Some(Reason::AlreadyExists));
-        assert_eq!(region.finish(id), Some(Reason::AlreadyExists));
+        assert_eq!(region.load(id, 1), Some(Reason::Refused));
+        assert_eq!(region.finish(id), Some(Reason::Refused));
     }
     region.state = RegionState::load(region.state.descriptor.clone(), &region.engine).unwrap();
     assert_eq!((region.begin(8), region.load(8, 2), region.finish(8)), (None, None, None));
@@ -131,7 +131,7 @@ fn restored_rows_are_visible_and_a_later_restore_does_not_inherit_them() {
     let (rows, markers) = region.rows_and_markers();
     assert_eq!((rows.len(), markers), (5000, 1), "the rows wait for their sweep");
     assert_eq!(region.begin(8), None);
-    assert_eq!(region.load(8, 1), Some(Reason::AlreadyExists), "it is still clearing");
+    assert_eq!(region.load(8, 1), Some(Reason::Refused), "it is still clearing");
     assert_eq!((region.begin(8), region.rows_and_markers()), (None, (vec![], 0)));
     assert_eq!(region.load(8, 1), None);
 }

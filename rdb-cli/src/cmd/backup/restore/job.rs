@@ -136,6 +136,11 @@ impl<'c> Job<'c> {
         }
         let mut cluster = Cluster::new(shared, status.clone(), false, false)?;
         let (pair, _) = cluster.pair(0, name.clone(), None)?;
+        if pair.limits.quota.evicts() {
+            status.lock().note(&format!(
+                "warning: {name} is a cache, so the restored keys can evict those that it has now"
+            ));
+        }
         let mut importer = Importer::open(&mut cluster, &pair, Existing::Counted, false, status)?;
         let (mut decoder, mut parts) = (rdb_loader::records::Decoder::new(PART_BYTES), Vec::new());
         let (copied, mut number, mut has_lost_keys) = (status.lock().copied, 0, false);

@@ -56,7 +56,7 @@ async fn a_password_comes_from_the_url_or_the_environment() {
     let reader = with(&format!("reader:{SECRET}/%40%25"));
     expect(&[&reader], "", 2, "needs INFO");
     expect(&[&format!("{reader}/0")], "", 0, ONE_KEY);
-    expect(&[&with("reader")], &format!("{SECRET}/@%"), 0, ONE_KEY);
+    expect(&[&format!("{}/0", with("reader"))], &format!("{SECRET}/@%"), 0, ONE_KEY);
     expect(&[&format!("{url}/99")], SECRET, 1, "cannot select database 99");
 
     // This server quotes the arguments of a command that it does not know.

@@ -78,10 +78,10 @@ async fn following_survives_the_failure_of_each_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn following_moves_to_promoted_replicas_that_lack_writes() {
+async fn following_moves_to_a_promoted_target_and_stops_at_a_source_that_lacks_writes() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
     let mut target = Valkey::start(&[]).await.unwrap();
-    let (mut next_source, mut next_target) = tokio::join!(source.replica(), target.replica());
+    let (next_source, mut next_target) = tokio::join!(source.replica(), target.replica());
     let config = source.dir.path().join("sentinel.conf");
     let monitor = format!(
         "sentinel monitor app {} 1\nsentinel down-after-milliseconds app 3000\n",
@@ -93,8 +93,8 @@ async fn following_moves_to_promoted_replicas_that_lack_writes() {
             .await
             .unwrap();
     until(&mut sentinel.redis, "SENTINEL REPLICAS app", r#""master-link-status", "ok""#).await;
-    let (cluster, _ports, _) = start(&[]).await;
-    let followers = follow(&endpoints(&cluster), &sentinel, &target).await;
+    let (cluster, _ports, mut store) = start(&[]).await;
+    let [import, export] = follow(&endpoints(&cluster), &sentinel, &target).await;
 
     run_all(
         &mut source.redis,
@@ -118,8 +118,13 @@ async fn following_moves_to_promoted_replicas_that_lack_writes() {
     )
     .await;
     run_all(&mut Resp::connect(next_source.node.addr()).await, &["SET new 1"]).await;
-    until(&mut next_target.redis, "MGET kept lost new", r#"["1", $-1, "1"]"#).await;
-    finish(followers, &mut next_source, &mut next_target).await;
+    // The cluster has the only copy of a write.
+    assert!(import.ends(1).await.contains("--delete --yes"));
+    until(&mut next_target.redis, "MGET kept lost new", r#"["1", "1", $-1]"#).await;
+    let args = ["import", &sentinel.url(), "--delete", "--yes"];
+    export.finish(0).await;
+    Follower::start(&endpoints(&cluster), &args).await.finish(0).await;
+    store.expect(&[("MGET kept lost new", r#"["1", $-1, "1"]"#)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -321,7 +321,7 @@ async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_ru
         follower.signal(Signal::HUP);
         follower.ends(129).await;
         run_all(&mut it.source, &["FLUSHDB", "SET k1 again"]).await;
-        it.expect(&["--follow", "--merge"], 2, "the only copy");
+        it.expect(&["--follow", "--merge"], 2, "Nothing was changed");
 
         repeat(&mut it.source, 200, "redis.call('SET', 'k' .. i, 'old')").await;
         let follower = it.follow(&[]).await;
@@ -333,4 +333,18 @@ async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_ru
         repeat(&mut it.target, 200, "assert(redis.call('GET', 'k' .. i) == 'old')").await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_that_the_source_does_not_report_is_not_copied() {
+    for loss in ["SWAPDB 0 1", "MULTI,CLIENT KILL TYPE pubsub,FLUSHALL,EXEC"] {
+        let Some(mut valkey) = Valkey::start(&[]).await else { return };
+        let (cluster, _ports, mut store) = start(&[]).await;
+        run_all(&mut valkey.redis, &["MSET a 1 b 2"]).await;
+        let url = format!("{}/0", valkey.url());
+        let follower = Follower::start(&endpoints(&cluster), &["import", &url]).await;
+        run_all(&mut valkey.redis, &Vec::from_iter(loss.split(','))).await;
+        assert!(follower.ends(1).await.contains("--delete --yes"), "{loss}");
+        store.expect(&[("DBSIZE", ":2")]).await;
+    }
 }

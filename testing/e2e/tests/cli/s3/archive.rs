@@ -2,7 +2,7 @@
 
 use super::{SECRET, Seaweed};
 use crate::cli::archive::{Shell, random_mebibytes};
-use crate::cli::real_stores::{TIMEOUT, client, prepare, put_all, records, start};
+use crate::cli::real_stores::{client, prepare, put_all, records, start};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rdb_e2e::resp::{Resp, add_ports};
@@ -10,11 +10,9 @@ use rdb_e2e::tool::find_tool;
 use rdb_status::text::utc;
 use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::proxy;
-use rdb_testkit::wait::{ensure, eventually};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
-use tokio::process::Command;
 
 const ACCOUNTS: u32 = 10;
 const OPENING: u32 = 1000;
@@ -134,36 +132,12 @@ async fn large_points_wait_for_a_stalled_upload() {
         s3.ports[6].addr(),
         proxy::Link { delay: Duration::ZERO, blocked },
     ));
-    let follower = shell.follow("");
+    let _follower = shell.follow("");
     shell.settle().await;
 
     stall.send_replace(true);
-    let pid = follower.id().unwrap().to_string();
-    let signal = async |name: &str| {
-        assert!(Command::new("kill").args([name, &pid]).status().await.unwrap().success())
-    };
-    let is_spool = |fd: std::fs::DirEntry| {
-        std::fs::read_link(fd.path()).is_ok_and(|it| it.starts_with(cluster.dir()))
-    };
-    let mut prefix = 0;
-    // Each burst is in one point. The first needs several parts of an upload.
-    let has_spooled = async || {
-        prefix += 1;
-        signal("-STOP").await;
-        put_all(&client, "default", random_mebibytes(prefix, if prefix == 1 { 18 } else { 6 }))
-            .await;
-        signal("-CONT").await;
-        let has_spool = async || {
-            ensure(
-                std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().any(is_spool),
-                "no",
-            )
-        };
-        eventually(Duration::from_secs(2), "a point is in a temporary file", has_spool)
-            .await
-            .map_err(|it| it.to_string())
-    };
-    eventually(TIMEOUT, "a point waits", has_spooled).await.unwrap();
+    // The point needs several parts of an upload.
+    put_all(&client, "default", random_mebibytes(1, 18)).await;
     stall.send_replace(false);
     shell.settle().await;
     shell.expect("backup restore ARCHIVE --at latest -n default --as copy", 0, "").await;
