@@ -507,6 +507,8 @@ fn abridge(status: &mut raft::StoreStatus) {
     (status.served, status.latency) = (Vec::new(), Vec::new());
     for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
         (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
-        (report.lags, report.fences, report.checkpoint) = (Vec::new(), Vec::new(), None);
+        (report.fences, report.checkpoint) = (Vec::new(), None);
+        // An archive needs to know that its source lags.
+        report.lags.retain(|it| it.writes > 0);
     }
 }

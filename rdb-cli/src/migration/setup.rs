@@ -168,7 +168,9 @@ impl Setup {
         if let Some(count @ 1..) = target_keys {
             let effect = match mode.delete {
                 true => "those that the source has are overwritten, and the others are deleted",
-                false if self.is_import() => self.migration.permit.effect(),
+                false if self.is_import() && !(mode.follow && self.migration.yes) => {
+                    self.migration.permit.effect()
+                }
                 false => Permit { overwrite: true, replace: false }.effect(),
             };
             notes.push(format!("{to} already has {}; {effect}", keys(count)));

@@ -279,6 +279,7 @@ impl BackupService {
             server_version: crate::version::VERSION.to_owned(),
             missed_stores: started.missed.iter().map(|store| u32::from(store.get())).collect(),
             tokens: tokens.map(|token| token.row.clone()).collect(),
+            databases: mapped_databases(tables, &request.namespaces),
             skipped_namespaces: started.skipped.clone(),
             stale_store: if request.stale { self.store_id.get().into() } else { 0 },
             format,
@@ -412,4 +413,20 @@ async fn send<T>(reader: &mpsc::Sender<ApiResult<T>>, item: T) -> Result<(), Err
             Error::new(Reason::Overloaded, text).with("limit", limit)
         }
     })
+}
+
+/// The Redis databases that do not have their usual namespaces, unless the backup is only of the `selected` ones.
+fn mapped_databases(
+    tables: &MetaState,
+    selected: &[String],
+) -> std::collections::BTreeMap<u32, String> {
+    let cluster = tables.cluster.iter().filter(|_| selected.is_empty());
+    let is_usual = |(number, name): &(u32, String)| match number {
+        0 => name == rdb_types::NamespaceName::DEFAULT,
+        _ => *name == format!("db{number}"),
+    };
+    cluster
+        .flat_map(rdb_region::meta::databases::namespaces_of)
+        .filter(|it| !is_usual(it))
+        .collect()
 }

@@ -152,6 +152,7 @@ impl Replay {
             cluster_id: self.point.cluster_id.clone(),
             created_at_ms: self.point.time_ms,
             tokens: self.catalog.tokens.clone(),
+            databases: self.catalog.databases.clone(),
             skipped_namespaces: self.point.restoring.clone(),
             format: if has_slots { rdb_proto::SLOTS_FORMAT } else { FORMAT },
             ..backup::Header::default()

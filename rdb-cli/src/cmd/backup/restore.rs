@@ -10,6 +10,7 @@ use super::{At, Missing, client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::{Identities, Input, Location};
+use crate::migration::numbering::Numbering;
 use crate::migration::progress::Status;
 use crate::migration::{loads, supervise, wait};
 use crate::output::{Item, Output};
@@ -128,6 +129,16 @@ impl Restore {
             out.add(item)?;
         }
         out.end()?;
+        if only.is_none() && !self.tokens_only && !self.merge {
+            let numbering = wait(Numbering::fetch(shared, false))?;
+            let is_restored =
+                |name: &str| contents.namespaces.iter().any(|it| it.namespace.name == name);
+            for (number, name) in contents.header.databases.iter().filter(|it| is_restored(it.1)) {
+                if let Some(why) = numbering.misplacement(*number, name) {
+                    status.lock().list(format!("the number of database {number}").as_bytes(), &why);
+                }
+            }
+        }
         if self.tokens || self.tokens_only {
             wait(self.restore_tokens(&client, &contents.header))?;
         } else if only.is_none() && !contents.header.tokens.is_empty() {

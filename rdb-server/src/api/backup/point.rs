@@ -55,6 +55,8 @@ struct Attempt {
     pins: Pins,
     /// The stores that did not respond.
     missed: BTreeSet<StoreId>,
+    /// Those that hold an eventual namespace of the point.
+    missed_writers: BTreeSet<u32>,
     /// From just before the views.
     began_ms: u64,
     /// `tables` are at least as new.
@@ -198,6 +200,7 @@ impl BackupService {
         })?;
         let mut pins = Pins::new(&rows, replies.ok_or_else(Cut::unconfirmed)?);
         let is_missed = |store: &StoreId| !statuses.get(store).is_some_and(Result::is_ok);
+        let mut missed_writers = BTreeSet::new();
         for (row, store, pinned) in pins.eventual() {
             let region = rdb_region::placement::own_region(row);
             let reports = statuses
@@ -207,11 +210,9 @@ impl BackupService {
                 .filter(|it| it.region_id == region.0);
             pinned.lag_ms = pinned.lag_ms.max(super::plan::lag_ms(store, row, reports));
             // A store that does not respond may have taken writes ever since.
-            let silences = tables
-                .holders(region)
-                .into_iter()
-                .filter(is_missed)
-                .map(|it| self.stores.contact_age(it));
+            let silent = Vec::from_iter(tables.holders(region).into_iter().filter(is_missed));
+            missed_writers.extend(silent.iter().map(|it| u32::from(it.get())));
+            let silences = silent.into_iter().map(|it| self.stores.contact_age(it));
             let silences_ms = silences.map(|age| age.map_or(u64::MAX, |it| it.as_millis() as u64));
             pinned.staleness_ms =
                 silences_ms.fold(pinned.staleness_ms.max(pinned.lag_ms), u64::max);
@@ -221,7 +222,16 @@ impl BackupService {
         }
         let missed = tables.stores.keys().copied().filter(is_missed).collect();
         let is_aligned = is_aligned || !has_several;
-        Ok(Attempt { tables, views, pins, missed, began_ms, metadata_index, is_aligned })
+        Ok(Attempt {
+            tables,
+            views,
+            pins,
+            missed,
+            missed_writers,
+            began_ms,
+            metadata_index,
+            is_aligned,
+        })
     }
 
     /// Also returns the catalog, unless the parent has it.
@@ -240,6 +250,7 @@ impl BackupService {
         let catalog = Catalog {
             namespaces: roots.iter().map(|row| self.settings_of(tables, row)).collect(),
             tokens: tokens.map(|token| token.row.clone()).collect(),
+            databases: super::mapped_databases(tables, &request.namespaces),
         };
         let point = Point {
             id: tasks::random().next_u64().max(1),
@@ -247,6 +258,7 @@ impl BackupService {
             time_ms: self.router.unix_ms(),
             clock_lead_ms: self.router.clock_lead().0,
             is_aligned: attempt.is_aligned,
+            missed_stores: attempt.missed_writers.iter().copied().collect(),
             metadata_index: attempt.metadata_index,
             catalog_hash: rdb_region::archive::hash_of(&catalog),
             ..Point::default()

@@ -1,7 +1,7 @@
-//! Tests that an archive records everything although a store's disk is full, or its clock is corrected.
+//! Tests that an archive records everything or says what it lacks, when a store is full or down, or its clock is corrected.
 
 use super::archive::Shell;
-use super::real_stores::{TIMEOUT, client, prepare, put_all, records};
+use super::real_stores::{TIMEOUT, client, prepare, put_all, records, start};
 use rdb_e2e::small_disk::{Filler, on_a_small_disk};
 use rdb_testkit::process::faketime_env;
 use rdb_testkit::wait::{ensure, eventually};
@@ -17,19 +17,24 @@ fn an_eventual_namespace_leaves_a_source_whose_disk_is_full() {
         let _follower = shell.follow("");
         shell.settle().await;
 
-        let free_bytes = async || cluster.status(0).await.unwrap().disk.unwrap().free_bytes;
         let is_full = async || {
             let free = rustix::fs::statvfs(&disk).unwrap();
             Filler::take(&disk, (free.f_bavail * free.f_bsize).saturating_sub(2 << 20).max(1));
-            ensure(free_bytes().await < 4 << 20, "not yet")
+            ensure(
+                cluster.node(0).log().contains("replication from other stores is also paused"),
+                "not yet",
+            )
         };
-        eventually(TIMEOUT, "the store has measured its disk", is_full).await.unwrap();
+        eventually(TIMEOUT, "the store has used its reserve", is_full).await.unwrap();
         put_all(&healthy, "cart", (0..50).map(|key| (vec![key], vec![key]))).await;
         let has_all = async || {
             let ran = shell.run("backup verify ARCHIVE --at latest -n cart -o json").await;
             ensure(ran.code == 0 && ran.out().contains(r#""records": "50""#), ran.json() + &ran.err)
         };
         eventually(TIMEOUT, "the archive has the writes", has_all).await.unwrap();
+        let on_full = client(&cluster).on_endpoint(0);
+        let last = on_full.get("cart", vec![49], rdb_client::ReadOptions::stale()).await.unwrap();
+        assert!(!last.found, "the full store has received the writes, so this shows nothing");
     });
 }
 
@@ -57,4 +62,16 @@ async fn the_latest_point_is_the_last_although_the_clock_was_set_back() {
         ensure(records(&client, "copy").await == records(&client, "default").await, "it is older")
     };
     eventually(TIMEOUT, "the latest point has the write", is_latest).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_names_the_store_whose_eventual_writes_it_may_lack() {
+    let mut cluster = start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let shell = Shell::of(&cluster);
+    let _follower = shell.follow("");
+    shell.settle().await;
+    cluster.kill(2);
+    shell.settle().await;
+    shell.expect("backup verify ARCHIVE --at latest -n cart", 1, "store 3").await;
+    shell.expect("backup verify ARCHIVE --at latest -n default", 0, "").await;
 }

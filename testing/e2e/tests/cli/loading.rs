@@ -190,3 +190,34 @@ async fn a_rerun_keeps_an_unfinished_collection_that_an_application_has_changed(
         redis.expect(&[("LRANGE q 0 -1", left)]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_names_a_database_that_has_another_number_now() {
+    let (_cluster, shell, _redis, _ports) = start(1).await;
+    for line in [
+        "put k v -n app",
+        "cluster databases 0=app --yes",
+        "backup create saved",
+        "cluster databases 0=default --yes",
+    ] {
+        shell.expect(line, 0, "").await;
+    }
+    shell.expect("backup restore saved --replace", 1, "flaredb cluster databases 0=app").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replace_beside_switches_leaves_a_whole_namespace() {
+    let (_cluster, shell, _redis, _ports) = start(3).await;
+    shell.expect("put k saved -n cart", 0, "").await;
+    shell.expect("backup create saved -n cart", 0, "").await;
+    for mode in ["eventual", "strong", "eventual"] {
+        shell.expect("put k live -n cart", 0, "").await;
+        let switch = format!("ns set-mode cart {mode}");
+        let (restored, _) =
+            tokio::join!(shell.run("backup restore saved --replace"), shell.run(&switch));
+        shell.expect(&switch, 0, "").await;
+        shell.expect("verify cart", 0, "").await;
+        let value = shell.expect("get k -n cart", 0, "").await;
+        assert_eq!(value, if restored.code == 0 { "saved" } else { "live" }, "{}", restored.err);
+    }
+}

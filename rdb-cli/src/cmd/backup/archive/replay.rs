@@ -103,7 +103,8 @@ impl At {
             }
         }
         let prefix = self.prefix.as_deref().unwrap_or_default();
-        write_backup(&replay, &namespaces, prefix.as_bytes()).map_err(temporary)
+        write_backup(&replay, &namespaces, prefix.as_bytes(), &point.missed_stores)
+            .map_err(temporary)
     }
 }
 
@@ -172,11 +173,15 @@ fn write_backup(
     replay: &Replay,
     namespaces: &[&Namespace],
     prefix: &[u8],
+    missed_stores: &[u32],
 ) -> Result<Input, String> {
     let text = |error: std::io::Error| error.to_string();
     let (mut out, mut encoder) =
         (BufWriter::new(tempfile::tempfile().map_err(text)?), Encoder::default());
-    replay.back_up(namespaces, prefix, |kind| {
+    replay.back_up(namespaces, prefix, |mut kind| {
+        if let rdb_proto::backup::block::Kind::Header(header) = &mut kind {
+            header.missed_stores = missed_stores.to_vec();
+        }
         out.write_all(&encoder.encode(&Block { kind: Some(kind) }).map_err(text)?).map_err(text)
     })?;
     let mut file = out.into_inner().map_err(|error| error.to_string())?;
