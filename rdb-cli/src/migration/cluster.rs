@@ -173,11 +173,9 @@ impl Cluster {
 
     /// Reads all keys from one snapshot, or only one.
     fn export(&self, pair: &Pair, only: Option<&Bytes>, emit: Emit) -> Result<(), Error> {
-        let pages = wait(self.client.export(
-            &pair.namespace,
-            only.cloned().unwrap_or_default(),
-            self.read.clone(),
-        ));
+        let prefix = only.cloned().unwrap_or_default();
+        let open = || self.client.export(&pair.namespace, prefix.clone(), self.read.clone());
+        let pages = wait(within_rate(true, open));
         let (mut pages, mut parts) = (or_empty(pages.map(Some))?, 0);
         'pages: while let Some(pages) = &mut pages
             && let Some(page) = wait(pages.next())?
@@ -222,7 +220,9 @@ impl Cluster {
         if limits.check_key(&key).is_err() {
             return Ok((Some(Event::Gone(key)), seen(0, &None)));
         }
-        match or_empty(self.client.get(namespace, key.clone(), self.read.clone()).await) {
+        // Each request waits for the rate by itself. Together they might never get it.
+        let get = || self.client.get(namespace, key.clone(), self.read.clone());
+        match or_empty(within_rate(true, get).await) {
             Err(error) if error.reason == Some(Reason::WrongType) => {}
             Err(error) => return Err(error),
             Ok(got) => {
@@ -231,7 +231,8 @@ impl Cluster {
             }
         }
         let options = PageOptions::default().with_limit(PAGE_ELEMENTS).with_read(self.read.clone());
-        let page = match self.client.read_collection(namespace, key.clone(), options).await {
+        let read = || self.client.read_collection(namespace, key.clone(), options.clone());
+        let page = match within_rate(true, read).await {
             Err(error) if error.reason == Some(Reason::WrongType) => Default::default(),
             page => page?,
         };
@@ -252,8 +253,7 @@ impl Cluster {
     ) -> Result<(), Error> {
         let mut count = CONCURRENT_READS;
         while let Some(group @ [_, ..]) = keys.split_off(..count.min(keys.len())) {
-            let reads =
-                group.iter().map(|key| within_rate(true, || self.read_small(pair, key.clone())));
+            let reads = group.iter().map(|key| self.read_small(pair, key.clone()));
             count = MAX_CONCURRENT_READS;
             for (key, (event, seen)) in
                 group.iter().zip(wait(futures::future::try_join_all(reads))?)

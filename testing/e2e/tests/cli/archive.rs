@@ -464,7 +464,7 @@ async fn a_follower_that_restarts_at_a_store_that_is_cut_off_does_not_go_back_in
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica() {
+async fn an_archive_leaves_a_source_that_lacks_the_writes_of_a_reachable_replica() {
     let mut cluster = prepare(3, &["--namespace-mode", "cart=eventual"]);
     let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
     cluster.start_all().await.unwrap();
@@ -475,15 +475,18 @@ async fn the_lag_grows_while_the_source_lacks_the_writes_of_a_reachable_replica(
     let follower = shell.follow("-n cart");
     let lag_is = |range| await_lag(&cluster, range);
     lag_is(0..3000).await;
-    // Store 1 stays the source, and store 3 coordinates.
+    // Store 1 is the source, and store 3 coordinates.
     drop(follower);
     let _follower =
         Shell { endpoints: cluster.addr(2).to_string(), ..Shell::of(&cluster) }.follow("-n cart");
     cluster.move_leader(META, 2).await.unwrap();
     mesh.partition(0, 1);
-    lag_is(5000..u64::MAX).await;
-    mesh.heal();
-    lag_is(0..3000).await;
+    client(&cluster).on_endpoint(1).put("cart", "other", "v", Default::default()).await.unwrap();
+    let has_write = async || {
+        let ran = shell.run("backup verify ARCHIVE --at latest --prefix other -o json").await;
+        ensure(ran.out().contains(r#""records": "1""#), ran.err)
+    };
+    eventually(TIMEOUT, "store 3 supplies the write", has_write).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

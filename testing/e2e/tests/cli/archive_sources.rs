@@ -19,7 +19,7 @@ fn an_eventual_namespace_leaves_a_source_whose_disk_is_full() {
 
         let is_full = async || {
             let free = rustix::fs::statvfs(&disk).unwrap();
-            Filler::take(&disk, (free.f_bavail * free.f_bsize).saturating_sub(2 << 20).max(1));
+            Filler::take(&disk, (free.f_bavail * free.f_bsize).saturating_sub(512 << 10).max(1));
             ensure(
                 cluster.node(0).log().contains("replication from other stores is also paused"),
                 "not yet",
