@@ -4,6 +4,9 @@ use rdb_proto::collections::Element as Message;
 use rdb_proto::collections::element::{self, Kind};
 use rdb_redis::elements::{Element, StreamId};
 
+/// The expiry time of a collection whose last part is yet to be loaded: the last millisecond but one of the year 9999.
+pub const UNFINISHED_AT_MS: i64 = 253_402_300_799_998;
+
 /// The message of an element.
 pub fn to_message(element: Element) -> Message {
     let wire = |StreamId { ms, sequence }| Some(element::StreamId { ms, sequence });

@@ -1,6 +1,7 @@
 //! Uploads and downloads S3 objects.
 
 mod settings;
+mod truncation;
 
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
@@ -159,15 +160,10 @@ impl Prefix {
         Path::from_iter(self.path.parts().chain(name.split('/').map(Into::into)))
     }
 
-    /// Calls `visit` with each name and size.
-    ///
-    /// The library takes a page without a token for the last, even if it says that it is truncated. So the listing ends only when
-    /// the service has no key after the last one.
+    /// Calls `visit` with each name and size. After a truncated page without a token, it asks for the keys after the last one.
     pub(super) async fn list(&self, mut visit: impl FnMut(&str, u64)) -> io::Result<()> {
         let (prefix, mut last) = (format!("{}/", self.path), String::new());
         let (mut page_token, mut max_keys) = (None, PAGE_KEYS);
-        // Whether the listing has probably ended, so that a service without `start-after` is believed.
-        let (mut has_tokens, mut seems_complete) = (false, false);
         loop {
             let offset = Some(last.clone()).filter(|it| !it.is_empty() && page_token.is_none());
             let options = PaginatedListOptions {
@@ -186,23 +182,12 @@ impl Prefix {
                 Err(object_store::Error::InvalidPath {
                     source: EmptySegment { path } | BadSegment { path, .. },
                 }) if path > last => {
-                    (last, page_token, max_keys, seems_complete) = (path, None, PAGE_KEYS, false);
+                    (last, page_token, max_keys) = (path, None, PAGE_KEYS);
                     continue;
                 }
-                Err(_) if seems_complete => return Ok(()),
                 page => page?,
             };
             let before = last.clone();
-            let first = page.result.objects.first().map(|it| it.location.as_ref());
-            if options.offset.is_some() && first.is_some_and(|it| *it < *before) {
-                let error = io::Error::other(
-                    "the service may have ended its listing early, and ignores start-after",
-                );
-                return if seems_complete { Ok(()) } else { Err(error) };
-            }
-            has_tokens |= page.page_token.is_some();
-            seems_complete =
-                page.page_token.is_none() && (has_tokens || page.result.objects.len() < max_keys);
             for object in page.result.objects.iter().filter(|it| *it.location.as_ref() > *before) {
                 last = last.max(object.location.to_string());
                 object
@@ -211,12 +196,16 @@ impl Prefix {
                     .strip_prefix(&prefix)
                     .inspect(|name| visit(name, object.size));
             }
-            if std::mem::replace(&mut page_token, page.page_token).is_none()
-                && page_token.is_none()
-                && last == before
-            {
-                return Ok(());
-            }
+            page_token = match page.page_token {
+                None => return Ok(()),
+                Some(token) if token != truncation::NO_TOKEN => Some(token),
+                Some(_) if last > before => None,
+                Some(_) => {
+                    return Err(io::Error::other(
+                        "the service ends its listing early, and ignores start-after",
+                    ));
+                }
+            };
         }
     }
 

@@ -11,7 +11,7 @@ use super::writer::{Seen, Write, Writer};
 use crate::args::Shared;
 use crate::cmd::export::source::catch_up;
 use crate::cmd::export::source::{is_behind, record_of};
-use crate::cmd::import::write::{UNFINISHED_AT_MS, is_loaded, within_rate};
+use crate::cmd::import::write::{is_loaded, within_rate};
 use crate::exit::Error;
 use crate::records::now_ms;
 use crate::records::{Part, Record};
@@ -26,6 +26,7 @@ use rdb_proto::kv::watch_response::event::Type;
 use rdb_proto::kv::{Mode, Receipt};
 use rdb_proto::migrations::{Migration, RecordMigrationRequest, migration::State};
 use rdb_redis::reply::Failure;
+use rdb_redis_server::elements::UNFINISHED_AT_MS;
 use rdb_types::collection::Kind;
 use rdb_types::{Reason, Timestamp};
 use std::collections::BTreeMap;
@@ -367,12 +368,13 @@ impl Side for Cluster {
         }
     }
 
-    fn await_replicas(&mut self, pair: &Pair) -> Result<(), Error> {
+    fn await_replicas(&mut self, pair: &Pair, key: Option<&[u8]>) -> Result<(), Error> {
         let (name, is_stale) =
             (&pair.namespace, self.read.consistency == ReadOptions::stale().consistency);
         if is_stale
             || !pair.limits.is_eventual
-            || (wait(catch_up(&self.client, name, b"\0")) && self.check_current(pair).is_ok())
+            || (wait(catch_up(&self.client, name, key.unwrap_or(b"\0")))
+                && (key.is_some() || self.check_current(pair).is_ok()))
         {
             return Ok(());
         }

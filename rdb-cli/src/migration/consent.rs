@@ -169,13 +169,11 @@ impl Copier {
         let Tally { shared, surplus, protected } = database.ledger.tally(self.target.host.now_ms());
         let (database, Pair { database: number, namespace, .. }) = (&*database, &database.pair);
         let place = format!("database {number} (namespace {namespace})");
-        // A rerun updates its own copies, unless the source lacks keys: it may have been flushed in between.
-        let is_update = database.is_rerun && protected == 0;
         if may_be_older && (surplus > 0 || changed.is_some()) {
             return Err(self.target.loss(&database.pair, &database.ledger));
-        } else if let Some(key) = changed.filter(|_| !is_update) {
+        } else if let Some(key) = changed {
             return Err(Error::Usage(format!(
-                "the target has other values in {place}, such as that of {:.200}. To replace them, add --overwrite. Nothing was changed",
+                "the target has other values in {place}, such as that of {:.200}. To replace them, as after an interrupted --follow, add --overwrite, or --delete --yes to remove the keys that the source lacks too. Nothing was changed",
                 text::cell(&key)
             )));
         } else if is_start && surplus > 0 && !options.yes && !(database.is_way_back && shared > 0) {

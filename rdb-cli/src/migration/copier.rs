@@ -166,13 +166,15 @@ impl Copier {
         let is_reverse =
             |it: &Migration| it.is_export == self.options.is_import && it.state() == State::CutOver;
         database.is_way_back = earlier.iter().any(is_reverse);
-        database.is_rerun = earlier.iter().any(|it| it.is_export != self.options.is_import);
         let mut note =
             |key: &[u8], value| database.ledger.record(Id::of(key), value, Origin::Earlier);
         if is_start && !self.options.yes {
             earlier.iter().try_for_each(|it| self.check_rerun(&pair, it))?;
         }
         if is_start && self.options.mirrors() {
+            if !self.options.may_replace() && !self.options.mode.verify {
+                self.target.side.await_replicas(&pair, None)?;
+            }
             let mut found = Digests::default();
             self.status.lock().begin("checked ", counts[1]);
             self.target.side.read_all(&pair.for_reading(), &mut |event| {
@@ -201,6 +203,9 @@ impl Copier {
             });
         }
         (0..self.databases.len()).try_for_each(|at| self.survey(at))?;
+        if self.gap >= Continuity::Replaced {
+            self.survey_libraries()?;
+        }
         self.gap = Continuity::Unbroken;
         let Copier { options, source, target, databases, status, .. } = self;
         let counts = databases.iter().map(|it| source.count(it.pair.database, &it.pair.namespace));

@@ -25,8 +25,6 @@ pub(super) struct Database {
     pub(super) ledger: Ledger,
     /// Whether the target is the source of a completed cutover, so that its keys are only older.
     pub(super) is_way_back: bool,
-    /// Whether it continues an earlier follower, whose copies may be out of date.
-    pub(super) is_rerun: bool,
     /// The keys to copy again at the end: those that failed, and streams, because Redis reports no change of their groups.
     pub(super) unsure: BTreeSet<Bytes>,
 }
@@ -59,7 +57,6 @@ impl Database {
             pair,
             ledger: Ledger::new(options.mode.delete),
             is_way_back: false,
-            is_rerun: false,
             unsure: BTreeSet::new(),
         }
     }

@@ -119,7 +119,7 @@ impl<'a> Importer<'a> {
             Some(hidden) => (self.pair, self.existing) = (hidden, Existing::Overwritten),
             None => {
                 if self.existing != Existing::Overwritten {
-                    self.side.await_replicas(&self.pair)?;
+                    self.side.await_replicas(&self.pair, None)?;
                 }
                 (self.written, self.seen) =
                     (Written::new(self.side.eviction(&self.pair)? != Eviction::Never), None)
@@ -178,6 +178,7 @@ impl<'a> Importer<'a> {
                 break;
             }
             let keys = Vec::from_iter(missing.iter().map(|it| it.key.clone()));
+            self.side.await_replicas(&self.pair, Some(&keys[0]))?;
             let mut found =
                 Digests::of(|emit| self.side.watch(&self.pair.for_reading(), &keys, emit))?;
             for mut update in std::mem::take(&mut missing) {
@@ -205,6 +206,10 @@ impl<'a> Importer<'a> {
                 match (difference, self.existing) {
                     // An earlier attempt has written it.
                     (None, _) if attempt > 0 => copied += 1,
+                    (Some(_), _) if attempt > 0 && update.digest.is_collection() => {
+                        let why = "another client wrote it at the same time, so it may be incomplete; check it";
+                        self.status.lock().list(&update.key, why);
+                    }
                     (_, Existing::Counted) => self.kept += 1,
                     (None, _) => copied += 1,
                     (Some(why), _) => {

@@ -110,11 +110,22 @@ impl Copier {
         Ok(())
     }
 
+    /// Fails if a source that may have lost data lacks a library that has been copied from it.
+    pub(super) fn survey_libraries(&mut self) -> Result<(), Error> {
+        for Database { pair, ledger, .. } in &self.databases {
+            if let Some(copied) = self.libraries.get(&pair.namespace).filter(|it| !it.is_empty()) {
+                let found = self.source.libraries(pair)?;
+                if copied.iter().any(|it| !found.contains(it)) {
+                    return Err(self.target.loss(pair, ledger));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// An import replaces the target's own libraries only if it may replace its keys.
     fn permitted(&mut self, pair: &Pair, all: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
-        let is_rerun =
-            self.databases.iter().any(|it| it.is_rerun && it.pair.namespace == pair.namespace);
-        if all.is_empty() || is_rerun || self.options.may_replace() || self.options.dry_run {
+        if all.is_empty() || self.options.may_replace() || self.options.dry_run {
             return Ok(all);
         }
         let mut own = self.target.side.libraries(pair)?;

@@ -273,6 +273,9 @@ impl Redis {
         let is_followed = !self.trackers.is_empty() && self.access().role == Role::Source;
         for keys in keys.chunks(KEYS_PER_READ) {
             self.on(node, |node| {
+                if is_followed {
+                    node.note_offset()?;
+                }
                 let mut has_emitted = false;
                 let read = Scan::run(node, pair, keys, &mut |event| {
                     has_emitted = true;
@@ -325,7 +328,14 @@ impl Side for Redis {
             && !self.trackers.iter().any(Tracker::has_failed)
             && self.topology.is_current() == Ok(true)
         {
-            return Ok(if self.take_note() { Continuity::Flushed } else { Continuity::Unbroken });
+            // `CONFIG RESETSTAT` lowers the count.
+            let flushes = self.last_seen.1;
+            self.take_note();
+            return Ok(if self.last_seen.1 > flushes {
+                Continuity::Flushed
+            } else {
+                Continuity::Unbroken
+            });
         }
         (self.is_broken, self.trackers) = (true, Vec::new());
         let new = self.topology.rediscover().map_err(|it| self.access().error(it))?;
@@ -350,6 +360,8 @@ impl Side for Redis {
             _ if self.last_seen.0 == identity && self.last_seen.1 > flushes => Continuity::Flushed,
             true if is_continued => Continuity::FailedOver,
             true => Continuity::Replaced,
+            // A replica keeps its identity when it takes another primary's data.
+            false if !is_continued && self.topology.nodes[0].is_replica => Continuity::Replaced,
             false => Continuity::Reconnected,
         })
     }

@@ -101,8 +101,8 @@ pub(crate) trait Side {
     fn is_unfinished(&mut self, _: &Pair, _key: &Bytes) -> Result<bool, Error> {
         Ok(false)
     }
-    /// Waits until a key that it lacks is also missing on every other replica, or fails.
-    fn await_replicas(&mut self, _: &Pair) -> Result<(), Error> {
+    /// Waits until a key that it lacks is also missing on every other replica, or fails. A `key` selects one shard.
+    fn await_replicas(&mut self, _: &Pair, _key: Option<&[u8]>) -> Result<(), Error> {
         Ok(())
     }
     /// Begins to fill a hidden namespace, and returns a pair that stands for it. Returns `None` if the keys must be written in place.

@@ -185,15 +185,14 @@ impl BackupService {
     /// A namespace's settings, without its revision.
     fn settings_of(&self, tables: &MetaState, row: &NamespaceRow) -> backup::Namespace {
         // A load makes an eventual namespace strong for a moment, before and after it is published.
-        let mode = match tables.loads.get(&row.name) {
-            Some(load) if load.old_id == row.id && load.is_unfinished() => load.old_mode,
-            Some(load)
-                if load.hidden_id == row.id && rdb_region::meta::modes::is_switching(row) =>
-            {
-                row.target
+        let is_switching = rdb_region::meta::modes::is_switching(row);
+        let mode = tables.loads.values().find_map(|load| match row.id {
+            id if id == load.old_id && load.is_unfinished() => Some(load.old_mode),
+            id => {
+                (is_switching && [load.old_id, load.hidden_id].contains(&id)).then_some(row.target)
             }
-            _ => row.mode,
-        };
+        });
+        let mode = mode.unwrap_or(row.mode);
         backup::Namespace {
             name: row.name.clone(),
             mode,

@@ -5,7 +5,7 @@
 
 use super::{Client, Done, Job};
 use crate::Redis;
-use crate::elements::from_message;
+use crate::elements::{UNFINISHED_AT_MS, from_message};
 use crate::store::Pending;
 use bytes::Bytes;
 use prost::Message;
@@ -139,6 +139,14 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
         return Ok(false.into());
     }
     if request.only_extends && !elements::only_extends(db, key, batch)? {
+        return Ok(false.into());
+    }
+    // Without its mark, the key is another client's by now.
+    let is_marked = |expiry| matches!(expiry, Expiry::At(ms) if ms >= UNFINISHED_AT_MS);
+    if request.only_extends
+        && request.persists
+        && !db.read(key)?.is_some_and(|it| is_marked(it.expiry))
+    {
         return Ok(false.into());
     }
     match kind {

@@ -6,6 +6,7 @@ use crate::records::now_ms;
 use bytes::Bytes;
 use rdb_client::{Change, Client, ClientError, Outcome, PutOptions, WriteOptions};
 use rdb_proto::collections::LoadRequest;
+use rdb_redis_server::elements::UNFINISHED_AT_MS;
 use rdb_types::Reason;
 use rdb_types::namespace::MAX_TTL_MS;
 use std::time::{Duration, Instant};
@@ -86,9 +87,6 @@ async fn send(
     Ok(true)
 }
 
-/// The expiry time of a collection that [`create`] has not finished: the last millisecond but one of the year 9999.
-pub(crate) const UNFINISHED_AT_MS: i64 = 253_402_300_799_998;
-
 /// Like [`load`], without a default TTL. Until its last request, a collection is marked as unfinished.
 pub(crate) async fn create(
     client: &Client,
@@ -102,7 +100,12 @@ pub(crate) async fn create(
     let unfinished = requests.len() - usize::from(!has_more);
     requests[..unfinished].iter_mut().for_each(|it| it.expires_at_ms = UNFINISHED_AT_MS);
     requests.iter_mut().for_each(|it| it.persists = true);
-    send(client, namespace, requests, Some(version), is_eventual).await
+    let may_follow_entries = requests.iter().any(|it| it.r#type == "stream" && !it.replace);
+    match send(client, namespace, requests, Some(version), is_eventual).await {
+        // Another client has added a later entry.
+        Err(error) if may_follow_entries && error.code == tonic::Code::InvalidArgument => Ok(false),
+        sent => sent,
+    }
 }
 
 /// Puts a string, or deletes a key. Checks and updates the `version`, which fails in an eventual namespace.

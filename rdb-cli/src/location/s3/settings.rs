@@ -32,6 +32,7 @@ impl Settings {
         // The library's 30 s is too short for a part on a slow link.
         let mut builder =
             AmazonS3Builder::new().with_config(Key::Client(ClientConfigKey::Timeout), "5m");
+        builder = builder.with_http_connector(super::truncation::Connector);
         let mut sends_checksums = true;
         for (name, value) in variables {
             let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else {

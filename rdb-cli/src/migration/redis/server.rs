@@ -33,7 +33,7 @@ impl Node {
     pub(super) fn continues(&self, old: &Node) -> bool {
         let Some((history, seen)) = &old.read_through else { return false };
         let is_swapped =
-            self.info.get("run_id") == old.info.get("run_id") && self.swaps != old.swaps;
+            self.info.get("run_id") == old.info.get("run_id") && self.swaps > old.swaps;
         let has =
             |(id, end)| self.info.get(id) == Some(history) && self.info.number(end) >= Some(*seen);
         !is_swapped
@@ -42,9 +42,12 @@ impl Node {
                 .any(has)
     }
 
-    /// Records that all that has been read so far is within its present replication offset.
+    /// Records that all that has been read so far is within its present replication offset. Fails after a `SWAPDB`, which has no report.
     pub(super) fn note_offset(&mut self) -> Result<(), Failure> {
-        let info = Info::of(&mut self.connection, "replication")?;
+        let info = Info::of(&mut self.connection, "all")?;
+        if info.calls("swapdb") > self.swaps {
+            return fatal("its databases were swapped");
+        }
         self.read_through = info.offset();
         Ok(())
     }

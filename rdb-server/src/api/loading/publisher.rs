@@ -61,9 +61,9 @@ impl LoadingService {
                     let why = old.last_switch.as_ref().map_or("", |it| &it.why);
                     return Err(refused(format!("its eventual writes could not be sealed: {why}")));
                 }
-                // A restore brings its own functions.
+                // The source brings its own functions.
                 let saved = tables.libraries_of(&hidden.name);
-                keeps_old = load.settings.is_some()
+                keeps_old = (load.settings.is_some() || load.replace)
                     && tables.libraries_of(target).iter().any(|it| !saved.contains(it));
                 for closed in self.close(load, old, Counters::default(), deadline).await? {
                     if closed.keys > 0 && !load.replace {

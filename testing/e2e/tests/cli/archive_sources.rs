@@ -71,7 +71,11 @@ async fn a_point_names_the_store_whose_eventual_writes_it_may_lack() {
     let _follower = shell.follow("");
     shell.settle().await;
     cluster.kill(2);
-    shell.settle().await;
-    shell.expect("backup verify ARCHIVE --at latest -n cart", 1, "store 3").await;
+    // Nothing is written meanwhile.
+    let is_named = async || {
+        let ran = shell.run("backup verify ARCHIVE --at latest -n cart").await;
+        ensure(ran.code == 1 && ran.err.contains("store 3"), ran.err)
+    };
+    eventually(TIMEOUT, "a point names the store", is_named).await.unwrap();
     shell.expect("backup verify ARCHIVE --at latest -n default", 0, "").await;
 }

@@ -154,6 +154,10 @@ async fn an_import_keeps_a_live_library_and_replaces_a_database_that_the_file_la
     shell.expect("put junk v -n db1", 0, "").await;
     shell.expect("import old.rdb", 1, "keeps its own library lib").await;
     redis.expect(&[("FCALL f 0", ":2")]).await;
+    shell.expect("backup create saved -n default", 0, "").await;
+    redis.expect(&[("FUNCTION FLUSH", "+OK")]).await;
+    shell.expect("backup restore saved --merge", 0, "").await;
+    redis.expect(&[("FCALL f 0", ":2")]).await;
     shell.expect("import old.rdb --replace", 0, "db1.before-").await;
     redis.expect(&[("FCALL f 0", ":1"), ("SELECT 1", "+OK"), ("DBSIZE", ":0")]).await;
 }
@@ -220,4 +224,31 @@ async fn a_replace_beside_switches_leaves_a_whole_namespace() {
         let value = shell.expect("get k -n cart", 0, "").await;
         assert_eq!(value, if restored.code == 0 { "saved" } else { "live" }, "{}", restored.err);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rest_of_a_collection_is_not_added_to_an_applications_new_key() {
+    let (cluster, shell, mut redis, _ports) = start(1).await;
+    let part = |number: u32| {
+        format!(
+            r#"{{"key":"q","type":"list","elements":["old"],"part":{number},"more":{}}}"#,
+            number < 200
+        )
+    };
+    std::fs::write(cluster.dir().join("q.jsonl"), Vec::from_iter((1..=200).map(part)).join("\n"))
+        .unwrap();
+    redis.expect(&[("SET other v", "+OK")]).await;
+    // The rate keeps the import from finishing first.
+    shell.expect("ns update default --max-rate 40", 0, "").await;
+    let replace = "return redis.call('DEL', 'q') == 1 and redis.call('RPUSH', 'q', 'new')";
+    let interfere = rdb_e2e::wait::eventually(
+        std::time::Duration::from_secs(30),
+        "the list has begun",
+        async || {
+            rdb_testkit::wait::ensure(redis.call(&["EVAL", replace, "0"]).await == ":1", "not yet")
+        },
+    );
+    tokio::join!(shell.expect("import q.jsonl", 1, "not copied: q"), interfere);
+    shell.expect("ns update default --max-rate none", 0, "").await;
+    redis.expect(&[("LRANGE q 0 -1", r#"["new"]"#)]).await;
 }

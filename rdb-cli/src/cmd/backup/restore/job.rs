@@ -6,8 +6,10 @@ use crate::cmd::export::source::record_of;
 use crate::exit::Error;
 use crate::migration::cluster::Cluster;
 use crate::migration::importer::{Existing, Importer};
+use crate::migration::libraries::clash;
 use crate::migration::loads::{self, Load};
 use crate::migration::progress::Status;
+use crate::migration::side::Side;
 use crate::migration::{keys, wait};
 use crate::output::Item;
 use crate::records::now_ms;
@@ -173,6 +175,18 @@ impl<'c> Job<'c> {
         decoder.finish().map_or(Ok(()), add)?;
         let kept = importer.finish()?;
         self.records = status.lock().copied - copied;
+        let saved = self
+            .summary
+            .namespace
+            .libraries
+            .iter()
+            .filter(|_| self.prefix.is_empty() && !only_lost);
+        let mut lacking = Vec::from_iter(saved.map(|it| it.source.clone()));
+        if !lacking.is_empty() {
+            let own = cluster.libraries(&pair)?;
+            lacking.retain(|code| own.iter().all(|it| it != code && !clash(it, code)));
+            cluster.load_libraries(&pair, &lacking, &[])?;
+        }
         if kept > 0 {
             status.lock().note(&format!(
                 "{name} already has {} of the backup, which stay as they are",

@@ -114,6 +114,7 @@ impl Pins {
             point.is_unchanged = !has_changed
                 && last.catalog_hash == point.catalog_hash
                 && last.restoring == point.restoring
+                && last.missed_stores == point.missed_stores
                 && shape(last).eq(shape(&point));
         }
         point

@@ -167,3 +167,16 @@ async fn every_primary_of_a_redis_cluster_is_followed_and_written() {
     let output = follower.finish(0).await;
     assert!(!output.contains("warning") && !output.contains("retrying"), "{output}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_of_a_replica_stops_when_its_primary_restarts_empty() {
+    let Some(mut primary) = Valkey::start(&[]).await else { return };
+    run_all(&mut primary.redis, &["SET k v"]).await;
+    let (replica, (cluster, _ports, mut store)) = (primary.replica().await, start(&[]).await);
+    let follower = Follower::start(&endpoints(&cluster), &["import", &replica.url()]).await;
+    primary.node.kill();
+    follower.wait_for("retrying").await;
+    primary.node.launch().unwrap();
+    assert!(follower.ends(1).await.contains("--delete --yes"));
+    store.expect(&[("GET k", r#""v""#)]).await;
+}

@@ -166,7 +166,7 @@ async fn the_way_back_is_refused_while_the_way_in_runs_or_is_unfinished() {
     follower.signal(Signal::STOP);
     run_all(&mut valkey.redis, &["HSET h newer 1"]).await;
     expect(&at, &["export", &url], 2, "without a cutover");
-    Follower::start(&at, &["import", &url]).await.finish(0).await;
+    Follower::start(&at, &["import", &url, "--overwrite"]).await.finish(0).await;
     follower.signal(Signal::CONT);
     assert!(follower.ends(1).await.contains("another migration has replaced this one"));
     valkey.redis.expect(&[("HLEN h", ":20001")]).await;
@@ -284,7 +284,8 @@ async fn writes_to_either_side_after_a_follower_has_ended_are_kept() {
         run_all(&mut it.target, &["SET k2 moved"]).await;
         it.expect(&["--follow"], 2, "such as that of k2.");
         run_all(&mut it.target, &["SET k2 old"]).await;
-        it.follow(&[]).await.finish(0).await;
+        let consent: &[_] = if it.command == "import" { &["--overwrite"] } else { &[] };
+        it.follow(consent).await.finish(0).await;
 
         // The application has not moved after all.
         run_all(&mut it.source, &["SET k3 stayed"]).await;
@@ -337,7 +338,7 @@ async fn a_flush_is_noticed_in_a_tiny_database_after_a_refill_and_between_two_ru
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loss_that_the_source_does_not_report_is_not_copied() {
-    for loss in ["SWAPDB 0 1", "MULTI,CLIENT KILL TYPE pubsub,FLUSHALL,EXEC"] {
+    for loss in ["MULTI,SWAPDB 0 1,INCR b,EXEC", "MULTI,CLIENT KILL TYPE pubsub,FLUSHALL,EXEC"] {
         let Some(mut valkey) = Valkey::start(&[]).await else { return };
         let (cluster, _ports, mut store) = start(&[]).await;
         run_all(&mut valkey.redis, &["MSET a 1 b 2"]).await;
@@ -345,6 +346,6 @@ async fn a_loss_that_the_source_does_not_report_is_not_copied() {
         let follower = Follower::start(&endpoints(&cluster), &["import", &url]).await;
         run_all(&mut valkey.redis, &Vec::from_iter(loss.split(','))).await;
         assert!(follower.ends(1).await.contains("--delete --yes"), "{loss}");
-        store.expect(&[("DBSIZE", ":2")]).await;
+        store.expect(&[("MGET a b", r#"["1", "2"]"#)]).await;
     }
 }

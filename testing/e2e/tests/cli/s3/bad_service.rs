@@ -19,12 +19,14 @@ struct Bucket {
     /// The next upload gets no reply.
     hangs: bool,
     uploads: usize,
+    ignores_start_after: bool,
 }
 
 type Shared = Arc<Mutex<Bucket>>;
 
 fn list(bucket: &Bucket, query: &BTreeMap<String, String>) -> String {
-    let after = query.get("start-after").map_or("", String::as_str);
+    let after =
+        query.get("start-after").filter(|_| !bucket.ignores_start_after).map_or("", String::as_str);
     let limit = query.get("max-keys").map_or(PAGE_KEYS, |it| PAGE_KEYS.min(it.parse().unwrap()));
     let mut keys = bucket
         .objects
@@ -101,4 +103,8 @@ async fn the_latest_point_is_stored_at_once_after_a_silence_and_is_found() {
     eventually(TIMEOUT, "the last write is stored", is_stored).await.unwrap();
     let uploads = bucket.lock().unwrap().uploads - before.unwrap();
     assert!(uploads < 20, "{uploads} points had queued up during the silence");
+
+    bucket.lock().unwrap().objects.remove("prod/0//foreign");
+    bucket.lock().unwrap().ignores_start_after = true;
+    shell.expect("backup verify ARCHIVE --at latest", 1, "ends its listing early").await;
 }
