@@ -369,12 +369,13 @@ impl Side for Cluster {
     }
 
     fn await_replicas(&mut self, pair: &Pair, key: Option<&[u8]>) -> Result<(), Error> {
-        let (name, is_stale) =
-            (&pair.namespace, self.read.consistency == ReadOptions::stale().consistency);
-        if is_stale
-            || !pair.limits.is_eventual
-            || (wait(catch_up(&self.client, name, key.unwrap_or(b"\0")))
-                && (key.is_some() || self.check_current(pair).is_ok()))
+        let name = &pair.namespace;
+        if !pair.limits.is_eventual || self.read.consistency == ReadOptions::stale().consistency {
+            return Ok(());
+        }
+        // A token for a prefix may not scan everything.
+        if wait(catch_up(&self.client, name, key.unwrap_or(b"\0")))
+            && (key.is_some() || !matches!(self.check_current(pair), Err(Error::Io(_))))
         {
             return Ok(());
         }

@@ -20,7 +20,7 @@ pub(crate) struct Limits {
     pub(super) is_eventual: bool,
     /// 0: none.
     pub(super) default_ttl_ms: u64,
-    pub(super) is_protected: bool,
+    pub(crate) is_protected: bool,
     pub(crate) quota: Quota,
     pub(super) keyspace_events: String,
 }

@@ -29,7 +29,7 @@ use rdb_request::retry::{
     Attempt, Backoff, Earlier, Effect, Policy, Source, Step, next_step, no_answer,
 };
 use rdb_request::shard::ShardRef;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -49,6 +49,11 @@ pub(super) trait Operation: Sync {
     fn key(&self, at: usize) -> Option<&Bytes>;
 
     fn effect(&self, at: usize) -> Effect;
+
+    /// Whether it is of no use in the namespace that a load puts in the place of its row. Its caller must start over.
+    fn is_bound_to_row(&self) -> bool {
+        false
+    }
 
     /// Whether an item can be [postponed](rdb_region::rewrites).
     fn is_rewrite(&self) -> bool {
@@ -312,7 +317,9 @@ impl<T: Send> Call<'_, T> {
                 is_superseded: key.is_some_and(|key| written.contains(key)),
             };
             let step = next_step(self.policy, attempt, &error, &part.backoff, Instant::now());
-            if step == Step::Return {
+            let is_outdated =
+                error.kind == Some(Kind::Replaced) && self.operation.is_bound_to_row();
+            if step == Step::Return || is_outdated {
                 part.done.push((item.at, Err(self.conclude(&item, error))));
                 continue;
             }

@@ -14,6 +14,7 @@ use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
+use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
@@ -28,6 +29,17 @@ pub(super) const MAX_SCANS: usize = 64;
 impl Router {
     /// Scans a namespace in pages, from one snapshot of each shard.
     pub async fn scan(
+        &self,
+        namespace: &str,
+        spec: ScanSpec,
+        deadline: Instant,
+    ) -> Result<Pages, Error> {
+        Policy::until(deadline)
+            .retry(|| Box::pin(self.open_scan(namespace, spec.clone(), deadline)))
+            .await
+    }
+
+    async fn open_scan(
         &self,
         namespace: &str,
         spec: ScanSpec,

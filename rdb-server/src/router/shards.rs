@@ -197,6 +197,10 @@ impl Router {
                 Ok(result) => return Ok((result, shard)),
                 Err(error) => self.follow_split(&ShardRef::of(&shard), error, deadline).await?,
             }
+            let now = self.namespaces.tables().row(NamespaceId(root.id)).map(|it| it.generation);
+            if now.is_some_and(|it| it != root.generation) {
+                return Err(rdb_region::meta::loads::replaced(&root.name));
+            }
         }
     }
 

@@ -21,7 +21,7 @@ use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_region::session::{self, Token};
 use rdb_request::locate::{is_moved, is_out_of_range};
-use rdb_request::retry::is_about_replica;
+use rdb_request::retry::{Policy, is_about_replica};
 use rdb_runtime::error::{Error, Kind};
 use rdb_types::{NamespaceId, Reason};
 use shards::ShardedWatch;
@@ -69,6 +69,17 @@ impl Router {
     /// # Errors
     /// The request is invalid, or its start position is no longer retained.
     pub async fn watch(
+        &self,
+        namespace: &str,
+        spec: WatchSpec,
+        deadline: Instant,
+        until: Option<Instant>,
+    ) -> Result<ActiveWatch, Error> {
+        let open = || Box::pin(self.open_watch(namespace, spec.clone(), deadline, until));
+        Policy::until(deadline).retry(open).await
+    }
+
+    async fn open_watch(
         &self,
         namespace: &str,
         spec: WatchSpec,

@@ -247,6 +247,14 @@ impl MetaState {
         Load { phase: Phase::Failed.into(), failure: why.to_owned(), ..load }
     }
 
+    /// The survivors of a recovery may have only a part of a hidden namespace.
+    pub(super) fn fail_unfinished_loads(&mut self, rows: &mut Rows) {
+        for load in Vec::from_iter(self.loads.values().filter(|it| it.is_unfinished()).cloned()) {
+            let failed = self.fail_load(rows, load, "the cluster was recovered");
+            self.put_load(rows, failed);
+        }
+    }
+
     /// Opens the old namespace again, in the mode that it had.
     fn reopen(&mut self, rows: &mut Rows, old: NamespaceRow, load: &Load) {
         let old = NamespaceRow { generation: old.generation + 1, ..old };
@@ -272,5 +280,38 @@ impl MetaState {
             self.put_namespace(&mut rows, NamespaceRow { generation, ..root });
         }
         rows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_proto::raft::{BootstrapConfig, Member, RecoverCluster, RegionDescriptor};
+
+    #[test]
+    fn a_recovery_publishes_no_load() {
+        let mut tables = MetaState::default();
+        tables.init_cluster(&BootstrapConfig {
+            members: vec![Member { store_id: 1, ..Member::default() }],
+            regions: [1, 2].map(|id| RegionDescriptor { id, ..RegionDescriptor::default() }).into(),
+            wire_version: rdb_proto::WIRE_VERSION,
+            ..Default::default()
+        });
+        let (target, mode) = ("app".to_owned(), Mode::Strong.into());
+        let create = CreateNamespaceCommand { name: target.clone(), mode, ..Default::default() };
+        let old_id = tables.create_namespace(&create).unwrap().0.id;
+        let load = Some(Load { target: target.clone(), id: 7, replace: true, ..Load::default() });
+        for change in [
+            Change::Begin(Begin { load, ..Begin::default() }),
+            Change::StartPublishing("kept".to_owned()),
+        ] {
+            tables
+                .change_load(&ChangeLoad { target: target.clone(), id: 7, change: Some(change) })
+                .unwrap();
+        }
+        assert!(tables.is_publishing(old_id));
+        tables.recover(&RecoverCluster { survivor: 1, ..RecoverCluster::default() }).unwrap();
+        assert_eq!(tables.loads[&target].phase(), Phase::Failed);
+        assert_eq!(tables.namespace(&target).map(|it| (it.id, it.generation)), Some((old_id, 1)));
     }
 }

@@ -46,6 +46,7 @@ impl MetaState {
             self.replace_lost_regions(&mut rows, command);
             self.dedicate_first_shards(&mut rows);
         }
+        self.fail_unfinished_loads(&mut rows);
         Ok(rows)
     }
 

@@ -127,7 +127,8 @@ pub fn next_step(
         _ if error.kind == Some(Kind::Postponed) && now < policy.deadline => Step::Repeat,
         // The store that has resolved the name looks it up again.
         _ if error.kind == Some(Kind::Replaced) => {
-            let may_wait = policy.may_forward && backoff.may_retry_at(&concluded, now);
+            let may_wait = (policy.may_forward || policy.is_persistent)
+                && backoff.may_retry_at(&concluded, now);
             if may_wait { Step::Wait } else { Step::Return }
         }
         Source::Local if effect.writes && is_interrupted(error) => Step::Hold,

@@ -122,6 +122,7 @@ impl RdbImport {
                 &pair.namespace,
                 cluster.count(number, &pair.namespace)?.filter(|it| *it > 0).map(keys),
             );
+            let has_keys = earlier.is_some();
             notes.insert(0, format!("database {number} has {}, for namespace {name}", keys(count)));
             notes.extend(
                 earlier.map(|it| {
@@ -129,6 +130,11 @@ impl RdbImport {
                 }),
             );
             notes.iter().for_each(|it| status.lock().note(it));
+            if self.permit.replace && pair.limits.is_protected && has_keys {
+                return Err(Error::Io(format!(
+                    "namespace {name} is protected, so nothing was imported. To replace it, run `flaredb ns update {name} --no-protect`"
+                )));
+            }
             if !self.dry_run && !self.yes && self.permit.overwrite {
                 self.check_cutover(&mut cluster, &pair)?;
             }

@@ -116,11 +116,11 @@ impl KeyService {
         namespace: &str,
         shards: ShardSet,
     ) -> Result<u64, Error> {
-        let replicas = self
-            .inspect_shards(context, namespace, Subject::Count, |it| {
-                shards.contains(it.shard_number())
-            })
-            .await?;
+        let is_wanted = |it: &NamespaceRow| shards.contains(it.shard_number());
+        let inspect =
+            || Box::pin(self.inspect_shards(context, namespace, Subject::Count, is_wanted));
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
+        let replicas = rdb_request::retry::Policy::until(deadline).retry(inspect).await?;
         Ok(replicas.iter().map(|(replica, _)| replica.keys).sum())
     }
 

@@ -56,6 +56,10 @@ impl Operation for Single<'_> {
         self.key
     }
 
+    fn is_bound_to_row(&self) -> bool {
+        self.key.is_none() && self.here.is_some()
+    }
+
     fn effect(&self, _: usize) -> Effect {
         self.effect
     }
@@ -81,7 +85,7 @@ impl Operation for Single<'_> {
 
 impl Router {
     /// Reads from this store's replica with `here`, or else from another with `request`. With a key, the read goes to that
-    /// key's shard. Otherwise it goes to `row`, and gets `Kind::OutOfRange` after a split.
+    /// key's shard. Otherwise it goes to `row`, and gets `Kind::OutOfRange` after a split, or `Kind::Replaced` in a load.
     pub(crate) async fn read_anywhere<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
         (row, key): (&NamespaceRow, Option<&Bytes>),

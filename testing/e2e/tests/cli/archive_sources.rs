@@ -14,7 +14,8 @@ fn an_eventual_namespace_leaves_a_source_whose_disk_is_full() {
         cluster.start_all().await.unwrap();
         cluster.move_leader(rdb_testkit::cluster::DATA, 0).await.unwrap();
         let (shell, healthy) = (Shell::of(&cluster), client(&cluster).on_endpoint(1));
-        let _follower = shell.follow("");
+        // The full store coordinates at first, and may not respond.
+        let _follower = shell.follow("--timeout 5s");
         shell.settle().await;
 
         let is_full = async || {

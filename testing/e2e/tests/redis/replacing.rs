@@ -100,3 +100,29 @@ async fn no_write_is_lost_or_repeated_between_the_old_namespace_and_the_new() {
         rdb_e2e::wait::eventually(std::time::Duration::from_secs(30), name, all_arrive).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_read_fails_while_its_namespace_is_replaced() {
+    let redis = Redis::start(1, &[]).await;
+    let file = redis.cluster.dir().join("all.backup").display().to_string();
+    redis.cluster.cli_says(0, &["ns", "create", "db2", "--sharded"], "db2").await;
+    for database in ["0", "1", "2"] {
+        redis.select(0, database).await.expect(&[("HSET h f v", ":1")]).await;
+    }
+    redis.cluster.cli_says(0, &["backup", "create", &file], "cart").await;
+    let is_done = std::sync::atomic::AtomicBool::new(false);
+    let read = async |(database, command): (&str, &str)| {
+        let mut client = redis.select(0, database).await;
+        let expected = client.run(command).await;
+        while !is_done.load(std::sync::atomic::Ordering::SeqCst) {
+            assert_eq!(client.run(command).await, expected, "{command} in {database}");
+        }
+    };
+    let commands = ["KEYS *", "SCAN 0", "DBSIZE", "HGETALL h", "MGET a b"];
+    let readers =
+        ["0", "1", "2"].into_iter().flat_map(|database| commands.map(|it| (database, it)));
+    tokio::join!(futures::future::join_all(readers.map(read)), async {
+        redis.cluster.cli_says(0, &["backup", "restore", &file, "--replace"], "db2.before-").await;
+        is_done.store(true, std::sync::atomic::Ordering::SeqCst);
+    });
+}
