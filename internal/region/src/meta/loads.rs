@@ -46,9 +46,10 @@ pub fn superseded() -> Error {
 }
 
 impl MetaState {
-    /// A name's load, if it has this id.
+    /// A name's last load if it has this id, or an earlier one that was published.
     pub fn load_of(&self, target: &str, id: u64) -> Result<&Load, Error> {
-        self.loads.get(target).filter(|load| load.id == id).ok_or_else(superseded)
+        let earlier = || self.loads.get(&Load { id, ..Load::default() }.hidden_name());
+        self.loads.get(target).filter(|load| load.id == id).or_else(earlier).ok_or_else(superseded)
     }
 
     /// Whether a load may be closing a namespace.
@@ -93,22 +94,14 @@ impl MetaState {
         let load = begin.load.clone().unwrap_or_default();
         let (name, mode) = (load.hidden_name(), Mode::Strong.into());
         // The delayed command of a load that has ended must not supersede the next.
-        if self.by_name.contains_key(&name) || self.loads.contains_key(&name) {
+        if self.by_name.contains_key(&name) {
             return Err(superseded());
         }
         match self.loads.get(&load.target).cloned() {
             Some(earlier) if earlier.is_unfinished() => drop(self.fail_load(rows, earlier, "")),
-            // Its namespace has another name now, so a row must stand for its id.
+            // Its namespace has another name now, so a row must stand for its id. Its client may still ask for the outcome.
             Some(it) if it.phase() == Phase::Published => {
-                self.put_load(
-                    rows,
-                    Load {
-                        target: it.hidden_name(),
-                        id: it.id,
-                        phase: it.phase,
-                        ..Load::default()
-                    },
-                );
+                self.put_load(rows, Load { target: it.hidden_name(), settings: None, ..it });
             }
             _ => {}
         }
@@ -288,8 +281,19 @@ mod tests {
     use super::*;
     use rdb_proto::raft::{BootstrapConfig, Member, RecoverCluster, RegionDescriptor};
 
-    #[test]
-    fn a_recovery_publishes_no_load() {
+    fn change(tables: &mut MetaState, id: u64, change: Change) {
+        tables
+            .change_load(&ChangeLoad { target: "app".to_owned(), id, change: Some(change) })
+            .unwrap();
+    }
+
+    fn begin(tables: &mut MetaState, id: u64) {
+        let load = Some(Load { target: "app".to_owned(), id, replace: true, ..Load::default() });
+        change(tables, id, Change::Begin(Begin { load, ..Begin::default() }));
+    }
+
+    /// Load 7 is being published. Also returns the id of its target.
+    fn publishing() -> (MetaState, u32) {
         let mut tables = MetaState::default();
         tables.init_cluster(&BootstrapConfig {
             members: vec![Member { store_id: 1, ..Member::default() }],
@@ -297,18 +301,31 @@ mod tests {
             wire_version: rdb_proto::WIRE_VERSION,
             ..Default::default()
         });
-        let (target, mode) = ("app".to_owned(), Mode::Strong.into());
-        let create = CreateNamespaceCommand { name: target.clone(), mode, ..Default::default() };
+        let (name, mode) = ("app".to_owned(), Mode::Strong.into());
+        let create = CreateNamespaceCommand { name, mode, ..Default::default() };
         let old_id = tables.create_namespace(&create).unwrap().0.id;
-        let load = Some(Load { target: target.clone(), id: 7, replace: true, ..Load::default() });
-        for change in [
-            Change::Begin(Begin { load, ..Begin::default() }),
-            Change::StartPublishing("kept".to_owned()),
-        ] {
-            tables
-                .change_load(&ChangeLoad { target: target.clone(), id: 7, change: Some(change) })
-                .unwrap();
+        begin(&mut tables, 7);
+        change(&mut tables, 7, Change::StartPublishing("kept".to_owned()));
+        (tables, old_id)
+    }
+
+    #[test]
+    fn a_published_load_keeps_its_outcome_when_the_next_begins() {
+        let (mut tables, _) = publishing();
+        change(&mut tables, 7, Change::Publish(Publish { epoch: 3, keeps_old: true }));
+        for id in [8, 7] {
+            begin(&mut tables, id);
         }
+        let [first, second] = [7, 8].map(|id| tables.load_of("app", id).unwrap());
+        assert_eq!(
+            (first.phase(), &*first.kept_as, second.phase()),
+            (Phase::Published, "kept", Phase::Loading)
+        );
+    }
+
+    #[test]
+    fn a_recovery_publishes_no_load() {
+        let ((mut tables, old_id), target) = (publishing(), "app".to_owned());
         assert!(tables.is_publishing(old_id));
         tables.recover(&RecoverCluster { survivor: 1, ..RecoverCluster::default() }).unwrap();
         assert_eq!(tables.loads[&target].phase(), Phase::Failed);

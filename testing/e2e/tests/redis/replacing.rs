@@ -103,7 +103,7 @@ async fn no_write_is_lost_or_repeated_between_the_old_namespace_and_the_new() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_read_fails_while_its_namespace_is_replaced() {
-    let redis = Redis::start(1, &[]).await;
+    let redis = Redis::start(3, &[]).await;
     let file = redis.cluster.dir().join("all.backup").display().to_string();
     redis.cluster.cli_says(0, &["ns", "create", "db2", "--sharded"], "db2").await;
     for database in ["0", "1", "2"] {
@@ -122,7 +122,12 @@ async fn no_read_fails_while_its_namespace_is_replaced() {
     let readers =
         ["0", "1", "2"].into_iter().flat_map(|database| commands.map(|it| (database, it)));
     tokio::join!(futures::future::join_all(readers.map(read)), async {
-        redis.cluster.cli_says(0, &["backup", "restore", &file, "--replace"], "db2.before-").await;
+        for _ in 0..3 {
+            redis
+                .cluster
+                .cli_says(0, &["backup", "restore", &file, "--replace"], "db2.before-")
+                .await;
+        }
         is_done.store(true, std::sync::atomic::Ordering::SeqCst);
     });
 }
