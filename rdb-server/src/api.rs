@@ -14,7 +14,7 @@
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
-//! | [`backup`], [`restore`] | stream a backup, and load one |
+//! | [`backup`], [`loading`] | stream a backup, and load a namespace |
 //! | [`archives`] | record the progress of continuous backups |
 //! | [`migrations`] | record imports from Redis servers, and exports to them |
 //! | [`scrub`] | check a namespace on the disks of its stores |
