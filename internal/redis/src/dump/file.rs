@@ -150,12 +150,10 @@ impl<R: Read> FileReader<R> {
     fn finish(&mut self) -> io::Result<()> {
         // A server with `rdbchecksum no` writes 0.
         let (valid, mut rest) = ([0, self.input.reader.1.finalize()], Vec::new());
-        if self.input.version >= FIRST_WITH_CHECKSUM
-            && !valid.contains(&u64::from_le_bytes(self.input.array()?))
-        {
+        let has_checksum = self.input.version >= FIRST_WITH_CHECKSUM;
+        if has_checksum && !valid.contains(&u64::from_le_bytes(self.input.array()?)) {
             return Err(invalid("its checksum does not match"));
         }
-        // redis-cli leaves its end mark after a file, or the tail of a longer one that it has overwritten. Those hold no keys.
         self.input.reader.by_ref().take(8).read_to_end(&mut rest)?;
         match rest[..] {
             [b'*', b'0'..=b'9', ..] | [b'#', b'T', b'S', ..] => {
@@ -164,6 +162,9 @@ impl<R: Read> FileReader<R> {
             _ if rest.starts_with(b"REDIS") || rest.starts_with(b"VALKEY") => {
                 Err(invalid("it has another RDB file after its end"))
             }
+            // Only a checksum shows that this is the true end, and that the version is intact.
+            [_, ..] if !has_checksum => Err(invalid("it has data after its end")),
+            // redis-cli leaves its end mark after a file, or the tail of a longer one that it has overwritten. Those hold no keys.
             _ => Ok(()),
         }
     }
