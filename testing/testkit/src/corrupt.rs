@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long the files must stay the same. Compacting a test's data takes milliseconds.
-const QUIET: Duration = Duration::from_secs(1);
+/// How long the files must stay the same. On a busy machine, a store compacts up to two seconds after its flush.
+const QUIET: Duration = Duration::from_secs(3);
 
 /// Waits until an SST file holds `needle`, then flips one bit in every copy of it outside the Raft log.
 ///
@@ -19,14 +19,14 @@ const QUIET: Duration = Duration::from_secs(1);
 /// It also waits until the files have stopped changing, because RocksDB compacts right after a flush or a start. A
 /// compaction that has read the byte writes an intact copy, and one that reads the flipped bit ends the process.
 pub async fn flip_bit(data_dir: &Path, needle: &[u8]) -> Result<(), Error> {
-    let (mut known, mut since) = (Vec::new(), Instant::now());
+    let (db, mut known, mut since) = (data_dir.join("db"), Vec::new(), Instant::now());
     let probe = async || {
-        let files = sst_files(&data_dir.join("db")).map_err(|error| error.to_string())?;
+        let files = sst_files(&db).map_err(|error| error.to_string())?;
         if files != known {
             (known, since) = (files, Instant::now());
         }
         ensure(since.elapsed() >= QUIET, "the files keep changing")?;
-        ensure(flip_now(&known, needle).map_err(|error| error.to_string())?, "none does")
+        ensure(flip_now(&db, &known, needle).map_err(|error| error.to_string())?, "none does")
     };
     eventually(Duration::from_secs(30), "an SST file holds the bytes", probe).await
 }
@@ -39,7 +39,7 @@ fn sst_files(db: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn flip_now(files: &[PathBuf], needle: &[u8]) -> io::Result<bool> {
+fn flip_now(db: &Path, files: &[PathBuf], needle: &[u8]) -> io::Result<bool> {
     let mut flips = Vec::new();
     for path in files {
         let bytes = fs::read(path)?;
@@ -57,6 +57,10 @@ fn flip_now(files: &[PathBuf], needle: &[u8]) -> io::Result<bool> {
                 flips.push((file, at as u64, bytes[at] ^ 1));
             }
         }
+    }
+    // The search is slow, and a compaction may have begun meanwhile.
+    if sst_files(db)? != files {
+        return Ok(false);
     }
     for (file, at, byte) in &flips {
         file.write_all_at(&[*byte], *at)?;
