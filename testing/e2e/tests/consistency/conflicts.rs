@@ -403,7 +403,9 @@ async fn write_conflicts(cluster: &Cluster, count: usize, value: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_losers_are_kept_by_default() {
-    let cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
+    // With more memory, each store would reserve 1 GiB for larger write buffers, which is slow on tmpfs.
+    let args = ["--namespace-mode", "cart=eventual", "--memory", "256MiB"];
+    let cluster = Cluster::start_meshed(3, &args).await;
     write_conflicts(&cluster, 70, &"x".repeat((1 << 20) - 1)).await;
     assert_eq!(conflicts(&cluster, 1).await.unwrap().0.len(), 70);
 }
