@@ -110,6 +110,25 @@ pub fn bound_to_row(ms: Option<i64>) -> Option<i64> {
     ms.filter(|ms| *ms > 0)
 }
 
+/// Lists the messages that have a deadline as two fields.
+macro_rules! with_deadline {
+    ($($message:ty),+) => {$(
+        impl $message {
+            /// When the value expires.
+            pub fn deadline(&self) -> rdb_types::Deadline {
+                rdb_types::Deadline::new(self.expires_at_ms, self.date_lead_ms)
+            }
+        }
+    )+};
+}
+
+with_deadline!(
+    raft::WriteOp,
+    raft::OriginEntry,
+    raft::origin_entry::Element,
+    raft::collection_write::Row
+);
+
 impl raft::NamespaceRow {
     /// Whether it has the policy `protect`.
     pub fn is_protected(&self) -> bool {

@@ -91,7 +91,6 @@ fields! {
     collections::ReadResponse: expires_at_ms, elements;
     collections::ExportResponse: parts;
     collections::Part: expires_at_ms, elements;
-    collections::LoadRequest: expires_at_ms, elements;
     collections::Element: kind;
     collections::element::Field: expires_at_ms;
     raft::Conflict: expires_at_ms;

@@ -32,7 +32,7 @@ pub mod vector;
 pub mod watch_token;
 
 pub use digest::Digest;
-pub use expiry::Expiry;
+pub use expiry::{Deadline, Expiry};
 pub use grant::{Grant, Keys, Level};
 pub use ids::{Epoch, NamespaceId, RegionId, StoreId};
 pub use key::GlobalKey;

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! byte 0       format (1)
-//! byte 1       flags: 1 tombstone, 2 has an expiry; bits 2 to 4 hold the kind; 32 has a merge state
+//! byte 1       flags: 1 tombstone, 2 has an expiry; bits 2 to 4 hold the kind; 32 has a merge state; 64 the expiry is a date
 //! bytes 2..10  timestamp
 //!      10..18  sequence number at the origin store (eventual; otherwise 0)
 //!      18..26  namespace epoch at the time of the write
 //!      26..34  region revision of the write (strong; otherwise 0)
 //!      34..42  revision at which the key was created
 //!      42..50  expiry in Unix milliseconds; present only with flag 2
+//!      50..58  the clock lead of the date; present only with flag 64
 //!      then    length u32 and merge state; present only with flag 32
 //!      rest    value
 //! ```
@@ -17,7 +18,7 @@
 
 use crate::collection::{Header, Kind};
 use crate::deadlines::{Deadlines, is_due};
-use crate::{Epoch, Timestamp};
+use crate::{Deadline, Epoch, Shift, Timestamp};
 use bytes::{Buf, BufMut, Bytes};
 
 const FORMAT: u8 = 1;
@@ -25,6 +26,7 @@ const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
 const KIND_SHIFT: u8 = 2;
 const HAS_MERGE_STATE: u8 = 32;
+const IS_DATE: u8 = 64;
 const FIXED_BYTES: usize = 2 + 5 * 8;
 
 /// The value and metadata stored under a key.
@@ -46,6 +48,8 @@ pub struct Record {
     pub create_revision: u64,
     /// The expiry time in Unix milliseconds, or 0 for none.
     pub expires_at_ms: u64,
+    /// See [`Deadline::date_lead`].
+    pub date_lead: Option<Shift>,
     /// The user's bytes; empty in a tombstone.
     pub value: Bytes,
     /// An encoded [`MergeState`](crate::merge::MergeState), of which the other fields are the view. Usually empty.
@@ -76,7 +80,8 @@ impl Record {
     /// The stored form.
     pub fn encode(&self) -> Bytes {
         // Reserve the exact size, because the conversion allocates again if there is spare capacity.
-        let expiry_bytes = if self.expires_at_ms != 0 { 8 } else { 0 };
+        let expiry_bytes =
+            8 * (usize::from(self.expires_at_ms != 0) + usize::from(self.date_lead.is_some()));
         let state_bytes = if self.merge_state.is_empty() { 0 } else { 4 + self.merge_state.len() };
         let mut out =
             Vec::with_capacity(FIXED_BYTES + expiry_bytes + state_bytes + self.value.len());
@@ -90,7 +95,8 @@ impl Record {
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
         let tombstone = if self.tombstone { TOMBSTONE } else { 0 };
-        out.put_u8(has_state | (self.kind as u8) << KIND_SHIFT | expires | tombstone);
+        let is_date = if self.date_lead.is_some() { IS_DATE } else { 0 };
+        out.put_u8(is_date | has_state | (self.kind as u8) << KIND_SHIFT | expires | tombstone);
         out.put_u64(self.timestamp.0);
         out.put_u64(self.origin_sequence);
         out.put_u64(self.epoch.0);
@@ -98,6 +104,10 @@ impl Record {
         out.put_u64(self.create_revision);
         if self.expires_at_ms != 0 {
             out.put_u64(self.expires_at_ms);
+        }
+        if let Some(lead) = self.date_lead {
+            debug_assert_ne!(self.expires_at_ms, 0, "a date is a deadline");
+            out.put_i64(lead.0);
         }
         if has_state != 0 {
             out.put_u32(self.merge_state.len() as u32);
@@ -130,7 +140,7 @@ impl Record {
         }
         bytes.advance(1);
         let flags = bytes.get_u8();
-        let kind = Kind::from_number(((flags & !HAS_MERGE_STATE) >> KIND_SHIFT).into())
+        let kind = Kind::from_number(((flags & !(HAS_MERGE_STATE | IS_DATE)) >> KIND_SHIFT).into())
             .ok_or(RecordError::Flags(flags))?;
         let mut record = Record {
             kind,
@@ -147,6 +157,10 @@ impl Record {
                 return Err(RecordError::Short(length));
             }
             record.expires_at_ms = bytes.get_u64();
+        }
+        if flags & IS_DATE != 0 {
+            let lead_ms = bytes.try_get_i64().map_err(|_| RecordError::Short(length))?;
+            record.date_lead = Deadline::new(record.expires_at_ms, Some(lead_ms)).date_lead;
         }
         let state_bytes = match flags & HAS_MERGE_STATE {
             0 => 0,
@@ -168,6 +182,17 @@ impl Record {
         let has_no_field = |it: Header| Deadlines::decode(&it.fields).cover(it.count, now_ms);
         is_due(self.expires_at_ms, now_ms)
             || (self.deadlines().are_due(now_ms) && self.header().is_some_and(has_no_field))
+    }
+
+    /// When the record expires.
+    pub fn deadline(&self) -> Deadline {
+        Deadline { at_ms: self.expires_at_ms, date_lead: self.date_lead }
+    }
+
+    /// The record with another deadline.
+    #[must_use]
+    pub fn with_deadline(self, Deadline { at_ms, date_lead }: Deadline) -> Record {
+        Record { expires_at_ms: at_ms, date_lead, ..self }
     }
 
     /// The deadlines of a hash's fields. Any other record has none.
@@ -234,6 +259,7 @@ mod tests {
                 revision: numbers[3],
                 create_revision: numbers[4],
                 expires_at_ms: if numbers[5] % 2 == 0 { 0 } else { numbers[5] },
+                date_lead: (numbers[5] % 4 == 1).then_some(Shift(numbers[4].cast_signed())),
                 value: value.into(),
                 merge_state: merge_state.into(),
             };

@@ -16,6 +16,7 @@ use crate::collection::tag;
 use crate::notices::Notices;
 use crate::storage::Value;
 use bytes::Bytes;
+use rdb_types::Deadline;
 use rdb_types::keyspace::Event;
 use rdb_types::listing::Listing;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,23 +55,25 @@ pub struct Rows {
 
 impl Rows {
     /// Removes the writes, and returns each with its deadline.
-    pub fn take_writes(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>, u64)> + use<> {
+    pub fn take_writes(
+        &mut self,
+    ) -> impl Iterator<Item = (Bytes, Option<Bytes>, Deadline)> + use<> {
         let writes = self.writes.split_off(&[tag::UNCOMMITTED_DEADLINE + 1][..]);
         let deadlines = Rows { writes: std::mem::take(&mut self.writes), ..Rows::default() };
         writes.into_iter().map(move |(subkey, value)| {
-            let deadline_ms =
-                if deadlines.writes.is_empty() { 0 } else { deadlines.deadline_of(&subkey) };
-            (subkey, value, deadline_ms)
+            let deadline = if deadlines.writes.is_empty() {
+                Deadline::NEVER
+            } else {
+                deadlines.deadline_of(&subkey)
+            };
+            (subkey, value, deadline)
         })
     }
 
-    /// The deadline of a row among `writes`, or 0.
-    pub(crate) fn deadline_of(&self, subkey: &[u8]) -> u64 {
-        let written = self
-            .writes
-            .get(&tag::deadline_of(subkey))
-            .and_then(|it| it.as_ref()?.first_chunk().copied());
-        written.map_or(0, u64::from_be_bytes)
+    /// The deadline of a row among `writes`.
+    pub(crate) fn deadline_of(&self, subkey: &[u8]) -> Deadline {
+        let written = self.writes.get(&tag::deadline_of(subkey)).and_then(Option::as_deref);
+        written.map_or(Deadline::NEVER, Deadline::decode)
     }
 }
 

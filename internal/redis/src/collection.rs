@@ -10,7 +10,7 @@ use crate::storage::Value;
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind, MEMBER_AT, member_subkey};
 use rdb_types::key_set::KeySet;
-use rdb_types::{Expiry, Record, Timestamp};
+use rdb_types::{Deadline, Expiry, Record, Timestamp};
 use std::cmp::Ordering;
 use std::ops::Range;
 
@@ -147,13 +147,16 @@ impl Db<'_> {
         &self,
         of: &Collection,
         subkey: &[u8],
-    ) -> Result<Option<(Bytes, u64)>, Abort> {
+    ) -> Result<Option<(Bytes, Deadline)>, Abort> {
         if let Some(rows) = self.changes.rows.get(&of.key) {
             match rows.writes.get(subkey) {
                 Some(written) => {
-                    let deadline_ms =
-                        if of.deadlines().count > 0 { rows.deadline_of(subkey) } else { 0 };
-                    return Ok(written.clone().map(|value| (value, deadline_ms)));
+                    let deadline = if of.deadlines().count > 0 {
+                        rows.deadline_of(subkey)
+                    } else {
+                        Deadline::NEVER
+                    };
+                    return Ok(written.clone().map(|value| (value, deadline)));
                 }
                 None if rows.is_new => return Ok(None),
                 None => {}
@@ -162,7 +165,8 @@ impl Db<'_> {
         let stored = self.storage.row(&of.key, subkey)?;
         Ok(stored
             .filter(|row| row.timestamp > of.cleared_at)
-            .map(|row| (row.value, row.expires_at_ms)))
+            .map(|row| (row.deadline(), row.value))
+            .map(|(deadline, value)| (value, deadline)))
     }
 
     /// The subkeys with a tag, if the store has an index of them and few have been written since.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rdb_types::collection::Kind;
-use rdb_types::{Expiry, Record};
+use rdb_types::{Deadline, Expiry, Record};
 use std::time::Duration;
 
 /// The state of a blocking command that found nothing to return.
@@ -190,11 +190,11 @@ impl<'a> Db<'a> {
         self.note(key, record.as_ref(), Read::Version(version))?;
         Ok(record.map(|record| Value {
             kind: record.kind,
-            bytes: record.value,
-            expiry: match record.expires_at_ms {
-                0 => Expiry::Never,
-                at_ms => Expiry::At(i64::try_from(at_ms).unwrap_or(i64::MAX)),
+            expiry: match record.deadline() {
+                Deadline::NEVER => Expiry::Never,
+                deadline => Expiry::At(deadline),
             },
+            bytes: record.value,
         }))
     }
 
@@ -297,6 +297,11 @@ impl<'a> Db<'a> {
         self.check_size(0)
     }
 
+    /// Turns wall time into cluster time.
+    pub fn clock_lead(&self) -> rdb_types::Shift {
+        self.now.lead
+    }
+
     /// The Unix time of an expiry in milliseconds, or `None` for never.
     pub(crate) fn expires_at(&self, expiry: Expiry) -> Option<i64> {
         match expiry {
@@ -305,7 +310,7 @@ impl<'a> Db<'a> {
             }
             Expiry::Never => None,
             Expiry::After(ttl_ms) => Some(self.now.ms.saturating_add(ttl_ms)),
-            Expiry::At(at_ms) => Some(at_ms),
+            Expiry::At(deadline) => Some(deadline.signed_ms()),
         }
     }
 }

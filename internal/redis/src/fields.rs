@@ -7,12 +7,12 @@ use crate::collection::{Collection, tag};
 use crate::db::Db;
 use crate::reply::Abort;
 use bytes::Bytes;
+use rdb_types::Deadline;
 use rdb_types::collection::{Kind, member_subkey};
 use rdb_types::deadlines::{self, Deadlines, is_due, parse_subkey};
 use std::ops::Range;
 
-/// A value and its deadline in Unix milliseconds, which is 0 for none.
-pub(crate) type Field = (Bytes, u64);
+pub(crate) type Field = (Bytes, Deadline);
 
 impl Collection {
     pub(crate) fn deadlines(&self) -> Deadlines {
@@ -49,7 +49,7 @@ impl Db<'_> {
             self.changes.rows.get(&hash.key).is_some_and(|it| it.writes.contains_key(&subkey));
         Ok(self
             .row_with_deadline(hash, &subkey)?
-            .filter(|(_, at_ms)| is_written || self.observe(hash, *at_ms)))
+            .filter(|(_, deadline)| is_written || self.observe(hash, deadline.at_ms)))
     }
 
     /// Writes or removes a field, and returns whether it was visible. [`Db::save_hash`] must follow.
@@ -61,13 +61,13 @@ impl Db<'_> {
         intent: Intent,
     ) -> Result<bool, Abort> {
         let subkey = member_subkey(tag::HASH_FIELD, name);
-        let old = self.row_with_deadline(hash, &subkey)?.map(|(_, at_ms)| at_ms);
+        let old = self.row_with_deadline(hash, &subkey)?.map(|(_, deadline)| deadline.at_ms);
         let is_visible = |at_ms: u64| at_ms == 0 || at_ms > self.storage.time_ms(&hash.key);
         let (was_visible, new) =
-            (old.is_some_and(is_visible), new.filter(|(_, at_ms)| is_visible(*at_ms)));
-        let (old_ms, new_ms) = (old.unwrap_or(0), new.as_ref().map_or(0, |(_, at_ms)| *at_ms));
-        if old_ms != 0 || new_ms != 0 {
-            self.write_deadline(hash, name, [old_ms, new_ms])?;
+            (old.is_some_and(is_visible), new.filter(|(_, deadline)| is_visible(deadline.at_ms)));
+        let deadline = new.as_ref().map_or(Deadline::NEVER, |(_, deadline)| *deadline);
+        if old.unwrap_or(0) != 0 || deadline.at_ms != 0 {
+            self.write_deadline(hash, name, old.unwrap_or(0), deadline)?;
         }
         hash.count = (hash.count + u64::from(new.is_some())).saturating_sub(old.is_some().into());
         match new {
@@ -87,22 +87,19 @@ impl Db<'_> {
         &mut self,
         hash: &mut Collection,
         name: &[u8],
-        [old_ms, new_ms]: [u64; 2],
+        old_ms: u64,
+        new: Deadline,
     ) -> Result<(), Abort> {
         let mut deadlines = hash.deadlines();
-        deadlines.replace(old_ms, new_ms);
+        deadlines.replace(old_ms, new.at_ms);
         hash.fields = deadlines.encode();
         if old_ms != 0 {
             self.delete_row(hash, deadlines::subkey(old_ms, name))?;
         }
-        if new_ms != 0 {
-            self.put_row(hash, deadlines::subkey(new_ms, name), Bytes::new())?;
+        if new.at_ms != 0 {
+            self.put_row(hash, deadlines::subkey(new.at_ms, name), Bytes::new())?;
         }
-        self.put_row(
-            hash,
-            tag::deadline_of(&member_subkey(tag::HASH_FIELD, name)),
-            Bytes::copy_from_slice(&new_ms.to_be_bytes()),
-        )
+        self.put_row(hash, tag::deadline_of(&member_subkey(tag::HASH_FIELD, name)), new.encode())
     }
 
     /// Like [`Db::save`]. A hash that has only due fields left is deleted.

@@ -9,7 +9,7 @@ use crate::storage::{Budget, MAX_BYTES, Records, Server, Storage, Value};
 use crate::table;
 use bytes::Bytes;
 use rdb_types::collection::{Header, Kind, row_key};
-use rdb_types::{Expiry, Record, Timestamp};
+use rdb_types::{Deadline, Expiry, Record, Timestamp};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -65,30 +65,30 @@ impl Memory {
             if let Some(header) = Header::decode(bytes.clone()).filter(|_| rows.is_new) {
                 bytes = Header { cleared_at: Timestamp(self.version - 1), ..header }.encode();
             }
-            for (subkey, value, expires_at_ms) in rows.take_writes() {
+            for (subkey, value, deadline) in rows.take_writes() {
                 let row = |value| Record {
                     kind: Kind::Row,
                     timestamp,
                     value,
-                    expires_at_ms,
-                    ..Record::default()
+                    ..Record::default().with_deadline(deadline)
                 };
                 match value {
                     Some(value) => self.rows.insert(row_key(&key, &subkey), row(value)),
                     None => self.rows.remove(&row_key(&key, &subkey)),
                 };
             }
-            let expires_at_ms = match expiry {
-                Expiry::Default => {
-                    self.default_ttl_ms.map_or(0, |it| (self.now_ms + it).unsigned_abs())
-                }
-                Expiry::Never => 0,
-                Expiry::After(ttl_ms) => (self.now_ms + ttl_ms).unsigned_abs(),
-                Expiry::At(at_ms) => at_ms.unsigned_abs(),
+            let deadline = match expiry {
+                Expiry::Default => Deadline::at(
+                    self.default_ttl_ms.map_or(0, |it| (self.now_ms + it).unsigned_abs()),
+                ),
+                Expiry::Never => Deadline::NEVER,
+                Expiry::After(ttl_ms) => Deadline::at((self.now_ms + ttl_ms).unsigned_abs()),
+                Expiry::At(deadline) => deadline,
             };
             self.records.insert(
                 key,
-                Record { kind, timestamp, expires_at_ms, value: bytes, ..Record::default() },
+                Record { kind, timestamp, value: bytes, ..Record::default() }
+                    .with_deadline(deadline),
             );
         }
     }

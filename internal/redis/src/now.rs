@@ -1,6 +1,6 @@
 //! The time of a transaction, on both clocks.
 
-use rdb_types::Shift;
+use rdb_types::{Deadline, Shift};
 
 /// Deadlines are stored in cluster time. Commands give and show them in wall time, which streams use throughout.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +24,11 @@ impl Now {
     /// Another cluster time, with the same lead.
     pub(crate) fn at(self, ms: u64) -> Now {
         Now { ms: ms.cast_signed(), ..self }
+    }
+
+    /// The deadline for a client's date. One before 1970 has passed like any other.
+    pub(crate) fn date(self, wall_ms: i64) -> Deadline {
+        Deadline::date(wall_ms.max(1).unsigned_abs(), self.lead)
     }
 
     pub(crate) fn wall_ms(self) -> i64 {

@@ -213,7 +213,7 @@ impl<'a> Applier<'a> {
         let tables = self.state.meta.clone();
         let answer = match &command.kind {
             Some(command::Kind::Writes(writes)) => Answer::Writes(self.writes(writes)?),
-            Some(command::Kind::Tick(tick)) => self.tick(Timestamp(tick.timestamp))?,
+            Some(command::Kind::Tick(tick)) => self.tick(tick)?,
             Some(command::Kind::InstallNamespace(install)) => self.install_namespace(install),
             Some(command::Kind::InitCluster(init)) => {
                 let bootstrap = init.bootstrap.clone().unwrap_or_default();
@@ -414,13 +414,13 @@ impl<'a> Applier<'a> {
         }
         if let Some(old) = &old {
             self.batch.note_replaced(Family::Data, old.size_bytes(&key));
-            layout::expiry_rows(region, global, old)
+            layout::index_rows(region, global, old)
                 .for_each(|row| self.batch.delete(Family::Expiry, row));
         }
         match &new {
             Some(new) => {
                 self.batch.put_with(Family::Data, global.as_bytes(), |out| new.encode_into(out));
-                layout::expiry_rows(region, global, new)
+                layout::index_rows(region, global, new)
                     .for_each(|row| self.batch.put(Family::Expiry, row, []));
             }
             // Also delete an unswept dead record from an eventual period, which would hide this removal's note.
@@ -579,6 +579,7 @@ mod quarantine;
 pub mod restore;
 
 mod clear;
+mod dates;
 mod deferred;
 mod jobs;
 mod pins;

@@ -99,16 +99,20 @@ impl<'a> Deferred<'a> {
         subkeys.is_empty() || subkeys.end.as_ref().is_some_and(|end| *end <= self.rows.start)
     }
 
-    /// The record that a row becomes.
-    pub fn record(self, value: Bytes, expires_at_ms: u64) -> Record {
+    /// The record that a row becomes, or `None` for a delete.
+    pub(crate) fn record(self, row: &Row) -> Option<Record> {
+        let value = row.value.clone()?;
+        Some(Record { value, ..self.empty_record().with_deadline(row.deadline()) })
+    }
+
+    /// What the records of all rows have in common.
+    pub fn empty_record(self) -> Record {
         let (timestamp, epoch) = (Timestamp(self.rows.timestamp), Epoch(self.rows.epoch));
         Record {
             kind: Kind::Row,
             timestamp,
             revision: self.rows.revision,
             epoch,
-            value,
-            expires_at_ms,
             ..Record::default()
         }
     }
@@ -129,7 +133,7 @@ impl<'a> Deferred<'a> {
             return Ok(None);
         };
         let row = decode(chunk?.1)?.into_iter().find(|row| row.subkey == subkey);
-        Ok(row.map(|row| row.value.map(|value| self.record(value, row.expires_at_ms))))
+        Ok(row.map(|row| self.record(&row)))
     }
 
     /// The stored chunks that may have rows in a range.
@@ -190,8 +194,8 @@ impl<'a> Deferred<'a> {
                     Ordering::Greater => {}
                 }
                 match written.next()? {
-                    Ok(Row { subkey, value: Some(value), expires_at_ms }) => {
-                        return Some(Ok((subkey, self.record(value, expires_at_ms))));
+                    Ok(row) if let Some(record) = self.record(&row) => {
+                        return Some(Ok((row.subkey, record)));
                     }
                     Ok(_) => {}
                     Err(error) => return Some(Err(error)),

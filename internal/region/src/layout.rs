@@ -9,10 +9,11 @@
 //!              region u64, namespace u32, 1, origin u16, sequence u64         -> global key
 //!              region u64, namespace u32, 2, global key                       -> epoch u64, timestamp u64
 //!              region u64, namespace u32, 3, upload u64, last subkey          -> RowChunk
+//!              region u64, namespace u32, 4, clock lead u64, expires_at_ms u64, global key    -> nothing
 //! ```
 //! Integers are big-endian, so keys sort by their components. Kind 1 of `expiry` indexes the dead records of a
 //! namespace that is or was eventual: tombstones and expired records still in `data`. Kind 2 holds removal markers
-//! ([`crate::removals`]), and kind 3 [deferred rows](crate::deferred).
+//! ([`crate::removals`]), kind 3 [deferred rows](crate::deferred), and kind 4 indexes [dates](crate::dates).
 //!
 //! Like `data`, all kinds are grouped by namespace, so a mode switch transfers ownership without rewriting them.
 //! So does a split: only the `region` family uses a region's own id, and the others use its [`home`].
@@ -26,7 +27,7 @@ use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::{Kind, PREFIX, parse_row_key, row_key};
 use rdb_types::deadlines;
 use rdb_types::key::PREFIX_BYTES;
-use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId};
+use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, Shift, StoreId};
 use std::collections::BTreeSet;
 
 /// The id that prefixes a region's namespace rows, and that clients see.
@@ -96,6 +97,7 @@ const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;
 const DEFERRED: u8 = 3;
+const DATE: u8 = 4;
 
 fn index_prefix(
     region: RegionId,
@@ -119,8 +121,46 @@ pub fn expiring(region: RegionId, expires_at_ms: u64, global: &GlobalKey) -> Byt
     key.freeze()
 }
 
-/// The index rows of a live record. The fields of a hash share one, which belongs to the header.
-pub fn expiry_rows(
+/// All index rows of a live record.
+pub fn index_rows(
+    region: RegionId,
+    global: &GlobalKey,
+    record: &Record,
+) -> impl Iterator<Item = Bytes> + use<> {
+    expiry_rows(region, global, record).chain(date_row(region, global, record))
+}
+
+fn date_prefix(region: RegionId, namespace: NamespaceId, lead: Shift, at_ms: u64) -> BytesMut {
+    let mut key = index_prefix(region, namespace, DATE, 16);
+    key.put_i64(lead.0);
+    key.put_u64(at_ms);
+    key
+}
+
+/// The index row of a key or a field whose deadline is a date.
+pub(crate) fn date_row(region: RegionId, global: &GlobalKey, record: &Record) -> Option<Bytes> {
+    let prefix = date_prefix(region, global.namespace(), record.date_lead?, record.expires_at_ms);
+    Some(key(&[&prefix, global.as_bytes()]))
+}
+
+/// The record's key and the clock lead in a [`date_row`].
+pub fn parse_date(row: &Bytes) -> Option<(GlobalKey, Shift)> {
+    let lead_ms = i64::from_be_bytes(*row.get(13..29)?.first_chunk()?);
+    Some((GlobalKey::from_bytes(row.slice(29..))?, Shift(lead_ms)))
+}
+
+/// The end of the dates that have a clock lead, up to and including a time.
+pub(crate) fn dates_end(region: RegionId, namespace: NamespaceId, lead: Shift, ms: u64) -> Bytes {
+    key(&[&date_prefix(region, namespace, lead, ms), KEY_SPACE_END])
+}
+
+/// The index rows of all of a namespace's dates.
+pub(crate) fn all_dates(region: RegionId, namespace: NamespaceId) -> KeyRange {
+    KeyRange::prefix(&index_prefix(region, namespace, DATE, 0))
+}
+
+/// The rows that make a live record expire. The fields of a hash share one, which belongs to the header.
+pub(crate) fn expiry_rows(
     region: RegionId,
     global: &GlobalKey,
     record: &Record,

@@ -46,6 +46,7 @@ pub mod audit;
 mod cell;
 pub mod change;
 pub mod checkpoint;
+pub mod dates;
 pub mod deferred;
 mod dropping;
 pub mod eventual;

@@ -20,7 +20,7 @@ use rdb_storage::{KeyRange, StorageError};
 use rdb_types::collection::Kind;
 use rdb_types::counter::parse_integer;
 use rdb_types::listing::Listing;
-use rdb_types::{Epoch, Record, Timestamp};
+use rdb_types::{Deadline, Epoch, Record, Shift, Timestamp};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -113,6 +113,18 @@ pub struct Commit {
     pub max_value_bytes: u64,
     /// Replaces the usual limit. The compares and the operations may each read this much.
     pub max_read_bytes: Option<usize>,
+    /// The clock lead that has converted the request's dates. A job [marks](mark_dates) its own.
+    pub date_lead_ms: Option<i64>,
+}
+
+/// Marks the deadlines among a job's writes that are dates.
+pub(crate) fn mark_dates(writes: &mut Writes, dates: &[raft::collection_writes::Date]) {
+    for date in dates {
+        let record = writes.get_mut(&date.key).and_then(Option::as_mut);
+        if let Some(record) = record.filter(|it| it.expires_at_ms != 0) {
+            record.date_lead = Some(Shift(date.lead_ms));
+        }
+    }
 }
 
 /// `stored` with `newer` applied. Both are in key order.
@@ -377,13 +389,16 @@ impl<R: Records> Evaluation<'_, R> {
                 self.update(&append.key, old.as_ref(), [start, &append.value].concat().into());
             }
             Op::SetExpiry(set) => {
-                let at_ms = self.expiry_from_ttl(set.ttl_ms).max(set.expires_at_ms.unsigned_abs());
+                let deadline = match set.expires_at_ms.unsigned_abs() {
+                    0 => self.expiry_from_ttl(set.ttl_ms),
+                    at_ms => Deadline::new(at_ms, self.commit.date_lead_ms),
+                };
                 match read(self, &set.key)? {
-                    Some(_) if (1..=self.commit.timestamp.unix_ms()).contains(&at_ms) => {
+                    Some(_) if (1..=self.commit.timestamp.unix_ms()).contains(&deadline.at_ms) => {
                         self.writes.insert(set.key.clone(), None);
                     }
                     Some(old) => {
-                        let new = self.record(Some(&old), old.value.clone(), at_ms);
+                        let new = self.record(Some(&old), old.value.clone(), deadline);
                         self.writes.insert(set.key.clone(), Some(Record { kind: old.kind, ..new }));
                     }
                     None => {}
@@ -393,26 +408,28 @@ impl<R: Records> Evaluation<'_, R> {
         Ok(result)
     }
 
-    /// The expiry time for a time to live. 0 means never in both.
-    fn expiry_from_ttl(&self, ttl_ms: i64) -> u64 {
+    /// The deadline for a time to live, where 0 means never.
+    fn expiry_from_ttl(&self, ttl_ms: i64) -> Deadline {
         match ttl_ms {
-            ..=0 => 0,
-            _ => self.commit.timestamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()),
+            ..=0 => Deadline::NEVER,
+            _ => {
+                Deadline::at(self.commit.timestamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()))
+            }
         }
     }
 
     /// Writes a value and keeps the key's expiry.
     fn update(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes) {
-        let expires_at_ms =
-            old.map_or(self.expiry_from_ttl(self.commit.default_ttl_ms), |old| old.expires_at_ms);
-        self.put(key, old, value, expires_at_ms);
+        let deadline =
+            old.map_or(self.expiry_from_ttl(self.commit.default_ttl_ms), Record::deadline);
+        self.put(key, old, value, deadline);
     }
 
-    fn put(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes, expires_at_ms: u64) {
-        self.writes.insert(key.clone(), Some(self.record(old, value, expires_at_ms)));
+    fn put(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes, deadline: Deadline) {
+        self.writes.insert(key.clone(), Some(self.record(old, value, deadline)));
     }
 
-    fn record(&self, old: Option<&Record>, value: Bytes, expires_at_ms: u64) -> Record {
+    fn record(&self, old: Option<&Record>, value: Bytes, deadline: Deadline) -> Record {
         let Commit { timestamp, revision, epoch, .. } = self.commit;
         let create_revision = old.map_or(revision, |old| old.create_revision);
         Record {
@@ -420,9 +437,8 @@ impl<R: Records> Evaluation<'_, R> {
             epoch,
             revision,
             create_revision,
-            expires_at_ms,
             value,
-            ..Record::default()
+            ..Record::default().with_deadline(deadline)
         }
     }
 }

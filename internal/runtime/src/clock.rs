@@ -115,6 +115,11 @@ impl Comparison {
         self.corrected_offset_ms().saturating_add(self.lead_ms)
     }
 
+    /// A timestamp may be twice the skew ahead of cluster time, and a restart continues above the bound.
+    fn tolerance_ms(&self) -> u64 {
+        2 * (self.readings.max_skew_ms() + BOUND_WINDOW_MS)
+    }
+
     fn change_state(&mut self, skew_state: SkewState) {
         match (self.skew_state, skew_state) {
             (SkewState::Skewed(_), SkewState::Skewed(_)) => {}
@@ -352,8 +357,7 @@ impl StoreClock {
             is_trusted: had_majority && has_majority && before.0 == SkewState::Fine,
             observed_ms: ahead_ms.filter(|_| is_fine),
         };
-        // A timestamp may be twice the skew ahead, and a restart continues above the bound.
-        let lead_ms = evidence.lead_ms(2 * (compared.readings.max_skew_ms() + BOUND_WINDOW_MS));
+        let lead_ms = evidence.lead_ms(compared.tolerance_ms());
         if std::mem::replace(&mut compared.lead_ms, lead_ms) != lead_ms && is_fine {
             tracing::info!(lead_ms, "the clock lead has changed");
         }
@@ -437,6 +441,15 @@ impl StoreClock {
     /// Turns wall time into cluster time.
     pub fn lead(&self) -> Shift {
         Shift(self.compared.lock().lead_ms)
+    }
+
+    /// The clock lead, if stored dates may follow it: a majority has this wall time, and the lead explains every timestamp.
+    /// With a lead that is too small, dates would pass at once.
+    pub fn agreed_lead(&self) -> Option<Shift> {
+        let (last_ms, compared) = (self.last_ms(), self.compared.lock());
+        let latest_ms = self.unix_ms_at(compared.cluster_offset_ms()) + compared.tolerance_ms();
+        let is_agreed = compared.skew_state == SkewState::Fine && compared.has_majority;
+        (is_agreed && last_ms <= latest_ms).then_some(Shift(compared.lead_ms))
     }
 
     fn last_ms(&self) -> u64 {

@@ -12,11 +12,6 @@ impl Api {
         self.clock.lead()
     }
 
-    /// Converts a client's request.
-    pub(crate) fn in_cluster_time<T: Shifted>(&self, request: T) -> T {
-        request.shifted(self.clock_lead())
-    }
-
     /// Converts a response.
     pub(crate) fn in_wall_time<T: Shifted>(&self, response: T) -> T {
         response.shifted(self.clock_lead().back())

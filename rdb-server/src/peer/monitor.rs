@@ -10,11 +10,11 @@ use super::sleep::DORMANT_INTERVAL;
 use super::takeover::Takeovers;
 use rdb_proto::raft;
 use rdb_raft::{LogRetention, RaftStatus};
-use rdb_region::{expiring, sweep};
+use rdb_region::{dates, expiring, sweep};
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::error::Ending;
 use rdb_storage::Family;
-use rdb_types::{NamespaceId, RegionId, StoreId};
+use rdb_types::{NamespaceId, RegionId, Shift, StoreId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -67,19 +67,42 @@ impl Peer {
         is_placing || (has_rows && matches!(first_marker(), Some(Ok(_))))
     }
 
-    /// The earliest Unix expiry time in the strong namespaces. Committed deferred rows are due at once.
-    fn next_expiry_ms(&self) -> Option<u64> {
+    /// The earliest Unix expiry time of each strong namespace that has one.
+    fn earliest_expiries(&self) -> Vec<(NamespaceId, u64)> {
         let first_owned =
             |from| self.cell.with(|it| it.namespaces.range(from..).next().map(|(id, _)| *id));
-        let deferred = self.cell.with(|it| {
-            it.namespaces.values().flat_map(|it| &it.deferred).map(|it| it.expires_at_ms).min()
-        });
         expiring::earliest_per_namespace(self.engine.as_ref(), self.home(), first_owned)
             .map_while(|first| self.corruption.check(ReadKind::Expiry, first).ok())
             .filter(|(namespace, _)| self.is_strong(*namespace))
-            .map(|(_, at_ms)| at_ms)
-            .chain(deferred)
-            .min()
+            .collect()
+    }
+
+    /// The earliest of those. Committed deferred rows are due at once.
+    fn next_expiry_ms(&self, earliest: &[(NamespaceId, u64)]) -> Option<u64> {
+        let deferred = self.cell.with(|it| {
+            it.namespaces.values().flat_map(|it| &it.deferred).map(|it| it.expires_at_ms).min()
+        });
+        earliest.iter().map(|(_, at_ms)| *at_ms).chain(deferred).min()
+    }
+
+    /// The [dates] for the next tick. Those of a load wait for its end, because it may send a record again.
+    fn pending_dates(
+        &self,
+        earliest: &[(NamespaceId, u64)],
+        lead: Shift,
+        now_ms: u64,
+    ) -> Vec<bytes::Bytes> {
+        let is_restoring =
+            |id| self.cell.with(|it| it.namespaces.get(id).is_some_and(|it| it.is_restoring()));
+        let pending = earliest.iter().filter(|(id, _)| !is_restoring(id)).map(|(id, at_ms)| {
+            // The rows of later dates go with their records.
+            let past_ms = now_ms.min(at_ms.saturating_sub(1));
+            dates::pending(self.engine.as_ref(), (self.home(), *id), Some(lead), past_ms)
+        });
+        pending
+            .map_while(|rows| self.corruption.check(ReadKind::Expiry, rows).ok())
+            .find(|rows| !rows.is_empty())
+            .unwrap_or_default()
     }
 
     /// Whether this replica neither stands for election nor leads, because it could not serve the region.
@@ -310,7 +333,8 @@ const TICK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A record that is overdue by more than this after a tick was left over by that tick.
 const LONG_DUE_MS: u64 = 500;
 
-/// On the leader, proposes a tick to advance the region's time when a record is due to expire and there are no writes.
+/// On the leader, proposes a tick to advance the region's time when a record is due to expire and there are no writes,
+/// or when dates must follow a corrected clock.
 pub(super) async fn propose_ticks(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
@@ -333,7 +357,12 @@ pub(super) async fn propose_ticks(
         }
         // Ticks also sweep the leftovers of an eventual period.
         let is_unswept = peer.cell.with(|summary| summary.unswept);
-        let Some(due_ms) = is_unswept.then_some(0).or_else(|| peer.next_expiry_ms()) else {
+        let (earliest, lead) = (peer.earliest_expiries(), clock.agreed_lead());
+        let dates = lead.map(|it| peer.pending_dates(&earliest, it, clock.next_timestamp_ms()));
+        let dates = dates.unwrap_or_default();
+        let has_dates = !dates.is_empty();
+        let due_ms = (is_unswept || has_dates).then_some(0);
+        let Some(due_ms) = due_ms.or_else(|| peer.next_expiry_ms(&earliest)) else {
             continue;
         };
         // Compares with the time that the tick would carry, because an older tick would remove nothing.
@@ -345,20 +374,21 @@ pub(super) async fn propose_ticks(
             let Ok(timestamp) = clock.reserve(1).await else {
                 continue;
             };
-            let tick = raft::Command {
-                kind: Some(raft::command::Kind::Tick(raft::Tick { timestamp: timestamp.0 })),
-            };
+            let clock_lead_ms = lead.unwrap_or_default().0;
+            let tick = raft::Tick { timestamp: timestamp.0, dates, clock_lead_ms };
+            let tick = raft::Command { kind: Some(raft::command::Kind::Tick(tick)) };
             // Ticks run one at a time. Each removes a limited number of records, so the next follows at once if overdue
             // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
-            // The fields of a pinned hash stay overdue.
-            let is_pinned = peer.cell.with(|it| {
-                it.namespaces.values().flat_map(|it| &it.deferred).any(|it| it.pinned_ms != 0)
+            // The fields of a pinned hash stay overdue, and the dates of an upload's key stay too.
+            let is_blocked = peer.cell.with(|it| {
+                let mut deferred = it.namespaces.values().flat_map(|it| &it.deferred);
+                deferred.any(|it| it.pinned_ms != 0 || has_dates)
             });
-            overdue_delay = POLL_INTERVAL * u32::from(is_pinned);
+            overdue_delay = POLL_INTERVAL * u32::from(is_blocked);
             let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
-            has_overdue =
-                applied && peer.next_expiry_ms().is_some_and(|at_ms| at_ms <= long_due_ms);
+            let next_ms = || peer.next_expiry_ms(&peer.earliest_expiries());
+            has_overdue = applied && (has_dates || next_ms().is_some_and(|ms| ms <= long_due_ms));
         }
     }
 }

@@ -86,7 +86,7 @@ impl Peer {
         let uploads = namespace_row(self.id(), namespace, view.as_ref())?.deferred;
         let Some(rows) = deferred::of_key(&uploads, &owner) else { return Ok(None) };
         let deferred = Deferred { region: self.home(), namespace, rows };
-        let tombstone = || Record { tombstone: true, ..deferred.record(Bytes::new(), 0) };
+        let tombstone = || Record { tombstone: true, ..deferred.empty_record() };
         Ok(deferred.get(view.as_ref(), &subkey)?.map(|row| row.unwrap_or_else(tombstone)))
     }
 

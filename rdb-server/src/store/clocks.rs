@@ -52,8 +52,12 @@ pub(crate) async fn advance(
     let meta = meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))?;
     let clock = &manager.context().clock;
     let timestamp = Timestamp::pack(to_unix_ms, 0, clock.store());
-    let tick =
-        raft::Command { kind: Some(command::Kind::Tick(raft::Tick { timestamp: timestamp.0 })) };
+    let tick = raft::Command {
+        kind: Some(command::Kind::Tick(raft::Tick {
+            timestamp: timestamp.0,
+            ..Default::default()
+        })),
+    };
     if let command_outcome::Outcome::Error(error) = meta.command(tick, deadline).await? {
         return Err(Error::from_wire(error));
     }

@@ -4,7 +4,8 @@
 //! state       newest, assigned write, added write, kind u8, cleared_at u64, expiry timestamp u64, expiry u64,
 //!             expiry of the assigned value u64, assigned value, count u16, (origin u16, sequence u64)...,
 //!             count u16, increment..., and optionally an earlier change tag u64
-//! kind        with the top bit set, `deadline_set_at` u64 follows
+//! kind        with the top bit set, `deadline_set_at` u64 follows. With the next bit set, `moved_at` u64 then follows, and
+//!             the clock leads i64 of both expiries, each -1 unless it is a date
 //! write       timestamp u64, sequence u64
 //! value       0: none; 1: the same as the record's; 2, length u32, bytes
 //! increment   began u64, write, integer i128, float u64, basis u64, length u32, result
@@ -15,13 +16,15 @@
 use super::increment::Amount;
 use super::{Assignment, Increment, MergeState, WriteId};
 use crate::collection::Kind;
-use crate::{Record, StoreId, Timestamp};
+use crate::{Deadline, Record, StoreId, Timestamp};
 use bytes::{Buf, BufMut, Bytes};
 
 const NO_VALUE: u8 = 0;
 const RECORD_VALUE: u8 = 1;
 const OWN_VALUE: u8 = 2;
 const HAS_DEADLINE_WRITE: u8 = 0x80;
+const HAS_DATES: u8 = 0x40;
+const NO_DATE: i64 = -1;
 
 impl MergeState {
     /// The stored form. It does not repeat `record_value`, which is stored beside it.
@@ -30,16 +33,22 @@ impl MergeState {
         for write in [self.newest, self.assigned.write, self.added] {
             put_write(&mut out, write);
         }
-        if self.deadline_set_at == Timestamp::ZERO {
-            out.put_u8(self.added_kind as u8);
-        } else {
-            out.put_u8(self.added_kind as u8 | HAS_DEADLINE_WRITE);
+        let leads = [self.deadline, self.assigned.deadline].map(Deadline::date_lead_ms);
+        let has_write =
+            if self.deadline_set_at == Timestamp::ZERO { 0 } else { HAS_DEADLINE_WRITE };
+        let has_dates = if leads == [None; 2] { 0 } else { HAS_DATES };
+        out.put_u8(self.added_kind as u8 | has_write | has_dates);
+        if has_write != 0 {
             out.put_u64(self.deadline_set_at.0);
+        }
+        if has_dates != 0 {
+            out.put_u64(self.moved_at.0);
+            leads.iter().for_each(|lead_ms| out.put_i64(lead_ms.unwrap_or(NO_DATE)));
         }
         out.put_u64(self.cleared_at.0);
         out.put_u64(self.expiry_timestamp.0);
-        out.put_u64(self.expires_at_ms);
-        out.put_u64(self.assigned.expires_at_ms);
+        out.put_u64(self.deadline.at_ms);
+        out.put_u64(self.assigned.deadline.at_ms);
         match &self.assigned.value {
             None => out.put_u8(NO_VALUE),
             Some(value) if Some(value) == record_value => out.put_u8(RECORD_VALUE),
@@ -70,11 +79,16 @@ impl MergeState {
         let input = &mut input;
         let (newest, assigned, added) = (write(input)?, write(input)?, write(input)?);
         let kind = input.try_get_u8().ok()?;
-        let added_kind = Kind::from_number((kind & !HAS_DEADLINE_WRITE).into())?;
+        let added_kind = Kind::from_number((kind & !(HAS_DEADLINE_WRITE | HAS_DATES)).into())?;
         let deadline_set_at =
             Timestamp(if kind & HAS_DEADLINE_WRITE == 0 { 0 } else { number(input)? });
+        let (moved_at, own_lead_ms, value_lead_ms) = match kind & HAS_DATES {
+            0 => (0, None, None),
+            _ => (number(input)?, lead_ms(input)?, lead_ms(input)?),
+        };
         let (cleared_at, expiry_timestamp) = (Timestamp(number(input)?), Timestamp(number(input)?));
-        let (expires_at_ms, value_expires_at_ms) = (number(input)?, number(input)?);
+        let deadline = Deadline::new(number(input)?, own_lead_ms);
+        let value_deadline = Deadline::new(number(input)?, value_lead_ms);
         let value = match input.try_get_u8().ok()? {
             NO_VALUE => None,
             RECORD_VALUE => Some(record_value.clone()),
@@ -89,13 +103,14 @@ impl MergeState {
         [0, size_of::<u64>()].contains(&input.len()).then_some(MergeState {
             newest,
             writes,
-            assigned: Assignment { write: assigned, value, expires_at_ms: value_expires_at_ms },
+            assigned: Assignment { write: assigned, value, deadline: value_deadline },
             cleared_at,
             added,
             added_kind,
             deadline_set_at,
             expiry_timestamp,
-            expires_at_ms,
+            deadline,
+            moved_at: Timestamp(moved_at),
             increments,
         })
     }
@@ -123,6 +138,10 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 
 fn number(input: &mut Bytes) -> Option<u64> {
     input.try_get_u64().ok()
+}
+
+fn lead_ms(input: &mut Bytes) -> Option<Option<i64>> {
+    input.try_get_i64().ok().map(|ms| (ms != NO_DATE).then_some(ms))
 }
 
 fn write(input: &mut Bytes) -> Option<WriteId> {

@@ -13,7 +13,7 @@
 use super::increment::{self, Increment, Number};
 use crate::collection::{Header, Kind};
 use crate::sketch::is_sketch;
-use crate::{Dot, Epoch, Record, Timestamp, VersionVector};
+use crate::{Deadline, Dot, Epoch, Record, Timestamp, VersionVector};
 use bytes::Bytes;
 
 /// Identifies a write. Writes are ordered by their timestamps.
@@ -45,14 +45,14 @@ pub struct Assignment {
     pub write: WriteId,
     /// `None` for a delete, and for a value that is hidden.
     pub value: Option<Bytes>,
-    /// The expiry of the value in Unix milliseconds, or 0 for none.
-    pub expires_at_ms: u64,
+    /// When the value expires.
+    pub deadline: Deadline,
 }
 
 impl Assignment {
     /// Whether it removes a field that was due. Such a delete keeps the deadline.
     pub fn is_expiry(&self) -> bool {
-        self.value.is_none() && self.expires_at_ms != 0
+        self.value.is_none() && self.deadline != Deadline::NEVER
     }
 }
 
@@ -73,10 +73,12 @@ pub struct MergeState {
     pub added_kind: Kind,
     /// The newest write that only gave a field a deadline, or 0 if that is hidden or older than `added`.
     pub deadline_set_at: Timestamp,
-    /// The timestamp of the write that set `expires_at_ms`.
+    /// The timestamp of the write that set `deadline`.
     pub expiry_timestamp: Timestamp,
-    /// The deadline in Unix milliseconds, or 0 for none. A newer visible put has its own.
-    pub expires_at_ms: u64,
+    /// A newer visible put has its own.
+    pub deadline: Deadline,
+    /// The timestamp of the last write that [moved](MergeState::move_date) `deadline`, or 0.
+    pub moved_at: Timestamp,
     /// At most one for each store, in the order of the stores.
     pub increments: Vec<Increment>,
 }
@@ -87,16 +89,16 @@ impl MergeState {
         if !record.merge_state.is_empty() && record.epoch >= last_seal {
             return MergeState::decode(record.merge_state.clone(), &record.value);
         }
-        let (write, expires_at_ms) = (WriteId::of(record), record.expires_at_ms);
+        let (write, deadline) = (WriteId::of(record), record.deadline());
         let mut state = MergeState::default();
         state.note(write);
         if record.kind.is_collection() {
             let Header { cleared_at, expiry_timestamp, .. } = record.header()?;
             (state.added, state.added_kind, state.cleared_at) = (write, record.kind, cleared_at);
-            (state.expiry_timestamp, state.expires_at_ms) = (expiry_timestamp, expires_at_ms);
+            (state.expiry_timestamp, state.deadline) = (expiry_timestamp, deadline);
         } else {
             let value = (!record.tombstone).then(|| record.value.clone());
-            state.assigned = Assignment { write, value, expires_at_ms };
+            state.assigned = Assignment { write, value, deadline };
         }
         Some(state)
     }
@@ -110,9 +112,9 @@ impl MergeState {
         if other.assigned.write > self.assigned.write {
             self.assigned = other.assigned.clone();
         }
-        if other.expiry_timestamp > self.expiry_timestamp {
-            (self.expiry_timestamp, self.expires_at_ms) =
-                (other.expiry_timestamp, other.expires_at_ms);
+        if (other.expiry_timestamp, other.moved_at) > (self.expiry_timestamp, self.moved_at) {
+            (self.expiry_timestamp, self.moved_at, self.deadline) =
+                (other.expiry_timestamp, other.moved_at, other.deadline);
         }
         other.increments.iter().for_each(|it| increment::join(&mut self.increments, it));
         self.add(other.added, other.added_kind);
@@ -127,9 +129,9 @@ impl MergeState {
     }
 
     /// Applies a put, or a delete if there is no value.
-    pub fn assign(&mut self, write: WriteId, value: Option<Bytes>, expires_at_ms: u64) {
+    pub fn assign(&mut self, write: WriteId, value: Option<Bytes>, deadline: Deadline) {
         self.note(write);
-        self.assigned = Assignment { write, value, expires_at_ms };
+        self.assigned = Assignment { write, value, deadline };
         self.drop_hidden();
     }
 
@@ -152,10 +154,28 @@ impl MergeState {
         increment::join(&mut self.increments, &new);
     }
 
-    /// Applies a write that sets the expiry, or removes it with 0, and leaves the value alone.
-    pub fn set_expiry(&mut self, write: WriteId, expires_at_ms: u64) {
+    /// Applies a write that sets or removes the expiry, and leaves the value alone.
+    pub fn set_expiry(&mut self, write: WriteId, deadline: Deadline) {
         self.note(write);
-        (self.expiry_timestamp, self.expires_at_ms) = (write.timestamp, expires_at_ms);
+        (self.expiry_timestamp, self.moved_at, self.deadline) =
+            (write.timestamp, Timestamp::ZERO, deadline);
+    }
+
+    /// Makes a put's own expiry outlast the put, in case a concurrent delete hides only that.
+    pub fn detach_expiry(&mut self) {
+        let (timestamp, deadline) = self.expiry();
+        if timestamp != self.expiry_timestamp {
+            (self.expiry_timestamp, self.moved_at, self.deadline) =
+                (timestamp, Timestamp::ZERO, deadline);
+        }
+    }
+
+    /// Applies a write that [moves](Deadline::moved) the date in force. The date keeps the timestamp of the write that
+    /// gave it, so the move loses to every later change of the expiry, even one that it has not seen.
+    pub fn move_date(&mut self, write: WriteId, deadline: Deadline) {
+        self.note(write);
+        self.detach_expiry();
+        (self.moved_at, self.deadline) = (write.timestamp, deadline);
     }
 
     /// Hides everything up to a timestamp for good.
@@ -175,7 +195,7 @@ impl MergeState {
             self.cleared_at = self.hidden_through();
         }
         if self.assigned.write.timestamp <= self.cleared_at {
-            (self.assigned.value, self.assigned.expires_at_ms) = (None, 0);
+            (self.assigned.value, self.assigned.deadline) = (None, Deadline::NEVER);
         }
         let hidden_through = self.hidden_through();
         self.increments.retain(|increment| increment.began > hidden_through);
@@ -201,23 +221,23 @@ impl MergeState {
     }
 
     /// The expiry in force, with the timestamp of the write that set it.
-    pub fn expiry(&self) -> (Timestamp, u64) {
-        let Assignment { write, value, expires_at_ms } = &self.assigned;
+    pub fn expiry(&self) -> (Timestamp, Deadline) {
+        let Assignment { write, value, deadline } = &self.assigned;
         match value.is_some() && write.timestamp > self.expiry_timestamp {
-            true => (write.timestamp, *expires_at_ms),
-            false => (self.expiry_timestamp, self.expires_at_ms),
+            true => (write.timestamp, *deadline),
+            false => (self.expiry_timestamp, self.deadline),
         }
     }
 
-    /// The deadline of an element, or 0. A change of expiry holds only while a part of the value that it met is left, so a
+    /// The deadline of an element. A change of expiry holds only while a part of the value that it met is left, so a
     /// replica that has garbage-collected that value agrees.
-    pub fn deadline_ms(&self) -> u64 {
+    pub fn element_deadline(&self) -> Deadline {
         let put = Some(&self.assigned).filter(|it| it.value.is_some());
         let mut parts =
             self.increments.iter().map(|it| it.began).chain(put.map(|it| it.write.timestamp));
         match parts.any(|began| began <= self.expiry_timestamp) {
-            true => self.expires_at_ms,
-            false => put.map_or(0, |it| it.expires_at_ms),
+            true => self.deadline,
+            false => put.map_or(Deadline::NEVER, |it| it.deadline),
         }
     }
 
@@ -225,18 +245,18 @@ impl MergeState {
     /// its older elements, and without an expiry.
     fn has_outlived_deadline(&self) -> bool {
         self.collection().is_some_and(Kind::merges)
-            && (1..=self.added.timestamp.unix_ms()).contains(&self.expires_at_ms)
+            && (1..=self.added.timestamp.unix_ms()).contains(&self.deadline.at_ms)
     }
 
     /// Readers see the elements above this timestamp.
     pub fn visible_above(&self) -> Timestamp {
-        let expired = self.has_outlived_deadline().then(|| last_before(self.expires_at_ms));
+        let expired = self.has_outlived_deadline().then(|| last_before(self.deadline.at_ms));
         self.hidden_through().max(expired.unwrap_or_default())
     }
 
     /// Hides for good what has expired. `now` is the timestamp of the write that does so.
     pub fn clear_expired(&mut self, now: Timestamp) {
-        let deadline = self.collection().map(|_| last_before(self.expires_at_ms));
+        let deadline = self.collection().map(|_| last_before(self.deadline.at_ms));
         let deadline = deadline.unwrap_or_default().min(Timestamp(now.0.saturating_sub(1)));
         // A counter expires whole, even if a store began to add to it after the deadline.
         self.clear(deadline.max(self.newest_element()).max(self.assigned.write.timestamp));
@@ -255,7 +275,7 @@ impl MergeState {
 
     /// The record of a key. If it holds a collection, that has `count` elements and these fields.
     pub fn key_record(&self, epoch: Epoch, count: u64, fields: Bytes) -> Record {
-        let (expiry_timestamp, expires_at_ms) = self.expiry();
+        let (expiry_timestamp, deadline) = self.expiry();
         let (kind, value) = match self.collection() {
             Some(kind) if count > 0 || kind == Kind::Stream => {
                 let cleared_at = self.visible_above();
@@ -267,23 +287,22 @@ impl MergeState {
         let record = self.record(epoch, kind, value);
         let is_register = self.is_plain() && self.expiry_timestamp == Timestamp::ZERO;
         Record {
-            expires_at_ms: if expires { expires_at_ms } else { 0 },
             merge_state: if is_register { Bytes::new() } else { self.encode(Some(&record.value)) },
-            ..record
+            ..record.with_deadline(if expires { deadline } else { Deadline::NEVER })
         }
     }
 
     /// The record of an element, in a collection whose elements are visible above a timestamp.
     pub fn element_record(&self, epoch: Epoch, number: Number, visible_above: Timestamp) -> Record {
         if self.is_plain() {
-            let Assignment { value, expires_at_ms, .. } = self.assigned.clone();
-            return Record { expires_at_ms, ..self.record(epoch, Kind::Row, value) };
+            let Assignment { value, deadline, .. } = self.assigned.clone();
+            return self.record(epoch, Kind::Row, value).with_deadline(deadline);
         }
         let mut visible = self.clone();
         visible.clear(visible_above);
         let record = self.record(epoch, Kind::Row, visible.value(number));
-        let expires_at_ms = visible.deadline_ms();
-        Record { merge_state: self.encode(Some(&record.value)), expires_at_ms, ..record }
+        let merge_state = self.encode(Some(&record.value));
+        Record { merge_state, ..record }.with_deadline(visible.element_deadline())
     }
 
     /// Whether the newest write is a put or a delete.

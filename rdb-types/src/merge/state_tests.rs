@@ -3,7 +3,7 @@
 use super::{MergeState, Number, WriteId};
 use crate::collection::Kind;
 use crate::timestamp::EPOCH_UNIX_MS;
-use crate::{Epoch, Record, StoreId, Timestamp};
+use crate::{Deadline, Epoch, Record, Shift, StoreId, Timestamp};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -15,6 +15,7 @@ enum Step {
     Remove,
     Increment(&'static str),
     Expire(u64),
+    MoveDate(i64),
     ClearExpired,
     JoinFrom(usize),
 }
@@ -31,6 +32,8 @@ const STEPS: &[Step] = &[
     Step::Increment("0.1"),
     Step::Expire(0),
     Step::Expire(EPOCH_UNIX_MS + 12),
+    Step::MoveDate(4),
+    Step::MoveDate(9),
     Step::ClearExpired,
     Step::JoinFrom(0),
     Step::JoinFrom(1),
@@ -47,8 +50,8 @@ fn history(steps: Vec<(usize, u64, Step)>) -> Vec<MergeState> {
         let clock = Timestamp::pack(EPOCH_UNIX_MS + sequence + skew_ms, 0, store);
         let write = WriteId { timestamp: clock.at_least_after(state.newest.timestamp), sequence };
         match step {
-            Step::Assign(value, expires_at_ms) => {
-                state.assign(write, value.map(Bytes::from), expires_at_ms);
+            Step::Assign(value, at_ms) => {
+                state.assign(write, value.map(Bytes::from), Deadline::date(at_ms, Shift(0)));
             }
             Step::Add(kind) => state.add(write, kind),
             Step::Remove => state.note(write),
@@ -56,9 +59,11 @@ fn history(steps: Vec<(usize, u64, Step)>) -> Vec<MergeState> {
                 state.increment(write, Number::Text, result.into());
                 state.add(write, Kind::String);
             }
-            Step::Expire(at_ms) => {
-                (state.expiry_timestamp, state.expires_at_ms) = (write.timestamp, at_ms);
-                state.note(write);
+            Step::Expire(at_ms) => state.set_expiry(write, Deadline::date(at_ms, Shift(0))),
+            Step::MoveDate(lead_ms) => {
+                if let Some(moved) = state.expiry().1.moved(Shift(lead_ms), 0) {
+                    state.move_date(write, moved);
+                }
             }
             Step::ClearExpired => {
                 state.clear_expired(write.timestamp);
@@ -91,6 +96,23 @@ fn joined(left: &MergeState, right: &MergeState) -> MergeState {
 fn view(state: &MergeState) -> (Record, Timestamp, Timestamp) {
     let record = state.key_record(Epoch(1), 1, Bytes::new());
     (Record { merge_state: Bytes::new(), ..record }, state.hidden_through(), state.visible_above())
+}
+
+#[test]
+fn a_moved_date_loses_to_an_older_write_that_it_has_not_seen() {
+    let (date, moved) = (Step::Assign(Some("v"), EPOCH_UNIX_MS + 500), Step::MoveDate(7));
+    for (concurrent, expected_ms) in [
+        (Step::Remove, EPOCH_UNIX_MS + 507),
+        (Step::Expire(0), 0),
+        (Step::Assign(Some("new"), 0), 0),
+        (Step::Expire(EPOCH_UNIX_MS + 90), EPOCH_UNIX_MS + 90),
+    ] {
+        let steps = [(0, date), (1, Step::JoinFrom(0)), (1, concurrent), (0, moved)];
+        let states = history(steps.map(|(store, step)| (store, 0, step)).to_vec());
+        for merged in [joined(&states[2], &states[3]), joined(&states[3], &states[2])] {
+            assert_eq!(view(&merged).0.expires_at_ms, expected_ms, "{concurrent:?}");
+        }
+    }
 }
 
 proptest! {

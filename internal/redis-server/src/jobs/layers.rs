@@ -20,7 +20,7 @@ use rdb_redis::changes::{Changes, Read};
 use rdb_redis::storage::Value;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::{Expiry, Record, Timestamp};
+use rdb_types::{Deadline, Expiry, Record, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -219,17 +219,16 @@ impl Layers {
         value: &Value,
         has_default_ttl: bool,
     ) -> Option<Written> {
-        let expires_at_ms = match value.expiry {
-            Expiry::Default if !has_default_ttl => 0,
-            Expiry::Never => 0,
-            Expiry::At(at_ms) => at_ms.unsigned_abs(),
+        let deadline = match value.expiry {
+            Expiry::Default if !has_default_ttl => Deadline::NEVER,
+            Expiry::Never => Deadline::NEVER,
+            Expiry::At(deadline) => deadline,
             Expiry::Default | Expiry::After(_) => return None,
         };
         let record = Record {
             kind: value.kind,
             value: value.bytes.clone(),
-            expires_at_ms,
-            ..Record::default()
+            ..Record::default().with_deadline(deadline)
         };
         if record.deadlines().count > 0 {
             return None;

@@ -20,7 +20,7 @@ use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Kind as ErrorKind};
 use rdb_types::collection::Kind;
-use rdb_types::{Expiry, Reason, RequestId, request_id};
+use rdb_types::{Deadline, Expiry, Reason, RequestId, request_id};
 use std::sync::Arc;
 
 /// Its arguments are the key and an encoded request. Without fixed keys, it runs on a blocking thread.
@@ -129,7 +129,8 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
     let elements: Option<Vec<_>> = request.elements.into_iter().map(from_message).collect();
     let elements = elements.ok_or_else(|| Abort::Rejected("an element is empty".to_owned()))?;
     db.hold(elements.iter().map(Element::size).sum())?;
-    let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(request.expires_at_ms));
+    let date = Deadline::date(request.expires_at_ms.unsigned_abs(), db.clock_lead());
+    let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(date));
     let expiry = expiry.or(request.persists.then_some(Expiry::Never));
     let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
     let key = &args[1];
@@ -142,7 +143,7 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
         return Ok(false.into());
     }
     // Without its mark, the key is another client's by now.
-    let is_marked = |expiry| matches!(expiry, Expiry::At(ms) if ms >= UNFINISHED_AT_MS);
+    let is_marked = |expiry| matches!(expiry, Expiry::At(at) if at.signed_ms() >= UNFINISHED_AT_MS);
     if request.only_extends
         && request.persists
         && !db.read(key)?.is_some_and(|it| is_marked(it.expiry))

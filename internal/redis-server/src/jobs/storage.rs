@@ -6,6 +6,7 @@ use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, Notice, TxnOp, TxnRequest};
+use rdb_proto::raft::collection_writes::Date;
 use rdb_proto::raft::{
     CollectionWrite, CollectionWrites, Edit, Listing, Predecessor, collection_write,
 };
@@ -140,6 +141,8 @@ fn build_commit(mut changes: Changes, form: Form, predecessors: Vec<Predecessor>
         collection_write(key, kind, rows)
     });
     let writes: Vec<_> = collections.collect();
+    let dates =
+        changes.writes.iter().filter_map(|(key, value)| date_of(key, value.as_ref()?)).collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
     let valid_before_ms = changes.valid_before_ms.unwrap_or(0);
@@ -152,6 +155,7 @@ fn build_commit(mut changes: Changes, form: Form, predecessors: Vec<Predecessor>
         pin_ms: changes.pin_ms,
         timed_keys: changes.timed_keys.into_iter().take_while(|_| changes.pin_ms > 0).collect(),
         predecessors,
+        dates,
     };
     match collections == CollectionWrites::default() && form == Form::Strong {
         true => Write::Txn(txn),
@@ -170,6 +174,11 @@ fn notices_of(Changes { notices, writes, .. }: &Changes) -> BTreeMap<u64, Notice
         all.entry(key_id(key)).or_default().writer = *writer;
     }
     all
+}
+
+fn date_of(key: &Bytes, value: &Value) -> Option<Date> {
+    let Expiry::At(deadline) = value.expiry else { return None };
+    Some(Date { key: key.clone(), lead_ms: deadline.date_lead_ms()? })
 }
 
 fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
@@ -196,10 +205,11 @@ fn collection_write(key: &Bytes, kind: Option<Kind>, mut rows: Rows) -> Option<C
         is_emptied,
         discarded: discarded.collect(),
         rows: writes
-            .map(|(subkey, value, expires_at_ms)| collection_write::Row {
+            .map(|(subkey, value, deadline)| collection_write::Row {
                 subkey,
                 value,
-                expires_at_ms,
+                expires_at_ms: deadline.at_ms,
+                date_lead_ms: deadline.date_lead_ms(),
             })
             .collect(),
         ..CollectionWrite::default()
@@ -218,6 +228,6 @@ fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
         Expiry::Default => vec![put(0)],
         Expiry::After(ttl_ms) => vec![put(ttl_ms)],
         Expiry::Never => vec![put(0), set_expiry(0)],
-        Expiry::At(at_ms) => vec![put(0), set_expiry(at_ms)],
+        Expiry::At(deadline) => vec![put(0), set_expiry(deadline.signed_ms())],
     }
 }

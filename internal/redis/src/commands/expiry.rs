@@ -6,8 +6,8 @@ use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err};
 use bytes::Bytes;
-use rdb_types::Expiry;
 use rdb_types::namespace::MAX_TTL_MS;
+use rdb_types::{Deadline, Expiry};
 
 /// The time unit of a command or option, and whether its times are absolute.
 #[derive(Clone, Copy)]
@@ -37,21 +37,21 @@ impl Unit {
             return invalid(command);
         };
         match now.ms.checked_add(ms) {
-            _ if self.is_absolute => Ok(Expiry::At(now.lead.signed(ms))),
+            _ if self.is_absolute => Ok(Expiry::At(now.date(ms))),
             Some(_) if (1..=MAX_TTL_MS).contains(&ms) => Ok(Expiry::After(ms)),
-            Some(at_ms) => Ok(Expiry::At(at_ms)),
+            Some(at_ms) => Ok(Expiry::At(Deadline::at(at_ms.max(1).unsigned_abs()))),
             None => invalid(command),
         }
     }
 
-    /// Parses the deadline of a field. It is never 0.
-    pub(super) fn deadline(self, amount: &[u8], command: &str, now: Now) -> Outcome<u64> {
+    /// Parses the deadline of a field. It is never [`Deadline::NEVER`].
+    pub(super) fn deadline(self, amount: &[u8], command: &str, now: Now) -> Outcome<Deadline> {
         let ms = integer(amount)?.checked_mul(self.milliseconds).filter(|ms| *ms >= 0);
-        let at_ms = ms.and_then(|ms| match self.is_absolute {
-            true => Some(now.lead.signed(ms)),
-            false => ms.checked_add(now.ms),
+        let deadline = ms.and_then(|ms| match self.is_absolute {
+            true => Some(now.date(ms)),
+            false => ms.checked_add(now.ms).map(|at_ms| Deadline::at(at_ms.unsigned_abs().max(1))),
         });
-        at_ms.map_or_else(|| invalid(command), |at_ms| Ok(at_ms.unsigned_abs().max(1)))
+        deadline.map_or_else(|| invalid(command), Ok)
     }
 
     /// A deadline, or the time until it, rounded to this unit.

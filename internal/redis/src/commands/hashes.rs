@@ -13,6 +13,7 @@ use crate::members::{self, Scan};
 use crate::reply::strings::{MANY, Shape};
 use crate::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
+use rdb_types::Deadline;
 use rdb_types::collection::Kind;
 
 pub(crate) static COMMANDS: &[Command] = &[
@@ -138,7 +139,7 @@ fn hscan(db: &mut Db, args: &[Bytes]) -> Outcome {
 fn hset(db: &mut Db, args: &[Bytes]) -> Outcome {
     match args[2..].as_chunks() {
         (pairs, []) => {
-            let fields = pairs.iter().map(|[name, value]| (name, (value.clone(), 0)));
+            let fields = pairs.iter().map(|[name, value]| (name, (value.clone(), Deadline::NEVER)));
             Ok(put(db, &args[1], fields, Intent::Overwrite)?.into())
         }
         _ => wrong_arity(&word(&args[0])),
@@ -173,12 +174,12 @@ fn hdel(db: &mut Db, args: &[Bytes]) -> Outcome {
 fn hincrby(db: &mut Db, args: &[Bytes]) -> Outcome {
     let by = integer(&args[3])?;
     db.require(Needs::Increments)?;
-    let (old, deadline_ms) =
-        entry(db, args)?.map_or((Ok(0), 0), |(old, at_ms)| (integer(&old), at_ms));
+    let (old, deadline) =
+        entry(db, args)?.map_or((Ok(0), Deadline::NEVER), |(old, at)| (integer(&old), at));
     let Some(sum) = old.or_else(|_| err("hash value is not an integer"))?.checked_add(by) else {
         return err("increment or decrement would overflow");
     };
-    put(db, &args[1], [(&args[2], (sum.to_string().into(), deadline_ms))], Intent::Increment)?;
+    put(db, &args[1], [(&args[2], (sum.to_string().into(), deadline))], Intent::Increment)?;
     Ok(Reply::Integer(sum))
 }
 
@@ -188,9 +189,9 @@ fn hincrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
         return err("value is NaN or Infinity");
     }
     db.require(Needs::Increments)?;
-    let (old, deadline_ms) = entry(db, args)?
-        .map_or((Ok(LongDouble::ZERO), 0), |(old, at_ms)| (LongDouble::parse(&old), at_ms));
+    let (old, deadline) = entry(db, args)?
+        .map_or((Ok(LongDouble::ZERO), Deadline::NEVER), |(old, at)| (LongDouble::parse(&old), at));
     let sum = old.or_else(|_| err("hash value is not a float"))?.plus(by)?;
-    put(db, &args[1], [(&args[2], (sum.clone(), deadline_ms))], Intent::Increment)?;
+    put(db, &args[1], [(&args[2], (sum.clone(), deadline))], Intent::Increment)?;
     Ok(Reply::Bulk(sum))
 }

@@ -13,6 +13,7 @@ use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
 use crate::storage::Value;
 use bytes::Bytes;
+use rdb_types::Deadline;
 use rdb_types::collection::{Kind, MEMBER_AT};
 use rdb_types::deadlines::parse_subkey;
 use std::collections::BTreeMap;
@@ -73,7 +74,11 @@ fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Byte
     let (overhead, mut bytes) = (WRITE_OVERHEAD_BYTES + to.len(), 0);
     let rows = live_ranges(of)?.into_iter().flat_map(|subkeys| db.rows(of, subkeys, false));
     let rows = rows.map(|row| {
-        let (subkey, value) = row?;
+        let (subkey, mut value) = row?;
+        // The index rows of a hash carry the deadlines to the copy. Only the field's row says whether it has a date.
+        if let Some((_, field)) = parse_subkey(&subkey).filter(|_| of.kind == Kind::Hash) {
+            value = db.row_with_deadline(of, &field)?.unwrap_or_default().1.encode();
+        }
         bytes += overhead + subkey.len() + value.len();
         check(bytes).map(|()| (subkey, value))
     });
@@ -100,13 +105,12 @@ fn store(db: &mut Db, to: &Bytes, value: Value, rows: Vec<(Bytes, Bytes)>) -> Ou
     let mut copy = db.create(to, kind)?;
     copy.expiry = expiry;
     if kind == Kind::Hash && !fields.is_empty() {
-        let deadlines = BTreeMap::from_iter(
-            rows.iter()
-                .map_while(|(subkey, _)| parse_subkey(subkey))
-                .map(|(at_ms, field)| (field, at_ms)),
-        );
+        let deadlines =
+            BTreeMap::from_iter(rows.iter().map_while(|(subkey, value)| {
+                Some((parse_subkey(subkey)?.1, Deadline::decode(value)))
+            }));
         for (subkey, value) in rows.into_iter().skip(deadlines.len()) {
-            let field = (value, deadlines.get(&subkey).copied().unwrap_or(0));
+            let field = (value, deadlines.get(&subkey).copied().unwrap_or_default());
             db.write_field(&mut copy, &subkey[MEMBER_AT..], Some(field), Intent::Overwrite)?;
         }
         return Ok(db.save_hash(copy)?);

@@ -97,13 +97,13 @@ fn run(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(false.into());
     }
     if kind == Kind::Hash {
-        let (found, deadline_ms) = db.field(Some(&collection), name)?.unzip();
+        let (found, deadline) = db.field(Some(&collection), name)?.unzip();
         if found == old {
             db.changes.notify(key, if new.is_some() { "hset" } else { "hdel" });
             db.write_field(
                 &mut collection,
                 name,
-                new.map(|it| (it, deadline_ms.unwrap_or(0))),
+                new.map(|it| (it, deadline.unwrap_or_default())),
                 Intent::Overwrite,
             )?;
             db.save_hash(collection)?;

@@ -10,15 +10,15 @@ use crate::db::Db;
 use crate::reply::{Abort, Failure, Outcome, Reply, quoted};
 use crate::{float, table};
 use bytes::Bytes;
-use rdb_types::Expiry;
 use rdb_types::collection::Kind;
+use rdb_types::{Deadline, Expiry};
 
 /// Elements for one key.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
     /// The type of the collection, and of every element.
     pub kind: Kind,
-    /// Items and entries are appended. Any other element replaces the one with its name.
+    /// Items and entries are appended. Any other element replaces the one with its name. Deadlines are dates in wall time.
     pub elements: &'a [Element],
     /// Whether to delete the key's value first, whatever its type.
     pub is_replacing: bool,
@@ -53,9 +53,11 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
         Kind::Stream => elements.iter().try_for_each(|it| load_into_stream(db, key, it))?,
         _ if elements.is_empty() => {}
         Kind::Hash => {
+            let lead = db.now.lead;
             let fields = elements.iter().filter_map(|it| match it {
                 Element::Field { name, value, expires_at_ms } => {
-                    Some((name, (value.clone(), i64::MAX.unsigned_abs().min(*expires_at_ms))))
+                    let wall_ms = i64::MAX.unsigned_abs().min(*expires_at_ms);
+                    Some((name, (value.clone(), Deadline::date(wall_ms, lead))))
                 }
                 _ => None,
             });

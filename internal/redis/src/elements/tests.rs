@@ -199,7 +199,7 @@ fn an_invalid_batch_changes_nothing() {
 
 #[test]
 fn a_batch_sets_the_expiry_and_the_next_one_keeps_it() {
-    let (memory, expiry) = (&mut Memory::default(), Some(Expiry::At(500)));
+    let (memory, expiry) = (&mut Memory::default(), Some(Expiry::At(rdb_types::Deadline::at(500))));
     let batch = Batch { kind: Kind::Stream, elements: &[entry(1)], is_replacing: true, expiry };
     memory.transact(|db| load(db, &KEY, batch)).unwrap();
     append(memory, &[entry(2)], false).unwrap();

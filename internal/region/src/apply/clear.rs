@@ -42,7 +42,9 @@ impl Applier<'_> {
         self.fresh_rows.retain(|key, _| !keys.contains(key));
         self.cleared.push(keys.clone());
         let expiring = layout::expiring_through(region, namespace, u64::MAX);
-        layout::ranges::delete(&mut self.batch, [(Family::Data, keys), (Family::Expiry, expiring)]);
+        let indexes =
+            [expiring, layout::all_dates(region, namespace)].map(|it| (Family::Expiry, it));
+        layout::ranges::delete(&mut self.batch, [(Family::Data, keys)].into_iter().chain(indexes));
         Ok(Applied { version: timestamp.0, revision, epoch: op.epoch, ..Applied::default() })
     }
 

@@ -159,11 +159,8 @@ impl Applier<'_> {
         let vacant = self.vacant_rows(global.namespace(), &written);
         let outer = std::mem::replace(&mut self.vacant, vacant);
         for write in written.rows {
-            let new = write.value.filter(|_| is_header).map(|value| Record {
-                value,
-                expires_at_ms: write.expires_at_ms,
-                ..row.clone()
-            });
+            let row = row.clone().with_deadline(write.deadline());
+            let new = write.value.filter(|_| is_header).map(|value| Record { value, ..row });
             self.write_row(global.namespace(), (&written.key, &write.subkey), new)?;
         }
         self.vacant = outer;

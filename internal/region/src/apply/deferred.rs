@@ -190,7 +190,7 @@ impl Applier<'_> {
             after.bytes = after.bytes.saturating_sub(put_bytes(owner, &rows));
             for row in rows {
                 budget = budget.saturating_sub(1 + row.encoded_len() / BYTES_PER_UNIT);
-                let new = row.value.map(|value| deferred.record(value, row.expires_at_ms));
+                let new = deferred.record(&row);
                 self.write_row(namespace, (owner, &row.subkey), new)?;
             }
             (keys.start, after.chunks) = (layout::eventual::key_after(&key), after.chunks - 1);

@@ -25,7 +25,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::collection::{Header, Kind, parse_row_key, row_key};
 use rdb_types::deadlines::parse_subkey;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
+use rdb_types::{Deadline, Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 
 /// One entry clears at most this many records, or about this many bytes.
 const CLEARED_RECORDS: usize = 4096;
@@ -135,9 +135,8 @@ impl Applier<'_> {
             kind: Kind::from_number(op.restored_kind).unwrap_or_default(),
             epoch: Epoch(op.epoch),
             revision: self.state.revision,
-            expires_at_ms: op.expires_at_ms,
             value: op.value.clone(),
-            ..Record::default()
+            ..Record::default().with_deadline(op.deadline())
         };
         let applied = Applied { epoch: op.epoch, ..Applied::default() };
         let is_row_key = layout::is_row(global.as_bytes());
@@ -145,18 +144,17 @@ impl Applier<'_> {
             // The header's expiry may have removed the other rows already, and nothing would remove this one.
             None if record.kind == Kind::Row && record.is_expired(time) => return Ok(Ok(applied)),
             None if record.kind == Kind::Row && is_row_key => {
-                (record.timestamp, record.expires_at_ms) = (ROW_TIMESTAMP, 0);
+                record =
+                    Record { timestamp: ROW_TIMESTAMP, ..record.with_deadline(Deadline::NEVER) };
                 // The index row of a field with a deadline stands for both rows.
                 if let Some((owner, subkey)) = parse_row_key(&op.key)
                     && let Some((expires_at_ms, field)) = parse_subkey(&subkey)
                 {
                     let field = GlobalKey::new(global.namespace(), &row_key(&owner, &field));
                     let (old, value) = (self.record(&field)?, std::mem::take(&mut record.value));
-                    self.replace(
-                        &field,
-                        old,
-                        Some(Record { value, expires_at_ms, ..record.clone() }),
-                    );
+                    let deadline = Deadline::new(expires_at_ms, op.date_lead_ms);
+                    let new = Record { value, ..record.clone().with_deadline(deadline) };
+                    self.replace(&field, old, Some(new));
                 }
             }
             Some(header) if !is_row_key => {

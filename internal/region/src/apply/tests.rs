@@ -260,9 +260,11 @@ fn expiry_follows_region_time_and_is_swept_by_a_tick() {
     assert!(created.swapped && !created.existed);
     assert_eq!(region.expiry_rows(), 0);
     region.write(102, WriteOp { ttl_ms: 50, ..put(b"gone", b"1") }).unwrap();
-    region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(140).0 }));
+    region
+        .run(command::Kind::Tick(raft::Tick { timestamp: timestamp(140).0, ..Default::default() }));
     assert!(region.get(b"gone").is_some());
-    region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(152).0 }));
+    region
+        .run(command::Kind::Tick(raft::Tick { timestamp: timestamp(152).0, ..Default::default() }));
     assert_eq!((region.get(b"gone"), region.expiry_rows()), (None, 0));
     assert_eq!(region.state.namespaces[&NamespaceId(1)].keys, 2);
 }
@@ -336,7 +338,7 @@ proptest! {
         let commands: Vec<raft::Command> = steps.iter().enumerate().map(|(at, step)| {
             let at_ms = at as u64 * 40;
             let kind = match step {
-                Step::Tick => command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0 }),
+                Step::Tick => command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0, ..Default::default() }),
                 Step::Write { key, kind, ttl, id, expect_current } => {
                     let kinds = [Kind::Put, Kind::Delete, Kind::CasPut, Kind::CasDelete];
                     let mut write = op(kinds[usize::from(*kind)], &[*key], &[at as u8]);
@@ -381,6 +383,7 @@ proptest! {
 }
 
 mod collections;
+mod dates;
 mod deferred;
 mod restore;
 mod split;

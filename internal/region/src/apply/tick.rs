@@ -1,14 +1,15 @@
-//! Applies a tick, which removes the keys and fields that are due, and continues sweeps.
+//! Applies a tick, which removes the keys and fields that are due, continues sweeps and moves dates.
 
 use super::{Answer, Applier, ChangeKind, done};
 use crate::sweep::{self, Sweep};
 use crate::{deferred, expiring, layout, notices};
 use bytes::Bytes;
+use rdb_proto::raft::Tick;
 use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, StorageError};
 use rdb_types::collection::{Header, parse_row_key};
 use rdb_types::deadlines::{is_due, parse_subkey};
-use rdb_types::{GlobalKey, Record, Timestamp};
+use rdb_types::{GlobalKey, Record, Shift, Timestamp};
 
 /// The most records that one tick removes, so that a mass expiry does not make it large.
 const EXPIRED_PER_TICK: usize = 1000;
@@ -24,8 +25,8 @@ struct Budget {
 }
 
 impl Applier<'_> {
-    pub(super) fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
-        let now = timestamp.at_least_after(self.state.last_timestamp);
+    pub(super) fn tick(&mut self, tick: &Tick) -> Result<Answer, StorageError> {
+        let now = Timestamp(tick.timestamp).at_least_after(self.state.last_timestamp);
         self.state.last_timestamp = now;
         let region = self.state.home();
         assert!(self.fresh.is_empty(), "a tick starts its batch");
@@ -73,6 +74,7 @@ impl Applier<'_> {
                 },
             }
         }
+        self.move_dates(&tick.dates, Shift(tick.clock_lead_ms))?;
         self.tick_deferred(now).map(|()| done())
     }
 
@@ -106,7 +108,7 @@ impl Applier<'_> {
             self.batch.put(Family::Expiry, later, []);
             return Ok(());
         }
-        let (epoch, before) = (state.epoch, old.header().unwrap_or_default());
+        let before = old.header().unwrap_or_default();
         let after = if old.is_expired(now) {
             Header::default()
         } else {
@@ -117,26 +119,34 @@ impl Applier<'_> {
             self.describe_change(Some(notices::named(&["hexpired", "del"])));
             return self.replace_whole(hash, Some(old), None);
         }
-        // Jobs compare the header's version.
-        self.state.revision += 1;
-        let (revision, value) = (self.state.revision, after.encode());
-        let new = Record {
-            timestamp: now,
-            origin_sequence: 0,
-            epoch,
-            revision,
-            value,
-            merge_state: Bytes::new(),
-            ..old
-        };
-        self.changed(ChangeKind::Put, hash, &new);
-        self.describe_change(Some(notices::named(if after.count < before.count {
-            &["hexpired"]
-        } else {
-            &[]
-        })));
-        self.replace(hash, Some(old), Some(new));
+        let new = Record { value: after.encode(), ..old.clone() };
+        self.rewrite(
+            hash,
+            (old, new),
+            if after.count < before.count { &["hexpired"] } else { &[] },
+        );
         Ok(())
+    }
+
+    /// Replaces a key's record without a client's write. It gets a new version, because jobs compare only that.
+    pub(super) fn rewrite(
+        &mut self,
+        key: &GlobalKey,
+        (old, new): (Record, Record),
+        events: &[&str],
+    ) {
+        self.state.revision += 1;
+        let new = Record {
+            timestamp: self.state.last_timestamp,
+            origin_sequence: 0,
+            epoch: self.state.namespaces.get(&key.namespace()).map_or(old.epoch, |it| it.epoch),
+            revision: self.state.revision,
+            merge_state: Bytes::new(),
+            ..new
+        };
+        self.changed(ChangeKind::Put, key, &new);
+        self.describe_change(Some(notices::named(events)));
+        self.replace(key, Some(old), Some(new));
     }
 
     /// Removes the earliest fields that are due, and returns the new header.

@@ -97,6 +97,7 @@ impl Applier<'_> {
             pin_ms,
             timed_keys,
             predecessors,
+            dates,
             ..
         } = op.collection_writes().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
@@ -109,17 +110,19 @@ impl Applier<'_> {
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
             max_read_bytes: op.reads_more.then_some(MAX_JOB_READ_BYTES),
+            date_lead_ms: op.date_lead_ms,
         };
         let is_late = valid_before_ms != 0
             && valid_before_ms <= self.field_time_ms(namespace, &timed_keys, time.unix_ms());
         let is_void = is_late || !self.predecessors_hold(namespace, &predecessors)?;
         let current = Current { applier: self, namespace, time };
-        let (mut response, writes) =
+        let (mut response, mut writes) =
             match current.evaluate(&request, (&collections, &listings, is_void), commit) {
                 Ok(evaluated) => evaluated,
                 Err(Failure::Rejected(error)) => return Ok(Err(error)),
                 Err(Failure::Storage(error)) => return Err(error),
             };
+        txn::mark_dates(&mut writes, &dates);
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }

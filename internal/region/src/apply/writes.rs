@@ -13,7 +13,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::Shift;
 use rdb_types::collection::Kind as RecordKind;
-use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp};
+use rdb_types::{Deadline, GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp};
 
 /// The approximate size of a record's row, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
@@ -148,9 +148,9 @@ impl Applier<'_> {
             self.state.revision += 1;
             self.state.last_timestamp = timestamp;
             let revision = self.state.revision;
-            let expires_at_ms = match u64::try_from(op.ttl_ms) {
-                Ok(ttl_ms) if ttl_ms > 0 => timestamp.unix_ms().saturating_add(ttl_ms),
-                _ => op.expires_at_ms,
+            let Deadline { at_ms: expires_at_ms, date_lead } = match u64::try_from(op.ttl_ms) {
+                Ok(ttl_ms @ 1..) => Deadline::at(timestamp.unix_ms().saturating_add(ttl_ms)),
+                _ => op.deadline(),
             };
             let record = Record {
                 tombstone: false,
@@ -161,6 +161,7 @@ impl Applier<'_> {
                 revision,
                 create_revision: create_revision.unwrap_or(revision),
                 expires_at_ms,
+                date_lead,
                 value: op.value.clone(),
                 merge_state: Bytes::new(),
             };

@@ -24,6 +24,7 @@
 mod accepting;
 mod anti_entropy;
 mod causality;
+mod dates;
 mod fields;
 mod gc;
 mod joining;
@@ -381,7 +382,7 @@ impl<'a> EventualApplier<'a> {
                 false => self.batch.delete(Family::Expiry, row),
             };
             if live {
-                rows::expiry_rows(region, &global, record).for_each(|row| index(row, &[]));
+                rows::index_rows(region, &global, record).for_each(|row| index(row, &[]));
             } else if let Some(row) = gc::dead_row(region, &global, record) {
                 index(row, global.as_bytes());
             }
@@ -493,6 +494,7 @@ fn record_of(entry: &OriginEntry) -> Record {
         revision: 0,
         create_revision: 0,
         expires_at_ms: entry.expires_at_ms,
+        date_lead: entry.deadline().date_lead,
         value: entry.value.clone(),
         merge_state: Bytes::new(),
     }

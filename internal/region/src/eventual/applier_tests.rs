@@ -447,7 +447,7 @@ fn restoring_an_element_to_another_type_is_rejected_and_can_be_repeated() {
         rows: vec![Row {
             subkey: member_subkey(HASH_FIELD, b"f"),
             value: Some("lost".into()),
-            expires_at_ms: 0,
+            ..Row::default()
         }],
         ..CollectionWrite::default()
     };

@@ -52,6 +52,11 @@ impl MetaState {
         self.loads.get(target).filter(|load| load.id == id).or_else(earlier).ok_or_else(superseded)
     }
 
+    /// The clock lead that converts the dates of a load.
+    pub fn clock_lead_of_load(&self, id: u64) -> Option<i64> {
+        self.loads.values().find(|load| load.id == id).map(|load| load.clock_lead_ms)
+    }
+
     /// Whether a load may be closing a namespace.
     pub fn is_publishing(&self, root_id: u32) -> bool {
         let closes = |it: &Load| [it.old_id, it.hidden_id].contains(&root_id);

@@ -7,7 +7,7 @@ use rdb_storage::{Engine, MemoryEngine};
 use rdb_types::collection::{Kind, SORTED_MEMBER, index_subkey, member_subkey, row_key};
 use rdb_types::element::Element;
 use rdb_types::merge::{MergeState, Number, WriteId};
-use rdb_types::{Dot, Epoch, Record, StoreId};
+use rdb_types::{Deadline, Dot, Epoch, Record, StoreId};
 
 const REGION: RegionId = RegionId(2);
 const NAMESPACE: NamespaceId = NamespaceId(7);
@@ -199,7 +199,7 @@ fn scan_merged(engine: &MemoryEngine) -> Vec<String> {
 fn the_parts_of_a_counter_are_listed_although_its_newest_write_is_within_the_fence() {
     let engine = MemoryEngine::new();
     let mut counter = MergeState::default();
-    counter.assign(write(4), Some("100".into()), 0);
+    counter.assign(write(4), Some("100".into()), Deadline::NEVER);
     let other = WriteId { timestamp: Timestamp(9 << 10 | 1), sequence: 1 };
     for (write, result) in [(write(5), "101"), (write(6), "103"), (other, "110")] {
         counter.increment(write, Number::Text, result.into());
@@ -207,9 +207,9 @@ fn the_parts_of_a_counter_are_listed_although_its_newest_write_is_within_the_fen
     }
     store(&engine, b"n", counter.key_record(Epoch(1), 0, Bytes::new()));
     let mut extended = MergeState::default();
-    extended.assign(write(1), Some("v".into()), 0);
+    extended.assign(write(1), Some("v".into()), Deadline::NEVER);
     extended.note(write(7));
-    (extended.expiry_timestamp, extended.expires_at_ms) = (timestamp(7), 5000);
+    (extended.expiry_timestamp, extended.deadline.at_ms) = (timestamp(7), 5000);
     store(&engine, b"s", extended.key_record(Epoch(1), 0, Bytes::new()));
     assert_eq!(scan_merged(&engine), ["4 n=100", "6 n=103", "7 s=v"]);
     assert_eq!(unreported(&engine)[2].expires_at_ms, 5000);
@@ -226,13 +226,13 @@ fn elements_are_listed_without_headers_index_rows_or_hidden_rows() {
     let subkey = |member: &str| member_subkey(SORTED_MEMBER, member.as_bytes());
     let row = |sequence, value: Option<&'static str>| {
         let mut state = MergeState::default();
-        state.assign(write(sequence), value.map(Bytes::from), 0);
+        state.assign(write(sequence), value.map(Bytes::from), Deadline::NEVER);
         state.element_record(Epoch(1), Number::Score, Timestamp::ZERO)
     };
     let mut key = MergeState::default();
-    key.assign(write(5), None, 0);
+    key.assign(write(5), None, Deadline::NEVER);
     key.add(write(8), Kind::SortedSet);
-    (key.expiry_timestamp, key.expires_at_ms) = (timestamp(8), 4_000_000_000_000);
+    (key.expiry_timestamp, key.deadline.at_ms) = (timestamp(8), 4_000_000_000_000);
     store(&engine, b"z", key.key_record(Epoch(1), 1, Bytes::new()));
     store(&engine, &row_key(b"z", &subkey("hidden")), row(4, Some("score 04")));
     store(&engine, &row_key(b"z", &subkey("kept")), row(6, Some("score 06")));
@@ -259,6 +259,6 @@ fn elements_are_listed_without_headers_index_rows_or_hidden_rows() {
         ["5 z=removed", "6 z.kept=score 06", "7 z.gone=removed", "8 z.a=score 08", "8 z.b=removed"]
     );
     for row in unreported(&engine) {
-        assert_eq!(row.expires_at_ms, if row.deletion { 0 } else { key.expires_at_ms });
+        assert_eq!(row.expires_at_ms, if row.deletion { 0 } else { key.deadline.at_ms });
     }
 }

@@ -92,7 +92,7 @@ impl Writes {
         let mut rows = Vec::new();
         // A write that replaces a collection deletes it first.
         if assigned.write.dot() == Some(dot) {
-            let part = (assigned.write, assigned.value, assigned.expires_at_ms);
+            let part = (assigned.write, assigned.value, assigned.deadline.at_ms);
             rows.push(row(key.clone(), epoch, part));
         }
         let (_, expires_at_ms) = self.owner(view, &key)?;
@@ -142,7 +142,7 @@ fn parts(record: &Record, state: &MergeState) -> Vec<Part> {
     let MergeState { assigned, increments, newest, .. } = state;
     let mut parts = Vec::from_iter(
         (!assigned.is_expiry())
-            .then(|| (assigned.write, assigned.value.clone(), assigned.expires_at_ms)),
+            .then(|| (assigned.write, assigned.value.clone(), assigned.deadline.at_ms)),
     );
     parts.extend(
         increments.iter().map(|it| (it.write, Some(state.result_of(it)), record.expires_at_ms)),

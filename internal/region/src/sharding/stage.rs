@@ -190,7 +190,7 @@ impl Stage {
         self.totals.bytes += record.size_bytes(&key);
         self.totals.collections += u64::from(record.kind.is_collection());
         batch.put(Family::Data, global.as_bytes(), value);
-        layout::expiry_rows(region, &global, &record)
+        layout::index_rows(region, &global, &record)
             .for_each(|row| batch.put(Family::Expiry, row, []));
         Ok(())
     }
@@ -209,7 +209,7 @@ impl Stage {
         self.totals.bytes -= record.size_bytes(&key);
         self.totals.collections -= u64::from(record.kind.is_collection());
         batch.delete(Family::Data, global.as_bytes());
-        layout::expiry_rows(self.child().0, global, &record)
+        layout::index_rows(self.child().0, global, &record)
             .for_each(|row| batch.delete(Family::Expiry, row));
         Ok(())
     }

@@ -149,8 +149,9 @@ impl KeyService {
             Expiry::Default => op(0)?,
             Expiry::After(ttl_ms) => op(ttl_ms)?,
             Expiry::Never => WriteOp { ttl_ms: -1, ..op(0)? },
-            Expiry::At(at_ms) => {
-                WriteOp { ttl_ms: -1, expires_at_ms: at_ms.unsigned_abs(), ..op(0)? }
+            Expiry::At(at) => {
+                let (expires_at_ms, date_lead_ms) = (at.at_ms, at.date_lead_ms());
+                WriteOp { ttl_ms: -1, expires_at_ms, date_lead_ms, ..op(0)? }
             }
         })
     }

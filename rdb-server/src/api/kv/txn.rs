@@ -16,6 +16,7 @@ use prost::Message;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind as UsageKind;
+use rdb_proto::Shifted;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
@@ -36,7 +37,7 @@ use tokio::time::Instant;
 type Crossing = (Sharding, (Bytes, Bytes));
 
 impl KeyService {
-    /// Runs a transaction. A compare that does not hold is not an error.
+    /// Runs a transaction, whose dates are in wall time. A compare that does not hold is not an error.
     pub fn txn<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -126,10 +127,12 @@ impl KeyService {
             ordered.await.map_err(|error| error.outcome(Outcome::NotApplied))?;
         }
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
+        let lead = self.router.clock_lead();
+        let op = WriteOp { date_lead_ms: Some(lead.0), ..self.txn_op(request.shifted(lead)) };
         let group = Group::Writes {
             shard: ShardRef::whole(namespace),
             ids: vec![0],
-            ops: vec![(self.txn_op(request), seen_epoch)],
+            ops: vec![(op, seen_epoch)],
         };
         match self.execute(context, caller, group, Policy::until(deadline)).await.pop() {
             Some((_, Ok(OpOutput::Written(_, written)))) => response_of(written),

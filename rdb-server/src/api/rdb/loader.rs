@@ -12,7 +12,6 @@ use crate::startup::Step;
 use crate::store::StoreCore;
 use bytes::Bytes;
 use rdb_loader::Load;
-use rdb_proto::Shifted;
 use rdb_proto::backup::{self, Begin};
 use rdb_proto::collections::{LoadRequest, Part};
 use rdb_proto::raft::ChangeLibraries;
@@ -141,8 +140,7 @@ impl rdb_loader::Cluster for &Loader {
 
     async fn write(&self, request: LoadRequest) -> Result<(), String> {
         let request_id = uuid::Uuid::now_v7().as_bytes().to_vec().into();
-        let request =
-            LoadRequest { request_id, ..request }.shifted(self.handles.router.clock_lead());
+        let request = LoadRequest { request_id, ..request };
         let write = || async {
             self.loads.load_collection(&local(), request.clone()).await.map_err(|it| it.error)
         };

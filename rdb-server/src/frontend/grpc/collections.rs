@@ -27,7 +27,6 @@ type ExportStream = ReplyStream<ExportResponse>;
 
     async fn load(services: &Services, request: Request<LoadRequest>) -> Reply<LoadResponse> {
         let (context, request) = accept(request);
-        let request = services.api().in_cluster_time(request);
         reply(services.api().loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
     }
 });

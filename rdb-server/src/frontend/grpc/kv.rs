@@ -45,7 +45,7 @@ type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
     async fn txn(services: &Services, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
         let (context, request) = accept(request);
         let api = services.api();
-        reply(api.in_wall_time(api.keys.txn(&context, api.in_cluster_time(request)).await))
+        reply(api.in_wall_time(api.keys.txn(&context, request).await))
     }
 
     async fn scan(services: &Services, request: Request<kv::ScanRequest>) -> Reply<ReplyStream<kv::ScanResponse>> {

@@ -50,7 +50,6 @@ pub(super) async fn run(
     drop(text);
     call.received.resize(memory).map_err(Problem::rejected)?;
     let request = TxnRequest { namespace: call.namespace, request_id, ..request };
-    let request = api.in_cluster_time(request);
     let mut response = api.in_wall_time(api.keys.txn(&context, request.clone()).await?);
     let receipt = receipt_of(response.receipt.take(), context.session(), false);
     let headers = receipt_headers(&receipt);

@@ -10,7 +10,7 @@ use crate::peer::sleep::DORMANT_INTERVAL;
 use rdb_region::eventual::applier::expired_collections;
 use rdb_region::eventual::reports::RECENT;
 use rdb_region::eventual::{EventualState, Report};
-use rdb_region::expiring;
+use rdb_region::{dates, expiring};
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -81,13 +81,14 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// The time until a record of these namespaces expires.
+/// The time until a record of these namespaces expires. It is short if there is any, because the clock may be corrected.
 fn until_next_expiry(shared: &Shared, served: &BTreeMap<NamespaceId, ServingState>) -> Duration {
     let first_served = |from| served.range(from..).next().map(|(id, _)| *id);
     let earliest =
         expiring::earliest_per_namespace(shared.core.engine.as_ref(), shared.home, first_served);
-    let at_ms = earliest.map_while(Result::ok).map(|(_, at_ms)| at_ms).min().unwrap_or(u64::MAX);
-    Duration::from_millis(at_ms.saturating_sub(shared.core.clock.next_timestamp_ms()))
+    let at_ms = earliest.map_while(Result::ok).map(|(_, at_ms)| at_ms).min();
+    let left_ms = at_ms.map(|at_ms| at_ms.saturating_sub(shared.core.clock.next_timestamp_ms()));
+    left_ms.map_or(Duration::MAX, |ms| Duration::from_millis(ms).min(ASLEEP_INTERVAL))
 }
 
 struct MaintenanceWorker {
@@ -183,10 +184,27 @@ impl MaintenanceWorker {
         }
         if let Some(others) = others.filter(|_| !self.corrupted.contains(&namespace)) {
             self.finalize_expiry(namespace, &own_report, &others, now_ms).await?;
+            self.move_dates(namespace).await?;
         }
         self.check_lag(namespace, served.epoch, &durable, now_ms);
         self.repair_from_source(namespace, served);
         self.abandon_sync(namespace, served, &durable).await
+    }
+
+    /// On the leader, makes [dates] follow a corrected clock. Every replica removes the index rows that are past.
+    async fn move_dates(&self, namespace: NamespaceId) -> Result<(), Error> {
+        let (shared, core) = (&self.shared, &self.shared.core);
+        loop {
+            let lead = core.clock.agreed_lead().filter(|_| core.quorum.is_leader());
+            let past_ms = shared.state(namespace).expired_through_ms;
+            let rows =
+                dates::pending(core.engine.as_ref(), (shared.home, namespace), lead, past_ms)?;
+            if rows.is_empty()
+                || shared.do_job(|reply| Job::MoveDates { namespace, rows, lead, reply }).await?
+            {
+                return Ok(());
+            }
+        }
     }
 
     /// Clears the collections whose deadline every replica has passed. The store with the lowest id does it, and each

@@ -211,7 +211,9 @@ async fn do_batch(
     let bytes = jobs.iter().map(Job::bytes).sum();
     // Replicated writes go first. A client write in the same batch claims to have seen them, so it needs a later
     // timestamp.
-    let is_write = |job: &Job| matches!(job, Job::Writes { .. } | Job::Finalize { .. });
+    let is_write = |job: &Job| {
+        matches!(job, Job::Writes { .. } | Job::Finalize { .. } | Job::MoveDates { .. })
+    };
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
     let mut applier =

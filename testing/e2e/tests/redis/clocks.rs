@@ -5,6 +5,7 @@ use rdb_e2e::cluster::START;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::process::faketime_env;
 use rdb_testkit::wait::ensure;
+use std::sync::LazyLock;
 
 const HOUR: std::ops::RangeInclusive<u64> = 3400..=3600;
 
@@ -39,14 +40,62 @@ async fn start_ahead(count: usize) -> Option<Redis> {
     Some(Redis { cluster, ports })
 }
 
-/// Gives a key a lifetime in each database, and then corrects the clocks.
-async fn correct(redis: &Redis) {
-    for database in ["0", "1"] {
-        redis.select(0, database).await.expect(&[("SET before v EX 3600", "+OK")]).await;
+/// Far enough ahead for stores with the wrong time, and the same throughout a test.
+static DATE: LazyLock<u64> = LazyLock::new(|| now() + 3 * 3600);
+
+/// The keys that get [`DATE`] before the correction.
+const DATED: [&str; 6] = ["string", "counter", "{h}", "{h}copy", "{h}renamed", "native"];
+
+/// Gives keys and fields lifetimes and dates in each database, and then corrects the clocks.
+async fn correct(redis: &Redis, first: &str) {
+    let date = *DATE;
+    for (database, name) in [("0", first), ("1", "cart")] {
+        let steps = [
+            ("SET before v EX 3600", "+OK"),
+            (&*format!("SET string v EXAT {date}"), "+OK"),
+            (&format!("SET counter 1 PXAT {date}000"), "+OK"),
+            ("INCR counter", ":2"),
+            (&format!("SET relative v EXAT {date}"), "+OK"),
+            ("EXPIRE relative 3600", ":1"),
+            (&format!("HSETEX {{h}} EXAT {date} FIELDS 2 date 1 other 1"), ":1"),
+            (&format!("EXPIREAT {{h}} {date}"), ":1"),
+            ("HINCRBY {h} date 1", ":2"),
+            ("HSETEX {h} EX 3600 FIELDS 1 other 1", ":1"),
+            ("COPY {h} {h}moved", ":1"),
+            ("RENAME {h}moved {h}renamed", "+OK"),
+            ("COPY {h} {h}copy", ":1"),
+            ("SET native v", "+OK"),
+        ];
+        redis.select(0, database).await.expect(&steps).await;
+        let txn = serde_json::json!({
+            "success": [{"set_expiry": {"key": "native", "expires_at_ms": date * 1000}}]
+        });
+        let (address, path) = (redis.cluster.http_addr(0), format!("/v1/txn/{name}"));
+        let json = [("content-type".to_owned(), "application/json".to_owned())];
+        let body = txn.to_string();
+        let sent = rdb_testkit::http::send(address, "POST", &path, &json, body.as_bytes());
+        let sent = sent.await.unwrap();
+        assert_eq!(sent.status, 200, "{}", sent.body);
     }
+    let backup = redis.cluster.dir().join("early.backup");
+    let backup = backup.to_str().unwrap();
+    redis.cluster.cli_says(0, &["backup", "create", backup], "").await;
+    let restore = ["backup", "restore", backup, "-n", "cart", "--as", "early"];
+    redis.cluster.cli_says(0, &restore, "early").await;
     let [file, corrected] = ["faketime", "faketime.new"].map(|it| redis.cluster.dir().join(it));
     std::fs::write(&corrected, "+0").unwrap();
     std::fs::rename(corrected, file).unwrap();
+}
+
+async fn check_dates(client: &mut Resp) {
+    for key in DATED {
+        client.until_within(&format!("EXPIRETIME {key}"), *DATE..=*DATE).await;
+    }
+    for key in ["{h}", "{h}copy", "{h}renamed"] {
+        let read =
+            format!("EVAL return(redis.call('HEXPIRETIME',KEYS[1],'FIELDS',1,'date')[1]) 1 {key}");
+        client.until_within(&read, *DATE..=*DATE).await;
+    }
 }
 
 async fn check(redis: &Redis) {
@@ -65,9 +114,12 @@ async fn check(redis: &Redis) {
             ("SET lock v PX 100", "+OK"),
         ];
         client.expect(&steps).await;
-        for key in ["a", "b", "before"] {
+        for key in ["a", "b", "before", "relative"] {
             client.until_within(&format!("TTL {key}"), HOUR).await;
         }
+        check_dates(&mut client).await;
+        let lifetime = "EVAL return(redis.call('HTTL',KEYS[1],'FIELDS',1,'other')[1]) 1 {h}";
+        client.until_within(lifetime, HOUR).await;
         client.until_within("EXISTS lock", 0..=0).await;
         let id = [("flaredb-request-id".to_owned(), uuid::Uuid::now_v7().to_string())];
         let path = if database == "0" { "/v1/kv/default/k" } else { "/v1/kv/cart/k" };
@@ -75,13 +127,14 @@ async fn check(redis: &Redis) {
         let put = put.await.unwrap();
         assert!(put.status < 300, "{}", put.body);
     }
+    check_dates(&mut redis.select(0, "early").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_and_in_a_backup() {
     for count in [1, 3] {
         let Some(mut redis) = start_ahead(count).await else { return };
-        correct(&redis).await;
+        correct(&redis, "default").await;
         check(&redis).await;
         redis.cluster.cli_says(0, &["status"], "which have been set back").await;
 
@@ -96,8 +149,11 @@ async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_a
         for target in [&redis, &other] {
             let restore = ["backup", "restore", backup, "-n", "cart", "--as", "copy"];
             target.cluster.cli_says(0, &restore, "copy").await;
-            target.select(0, "copy").await.until_within("TTL before", HOUR).await;
+            let mut client = target.select(0, "copy").await;
+            client.until_within("TTL before", HOUR).await;
+            check_dates(&mut client).await;
         }
+        redis.cluster.cli_says(0, &["verify", "--deep"], "").await;
     }
 }
 
@@ -110,7 +166,7 @@ async fn a_correction_holds_in_shards_through_stores_without_a_replica_and_acros
     };
     cli("ns create slots --slot-shards 4 --replicas 1").await;
     cli("cluster databases 0=slots --yes").await;
-    correct(&redis).await;
+    correct(&redis, "slots").await;
     check(&redis).await;
     for mode in ["eventual", "strong"] {
         cli(&format!("ns set-mode slots {mode}")).await;

@@ -11,6 +11,7 @@ use crate::db::Db;
 use crate::fields::Field;
 use crate::reply::{Outcome, Reply, err, syntax_error};
 use bytes::Bytes;
+use rdb_types::Deadline;
 use rdb_types::collection::Kind;
 use rdb_types::deadlines::is_due;
 
@@ -85,27 +86,26 @@ impl Options<'_> {
         Ok(options)
     }
 
-    /// 0 if no time was given.
-    fn deadline(&self, command: &str, now: Now) -> Outcome<u64> {
-        Unit::named(self.expiry).map_or(Ok(0), |unit| unit.deadline(self.amount, command, now))
+    fn deadline(&self, command: &str, now: Now) -> Outcome<Deadline> {
+        Unit::named(self.expiry)
+            .map_or(Ok(Deadline::NEVER), |unit| unit.deadline(self.amount, command, now))
     }
 }
 
 /// What happens to a field.
 #[derive(Clone, Copy)]
 enum Change {
-    /// 0 removes the deadline.
-    Deadline(u64),
+    Deadline(Deadline),
     /// With the name of the event.
     Remove(&'static str),
 }
 
 impl Change {
-    fn to(deadline_ms: u64, now_ms: u64) -> Change {
-        if is_due(deadline_ms, now_ms) {
+    fn to(deadline: Deadline, now_ms: u64) -> Change {
+        if is_due(deadline.at_ms, now_ms) {
             Change::Remove("hexpired")
         } else {
-            Change::Deadline(deadline_ms)
+            Change::Deadline(deadline)
         }
     }
 }
@@ -127,9 +127,10 @@ fn update(
         let (reply, change) = field.clone().map_or((missing.clone(), None), &decide);
         if let Some((change, (value, _))) = change.zip(field) {
             let (new, name_of_event) = match change {
-                Change::Deadline(at_ms) => {
-                    (Some((value, at_ms)), if at_ms == 0 { "hpersist" } else { "hexpire" })
-                }
+                Change::Deadline(deadline) => (
+                    Some((value, deadline)),
+                    if deadline.at_ms == 0 { "hpersist" } else { "hexpire" },
+                ),
                 Change::Remove(event) => (None, event),
             };
             let merges = new.is_some() && db.merges();
@@ -152,9 +153,9 @@ fn httl(db: &mut Db, args: &[Bytes]) -> Outcome {
     integer(&after_keyword(args)?[0])?;
     let names = counted(&args[3..], 1).or_else(|_| syntax_error())?;
     let (unit, now) = (Unit::of(&word(&args[0])[1..]), db.now.at(db.field_clock_ms(&args[1])));
-    update(db, &args[1], names, &NO_FIELD, |(_, at_ms)| match at_ms {
+    update(db, &args[1], names, &NO_FIELD, |(_, deadline)| match deadline.at_ms {
         0 => (NO_DEADLINE, None),
-        _ => (Reply::Integer(unit.show(at_ms.cast_signed(), now)), None),
+        _ => (Reply::Integer(unit.show(deadline.signed_ms(), now)), None),
     })
 }
 
@@ -162,14 +163,14 @@ fn hexpire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let ((options, names), command, now_ms) =
         (split(&args[3..])?, word(&args[0]), db.field_clock_ms(&args[1]));
     let (condition, names) = (Condition::parse(options)?, counted(names, 1)?);
-    let deadline_ms = Unit::of(&command[1..]).deadline(&args[2], &command, db.now.at(now_ms))?;
+    let deadline = Unit::of(&command[1..]).deadline(&args[2], &command, db.now.at(now_ms))?;
     db.require(Needs::Atomics)?;
     update(db, &args[1], names, &NO_FIELD, |(_, before)| {
-        match condition.skips((before != 0).then_some(before), Some(deadline_ms)) {
+        match condition.skips(Some(before.at_ms).filter(|ms| *ms != 0), Some(deadline.at_ms)) {
             true => (Reply::Integer(0), None),
             false => (
-                Reply::Integer(if deadline_ms > now_ms { 1 } else { 2 }),
-                Some(Change::to(deadline_ms, now_ms)),
+                Reply::Integer(if deadline.at_ms > now_ms { 1 } else { 2 }),
+                Some(Change::to(deadline, now_ms)),
             ),
         }
     })
@@ -178,9 +179,9 @@ fn hexpire(db: &mut Db, args: &[Bytes]) -> Outcome {
 fn hpersist(db: &mut Db, args: &[Bytes]) -> Outcome {
     let names = counted(after_keyword(args)?, 1)?;
     db.require(Needs::Atomics)?;
-    update(db, &args[1], names, &NO_FIELD, |(_, at_ms)| match at_ms {
+    update(db, &args[1], names, &NO_FIELD, |(_, deadline)| match deadline.at_ms {
         0 => (NO_DEADLINE, None),
-        _ => (Reply::Integer(1), Some(Change::Deadline(0))),
+        _ => (Reply::Integer(1), Some(Change::Deadline(Deadline::NEVER))),
     })
 }
 
@@ -197,13 +198,13 @@ fn hgetex(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (options, names) =
         (Options::parse(options, "ex px exat pxat persist")?, counted(names, 1)?);
     db.open(&args[1], Kind::Hash)?;
-    let (deadline_ms, writes) =
+    let (deadline, writes) =
         (options.deadline("hgetex", db.now.at(now_ms))?, !options.expiry.is_empty());
     db.require(if writes { Needs::Atomics } else { Needs::Nothing })?;
     update(db, &args[1], names, &Reply::Nil, |(value, before)| {
         (
             Reply::Bulk(value),
-            (writes && before.max(deadline_ms) != 0).then(|| Change::to(deadline_ms, now_ms)),
+            (writes && before.at_ms.max(deadline.at_ms) != 0).then(|| Change::to(deadline, now_ms)),
         )
     })
 }
@@ -220,25 +221,26 @@ fn hsetex(db: &mut Db, args: &[Bytes]) -> Outcome {
     if options.of_key == if hash.is_some() { "nx" } else { "xx" } {
         return Ok(false.into());
     }
-    let deadline_ms = options.deadline("hsetex", db.now.at(now_ms))?;
+    let deadline = options.deadline("hsetex", db.now.at(now_ms))?;
     for [name, _] in pairs.iter().take_while(|_| !options.of_fields.is_empty()) {
         if db.field(hash.as_ref(), name)?.is_some() != (options.of_fields == "fxx") {
             return Ok(false.into());
         }
     }
-    let (mut hash, has_passed) = (db.open_or_create(key, Kind::Hash)?, is_due(deadline_ms, now_ms));
+    let (mut hash, has_passed) =
+        (db.open_or_create(key, Kind::Hash)?, is_due(deadline.at_ms, now_ms));
     for [name, value] in pairs {
-        let at_ms = db.field(keeps.then_some(&hash), name)?.map_or(deadline_ms, |(_, kept)| kept);
+        let deadline = db.field(keeps.then_some(&hash), name)?.map_or(deadline, |(_, kept)| kept);
         db.write_field(
             &mut hash,
             name,
-            (!has_passed).then(|| (value.clone(), at_ms)),
+            (!has_passed).then(|| (value.clone(), deadline)),
             Intent::Overwrite,
         )?;
     }
     db.save_hash(hash)?;
-    for event in
-        &["hset", "hexpire", "hexpired"][..=usize::from(deadline_ms != 0) + usize::from(has_passed)]
+    for event in &["hset", "hexpire", "hexpired"]
+        [..=usize::from(deadline.at_ms != 0) + usize::from(has_passed)]
     {
         db.changes.notify(key, event);
     }

@@ -12,8 +12,8 @@ use crate::parse::Args;
 use crate::reply::{Outcome, Reply, syntax_error};
 use crate::storage::Value;
 use bytes::Bytes;
-use rdb_types::Expiry;
 use rdb_types::collection::Kind;
+use rdb_types::{Deadline, Expiry};
 
 /// Takes the arguments of `COPY`. Replies with the source's type, expiry, value and rows, or with nothing if it is missing.
 pub static READ: Command = read("copy|read", -3, ONE, read_source);
@@ -68,13 +68,16 @@ fn read_source(db: &mut Db, args: &[Bytes]) -> Outcome {
         true => rows_to_copy(db, &Collection::of(&args[1], value.clone())?, &args[2])?,
         false => Vec::new(),
     };
-    let numbers = [value.kind as i64, db.expires_at(value.expiry).unwrap_or(0)];
-    let head = numbers.into_iter().map(|number| number.to_string().into()).chain([value.bytes]);
-    Ok(Reply::bulks(head.chain(rows.into_iter().flat_map(<[Bytes; 2]>::from))))
+    let deadline = match value.expiry {
+        Expiry::At(deadline) => deadline,
+        other => Deadline::at(db.expires_at(other).unwrap_or(0).unsigned_abs()),
+    };
+    let head = [(value.kind as u8).to_string().into(), deadline.encode(), value.bytes];
+    Ok(Reply::bulks(head.into_iter().chain(rows.into_iter().flat_map(<[Bytes; 2]>::from))))
 }
 
 fn write_copy(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let [_, to, replaces, kind, expires_at_ms, bytes, rows @ ..] = args else {
+    let [_, to, replaces, kind, deadline, bytes, rows @ ..] = args else {
         return syntax_error();
     };
     db.require(Needs::Atomics)?;
@@ -82,9 +85,9 @@ fn write_copy(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(false.into());
     }
     let kind = Kind::from_number(integer(kind)? as u32).ok_or_else(|| corrupt("type"))?;
-    let expiry = match integer(expires_at_ms)? {
-        0 => Expiry::Never,
-        at_ms => Expiry::At(at_ms),
+    let expiry = match Deadline::decode(deadline) {
+        Deadline::NEVER => Expiry::Never,
+        deadline => Expiry::At(deadline),
     };
     let rows = rows.as_chunks().0.iter().map(|[key, value]| (key.clone(), value.clone())).collect();
     store(db, to, Value { kind, bytes: bytes.clone(), expiry }, rows)?;

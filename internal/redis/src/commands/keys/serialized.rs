@@ -10,8 +10,8 @@ use crate::elements::{self, Batch, Element, read_page};
 use crate::reply::{Failure, Outcome, Reply, err, syntax_error};
 use crate::storage::Value;
 use bytes::Bytes;
-use rdb_types::Expiry;
 use rdb_types::collection::{Header, Kind};
+use rdb_types::{Deadline, Expiry};
 use std::io;
 
 pub(crate) static COMMANDS: &[Command] = &[
@@ -60,7 +60,7 @@ fn elements_of(db: &mut Db, key: &Bytes, value: Value) -> Outcome<Vec<Element>> 
     }
     for element in all.iter_mut().take_while(|_| of.deadlines().count > 0) {
         if let Element::Field { name, expires_at_ms, .. } = element {
-            let at_ms = db.field(Some(&of), name)?.map_or(0, |(_, at_ms)| at_ms);
+            let at_ms = db.field(Some(&of), name)?.map_or(0, |(_, deadline)| deadline.at_ms);
             *expires_at_ms = db.now.lead.back().unsigned(at_ms);
         }
     }
@@ -97,10 +97,7 @@ fn decode(db: &Db, payload: &[u8]) -> Outcome<(Contents, Vec<Element>)> {
         return err("DUMP payload version or checksum are wrong");
     };
     let (mut elements, mut bytes, mut fits) = (Vec::new(), 0, Ok(()));
-    let contents = payload.value(&mut |mut element| {
-        if let Element::Field { expires_at_ms, .. } = &mut element {
-            *expires_at_ms = db.now.lead.unsigned(*expires_at_ms);
-        }
+    let contents = payload.value(&mut |element| {
         bytes += element.size();
         elements.push(element);
         fits = db.check_size(bytes);
@@ -122,8 +119,8 @@ fn restore(db: &mut Db, args: &[Bytes]) -> Outcome {
     let expiry = match integer(&args[2])? {
         ..0 => return err("Invalid TTL value, must be >= 0"),
         0 => None,
-        ms if is_absolute => Some(Expiry::At(db.now.lead.signed(ms))),
-        ms => Some(Expiry::At(db.now.ms.saturating_add(ms))),
+        ms if is_absolute => Some(Expiry::At(db.now.date(ms))),
+        ms => Some(Expiry::At(Deadline::at(db.now.ms.saturating_add(ms).unsigned_abs()))),
     };
     match decode(db, &args[3])? {
         (Contents::String(value), _) => db.put(key, value, expiry.unwrap_or(Expiry::Default))?,

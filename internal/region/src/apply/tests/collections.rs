@@ -20,7 +20,7 @@ pub(super) fn hash(key: &'static str, is_new: bool, numbers: Range<u32>) -> Coll
     let row = |number| collection_write::Row {
         subkey: subkey(number),
         value: Some("v".into()),
-        expires_at_ms: 0,
+        ..Default::default()
     };
     CollectionWrite {
         key: key.into(),
@@ -86,7 +86,10 @@ impl Region {
     pub(super) fn sweep_all(&mut self, from_ms: u64) -> Vec<u32> {
         for at_ms in from_ms..from_ms + 100 {
             let before = self.rows_and_markers().0.len();
-            self.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0 }));
+            self.run(command::Kind::Tick(raft::Tick {
+                timestamp: timestamp(at_ms).0,
+                ..Default::default()
+            }));
             self.assert_counts();
             let (rows, markers) = self.rows_and_markers();
             assert!(before - rows.len() <= sweep::SLICE, "a tick removes one slice");
@@ -204,7 +207,7 @@ fn a_small_trim_and_an_emptied_collection_leave_no_marker() {
     let rows = (2..1000).map(|it| collection_write::Row {
         subkey: subkey(it),
         value: None,
-        expires_at_ms: 0,
+        ..Default::default()
     });
     let emptied = CollectionWrite {
         key: "h".into(),
@@ -289,7 +292,7 @@ fn a_full_disk_accepts_only_the_commits_that_shrink_a_collection() {
         write.rows.push(collection_write::Row {
             subkey: subkey(99),
             value: None,
-            expires_at_ms: 0,
+            ..Default::default()
         });
         write
     };

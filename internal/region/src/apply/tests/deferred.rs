@@ -15,7 +15,10 @@ fn split(op: WriteOp, id: u64) -> Split {
 
 impl Region {
     fn tick_at(&mut self, at_ms: u64) {
-        self.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0 }));
+        self.run(command::Kind::Tick(raft::Tick {
+            timestamp: timestamp(at_ms).0,
+            ..Default::default()
+        }));
     }
 
     /// The rows of `h` that a reader gets.

@@ -145,7 +145,10 @@ fn a_collection_that_expires_during_its_restore_leaves_no_row() {
         ops.insert(header_at, header);
         for (op, at_ms) in ops.into_iter().zip([10, 20, 30]) {
             region.write(at_ms, op).unwrap();
-            region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms + 6).0 }));
+            region.run(command::Kind::Tick(raft::Tick {
+                timestamp: timestamp(at_ms + 6).0,
+                ..Default::default()
+            }));
         }
         assert_eq!((region.keys(), region.rows_and_markers()), (0, (vec![], 0)));
     }

@@ -58,7 +58,10 @@ fn rows(engine: &MemoryEngine, state: &RegionState) -> Vec<(Family, Bytes, Bytes
 }
 
 fn tick(region: &mut Region, at_ms: u64) {
-    region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0 }));
+    region.run(command::Kind::Tick(raft::Tick {
+        timestamp: timestamp(at_ms).0,
+        ..Default::default()
+    }));
 }
 
 #[test]

@@ -232,7 +232,7 @@ fn expiry_times_survive_a_switch() {
     assert_eq!(replica.value(b"strong"), None);
     assert!(replica.value(b"eventual").is_some());
     // The eventual record expires through the log like any strong one.
-    let tick = raft::Tick { timestamp: timestamp(2500).0 };
+    let tick = raft::Tick { timestamp: timestamp(2500).0, ..Default::default() };
     replica.region.run(command::Kind::Tick(tick));
     assert_eq!(replica.namespace().keys, 0);
     assert_eq!(replica.rows(Family::Expiry), 0);

@@ -19,7 +19,9 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::collection::row_key;
 use rdb_types::merge::WriteId;
-use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp};
+use rdb_types::{
+    Deadline, Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RequestId, Timestamp,
+};
 
 /// A larger response is remembered only by the store that gave it.
 const MAX_REPLICATED_RESPONSE_BYTES: usize = 64 << 10;
@@ -39,7 +41,12 @@ pub(super) struct Moment {
 }
 
 impl Moment {
-    fn new(state: &EventualState, epoch: Epoch, timestamp: Timestamp, now_ms: u64) -> Moment {
+    pub(super) fn new(
+        state: &EventualState,
+        epoch: Epoch,
+        timestamp: Timestamp,
+        now_ms: u64,
+    ) -> Moment {
         // A transaction writes at the next timestamp, and an element added after the deadline would cancel the expiry.
         let time = timestamp.next().at_unix_ms_or_later(state.expired_through_ms);
         Moment { epoch, timestamp, time, ttl_start_ms: time.unix_ms().max(now_ms) }
@@ -47,10 +54,6 @@ impl Moment {
 
     pub(super) fn sees(self, record: &Record) -> bool {
         !record.tombstone && !record.is_expired(self.time)
-    }
-
-    pub(super) fn expiry(self, at_ms: u64) -> u64 {
-        if at_ms == 0 { 0 } else { at_ms.max(self.ttl_start_ms + 1) }
     }
 }
 
@@ -205,14 +208,16 @@ impl EventualApplier<'_> {
             Some(before) if !deletion => notices::of_put(op, before),
             _ => None,
         };
+        let deadline = match op.ttl_ms {
+            _ if deletion => Deadline::NEVER,
+            1.. => Deadline::at(moment.ttl_start_ms.saturating_add(op.ttl_ms.unsigned_abs())),
+            _ => op.deadline().after(moment.ttl_start_ms),
+        };
         let entry = OriginEntry {
             value: if deletion { Bytes::new() } else { op.value.clone() },
             deletion,
-            expires_at_ms: match op.ttl_ms {
-                _ if deletion => 0,
-                1.. => moment.ttl_start_ms.saturating_add(op.ttl_ms.unsigned_abs()),
-                _ => moment.expiry(op.expires_at_ms),
-            },
+            expires_at_ms: deadline.at_ms,
+            date_lead_ms: deadline.date_lead_ms(),
             existed: applied.existed,
             notice,
             ..entry(op.key.clone(), write, moment.epoch)

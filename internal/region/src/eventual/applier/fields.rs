@@ -15,7 +15,7 @@ use rdb_storage::{Family, StorageError};
 use rdb_types::collection::row_key;
 use rdb_types::deadlines::{Deadlines, is_due, parse_subkey, subkey};
 use rdb_types::merge::{MergeState, WriteId};
-use rdb_types::{Epoch, GlobalKey, Timestamp};
+use rdb_types::{Deadline, Epoch, GlobalKey, Timestamp};
 use std::ops::Range;
 
 /// One write removes at most this many fields, or about this many bytes.
@@ -122,7 +122,7 @@ impl EventualApplier<'_> {
                 MergeState::default(),
                 Timestamp(self.me.get().into()).at_least_after(row.timestamp),
             );
-            removal.assign(WriteId { timestamp: just_after, ..write }, None, at_ms);
+            removal.assign(WriteId { timestamp: just_after, ..write }, None, Deadline::at(at_ms));
             bytes += subkey.len() + row.value.len();
             elements.push(Element {
                 subkey,

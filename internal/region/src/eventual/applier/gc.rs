@@ -149,7 +149,8 @@ impl EventualApplier<'_> {
         if let Some(state) = self.states.get(&namespace) {
             self.checkpoints.expire_records(global, state, record);
         }
-        self.batch.delete(Family::Expiry, rows::expiring(region, record.expires_at_ms, global));
+        rows::index_rows(region, global, record)
+            .for_each(|row| self.batch.delete(Family::Expiry, row));
         if let Some(dot) = conflicts::dot(record) {
             self.batch.put(
                 Family::Expiry,

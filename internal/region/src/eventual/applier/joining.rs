@@ -67,22 +67,21 @@ impl EventualApplier<'_> {
         let region = self.region;
         let malformed = || corrupt(region, "an entry", "its merge state is malformed");
         let write = WriteId { timestamp: Timestamp(entry.timestamp), sequence: entry.sequence };
-        let state_of = |encoded: &Bytes, value: Option<Bytes>, expires_at_ms| {
+        let state_of = |encoded: &Bytes, value: Option<Bytes>, deadline| {
             if !encoded.is_empty() {
                 return MergeState::decode(encoded.clone(), &Bytes::new()).ok_or_else(malformed);
             }
             let mut state = MergeState::default();
-            state.assign(write, value, expires_at_ms);
+            state.assign(write, value, deadline);
             Ok(state)
         };
         let elements = &mut entry.elements.iter().map(|element| {
             Kind::of_member(&element.subkey).ok_or_else(malformed)?;
-            let state =
-                state_of(&element.merge_state, element.value.clone(), element.expires_at_ms)?;
+            let state = state_of(&element.merge_state, element.value.clone(), element.deadline())?;
             Ok((element.subkey.clone(), state))
         });
         let value = (!entry.deletion).then(|| entry.value.clone());
-        let state = state_of(&entry.merge_state, value, entry.expires_at_ms)?;
+        let state = state_of(&entry.merge_state, value, entry.deadline())?;
         self.join(global, current, Incoming { state, elements, epoch: Epoch(entry.epoch) }, source)
     }
 
@@ -130,7 +129,7 @@ impl EventualApplier<'_> {
         let mut state = MergeState { writes: element.writes.clone(), ..MergeState::default() };
         state.note(element.newest);
         let put = element.assigned.value.as_ref().map(|_| element.assigned.write);
-        state.deadline_set_at = element.expiry_timestamp;
+        state.deadline_set_at = element.expiry_timestamp.max(element.moved_at);
         for write in element.increments.iter().map(|it| it.write).chain(put) {
             state.add(write, kind);
         }
@@ -331,8 +330,8 @@ impl EventualApplier<'_> {
             if !state.is_plain() && row.timestamp > new.hidden_through() {
                 let subkey = key.slice(prefix.len() - 1..);
                 let view = state.element_record(row.epoch, number_in(&subkey), visible_above);
-                if (view.tombstone, view.expires_at_ms, &view.value)
-                    != (row.tombstone, row.expires_at_ms, &row.value)
+                if (view.tombstone, view.deadline(), &view.value)
+                    != (row.tombstone, row.deadline(), &row.value)
                 {
                     changed.push((subkey, std::mem::replace(&mut row, view.clone()), view));
                 }

@@ -7,7 +7,7 @@ use rdb_storage::StorageError;
 use rdb_types::collection::Kind;
 use rdb_types::merge::{Assignment, MergeState, WriteId};
 use rdb_types::sketch::is_sketch;
-use rdb_types::{GlobalKey, Record, Timestamp};
+use rdb_types::{Deadline, GlobalKey, Record, Timestamp};
 
 /// The states after a join, which decide what is hidden.
 #[derive(Clone, Copy)]
@@ -68,15 +68,15 @@ impl Hider<'_> {
     /// Gives a loser the expiry that its value had. An element without a deadline takes that of its collection, and its kind.
     fn with_expiry(self, loser: Record, winner: &Record, state: &MergeState) -> Record {
         // An expiry that followed the winner was not meant for the loser. A counter needs it anyway, or a rate limiter would stick.
-        let shares_expiry = self.key.expires_at_ms > loser.timestamp.unix_ms()
+        let shares_expiry = self.key.deadline.at_ms > loser.timestamp.unix_ms()
             && (self.key.expiry_timestamp < winner.timestamp || is_increment(state, &loser));
-        match (self.element, state.deadline_ms()) {
+        match (self.element, state.element_deadline()) {
             _ if loser.tombstone => loser,
-            (None, _) => Record { expires_at_ms: state.expiry().1, ..loser },
-            (Some((kind, _)), 0) if shares_expiry => {
-                Record { kind, expires_at_ms: self.key.expires_at_ms, ..loser }
+            (None, _) => loser.with_deadline(state.expiry().1),
+            (Some((kind, _)), Deadline::NEVER) if shares_expiry => {
+                Record { kind, ..loser.with_deadline(self.key.deadline) }
             }
-            (Some(_), expires_at_ms) => Record { expires_at_ms, ..loser },
+            (Some(_), deadline) => loser.with_deadline(deadline),
         }
     }
 
@@ -98,8 +98,8 @@ fn is_number(value: &[u8]) -> bool {
 }
 
 fn assignment(assigned: &Assignment) -> Option<Record> {
-    let Assignment { write, value, expires_at_ms } = assigned.clone();
-    (write != WriteId::default()).then(|| Record { expires_at_ms, ..record(write, value) })
+    let Assignment { write, value, deadline } = assigned.clone();
+    (write != WriteId::default()).then(|| record(write, value).with_deadline(deadline))
 }
 
 fn record(write: WriteId, value: Option<Bytes>) -> Record {

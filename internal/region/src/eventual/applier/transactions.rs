@@ -28,7 +28,7 @@ use rdb_storage::KeyRange;
 use rdb_types::collection::{Kind, PREFIX, is_index};
 use rdb_types::deadlines::is_due;
 use rdb_types::merge::{MergeState, Number, WriteId};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
+use rdb_types::{Deadline, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest origin log entry. A message between stores has space for it.
@@ -181,6 +181,7 @@ impl EventualApplier<'_> {
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
             max_read_bytes: is_job.then_some(MAX_JOB_READ_BYTES),
+            date_lead_ms: op.date_lead_ms,
         };
         let records = Current { applier: self, namespace, moment, compares_tags: is_job };
         let CollectionWrites {
@@ -190,6 +191,7 @@ impl EventualApplier<'_> {
             notices,
             valid_before_ms,
             pin_ms,
+            dates,
             ..
         } = op.collection_writes().ok_or_else(malformed)?;
         check_rows(&collections)?;
@@ -202,10 +204,12 @@ impl EventualApplier<'_> {
         }
         // A job that keeps missing deadlines applies as of its snapshot, like a concurrent write of another store.
         let is_valid = pin_ms > 0 || !is_due(valid_before_ms, moment.time.unix_ms());
-        let (mut response, writes) = match is_valid && txn::listings_hold(&records, &listings)? {
+        let (mut response, mut writes) = match is_valid && txn::listings_hold(&records, &listings)?
+        {
             true => txn::evaluate(&records, &request, commit)?,
             false => Default::default(),
         };
+        txn::mark_dates(&mut writes, &dates);
         if !is_job {
             edits = edits_of(if response.succeeded { &request.success } else { &request.failure });
         }
@@ -234,7 +238,10 @@ impl EventualApplier<'_> {
                 let update = Update { new, edit, written, valid_before_ms };
                 self.plan_update((&global, current.as_ref()), update, moment, &mut entry)?;
             } else if let Some(new) = new {
-                (entry.value, entry.expires_at_ms) = (new.value, moment.expiry(new.expires_at_ms));
+                let deadline = new.deadline().after(moment.ttl_start_ms);
+                (entry.expires_at_ms, entry.date_lead_ms) =
+                    (deadline.at_ms, deadline.date_lead_ms());
+                entry.value = new.value;
             } else {
                 entry.deletion = true;
             }
@@ -247,6 +254,15 @@ impl EventualApplier<'_> {
         response.version = if planned.is_empty() { 0 } else { timestamp.0 };
         let (version, txn) = (response.version, response.encode_to_vec().into());
         Ok((Applied { version, epoch: epoch.0, txn, ..Applied::default() }, planned))
+    }
+
+    /// Fails if the namespace cannot have merge states.
+    pub(super) fn check_prefix(
+        &self,
+        namespace: NamespaceId,
+        moment: Moment,
+    ) -> Result<(), Failure> {
+        Current { applier: self, namespace, moment, compares_tags: true }.check_prefix()
     }
 
     /// Plans the eviction of a key, unless it has changed. Unlike a delete, it hides nothing that is newer than the evicted
@@ -266,7 +282,7 @@ impl EventualApplier<'_> {
         {
             return Ok((applied, Vec::new()));
         }
-        Current { applier: self, namespace, moment, compares_tags: true }.check_prefix()?;
+        self.check_prefix(namespace, moment)?;
         let write =
             WriteId { timestamp: moment.timestamp, sequence: self.next_sequence(namespace) };
         let mut state = self.merge_state_of(namespace, current.as_ref())?;
@@ -293,12 +309,12 @@ impl EventualApplier<'_> {
         let mut state = self.state_to_update(global.namespace(), current, moment)?;
         // A collection that fills a missing key is marked as emptied, so that it merges with those of other stores.
         if written.is_new && !written.is_emptied {
-            state.assign(WriteId { timestamp: moment.timestamp, ..write }, None, 0);
+            state.assign(WriteId { timestamp: moment.timestamp, ..write }, None, Deadline::NEVER);
         }
         state.note(write);
         if let Some(new) = new {
             if edit.sets_expiry || written.is_new || !is_live {
-                state.set_expiry(write, moment.expiry(new.expires_at_ms));
+                state.set_expiry(write, new.deadline().after(moment.ttl_start_ms));
             }
             if edit.increments && !written.is_header() {
                 state.increment(write, Number::Text, new.value);
@@ -312,10 +328,12 @@ impl EventualApplier<'_> {
         let with_deadline = BTreeSet::from_iter(edit.with_deadline);
         for row in written.rows.into_iter().filter(|it| !is_index(&it.subkey)) {
             let kind = Kind::of_member(&row.subkey).ok_or_else(needs_strong)?;
+            let deadline = row.deadline();
             let mut element = Element {
                 subkey: row.subkey,
                 value: row.value,
                 expires_at_ms: row.expires_at_ms,
+                date_lead_ms: row.date_lead_ms,
                 ..Element::default()
             };
             let mut adds = element.value.is_some();
@@ -335,11 +353,10 @@ impl EventualApplier<'_> {
                 if adds {
                     edited.increment(write, number, result);
                 }
-                if with_deadline.contains(&element.subkey)
-                    || edited.deadline_ms() != row.expires_at_ms
+                if with_deadline.contains(&element.subkey) || edited.element_deadline() != deadline
                 {
                     state.deadline_set_at = write.timestamp;
-                    edited.set_expiry(write, row.expires_at_ms);
+                    edited.set_expiry(write, deadline);
                 }
                 if edited.newest != write {
                     continue;
@@ -381,8 +398,7 @@ impl EventualApplier<'_> {
             Some(_) if state.collection().is_some() => state.clear(state.visible_above()),
             Some(_) => {}
         }
-        // A put's own expiry must outlast the put, in case a concurrent delete hides only that.
-        (state.expiry_timestamp, state.expires_at_ms) = state.expiry();
+        state.detach_expiry();
         Ok(state)
     }
 }

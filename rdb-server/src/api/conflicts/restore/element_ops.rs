@@ -73,7 +73,7 @@ impl StrongWrite {
             let new_index =
                 new.value.as_ref().and_then(|it| index_of(&subkey, it, new.expires_at_ms));
             for (index, value) in [(old_index, None), (new_index, Some(Bytes::new()))] {
-                rows.extend(index.map(|subkey| Row { subkey, value, expires_at_ms: 0 }));
+                rows.extend(index.map(|subkey| Row { subkey, value, ..Row::default() }));
             }
             rows.push(new);
         }
@@ -91,7 +91,8 @@ impl StrongWrite {
             writes.push(CollectionWrite { rows, is_new, is_emptied, ..write });
         }
         let txn = TxnRequest::when([Compare::version(key.clone(), version)], ops);
-        WriteOp { epoch, jobs, ..op(&key, txn, writes) }
+        let date_lead_ms = header.and_then(|it| it.deadline().date_lead_ms());
+        WriteOp { epoch, jobs, date_lead_ms, ..op(&key, txn, writes) }
     }
 }
 
@@ -101,6 +102,7 @@ fn write_of(element: &Element, row: &ConflictRow) -> Row {
         subkey: element.subkey.clone(),
         value: (!row.deletion).then(|| row.value.clone()),
         expires_at_ms,
+        date_lead_ms: None,
     }
 }
 

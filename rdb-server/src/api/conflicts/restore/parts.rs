@@ -75,12 +75,9 @@ impl Restore<'_> {
             .await?;
         // This is a load of its own, because a retry must repeat the first one exactly.
         if is_new && row.expires_at_ms != 0 {
-            self.redis
-                .load(
-                    &context,
-                    LoadRequest { expires_at_ms: row.expires_at_ms.cast_signed(), ..target },
-                )
-                .await?;
+            let to_wall_time = self.router.clock_lead().back();
+            let expires_at_ms = to_wall_time.signed(row.expires_at_ms.cast_signed());
+            self.redis.load(&context, LoadRequest { expires_at_ms, ..target }).await?;
         }
         Ok(None)
     }

@@ -57,7 +57,8 @@ impl Restore<'_> {
                 &txn,
                 &CollectionWrites { edits, ..Default::default() },
             );
-            let ops = vec![(WriteOp { epoch: snapshot.epoch(), ..op }, 0)];
+            let date_lead_ms = current.deadline().date_lead_ms();
+            let ops = vec![(WriteOp { epoch: snapshot.epoch(), date_lead_ms, ..op }, 0)];
             drop(snapshot);
             let mut written =
                 router.write_with(&shard, ops, Receipts::Omit, Policy::until(self.deadline)).await;

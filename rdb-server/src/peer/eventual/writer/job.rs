@@ -38,6 +38,14 @@ pub(in crate::peer::eventual) enum Job {
         /// Whether none of them needed it.
         reply: Reply<bool>,
     },
+    /// Handles rows of the [index of dates](rdb_region::dates). Without a lead, it only removes those that are past.
+    MoveDates {
+        namespace: NamespaceId,
+        rows: Vec<Bytes>,
+        lead: Option<rdb_types::Shift>,
+        /// Whether none of them could be handled.
+        reply: Reply<bool>,
+    },
     /// Entries pushed by another store.
     Push {
         from: StoreId,
@@ -120,6 +128,7 @@ impl Job {
             Job::Writes { ops, .. } => NamespaceId(ops.first().map_or(0, |op| op.namespace_id)),
             Job::Push { runs, .. } => NamespaceId(runs.first().map_or(0, |run| run.namespace_id)),
             Job::Finalize { namespace, .. }
+            | Job::MoveDates { namespace, .. }
             | Job::SyncedRange { namespace, .. }
             | Job::Maintain { namespace, .. }
             | Job::Reserve { namespace, .. }
@@ -171,6 +180,7 @@ impl Job {
             }
             Job::Maintain { .. }
             | Job::Finalize { .. }
+            | Job::MoveDates { .. }
             | Job::Reserve { .. }
             | Job::Seal { .. }
             | Job::RemoveConflicts { .. } => 0,
@@ -192,6 +202,7 @@ impl Job {
         match self {
             Job::Writes { entries, .. } => *entries,
             Job::Finalize { keys, .. } => keys.len() as u64,
+            Job::MoveDates { rows, .. } => rows.len() as u64,
             _ => 0,
         }
     }
@@ -208,7 +219,7 @@ impl Job {
     pub(super) fn written_to(&self) -> Option<NamespaceId> {
         match self {
             Job::Writes { ops, .. } => ops.first().map(|op| NamespaceId(op.namespace_id)),
-            Job::Finalize { namespace, .. } => Some(*namespace),
+            Job::Finalize { namespace, .. } | Job::MoveDates { namespace, .. } => Some(*namespace),
             _ => None,
         }
     }
@@ -234,6 +245,7 @@ impl Job {
             }
             Job::Maintain { reply, .. }
             | Job::Finalize { reply, .. }
+            | Job::MoveDates { reply, .. }
             | Job::Reserve { reply, .. }
             | Job::Seal { reply, .. } => {
                 drop(reply.send(Err(error)));
@@ -294,6 +306,7 @@ impl PendingResponse {
             (
                 Job::Maintain { reply, .. }
                 | Job::Finalize { reply, .. }
+                | Job::MoveDates { reply, .. }
                 | Job::Reserve { reply, .. }
                 | Job::Seal { reply, .. },
                 outcome,

@@ -69,7 +69,14 @@ impl Round<'_, '_> {
         match job {
             Job::Writes { ops, .. } => in_place(txn::is_costly(ops), || self.writes(ops)),
             Job::Finalize { namespace, keys, through_ms, .. } => {
-                self.finalize(*namespace, keys, *through_ms)
+                self.write_each(*namespace, keys, |applier, key, now| {
+                    applier.finalize_indexed(key.clone(), *through_ms, now)
+                })
+            }
+            Job::MoveDates { namespace, rows, lead, .. } => {
+                self.write_each(*namespace, rows, |applier, row, now| {
+                    applier.move_date(row, *lead, now)
+                })
             }
             Job::Push { from, runs, .. } => {
                 let mut entries = runs.iter().flat_map(|run| &run.entries);
@@ -232,11 +239,12 @@ impl Round<'_, '_> {
         Ok(Ok(JobOutcome::Writes { results, early: relaxed.then_some((namespace, last)) }))
     }
 
-    fn finalize(
+    /// Runs background work that may write once for each item. `write` returns whether it has made progress.
+    fn write_each<T>(
         &mut self,
         namespace: NamespaceId,
-        keys: &[(u64, GlobalKey)],
-        through_ms: u64,
+        items: &[T],
+        write: impl Fn(&mut EventualApplier<'_>, &T, (Epoch, Timestamp)) -> Result<bool, StorageError>,
     ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let (served, me) = (self.enter_open(namespace), self.shared.core.me);
         let is_retired = self.shared.core.cell.with(|summary| summary.retired.contains(&me));
@@ -245,9 +253,9 @@ impl Round<'_, '_> {
             return Ok(Ok(JobOutcome::Complete(true)));
         };
         let mut has_progressed = false;
-        for key in keys {
+        for item in items {
             let now = (served.epoch, std::mem::replace(timestamp, timestamp.next()));
-            has_progressed |= self.applier.finalize_indexed(key.clone(), through_ms, now)?;
+            has_progressed |= write(self.applier, item, now)?;
         }
         Ok(Ok(JobOutcome::Complete(!has_progressed)))
     }

@@ -142,12 +142,27 @@ impl World {
         let names = [("corrected-strong", Mode::Strong), ("corrected-eventual", Mode::Eventual)];
         for (name, mode) in names {
             self.create(name, mode).await?;
-            self.run_job(name, self.pick(&self.ids()), "SET {k}old v EX 600").await?;
+        }
+        // Unless it moves, it passes during the drill.
+        let date_ms = EPOCH_MS + self.trace.now_ms() + 25_000;
+        for (name, _) in names {
+            let write = format!(
+                "SET {{k}}old v EX 600; SET {{k}}date 1 PXAT {date_ms}; INCR {{k}}date; \
+                 HSETEX {{k}}hash PXAT {date_ms} FIELDS 3 a 1 b 1 c 1; PEXPIREAT {{k}}hash {date_ms}; \
+                 SET {{k}}kept v PXAT {date_ms}"
+            );
+            self.run_job(name, self.pick(&self.ids()), &write).await?;
         }
         let by_ms = -7_200_000;
         for store in self.ids() {
             self.inject(&Fault::ClockJump(store, by_ms)).await;
             self.during(sleep(Duration::from_millis(self.options.seed % 5 * 400))).await?;
+        }
+        // These race with the moves, and must win.
+        for (name, _) in names {
+            self.during(sleep(Duration::from_millis(self.options.seed % 7 * 100))).await?;
+            let write = "SET {k}kept w; HSET {k}hash c 2";
+            self.run_job(name, self.pick(&self.ids()), write).await?;
         }
         for reboots in [false, true] {
             for store in self.ids().into_iter().filter(|_| reboots) {
@@ -170,6 +185,16 @@ impl World {
                     format!("after a step of {by_ms} ms, store {store} has {found:?} in {name}");
                 self.expect(LIFETIMES, is_right, what)?;
             }
+        }
+        for (name, _) in names {
+            let store = self.pick(&self.ids());
+            let read = "PEXPIRETIME {k}date; PEXPIRETIME {k}hash; HPEXPIRETIME {k}hash FIELDS 3 a b c; \
+                        PEXPIRETIME {k}kept";
+            let (found, date) = (self.run_job(name, store, read).await?, date_ms.cast_signed());
+            let fields = Reply::Array([date, date, -1].map(Reply::Integer).to_vec());
+            let expected = [Reply::Integer(date), Reply::Integer(date), fields, Reply::Integer(-1)];
+            let what = format!("store {store} has {found:?} in {name}, for the date {date}");
+            self.expect(LIFETIMES, found == expected, what)?;
         }
         self.counts.add("corrections of all clocks");
         Some(())

@@ -91,7 +91,7 @@ impl Cluster {
 
     fn write_strong(&mut self, key: usize, command: Command, number: u64) {
         for store in &mut self.stores {
-            let tick = raft::Tick { timestamp: timestamp(self.now_ms).0 };
+            let tick = raft::Tick { timestamp: timestamp(self.now_ms).0, ..Default::default() };
             store.replica.region.run(command::Kind::Tick(tick));
             let current = store.read(key, store.replica.region.state.last_timestamp.unix_ms());
             if let Some(op) = command.to_op(KEYS[key], number, current) {

@@ -129,11 +129,11 @@ fn write_elements(
             }
         };
         elements.extend(new.map(|new| (element, new)));
-        rows.push(Row { subkey, value: new.map(|new| stored(kind, new)), expires_at_ms: 0 });
+        rows.push(Row { subkey, value: new.map(|new| stored(kind, new)), ..Row::default() });
         for (score, value) in [(old, None), (new, Some(Bytes::new()))] {
             if let Some(score) = score.filter(|_| kind == RecordKind::SortedSet) {
                 let subkey = index_subkey(&stored(kind, score), &element.to_be_bytes());
-                rows.push(Row { subkey, value, expires_at_ms: 0 });
+                rows.push(Row { subkey, value, ..Row::default() });
             }
         }
     }

@@ -1,0 +1,82 @@
+//! Tests how a strong namespace moves its dates when the clock lead changes.
+
+use super::*;
+use crate::dates;
+use rdb_types::{Deadline, Shift};
+
+fn dated(key: &[u8], at_ms: u64) -> WriteOp {
+    WriteOp { expires_at_ms: T0 + at_ms, date_lead_ms: Some(0), ..put(key, b"v") }
+}
+
+impl Region {
+    fn pending_dates(&self, lead_ms: i64, at_ms: u64) -> Vec<Bytes> {
+        let scope = (self.state.home(), NamespaceId::DEFAULT);
+        dates::pending(&self.engine, scope, Some(Shift(lead_ms)), T0 + at_ms).unwrap()
+    }
+
+    fn tick_with(&mut self, dates: Vec<Bytes>, clock_lead_ms: i64, at_ms: u64) {
+        let tick = raft::Tick { timestamp: timestamp(at_ms).0, dates, clock_lead_ms };
+        self.run(command::Kind::Tick(tick));
+        self.assert_counts();
+    }
+
+    /// Returns the number of ticks that it takes.
+    fn follow(&mut self, lead_ms: i64, at_ms: u64) -> usize {
+        let mut tick = || {
+            let dates = Some(self.pending_dates(lead_ms, at_ms)).filter(|it| !it.is_empty())?;
+            self.tick_with(dates, lead_ms, at_ms);
+            Some(())
+        };
+        std::iter::from_fn(&mut tick).take(100).count()
+    }
+}
+
+#[test]
+fn dates_move_in_both_directions_and_the_earliest_first() {
+    let (mut region, key) = (Region::new(), |number: u64| (999 - number).to_string());
+    region.writes(1, (0..600).map(|it| dated(key(it).as_bytes(), 1000 + it)).collect());
+    region.writes(2, vec![dated(b"past", 5), WriteOp { ttl_ms: 1000, ..put(b"lifetime", b"v") }]);
+    let deadline = |region: &Region, key: &str| region.get(key.as_bytes()).map(|it| it.deadline());
+
+    region.tick_with(region.pending_dates(7000, 10), 7000, 10);
+    assert_eq!(deadline(&region, &key(0)), Some(Deadline::date(T0 + 1000, Shift(7000))));
+    assert_eq!(deadline(&region, &key(599)), Some(Deadline::date(T0 + 1599, Shift(0))));
+    for (lead_ms, ticks) in [(7000, 2), (7000, 0), (300, 3)] {
+        assert_eq!(region.follow(lead_ms, 20), ticks);
+        for number in 0..600 {
+            let expected = Deadline::date(T0 + 1000 + number, Shift(lead_ms));
+            assert_eq!(deadline(&region, &key(number)), Some(expected));
+        }
+    }
+    assert_eq!(deadline(&region, "past"), None);
+    assert_eq!(deadline(&region, "lifetime"), Some(Deadline::at(T0 + 1002)));
+    region.tick_with(Vec::new(), 0, 5000);
+    assert_eq!(region.expiry_rows(), 0);
+}
+
+#[test]
+fn a_write_between_the_choice_and_the_tick_keeps_its_expiry() {
+    let mut region = Region::new();
+    region.writes(1, vec![dated(b"a", 1000), dated(b"b", 1000)]);
+    let chosen = region.pending_dates(7000, 1);
+    region.writes(2, vec![put(b"a", b"new"), WriteOp { ttl_ms: 998, ..put(b"b", b"new") }]);
+    region.tick_with(chosen, 7000, 3);
+    let deadlines = [b"a", b"b"].map(|key| region.get(key).unwrap().deadline());
+    assert_eq!(deadlines, [Deadline::NEVER, Deadline::at(T0 + 1000)]);
+}
+
+#[test]
+fn no_index_row_outlives_a_clear_or_its_date() {
+    let mut region = Region::new();
+    region.write(1, dated(b"a", 1000)).unwrap();
+    let record = region.get(b"a").unwrap();
+    region.write(2, op(Kind::Clear, b"", b"")).unwrap();
+    assert_eq!(region.expiry_rows(), 0);
+
+    // As a split leaves it.
+    let (mut batch, moved_away) = (WriteBatch::new(), GlobalKey::new(NamespaceId::DEFAULT, b"z"));
+    let row = layout::date_row(region.state.home(), &moved_away, &record).unwrap();
+    batch.put(Family::Expiry, row, []);
+    region.engine.write(&batch).unwrap();
+    assert_eq!([region.follow(0, 999), region.follow(0, 1000), region.expiry_rows()], [0, 1, 0]);
+}

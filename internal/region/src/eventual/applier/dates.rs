@@ -1,0 +1,94 @@
+//! Moves the [dates](crate::dates) of an eventual namespace, with writes of this store.
+
+use super::EventualApplier;
+use super::accepting::{Moment, entry};
+use crate::txn::Failure;
+use crate::{layout, notices};
+use bytes::Bytes;
+use rdb_proto::raft::OriginEntry;
+use rdb_proto::raft::origin_entry::Element;
+use rdb_storage::{Family, StorageError};
+use rdb_types::collection::{Kind, parse_row_key};
+use rdb_types::merge::WriteId;
+use rdb_types::{Epoch, GlobalKey, Record, Shift, Timestamp};
+
+impl EventualApplier<'_> {
+    /// Handles a row of the index of dates, and returns whether it is gone. The rules for `timestamp` are those of
+    /// [`EventualApplier::accept`].
+    ///
+    /// # Errors
+    /// A read failed or returned corrupt data.
+    pub fn move_date(
+        &mut self,
+        row: &Bytes,
+        lead: Option<Shift>,
+        (epoch, timestamp): (Epoch, Timestamp),
+    ) -> Result<bool, StorageError> {
+        let Some((global, _)) = layout::parse_date(row) else { return Ok(false) };
+        // A sync may have delivered a field, but not yet its header.
+        let Some(state) = self.state(global.namespace()).filter(|it| it.partial.is_empty()) else {
+            return Ok(false);
+        };
+        let moment = Moment::new(state, epoch, timestamp, 0);
+        let is_listed =
+            |it: &Record| layout::date_row(self.region, &global, it).as_ref() == Some(row);
+        if let Some(record) = self.record(&global)?.filter(is_listed).filter(|it| moment.sees(it)) {
+            let Some(lead) = lead.filter(|lead| record.date_lead != Some(*lead)) else {
+                return Ok(false);
+            };
+            match self.write_move(&global, &record, lead, moment) {
+                // The namespace cannot have merge states, so the deadline stays.
+                Ok(()) | Err(Failure::Rejected(_)) => {}
+                Err(Failure::Storage(error)) => return Err(error),
+            }
+        }
+        self.batch.delete(Family::Expiry, row);
+        Ok(true)
+    }
+
+    fn write_move(
+        &mut self,
+        global: &GlobalKey,
+        record: &Record,
+        lead: Shift,
+        moment: Moment,
+    ) -> Result<(), Failure> {
+        let namespace = global.namespace();
+        let field = parse_row_key(&global.user_key()).filter(|_| record.kind == Kind::Row);
+        let key =
+            field.as_ref().map_or(global.clone(), |(hash, _)| GlobalKey::new(namespace, hash));
+        let current = self.record(&key)?.filter(|it| moment.sees(it));
+        let moved = record.deadline().moved(lead, moment.ttl_start_ms);
+        let Some(moved) = moved.filter(|_| current.is_some()) else { return Ok(()) };
+        self.check_prefix(namespace, moment)?;
+        let write =
+            WriteId { timestamp: moment.timestamp, sequence: self.next_sequence(namespace) };
+        let mut state = self.state_to_update(namespace, current.as_ref(), moment)?;
+        let mut elements = Vec::new();
+        if let Some((_, subkey)) = field {
+            let mut element = self.merge_state_of(namespace, Some(record))?;
+            element.clear(state.hidden_through());
+            // The row waits for a sweep.
+            if element.element_deadline() != record.deadline() {
+                return Ok(());
+            }
+            element.move_date(write, moved);
+            state.note(write);
+            state.deadline_set_at = write.timestamp;
+            elements.push(Element {
+                subkey,
+                merge_state: element.encode(None),
+                ..Element::default()
+            });
+        } else {
+            state.move_date(write, moved);
+        }
+        let entry = OriginEntry {
+            merge_state: state.encode(None),
+            elements,
+            notice: Some(notices::named(&[])),
+            ..entry(key.user_key(), write, moment.epoch)
+        };
+        Ok(self.append(key, current, entry)?)
+    }
+}
