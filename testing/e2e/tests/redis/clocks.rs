@@ -49,6 +49,7 @@ const DATED: [&str; 6] = ["string", "counter", "{h}", "{h}copy", "{h}renamed", "
 /// Gives keys and fields lifetimes and dates in each database, and then corrects the clocks.
 async fn correct(redis: &Redis, first: &str) {
     let date = *DATE;
+    redis.cluster.cli_says(0, &["ns", "update", "cart", "--atomics", "local"], "").await;
     for (database, name) in [("0", first), ("1", "cart")] {
         let steps = [
             ("SET before v EX 3600", "+OK"),
@@ -92,8 +93,9 @@ async fn check_dates(client: &mut Resp) {
         client.until_within(&format!("EXPIRETIME {key}"), *DATE..=*DATE).await;
     }
     for key in ["{h}", "{h}copy", "{h}renamed"] {
-        let read =
-            format!("EVAL return(redis.call('HEXPIRETIME',KEYS[1],'FIELDS',1,'date')[1]) 1 {key}");
+        let read = format!(
+            "EVAL_RO return(redis.call('HEXPIRETIME',KEYS[1],'FIELDS',1,'date')[1]) 1 {key}"
+        );
         client.until_within(&read, *DATE..=*DATE).await;
     }
 }
@@ -118,7 +120,7 @@ async fn check(redis: &Redis) {
             client.until_within(&format!("TTL {key}"), HOUR).await;
         }
         check_dates(&mut client).await;
-        let lifetime = "EVAL return(redis.call('HTTL',KEYS[1],'FIELDS',1,'other')[1]) 1 {h}";
+        let lifetime = "EVAL_RO return(redis.call('HTTL',KEYS[1],'FIELDS',1,'other')[1]) 1 {h}";
         client.until_within(lifetime, HOUR).await;
         client.until_within("EXISTS lock", 0..=0).await;
         let id = [("flaredb-request-id".to_owned(), uuid::Uuid::now_v7().to_string())];
