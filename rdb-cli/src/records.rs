@@ -63,6 +63,8 @@ pub(crate) struct Record {
     pub(crate) part: Option<Part>,
     /// Whether it expires with a lease of etcd, at a time that the file lacks.
     pub(crate) has_lease: bool,
+    /// Whether its times were moved to another clock, so that they stand for remaining lifetimes.
+    pub(crate) has_lifetimes: bool,
 }
 
 /// Consecutive elements of a collection. A large one takes several records, so that none has to be held whole.

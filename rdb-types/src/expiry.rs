@@ -42,6 +42,11 @@ impl Deadline {
         Deadline::new(lead.unsigned(wall_ms), Some(lead.0))
     }
 
+    /// A wall time from an import, which is a date unless it stands for a remaining lifetime.
+    pub fn loaded(wall_ms: u64, lead: Shift, is_lifetime: bool) -> Deadline {
+        Deadline::new(lead.unsigned(wall_ms), (!is_lifetime).then_some(lead.0))
+    }
+
     /// From the two fields of a message.
     pub fn new(at_ms: u64, date_lead_ms: Option<i64>) -> Deadline {
         Deadline { at_ms, date_lead: date_lead_ms.filter(|_| at_ms != 0).map(Shift) }

@@ -195,6 +195,19 @@ impl Record {
         Record { expires_at_ms: at_ms, date_lead, ..self }
     }
 
+    /// A live key as readers see it, if its date has yet to be [moved](Deadline::moved) to a larger clock lead. A smaller one
+    /// waits for the move, because it could hide the key. So does a field, which must agree with its index row.
+    #[must_use]
+    pub fn with_clock_lead(self, lead: impl FnOnce() -> Shift) -> Record {
+        if self.date_lead.is_none() || self.kind == Kind::Row {
+            return self;
+        }
+        match self.deadline().moved(lead(), 0) {
+            Some(moved) if moved.at_ms > self.expires_at_ms => self.with_deadline(moved),
+            _ => self,
+        }
+    }
+
     /// The deadlines of a hash's fields. Any other record has none.
     pub fn deadlines(&self) -> Deadlines {
         let fields = self.value.get(Header::FIELDS_AT..).filter(|_| self.kind == Kind::Hash);
@@ -271,6 +284,20 @@ mod tests {
             if let Ok(record) = Record::decode(bytes.clone().into()) {
                 prop_assert!(bytes[0] == FORMAT && record.value.len() < bytes.len());
             }
+        }
+    }
+
+    #[test]
+    fn a_reader_sees_the_date_of_a_key_before_it_is_moved_to_a_larger_lead() {
+        let date = |lead| Deadline::date(500, Shift(lead));
+        for (kind, stored, lead, seen) in [
+            (Kind::String, date(0), 70, date(70)),
+            (Kind::String, date(70), 0, date(70)),
+            (Kind::Row, date(0), 70, date(0)),
+            (Kind::Hash, Deadline::at(500), 70, Deadline::at(500)),
+        ] {
+            let record = Record { kind, ..Record::default() }.with_deadline(stored);
+            assert_eq!(record.with_clock_lead(|| Shift(lead)).deadline(), seen);
         }
     }
 

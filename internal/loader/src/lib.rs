@@ -47,6 +47,7 @@ pub struct Load<C> {
     id: u64,
     hidden: String,
     batch_bytes: usize,
+    has_lifetimes: bool,
     run: Vec<Part>,
     run_bytes: usize,
     /// Whether the next part continues a collection.
@@ -68,6 +69,7 @@ impl<C: Cluster> Load<C> {
             id,
             hidden: String::new(),
             batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes as usize / 2),
+            has_lifetimes: begin.has_lifetimes,
             run: Vec::new(),
             run_bytes: 0,
             is_continued: false,
@@ -172,6 +174,7 @@ impl<C: Cluster> Load<C> {
             value,
             elements,
             replace,
+            has_lifetimes: self.has_lifetimes,
             ..Default::default()
         };
         self.cluster.write(request).await

@@ -32,7 +32,13 @@ impl Encoder {
         }
         let elements: Option<Vec<_>> = part.elements.iter().cloned().map(from_message).collect();
         let load = |elements: Vec<Element>| {
-            let batch = Batch { kind, elements: &elements, is_replacing: false, expiry: None };
+            let batch = Batch {
+                kind,
+                elements: &elements,
+                is_replacing: false,
+                expiry: None,
+                has_lifetimes: false,
+            };
             self.0.transact(|db| elements::load(db, key, batch)).ok()
         };
         if elements.and_then(load).is_none() {

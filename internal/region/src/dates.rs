@@ -18,32 +18,48 @@ use rdb_types::{NamespaceId, RegionId, Shift};
 
 /// The most dates that one batch moves.
 const PER_BATCH: usize = 256;
+/// The most bytes of records that it rewrites. The last may exceed it.
+const BYTES_PER_BATCH: usize = 4 << 20;
 
-/// Some index rows of a namespace that need work: the dates that do not have `lead`, if that is given, and those up to
-/// `past_ms`, which a split or an expiry has left behind.
+/// The most urgent batch of index rows that need work, and its namespace. Those are the dates that do not have `lead`, if that is
+/// given, and the ones up to the time beside each namespace, which a split or an expiry has left behind.
 ///
 /// # Errors
 /// A read failed.
 pub fn pending(
     view: &dyn View,
-    (home, namespace): (RegionId, NamespaceId),
+    home: RegionId,
+    namespaces: impl IntoIterator<Item = (NamespaceId, u64)>,
     lead: Option<Shift>,
-    past_ms: u64,
-) -> Result<Vec<Bytes>, StorageError> {
-    let (mut rest, mut rows) = (layout::all_dates(home, namespace), Vec::new());
-    while let Some((first, _)) = view.scan(Family::Expiry, &rest, false).next().transpose()? {
-        let (_, of_rows) = layout::parse_date(&first)
-            .ok_or_else(|| StorageError::corruption("the index of dates", "a key is too short"))?;
-        let end = |through_ms| layout::dates_end(home, namespace, of_rows, through_ms);
-        let is_stale = lead.is_some_and(|lead| lead != of_rows);
-        let range = KeyRange::new(first, end(if is_stale { u64::MAX } else { past_ms }));
-        if !range.is_empty() {
-            let left = threshold(PER_BATCH).max(2) - rows.len();
-            for row in view.scan(Family::Expiry, &range, false).take(left) {
-                rows.push(row?.0);
+) -> Result<Option<(NamespaceId, Vec<Bytes>)>, StorageError> {
+    let parse = |row: &Bytes| {
+        layout::parse_date(row)
+            .ok_or_else(|| StorageError::corruption("the index of dates", "a key is too short"))
+    };
+    let mut runs = Vec::new();
+    for (namespace, past_ms) in namespaces {
+        let mut rest = layout::all_dates(home, namespace);
+        while let Some((first, _)) = view.scan(Family::Expiry, &rest, false).next().transpose()? {
+            let (_, of_run, at_ms) = parse(&first)?;
+            let end = |through_ms| layout::dates_end(home, namespace, of_run, through_ms);
+            let through_ms = if lead.is_some_and(|it| it != of_run) { u64::MAX } else { past_ms };
+            if at_ms <= through_ms {
+                runs.push((at_ms, namespace, KeyRange::new(first, end(through_ms))));
             }
+            rest.start = end(u64::MAX);
         }
-        rest.start = end(u64::MAX);
     }
-    Ok(rows)
+    let Some((_, namespace, run)) = runs.into_iter().min_by_key(|(at_ms, ..)| *at_ms) else {
+        return Ok(None);
+    };
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    for row in view.scan(Family::Expiry, &run, false).take(threshold(PER_BATCH).max(2)) {
+        let (row, _) = row?;
+        bytes += view.get(Family::Data, parse(&row)?.0.as_bytes())?.map_or(0, |it| it.len());
+        rows.push(row);
+        if bytes >= BYTES_PER_BATCH {
+            break;
+        }
+    }
+    Ok(Some((namespace, rows)))
 }

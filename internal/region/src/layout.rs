@@ -143,10 +143,14 @@ pub(crate) fn date_row(region: RegionId, global: &GlobalKey, record: &Record) ->
     Some(key(&[&prefix, global.as_bytes()]))
 }
 
-/// The record's key and the clock lead in a [`date_row`].
-pub fn parse_date(row: &Bytes) -> Option<(GlobalKey, Shift)> {
-    let lead_ms = i64::from_be_bytes(*row.get(13..29)?.first_chunk()?);
-    Some((GlobalKey::from_bytes(row.slice(29..))?, Shift(lead_ms)))
+/// The record's key, the clock lead and the time in the index row of a date. `None` for any other index row.
+pub fn parse_date(row: &Bytes) -> Option<(GlobalKey, Shift, u64)> {
+    if *row.get(12)? != DATE {
+        return None;
+    }
+    let &[lead, at] = row.get(13..29)?.as_chunks().0 else { return None };
+    let key = GlobalKey::from_bytes(row.slice(29..))?;
+    Some((key, Shift(i64::from_be_bytes(lead)), u64::from_be_bytes(at)))
 }
 
 /// The end of the dates that have a clock lead, up to and including a time.

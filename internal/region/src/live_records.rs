@@ -18,7 +18,7 @@ use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::collection::{Kind, row_key};
 use rdb_types::deadlines::{BACKUP_KIND, BY_DEADLINE, parse_subkey};
 use rdb_types::key::{PREFIX_BYTES, prefix_end};
-use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Timestamp};
+use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Shift, Timestamp};
 use std::sync::Arc;
 
 /// A page is full at this size.
@@ -36,6 +36,7 @@ pub struct LiveRecords {
     rest: KeyRange,
     /// The next subkey of the first of them, if its header has been read.
     cursor: Option<Bytes>,
+    lead: Shift,
 }
 
 #[derive(Default)]
@@ -80,7 +81,14 @@ impl LiveRecords {
                 (RegionId(extent.home_id), rows)
             })
         });
-        LiveRecords { uploads: uploads.collect(), view, shard, sweeps: None, rest, cursor: None }
+        let uploads = uploads.collect();
+        LiveRecords { uploads, view, shard, sweeps: None, rest, cursor: None, lead: Shift(0) }
+    }
+
+    /// Gives the keys their dates [under this clock lead](Record::with_clock_lead), instead of the stored ones.
+    #[must_use]
+    pub fn with_clock_lead(self, lead: Shift) -> LiveRecords {
+        LiveRecords { lead, ..self }
     }
 
     /// The next page, and whether it is the last. Blocks on disk I/O.
@@ -179,7 +187,7 @@ impl LiveRecords {
         let now = extents.get(after.saturating_sub(1)).map_or(0, |extent: &Extent| extent.now);
         let is_live =
             |it: &Record| !it.tombstone && (it.kind == Kind::Row || !it.is_expired(Timestamp(now)));
-        Ok(Some(decode(stored)?).filter(is_live))
+        Ok(Some(decode(stored)?).filter(is_live).map(|it| it.with_clock_lead(|| self.lead)))
     }
 
     fn deferred(&self, owner: &[u8]) -> Option<Deferred<'_>> {

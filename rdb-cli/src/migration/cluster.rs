@@ -79,7 +79,7 @@ fn shift(mut record: Record, by_ms: i64) -> Record {
     for at_ms in fields.chain([&mut record.expires_at_ms]).filter(|it| **it > 0) {
         *at_ms = at_ms.saturating_add_signed(by_ms).max(1);
     }
-    record
+    Record { has_lifetimes: by_ms != 0, ..record }
 }
 
 /// Whether a namespace has functions, which the rules of the Redis user keep it from reading.
@@ -215,6 +215,7 @@ impl Cluster {
                 expires_at_ms: expires_at_ms.unsigned_abs(),
                 part,
                 has_lease: false,
+                has_lifetimes: false,
             };
             Event::Record(shift(record, -self.numbering.clock_offset_ms))
         };
@@ -393,6 +394,7 @@ impl Side for Cluster {
         let begin = Begin {
             replace: replacing.is_some(),
             bytes: replacing.unwrap_or(0),
+            has_lifetimes: self.numbering.clock_offset_ms != 0,
             ..Begin::default()
         };
         let load = match loads::begin(&self.client, name, begin, max_bytes, &self.status) {

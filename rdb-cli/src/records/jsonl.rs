@@ -151,6 +151,7 @@ fn parse(object: &str, note: &dyn Fn(String)) -> Result<Record, String> {
         },
         part,
         has_lease: false,
+        has_lifetimes: false,
     })
 }
 

@@ -94,15 +94,12 @@ impl Peer {
     ) -> Vec<bytes::Bytes> {
         let is_restoring =
             |id| self.cell.with(|it| it.namespaces.get(id).is_some_and(|it| it.is_restoring()));
-        let pending = earliest.iter().filter(|(id, _)| !is_restoring(id)).map(|(id, at_ms)| {
-            // The rows of later dates go with their records.
-            let past_ms = now_ms.min(at_ms.saturating_sub(1));
-            dates::pending(self.engine.as_ref(), (self.home(), *id), Some(lead), past_ms)
-        });
-        pending
-            .map_while(|rows| self.corruption.check(ReadKind::Expiry, rows).ok())
-            .find(|rows| !rows.is_empty())
-            .unwrap_or_default()
+        // The rows of later dates go with their records.
+        let past = |(id, at_ms): &(NamespaceId, u64)| (*id, now_ms.min(at_ms.saturating_sub(1)));
+        let namespaces = earliest.iter().filter(|(id, _)| !is_restoring(id)).map(past);
+        let pending = dates::pending(self.engine.as_ref(), self.home(), namespaces, Some(lead));
+        let pending = self.corruption.check(ReadKind::Expiry, pending).ok().flatten();
+        pending.map_or_else(Vec::new, |(_, rows)| rows)
     }
 
     /// Whether this replica neither stands for election nor leads, because it could not serve the region.

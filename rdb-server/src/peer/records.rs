@@ -36,6 +36,11 @@ impl Peer {
         Ok(stored)
     }
 
+    /// Turns wall time into cluster time.
+    pub(crate) fn clock_lead(&self) -> rdb_types::Shift {
+        self.clock.lead()
+    }
+
     /// Like [`Peer::begin_read`], for an eventual namespace.
     ///
     /// # Errors

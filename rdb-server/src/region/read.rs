@@ -88,7 +88,7 @@ impl Region {
             hidden_version: hidden.map_or(0, |hidden| hidden.timestamp.0),
             ..route.receipt(&visibility.token, readable.staleness_ms)
         };
-        Ok(Found { record, receipt })
+        Ok(Found { record: record.map(|it| it.with_clock_lead(|| peer.clock_lead())), receipt })
     }
 
     /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile. A read that needs a

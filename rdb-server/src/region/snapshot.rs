@@ -267,7 +267,8 @@ impl Part {
     }
 
     fn decode_live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
-        Ok(Some(self.decode(kind, stored)?).filter(|record| self.is_live(record)))
+        let live = Some(self.decode(kind, stored)?).filter(|record| self.is_live(record));
+        Ok(live.map(|record| record.with_clock_lead(|| self.peer.clock_lead())))
     }
 }
 

@@ -129,10 +129,12 @@ fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
     let elements: Option<Vec<_>> = request.elements.into_iter().map(from_message).collect();
     let elements = elements.ok_or_else(|| Abort::Rejected("an element is empty".to_owned()))?;
     db.hold(elements.iter().map(Element::size).sum())?;
-    let date = Deadline::date(request.expires_at_ms.unsigned_abs(), db.clock_lead());
-    let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(date));
+    let has_lifetimes = request.has_lifetimes;
+    let at = Deadline::loaded(request.expires_at_ms.unsigned_abs(), db.clock_lead(), has_lifetimes);
+    let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(at));
     let expiry = expiry.or(request.persists.then_some(Expiry::Never));
-    let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
+    let batch =
+        Batch { kind, elements: &elements, is_replacing: request.replace, expiry, has_lifetimes };
     let key = &args[1];
     if let Some(version) = request.expected_version
         && !elements::has_version(db, key, version)?

@@ -18,12 +18,14 @@ use rdb_types::{Deadline, Expiry};
 pub struct Batch<'a> {
     /// The type of the collection, and of every element.
     pub kind: Kind,
-    /// Items and entries are appended. Any other element replaces the one with its name. Deadlines are dates in wall time.
+    /// Items and entries are appended. Any other element replaces the one with its name. Deadlines are in wall time.
     pub elements: &'a [Element],
     /// Whether to delete the key's value first, whatever its type.
     pub is_replacing: bool,
     /// `None` keeps the expiry, or gives a new collection the namespace's default.
     pub expiry: Option<Expiry>,
+    /// Whether the deadlines of the fields stand for lifetimes instead of dates.
+    pub has_lifetimes: bool,
 }
 
 fn reject<T>(text: String) -> Outcome<T> {
@@ -33,7 +35,7 @@ fn reject<T>(text: String) -> Outcome<T> {
 /// Adds a batch to the collection at a key, which it creates if necessary. A key of another type is a command failure,
 /// with nothing written. An invalid element aborts the transaction.
 pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
-    let Batch { kind, elements, is_replacing, expiry } = batch;
+    let Batch { kind, elements, is_replacing, expiry, has_lifetimes } = batch;
     if !kind.is_collection() {
         return reject(format!("a {} has no elements", kind.as_str()));
     }
@@ -57,7 +59,7 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
             let fields = elements.iter().filter_map(|it| match it {
                 Element::Field { name, value, expires_at_ms } => {
                     let wall_ms = i64::MAX.unsigned_abs().min(*expires_at_ms);
-                    Some((name, (value.clone(), Deadline::date(wall_ms, lead))))
+                    Some((name, (value.clone(), Deadline::loaded(wall_ms, lead, has_lifetimes))))
                 }
                 _ => None,
             });

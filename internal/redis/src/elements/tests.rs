@@ -103,7 +103,13 @@ fn pages(memory: &mut Memory, limit: usize, max_bytes: usize) -> Vec<Vec<Element
 }
 
 fn append(memory: &mut Memory, elements: &[Element], is_replacing: bool) -> Result<(), String> {
-    let batch = Batch { kind: elements[0].kind(), elements, is_replacing, expiry: None };
+    let batch = Batch {
+        kind: elements[0].kind(),
+        elements,
+        is_replacing,
+        expiry: None,
+        has_lifetimes: false,
+    };
     memory.transact(|db| load(db, &KEY, batch)).map_err(|failure| match failure {
         Failure::Command(text) => text,
         Failure::Abort(abort) => abort.to_string(),
@@ -200,7 +206,13 @@ fn an_invalid_batch_changes_nothing() {
 #[test]
 fn a_batch_sets_the_expiry_and_the_next_one_keeps_it() {
     let (memory, expiry) = (&mut Memory::default(), Some(Expiry::At(rdb_types::Deadline::at(500))));
-    let batch = Batch { kind: Kind::Stream, elements: &[entry(1)], is_replacing: true, expiry };
+    let batch = Batch {
+        kind: Kind::Stream,
+        elements: &[entry(1)],
+        is_replacing: true,
+        expiry,
+        has_lifetimes: false,
+    };
     memory.transact(|db| load(db, &KEY, batch)).unwrap();
     append(memory, &[entry(2)], false).unwrap();
     assert_eq!(run(memory, "XLEN k"), Reply::Integer(2));

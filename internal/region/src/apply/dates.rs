@@ -18,7 +18,7 @@ impl Applier<'_> {
         let mut hashes: BTreeMap<GlobalKey, Vec<MovedField>> = BTreeMap::new();
         let mut keys = BTreeMap::new();
         for row in rows {
-            let Some((global, _)) = layout::parse_date(row) else { continue };
+            let Some((global, ..)) = layout::parse_date(row) else { continue };
             let namespace = global.namespace();
             let state = self.state.namespaces.get(&namespace);
             if !self.state.is_strong(namespace) || state.is_none_or(|it| it.is_restoring()) {

@@ -167,7 +167,8 @@ impl Replay {
             }
             write(block::Kind::Namespace(settings))?;
             for position in &namespace.shards {
-                let mut pages = self.records(position.shard_id, &KeyRange::prefix(prefix))?;
+                let pages = self.records(position.shard_id, &KeyRange::prefix(prefix))?;
+                let mut pages = pages.with_clock_lead(to_wall_time.back());
                 let mut is_last = false;
                 while !is_last {
                     let records;

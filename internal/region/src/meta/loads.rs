@@ -52,9 +52,10 @@ impl MetaState {
         self.loads.get(target).filter(|load| load.id == id).or_else(earlier).ok_or_else(superseded)
     }
 
-    /// The clock lead that converts the dates of a load.
+    /// The clock lead that converts the dates of a load. `None` if it has lifetimes instead.
     pub fn clock_lead_of_load(&self, id: u64) -> Option<i64> {
-        self.loads.values().find(|load| load.id == id).map(|load| load.clock_lead_ms)
+        let load = self.loads.values().find(|load| load.id == id)?;
+        (!load.has_lifetimes).then_some(load.clock_lead_ms)
     }
 
     /// Whether a load may be closing a namespace.

@@ -189,7 +189,14 @@ pub(crate) fn record_of(part: collections::Part, parts: &mut u64) -> Result<Reco
     let number = *parts + 1;
     *parts = if more { number } else { 0 };
     let part = kind.is_collection().then_some(Part { kind, number, more, elements });
-    Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part, has_lease: false })
+    Ok(Record {
+        key,
+        value,
+        expires_at_ms: expires_at_ms.unsigned_abs(),
+        part,
+        has_lease: false,
+        has_lifetimes: false,
+    })
 }
 
 impl Scan {

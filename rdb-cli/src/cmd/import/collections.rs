@@ -182,6 +182,7 @@ pub(crate) fn requests(record: Record, max_request_bytes: u64) -> Vec<LoadReques
         r#type: record.kind().as_str().to_owned(),
         key: record.key,
         expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
+        has_lifetimes: record.has_lifetimes,
         ..LoadRequest::default()
     };
     let Some(part) = record.part else {

@@ -107,6 +107,7 @@ impl Side for Memory {
                     expires_at_ms,
                     part,
                     has_lease: false,
+                    has_lifetimes: false,
                 }))?;
             }
         }

@@ -229,7 +229,8 @@ impl Session {
             }
             readers.extend(keys.map(|(keys, snapshot)| {
                 let records = snapshot.live_records(snapshot.shard(&keys));
-                Reader::Backup(snapshot, records)
+                let lead = snapshot.clock_lead();
+                Reader::Backup(snapshot, records.with_clock_lead(lead))
             }));
         }
         self.start_reading(cut, readers)?;

@@ -57,6 +57,7 @@ impl LoadingService {
             settings: begin.settings.as_ref().map(settings_of).transpose()?,
             started_at_ms: self.router.unix_ms(),
             clock_lead_ms: self.router.clock_lead().0,
+            has_lifetimes: begin.has_lifetimes,
             ..Load::default()
         };
         let create =

@@ -123,7 +123,6 @@ impl Run<'_> {
         }
         if !records.is_empty() {
             let (region, epoch) = (&self.region, self.check_loading().await?.epoch.0);
-            // A file has only dates.
             let date_lead_ms = self.service.namespaces.tables().clock_lead_of_load(self.id);
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,

@@ -50,10 +50,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
         lag_logged_at: BTreeMap::new(),
     };
     let (mut pacer, mut asleep_delay) = (shared.core.sleep.pacer(), DORMANT_INTERVAL);
+    let mut has_dates = false;
     loop {
+        let is_due = std::mem::take(&mut has_dates);
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
+            () = std::future::ready(()), if is_due => {}
             () = pacer.wait(POLL_INTERVAL, asleep_delay) => {}
         }
         shared.evict_dropped();
@@ -68,6 +71,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
         shared.reports.lock().retain(&others);
         worker.start_links(&others);
         let (first, served) = (worker.first, &served);
+        match worker.move_dates(served).await {
+            Ok(has_more) => has_dates = has_more,
+            Err(error) => tracing::debug!(region = shared.region.0, %error, "moving dates failed"),
+        }
         for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
             if let Err(error) = worker.maintain(namespace, served).await {
                 tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "namespace maintenance failed");
@@ -184,27 +191,33 @@ impl MaintenanceWorker {
         }
         if let Some(others) = others.filter(|_| !self.corrupted.contains(&namespace)) {
             self.finalize_expiry(namespace, &own_report, &others, now_ms).await?;
-            self.move_dates(namespace).await?;
         }
         self.check_lag(namespace, served.epoch, &durable, now_ms);
         self.repair_from_source(namespace, served);
         self.abandon_sync(namespace, served, &durable).await
     }
 
-    /// On the leader, makes [dates] follow a corrected clock. Every replica removes the index rows that are past.
-    async fn move_dates(&self, namespace: NamespaceId) -> Result<(), Error> {
-        let (shared, core) = (&self.shared, &self.shared.core);
-        loop {
+    /// On the leader, makes [dates] follow a corrected clock. Every replica removes the index rows that are past. Returns whether
+    /// it has left some for the next pass, so that the other maintenance goes on.
+    async fn move_dates(
+        &self,
+        served: &BTreeMap<NamespaceId, ServingState>,
+    ) -> Result<bool, Error> {
+        let (shared, core, began) = (&self.shared, &self.shared.core, Instant::now());
+        let mut namespaces = BTreeSet::from_iter(served.keys().copied());
+        namespaces.retain(|id| !self.corrupted.contains(id));
+        while began.elapsed() < POLL_INTERVAL {
             let lead = core.clock.agreed_lead().filter(|_| core.quorum.is_leader());
-            let past_ms = shared.state(namespace).expired_through_ms;
-            let rows =
-                dates::pending(core.engine.as_ref(), (shared.home, namespace), lead, past_ms)?;
-            if rows.is_empty()
-                || shared.do_job(|reply| Job::MoveDates { namespace, rows, lead, reply }).await?
-            {
-                return Ok(());
+            let past = namespaces.iter().map(|id| (*id, shared.state(*id).expired_through_ms));
+            let pending = dates::pending(core.engine.as_ref(), shared.home, past, lead)?;
+            let Some((namespace, rows)) = pending else { return Ok(false) };
+            let job = shared.do_job(|reply| Job::MoveDates { namespace, rows, lead, reply });
+            // One that makes no progress must not keep the others waiting.
+            if job.await.unwrap_or(true) {
+                namespaces.remove(&namespace);
             }
         }
+        Ok(true)
     }
 
     /// Clears the collections whose deadline every replica has passed. The store with the lowest id does it, and each

@@ -49,6 +49,11 @@ impl Snapshot {
         }
     }
 
+    /// Turns wall time into cluster time.
+    pub(crate) fn clock_lead(&self) -> rdb_types::Shift {
+        self.part.peer.clock_lead()
+    }
+
     /// The records of a backup.
     pub(crate) fn live_records(&self, shard: Shard) -> LiveRecords {
         LiveRecords::new(self.view.clone(), shard, &KeyRange::all())

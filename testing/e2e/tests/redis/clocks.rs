@@ -175,3 +175,33 @@ async fn a_correction_holds_in_shards_through_stores_without_a_replica_and_acros
         check(&redis).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_from_a_server_with_the_right_time_keeps_its_lifetimes() {
+    let Some(redis) = start_ahead(1).await else { return };
+    let source = Redis::start(1, &[]).await;
+    let steps = [
+        ("SET session v EX 3600", "+OK"),
+        ("HSETEX h EX 3600 FIELDS 1 f v", ":1"),
+        ("EXPIRE h 3600", ":1"),
+    ];
+    source.connect(0).await.expect(&steps).await;
+    // The first is loaded, and the second has data, so it is written in place.
+    let (url, names) = (format!("redis://{}/0", source.ports[0].addr()), ["imported", "default"]);
+    redis.connect(0).await.expect(&[("SET earlier v", "+OK")]).await;
+    for name in names {
+        redis.cluster.cli_says(0, &["import", &url, "-n", name, "--merge"], "").await;
+    }
+    correct(&redis, "default").await;
+    check(&redis).await;
+    for name in names {
+        let mut client = redis.select(0, name).await;
+        for read in [
+            "TTL session",
+            "TTL h",
+            "EVAL_RO return(redis.call('HTTL',KEYS[1],'FIELDS',1,'f')[1]) 1 h",
+        ] {
+            client.until_within(read, HOUR).await;
+        }
+    }
+}

@@ -8,6 +8,7 @@ use crate::network::{Answer, Envelope, Tap};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, peer_request, peer_response};
+use rdb_region::layout;
 use rdb_storage::{Family, Op, View, WriteBatch};
 use rdb_types::collection::{Kind, PREFIX, SORTED_BY_SCORE, parse_row_key};
 use rdb_types::merge::{MergeState, Number};
@@ -22,6 +23,9 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
             Op::Put { family: Family::Expiry, key, value: [] }
                 if bug == Bug::FieldsNeverRemoved
                     && key.windows(PREFIX.len()).any(|it| it == PREFIX) => {}
+            Op::Put { family: Family::Expiry, key, .. }
+                if bug == Bug::DatesNeverMoved
+                    && layout::parse_date(&Bytes::copy_from_slice(key)).is_some() => {}
             Op::Put { family, key, value } => match forged(bug, family, value) {
                 Some(value) => rewritten.put(family, key, value),
                 None => rewritten.push(op),

@@ -151,6 +151,8 @@ pub enum Bug {
     SketchSentAsPut,
     /// The expiry index lacks the deadlines of fields, so nothing removes them.
     FieldsNeverRemoved,
+    /// The index of dates is empty, so none follows a corrected clock.
+    DatesNeverMoved,
     /// The removal of an element does not replicate.
     ElementRemovalNotSent,
     /// An eventual delete neither hides nor removes the older elements.

@@ -19,6 +19,7 @@ impl Bug {
             _ if self.is_about_collections() => &[Commands],
             EvictionSentAsDelete => &[Caches, Switches],
             FieldsNeverRemoved => &[Fields],
+            DatesNeverMoved => &[Clocks],
             SketchSentAsPut => &[Sketches],
             _ if self.is_about_merging() => &[Merging, Switches],
             JournalWatermarkIgnored => &[Registers, Journal, Corruption],
@@ -49,6 +50,7 @@ impl Bug {
         };
         let faults: &[Feature] = match self {
             ReadNotTracked
+            | DatesNeverMoved
             | OlderEpochServed
             | BackupHoldUnconfirmed
             | FollowerNeverWakes

@@ -140,7 +140,11 @@ fn replace(
 ) -> Outcome<()> {
     db.delete(key)?;
     let notifies = std::mem::take(&mut db.changes.notices.is_on);
-    let loaded = elements::load(db, key, Batch { kind, elements, is_replacing: false, expiry });
+    let loaded = elements::load(
+        db,
+        key,
+        Batch { kind, elements, is_replacing: false, expiry, has_lifetimes: false },
+    );
     db.changes.notices.is_on = notifies;
     loaded
 }

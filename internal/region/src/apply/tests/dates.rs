@@ -10,8 +10,10 @@ fn dated(key: &[u8], at_ms: u64) -> WriteOp {
 
 impl Region {
     fn pending_dates(&self, lead_ms: i64, at_ms: u64) -> Vec<Bytes> {
-        let scope = (self.state.home(), NamespaceId::DEFAULT);
-        dates::pending(&self.engine, scope, Some(Shift(lead_ms)), T0 + at_ms).unwrap()
+        let namespaces = self.state.namespaces.keys().map(|id| (*id, T0 + at_ms));
+        let found =
+            dates::pending(&self.engine, self.state.home(), namespaces, Some(Shift(lead_ms)));
+        found.unwrap().map_or_else(Vec::new, |(_, rows)| rows)
     }
 
     fn tick_with(&mut self, dates: Vec<Bytes>, clock_lead_ms: i64, at_ms: u64) {
@@ -52,6 +54,20 @@ fn dates_move_in_both_directions_and_the_earliest_first() {
     assert_eq!(deadline(&region, "lifetime"), Some(Deadline::at(T0 + 1002)));
     region.tick_with(Vec::new(), 0, 5000);
     assert_eq!(region.expiry_rows(), 0);
+}
+
+#[test]
+fn a_batch_is_bounded_in_bytes_and_comes_from_the_most_urgent_namespace() {
+    let mut region = Region::new();
+    let install = raft::InstallNamespace { namespace_id: 2, mode: 1, ..Default::default() };
+    region.run(command::Kind::InstallNamespace(install));
+    region.write(1, dated(b"distant", 9000)).unwrap();
+    let large =
+        |key| WriteOp { namespace_id: 2, value: vec![0; 3 << 20].into(), ..dated(key, 1000) };
+    region.writes(2, vec![large(b"a"), large(b"b"), large(b"c")]);
+    let keys =
+        region.pending_dates(7000, 3).into_iter().map(|it| layout::parse_date(&it).unwrap().0);
+    assert_eq!(Vec::from_iter(keys), [b"a", b"b"].map(|it| GlobalKey::new(NamespaceId(2), it)));
 }
 
 #[test]

@@ -24,7 +24,7 @@ impl EventualApplier<'_> {
         lead: Option<Shift>,
         (epoch, timestamp): (Epoch, Timestamp),
     ) -> Result<bool, StorageError> {
-        let Some((global, _)) = layout::parse_date(row) else { return Ok(false) };
+        let Some((global, ..)) = layout::parse_date(row) else { return Ok(false) };
         // A sync may have delivered a field, but not yet its header.
         let Some(state) = self.state(global.namespace()).filter(|it| it.partial.is_empty()) else {
             return Ok(false);

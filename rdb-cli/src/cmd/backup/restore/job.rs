@@ -80,7 +80,13 @@ impl<'c> Job<'c> {
             return self.merge((shared, client), blocks, status);
         };
         let settings = Some(self.settings(cluster.max_replicas, status));
-        let begin = Begin { settings, replace, slot_shards, bytes: self.summary.bytes };
+        let begin = Begin {
+            settings,
+            replace,
+            slot_shards,
+            bytes: self.summary.bytes,
+            has_lifetimes: false,
+        };
         let mut load = loads::begin(client, &self.name, begin, cluster.max_request_bytes, status)?;
         for block in blocks {
             match block? {

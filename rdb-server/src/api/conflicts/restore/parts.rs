@@ -77,7 +77,9 @@ impl Restore<'_> {
         if is_new && row.expires_at_ms != 0 {
             let to_wall_time = self.router.clock_lead().back();
             let expires_at_ms = to_wall_time.signed(row.expires_at_ms.cast_signed());
-            self.redis.load(&context, LoadRequest { expires_at_ms, ..target }).await?;
+            self.redis
+                .load(&context, LoadRequest { expires_at_ms, has_lifetimes: true, ..target })
+                .await?;
         }
         Ok(None)
     }
