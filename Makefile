@@ -2,7 +2,7 @@
 #
 #   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
 #   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
-#   release     what users run: install, cluster, bench, bench-failover, bench-sites
+#   release     what users run: install, cluster, bench, bench-cpu, bench-failover, bench-sites
 #   tuned       release, with LTO and PGO for rdb-server (scripts/tune.sh): deb, deb-test, dist, image
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
@@ -33,8 +33,8 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-failover, bench-sites, api-check, sim-bugs, sim-coverage, chaos, fuzz-parsers and image'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-failover, bench-sites, api-check, image-test, chart-test, sim and chaos'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, bench-cpu, bench-failover, bench-sites, api-check, sim-bugs, sim-coverage, chaos, fuzz-parsers and image'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, bench-cpu, bench-failover, bench-sites, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
@@ -95,6 +95,10 @@ fix: setup ## format the code and apply clippy's fixes
 bench: release ## benchmark the release build against etcd, Kvrocks and Valkey
 	$(call build,$(release_flags) --bin rdb-bench)
 	scripts/bench.sh "$(release_bin)/rdb-bench" $(ARGS)
+
+bench-cpu: release ## measure the CPU time of commands beside release 0.5.0, Valkey and Kvrocks
+	$(call build,$(release_flags) --bin rdb-bench)
+	scripts/bench-cpu.sh "$(release_bin)/rdb-bench" $(ARGS)
 
 bench-failover: release ## measure a Redis client's lost writes and pauses in a failover, beside Valkey
 	$(call build,$(release_flags) --bin rdb-bench)

@@ -2,6 +2,7 @@
 //!
 //! Each group of sections starts its own servers and stops them before the next begins.
 
+mod cpu;
 mod fairness;
 mod grpc;
 mod large;
@@ -22,7 +23,7 @@ use std::path::PathBuf;
 /// The flags of the default run.
 #[derive(clap::Args, Debug)]
 pub struct Suite {
-    /// Sections to measure [default: all but types; only strong if --target, --ops, --callers, --unary or --secure is given]
+    /// Sections to measure [default: all but types and cpu; only strong if --target, --ops, --callers, --unary or --secure is given]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_enum)]
     sections: Vec<Section>,
     /// Systems to measure [default: FlareDB and every peer that is installed]
@@ -54,8 +55,13 @@ pub struct Suite {
     /// Run the stores with TLS and auth
     #[arg(long)]
     secure: bool,
+    /// Another rdb-server to measure beside this one in the types and cpu sections, such as an earlier release (repeatable)
+    #[arg(long, value_name = "FILE")]
+    baseline: Vec<PathBuf>,
     #[command(flatten)]
     types: types::Flags,
+    #[command(flatten)]
+    cpu: cpu::Flags,
     #[command(flatten)]
     server: Server,
 }
@@ -82,6 +88,8 @@ enum Section {
     Scale,
     /// Redis collections, pub/sub and BullMQ, against Valkey and Kvrocks and against their targets; see --parts
     Types,
+    /// The CPU time of a command, by protocol, mode and number of stores, against a Valkey and a Kvrocks that sync
+    Cpu,
 }
 
 /// The systems that a run measures.
@@ -113,8 +121,10 @@ impl Suite {
     /// A server does not start or rejects its keys. The samples taken until then are still reported.
     pub async fn measure(&self) -> Result<(), Error> {
         let (ours, peers) = Systems::included(self.target)?;
-        if self.secure && (self.runs(Section::Large) || self.runs(Section::Fairness)) {
-            let problem = "the large and fairness sections do not use TLS";
+        if self.secure
+            && [Section::Large, Section::Fairness, Section::Cpu].into_iter().any(|it| self.runs(it))
+        {
+            let problem = "the large, fairness and cpu sections do not use TLS";
             return Err(Error::because(problem, "leave out --secure"));
         }
         let certificates = self.secure.then(secure_everything).transpose()?;
@@ -134,6 +144,9 @@ impl Suite {
                 if self.sections.contains(&Section::Types) {
                     types::measure(self, peers, &mut record).await?;
                 }
+                if self.sections.contains(&Section::Cpu) {
+                    cpu::measure(self, peers, &mut record).await?;
+                }
             }
             Ok(())
         };
@@ -145,7 +158,11 @@ impl Suite {
         if self.value_bytes == 256 && !self.unary && !self.secure {
             record.floors.extend(floor::standard(&record.samples));
         }
-        let mut data = format!("{} keys of {} bytes", self.keys, self.value_bytes);
+        let value_bytes = match self.sections[..] {
+            [Section::Cpu] => cpu::VALUE_BYTES,
+            _ => self.value_bytes as usize,
+        };
+        let mut data = format!("{} keys of {value_bytes} bytes", self.keys);
         for (is_set, text) in [(self.unary, ", unary calls"), (self.secure, ", TLS and auth")] {
             data.extend(is_set.then_some(text));
         }

@@ -42,6 +42,13 @@ pub(crate) const SINGLE_KVROCKS: Flavor = Flavor {
     ..KVROCKS
 };
 
+pub(crate) const SYNCED_KVROCKS: Flavor = Flavor {
+    name: "Kvrocks, synced",
+    durability: "no replica; the WAL is synced",
+    flags: &[("--log-dir", "stdout"), ("--rocksdb.write_options.sync", "yes")],
+    ..SINGLE_KVROCKS
+};
+
 pub(crate) const SMALL_KVROCKS: Flavor = Flavor {
     name: "Kvrocks, 64 MiB of cache",
     flags: &[("--log-dir", "stdout"), ("--rocksdb.block_cache_size", "64")],
@@ -169,6 +176,13 @@ async fn info(addr: SocketAddr) -> Result<(Connection, String), RedisError> {
     let mut connection = client.get_multiplexed_async_connection().await?;
     let info = redis::cmd("INFO").query_async(&mut connection).await?;
     Ok((Connection(connection), info))
+}
+
+impl Connection {
+    /// Sends a pipeline, and fails if any of its commands does.
+    pub(crate) async fn send(&self, commands: &redis::Pipeline) -> Result<(), RedisError> {
+        commands.exec_async(&mut self.0.clone()).await
+    }
 }
 
 impl Caller for Connection {

@@ -65,6 +65,30 @@ fn the_flags_of_an_experiment_select_only_puts_and_gets() {
 }
 
 #[test]
+fn the_cpu_section_runs_the_chosen_workloads_beside_a_baseline() {
+    let only =
+        ["HSET", "script", "LPUSH", "large", "HTTP", "gRPC"].map(|it| format!("--only={it}"));
+    let flags = format!(
+        "--sections=cpu --stores=1 --modes=strong {} --baseline={}",
+        only.join(" "),
+        server().display()
+    );
+    let (out, json, _) = short_run(&flags, OsStr::new(""));
+    let rows = rows(&json);
+    for workload in ["HSET 50x16", "script 1x1", "large GET 50x1", "gRPC put 1x1", "HTTP get 50x1"]
+    {
+        assert!(rows.contains(&format!("{workload}, strong, 1 store: baseline 1*")), "{rows:?}");
+    }
+    assert!(rows.iter().all(|it| !it.starts_with("SET") && !it.starts_with("unary")), "{rows:?}");
+    if cfg!(target_os = "linux") {
+        let floor = out
+            .lines()
+            .find(|it| it.contains("CPU of HSET 50x1, strong, 1 store, over baseline 1"));
+        assert!(floor.is_some_and(|it| it.ends_with("(target: at most 0.8x)")), "{out}");
+    }
+}
+
+#[test]
 fn missing_peers_are_named_and_the_other_sections_run() {
     let flags =
         "--sections=unary,ycsb,latency,eventual,scale --callers=4 --ops=get --scale-keys=400";

@@ -25,7 +25,6 @@ use crate::valkey::{KVROCKS, Primary, SINGLE_KVROCKS, SMALL_KVROCKS, SYNCED_VALK
 use clap::{ValueEnum, value_parser};
 use rdb_testkit::Error;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// The flags of the section.
@@ -40,9 +39,6 @@ pub(super) struct Flags {
     /// Number of blocked, and of subscribed, connections in the types section
     #[arg(long, value_name = "N", default_value_t = 5000, value_parser = value_parser!(u32).range(1..=100_000))]
     waiters: u32,
-    /// Another rdb-server to measure beside this one in the types section, such as an earlier release (repeatable)
-    #[arg(long, value_name = "FILE")]
-    baseline: Vec<PathBuf>,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +205,7 @@ impl<'a> Testbed<'a> {
         let stores = FlareDb::start_with(&server, setup()).await?;
         let ours = System { servers: stores.servers("FlareDB"), addrs: stores.resp_addrs().await? };
         let (mut baselines, mut others) = (Vec::new(), Vec::new());
-        for (number, program) in (1..).zip(&suite.types.baseline) {
+        for (number, program) in (1..).zip(&suite.baseline) {
             let it =
                 FlareDb::start_with(&server.clone().with_program(program.clone()), setup()).await?;
             let servers = it.servers(&format!("baseline {number}"));
