@@ -8,7 +8,9 @@
 //! # Invariants
 //!
 //! - The index only proposes keys. The record decides whether it moves, so replicas with different leftover rows agree.
-//! - Only a leader moves dates. Two stores with different leads would otherwise undo each other's work forever.
+//! - Only a leader moves dates, or two stores with different leads would undo each other's work forever. An eventual replica that is
+//!   cut off from it only postpones them.
+//! - Moves take disk space, so they wait while clients' writes are rejected for the lack of it.
 
 use crate::layout;
 use bytes::Bytes;
@@ -21,8 +23,8 @@ const PER_BATCH: usize = 256;
 /// The most bytes of records that it rewrites. The last may exceed it.
 const BYTES_PER_BATCH: usize = 4 << 20;
 
-/// The most urgent batch of index rows that need work, and its namespace. Those are the dates that do not have `lead`, if that is
-/// given, and the ones up to the time beside each namespace, which a split or an expiry has left behind.
+/// The most urgent batch of index rows that need work, and its namespace. Those are the dates with a stale clock lead,
+/// and the ones up to the time beside each namespace, which a split or an expiry has left behind.
 ///
 /// # Errors
 /// A read failed.
@@ -30,7 +32,7 @@ pub fn pending(
     view: &dyn View,
     home: RegionId,
     namespaces: impl IntoIterator<Item = (NamespaceId, u64)>,
-    lead: Option<Shift>,
+    is_stale: impl Fn(Shift) -> bool,
 ) -> Result<Option<(NamespaceId, Vec<Bytes>)>, StorageError> {
     let parse = |row: &Bytes| {
         layout::parse_date(row)
@@ -42,7 +44,7 @@ pub fn pending(
         while let Some((first, _)) = view.scan(Family::Expiry, &rest, false).next().transpose()? {
             let (_, of_run, at_ms) = parse(&first)?;
             let end = |through_ms| layout::dates_end(home, namespace, of_run, through_ms);
-            let through_ms = if lead.is_some_and(|it| it != of_run) { u64::MAX } else { past_ms };
+            let through_ms = if is_stale(of_run) { u64::MAX } else { past_ms };
             if at_ms <= through_ms {
                 runs.push((at_ms, namespace, KeyRange::new(first, end(through_ms))));
             }

@@ -83,7 +83,7 @@ impl Peer {
         Ok(write_filter.answers(written))
     }
 
-    fn no_space_in_region(&self) -> Option<NoSpace> {
+    pub(super) fn no_space_in_region(&self) -> Option<NoSpace> {
         let stalled = self.disk_levels.stalled();
         if (self.view.accepting_data() && !stalled) || !self.quorum.is_leader() {
             return None;

@@ -97,7 +97,8 @@ impl Peer {
         // The rows of later dates go with their records.
         let past = |(id, at_ms): &(NamespaceId, u64)| (*id, now_ms.min(at_ms.saturating_sub(1)));
         let namespaces = earliest.iter().filter(|(id, _)| !is_restoring(id)).map(past);
-        let pending = dates::pending(self.engine.as_ref(), self.home(), namespaces, Some(lead));
+        let pending =
+            dates::pending(self.engine.as_ref(), self.home(), namespaces, |it| it != lead);
         let pending = self.corruption.check(ReadKind::Expiry, pending).ok().flatten();
         pending.map_or_else(Vec::new, |(_, rows)| rows)
     }
@@ -354,7 +355,10 @@ pub(super) async fn propose_ticks(
         }
         // Ticks also sweep the leftovers of an eventual period.
         let is_unswept = peer.cell.with(|summary| summary.unswept);
-        let (earliest, lead) = (peer.earliest_expiries(), clock.agreed_lead());
+        let (earliest, lead) = (
+            peer.earliest_expiries(),
+            clock.agreed_lead().filter(|_| peer.no_space_in_region().is_none()),
+        );
         let dates = lead.map(|it| peer.pending_dates(&earliest, it, clock.next_timestamp_ms()));
         let dates = dates.unwrap_or_default();
         let has_dates = !dates.is_empty();

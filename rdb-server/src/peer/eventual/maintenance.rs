@@ -14,7 +14,7 @@ use rdb_region::{dates, expiring};
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::{Dot, Epoch, NamespaceId, Reason, StoreId, VersionVector};
+use rdb_types::{Dot, Epoch, NamespaceId, Reason, Shift, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -197,7 +197,7 @@ impl MaintenanceWorker {
         self.abandon_sync(namespace, served, &durable).await
     }
 
-    /// On the leader, makes [dates] follow a corrected clock. Every replica removes the index rows that are past. Returns whether
+    /// Makes [dates] follow a corrected clock, and removes the index rows that are past. Returns whether
     /// it has left some for the next pass, so that the other maintenance goes on.
     async fn move_dates(
         &self,
@@ -207,9 +207,16 @@ impl MaintenanceWorker {
         let mut namespaces = BTreeSet::from_iter(served.keys().copied());
         namespaces.retain(|id| !self.corrupted.contains(id));
         while began.elapsed() < POLL_INTERVAL {
-            let lead = core.clock.agreed_lead().filter(|_| core.quorum.is_leader());
+            let is_cut_off = !core.quorum.available();
+            let lead = match core.disk_levels.local() {
+                Level::Normal if is_cut_off => Some(core.clock.lead()),
+                Level::Normal if core.quorum.is_leader() => core.clock.agreed_lead(),
+                _ => None,
+            };
+            let is_stale =
+                |of: Shift| lead.is_some_and(|it| of.0 < it.0 || (of != it && !is_cut_off));
             let past = namespaces.iter().map(|id| (*id, shared.state(*id).expired_through_ms));
-            let pending = dates::pending(core.engine.as_ref(), shared.home, past, lead)?;
+            let pending = dates::pending(core.engine.as_ref(), shared.home, past, is_stale)?;
             let Some((namespace, rows)) = pending else { return Ok(false) };
             let job = shared.do_job(|reply| Job::MoveDates { namespace, rows, lead, reply });
             // One that makes no progress must not keep the others waiting.

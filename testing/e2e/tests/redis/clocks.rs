@@ -83,6 +83,10 @@ async fn correct(redis: &Redis, first: &str) {
     redis.cluster.cli_says(0, &["backup", "create", backup], "").await;
     let restore = ["backup", "restore", backup, "-n", "cart", "--as", "early"];
     redis.cluster.cli_says(0, &restore, "early").await;
+    set_clocks_back(redis);
+}
+
+fn set_clocks_back(redis: &Redis) {
     let [file, corrected] = ["faketime", "faketime.new"].map(|it| redis.cluster.dir().join(it));
     std::fs::write(&corrected, "+0").unwrap();
     std::fs::rename(corrected, file).unwrap();
@@ -204,4 +208,25 @@ async fn an_import_from_a_server_with_the_right_time_keeps_its_lifetimes() {
             client.until_within(read, HOUR).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_eventual_replica_that_is_cut_off_moves_its_dates_itself() {
+    let Some(mut redis) = start_ahead(3).await else { return };
+    let write = format!("HSETEX h EXAT {} FIELDS 1 f v", *DATE);
+    redis.select(2, "1").await.expect(&[(&*write, ":1")]).await;
+    redis.cluster.kill_all(&[0, 1, 2]);
+    set_clocks_back(&redis);
+    redis.cluster.launch(2);
+    let connect = async || {
+        tokio::net::TcpStream::connect(redis.ports[2].addr()).await.map_err(|it| it.to_string())
+    };
+    eventually(START, "the store listens", connect).await;
+    // Unlike a key, a field shows its date only once that has been moved.
+    let (mut client, expected) = (redis.select(2, "1").await, format!(":{}", *DATE));
+    eventually(START, "the date is moved", async || {
+        let found = client.run("HEXPIRETIME h FIELDS 1 f").await;
+        ensure(found.contains(&expected), found)
+    })
+    .await;
 }

@@ -12,7 +12,7 @@ impl Region {
     fn pending_dates(&self, lead_ms: i64, at_ms: u64) -> Vec<Bytes> {
         let namespaces = self.state.namespaces.keys().map(|id| (*id, T0 + at_ms));
         let found =
-            dates::pending(&self.engine, self.state.home(), namespaces, Some(Shift(lead_ms)));
+            dates::pending(&self.engine, self.state.home(), namespaces, |it| it.0 != lead_ms);
         found.unwrap().map_or_else(Vec::new, |(_, rows)| rows)
     }
 
