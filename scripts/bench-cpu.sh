@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-me=bench-cpu
+me='bench-cpu'
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 # shellcheck source=scripts/released.sh

@@ -1,7 +1,7 @@
 //! Converts deadlines between wall time and cluster time.
 //!
 //! Timestamps and stored deadlines are in *cluster time*, which never goes back. It equals wall time until the machines' clocks
-//! are set back, and is then ahead of it by the *clock lead*. Clients see only wall time. A stored date follows the lead: see [`crate::Deadline`].
+//! are set back, and is then ahead of it by the *clock lead*. Clients see only wall time. A stored date follows it: see [`crate::Deadline`].
 
 /// A number of milliseconds by which deadlines move. The clock lead turns wall time into cluster time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

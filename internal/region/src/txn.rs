@@ -113,7 +113,7 @@ pub struct Commit {
     pub max_value_bytes: u64,
     /// Replaces the usual limit. The compares and the operations may each read this much.
     pub max_read_bytes: Option<usize>,
-    /// The clock lead that has converted the request's dates. A job [marks](mark_dates) its own.
+    /// The clock lead that has converted the request's dates. A job lists its own.
     pub date_lead_ms: Option<i64>,
 }
 

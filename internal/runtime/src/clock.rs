@@ -443,7 +443,7 @@ impl StoreClock {
         Shift(self.compared.lock().lead_ms)
     }
 
-    /// The clock lead, if stored dates may follow it: a majority has this wall time, and the lead explains every timestamp.
+    /// The clock lead, if stored dates may follow it: a majority has this wall time, and cluster time has reached every timestamp.
     /// With a lead that is too small, dates would pass at once.
     pub fn agreed_lead(&self) -> Option<Shift> {
         let (last_ms, compared) = (self.last_ms(), self.compared.lock());

@@ -17,7 +17,7 @@ mod events;
 mod export;
 mod fixtures;
 mod forwarded;
-mod import_redis;
+pub(crate) mod import_redis;
 mod loading;
 mod lock;
 mod modes;

@@ -23,14 +23,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::process::Stdio;
 use tempfile::TempDir;
 
-struct Valkey {
+pub(crate) struct Valkey {
     node: Node,
-    redis: Resp,
+    pub(crate) redis: Resp,
     dir: TempDir,
 }
 
 impl Valkey {
-    async fn start(flags: &[(&str, &str)]) -> Option<Valkey> {
+    pub(crate) async fn start(flags: &[(&str, &str)]) -> Option<Valkey> {
         Valkey::start_as(&[], flags).await
     }
 
@@ -66,7 +66,7 @@ impl Valkey {
         Some(Valkey { redis: Resp::connect(node.addr()).await, node, dir })
     }
 
-    fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("redis://{}", self.node.addr())
     }
 

@@ -1,6 +1,8 @@
 //! Tests lifetimes and deadlines after the clocks of all stores have been corrected.
 
 use super::{Cluster, Redis, Resp, resp};
+use crate::cli::import_redis::Valkey;
+use crate::placement::shard_outages::flaredb;
 use rdb_e2e::cluster::START;
 use rdb_e2e::wait::eventually;
 use rdb_testkit::process::faketime_env;
@@ -159,7 +161,9 @@ async fn a_correction_keeps_lifetimes_and_moves_deadlines_also_after_a_restart_a
             client.until_within("TTL before", HOUR).await;
             check_dates(&mut client).await;
         }
-        redis.cluster.cli_says(0, &["verify", "--deep"], "").await;
+        for name in ["default", "cart", "early"] {
+            flaredb(&redis.cluster, &["verify", name, "--deep"]).await.unwrap();
+        }
     }
 }
 
@@ -168,7 +172,7 @@ async fn a_correction_holds_in_shards_through_stores_without_a_replica_and_acros
     let Some(redis) = start_ahead(3).await else { return };
     let cli = async |command: &str| {
         let args = Vec::from_iter(command.split(' ').chain(["--timeout", "30s"]));
-        crate::placement::shard_outages::flaredb(&redis.cluster, &args).await.unwrap();
+        flaredb(&redis.cluster, &args).await.unwrap();
     };
     cli("ns create slots --slot-shards 4 --replicas 1").await;
     cli("cluster databases 0=slots --yes").await;
@@ -183,18 +187,18 @@ async fn a_correction_holds_in_shards_through_stores_without_a_replica_and_acros
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_from_a_server_with_the_right_time_keeps_its_lifetimes() {
     let Some(redis) = start_ahead(1).await else { return };
-    let source = Redis::start(1, &[]).await;
+    let Some(mut source) = Valkey::start(&[]).await else { return };
     let steps = [
         ("SET session v EX 3600", "+OK"),
         ("HSETEX h EX 3600 FIELDS 1 f v", ":1"),
         ("EXPIRE h 3600", ":1"),
     ];
-    source.connect(0).await.expect(&steps).await;
+    source.redis.expect(&steps).await;
     // The first is loaded, and the second has data, so it is written in place.
-    let (url, names) = (format!("redis://{}/0", source.ports[0].addr()), ["imported", "default"]);
+    let (url, names) = (format!("{}/0", source.url()), ["imported", "default"]);
     redis.connect(0).await.expect(&[("SET earlier v", "+OK")]).await;
     for name in names {
-        redis.cluster.cli_says(0, &["import", &url, "-n", name, "--merge"], "").await;
+        flaredb(&redis.cluster, &["import", &url, "-n", name]).await.unwrap();
     }
     correct(&redis, "default").await;
     check(&redis).await;
