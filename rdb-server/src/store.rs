@@ -201,6 +201,7 @@ impl StoreCore {
             engine.as_ref(),
             committer.clone(),
             config.consistency.max_clock_skew,
+            |span, wall_ms| rdb_region::dates::any_within(engine.as_ref(), &span, wall_ms),
         )?;
         let bootstrap = stored_bootstrap_config(engine.as_ref())?;
         if let Some(found) = data_dir.as_ref().and_then(|dir| dir.identity().cluster_id)

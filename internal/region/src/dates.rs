@@ -17,6 +17,7 @@ use bytes::Bytes;
 use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::{NamespaceId, RegionId, Shift};
+use std::ops::RangeInclusive;
 
 /// The most dates that one batch moves.
 const PER_BATCH: usize = 256;
@@ -64,4 +65,24 @@ pub fn pending(
         }
     }
     Ok(Some((namespace, rows)))
+}
+
+/// Whether any region has a date within a span of cluster time that a wall time has not reached. It may read the whole index.
+///
+/// # Errors
+/// A read failed.
+pub fn any_within(
+    view: &dyn View,
+    span: &RangeInclusive<u64>,
+    wall_ms: u64,
+) -> Result<bool, StorageError> {
+    for row in view.scan(Family::Expiry, &KeyRange::all(), false) {
+        if let Some((_, lead, at_ms)) = layout::parse_date(&row?.0)
+            && span.contains(&at_ms)
+            && lead.back().unsigned(at_ms) > wall_ms
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::{HybridClock, Shift, StoreId, Timestamp};
 use skew::{Readings, Report, Skew, Verdict};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -115,9 +116,8 @@ impl Comparison {
         self.corrected_offset_ms().saturating_add(self.lead_ms)
     }
 
-    /// A timestamp may be twice the skew ahead of cluster time, and a restart continues above the bound.
     fn tolerance_ms(&self) -> u64 {
-        2 * (self.readings.max_skew_ms() + BOUND_WINDOW_MS)
+        tolerance_ms(self.readings.max_skew_ms())
     }
 
     fn change_state(&mut self, skew_state: SkewState) {
@@ -136,6 +136,11 @@ impl Comparison {
         }
         self.skew_state = skew_state;
     }
+}
+
+/// A timestamp may be twice the skew ahead of cluster time, and a restart continues above the bound.
+fn tolerance_ms(max_skew_ms: u64) -> u64 {
+    2 * (max_skew_ms + BOUND_WINDOW_MS)
 }
 
 /// Reads a row with a time. A missing one is 0.
@@ -169,12 +174,15 @@ pub struct StoreClock {
 
 impl StoreClock {
     /// Opens the clock above the persisted bound. It acts as the clock of a single store until [`StoreClock::joined`].
+    ///
+    /// `has_date` says whether a stored date falls in a span of cluster time, and after a wall time.
     pub fn open(
         store: StoreId,
         physical: Arc<dyn PhysicalClock>,
         engine: &dyn Engine,
         committer: Committer,
         max_clock_skew: Duration,
+        has_date: impl FnOnce(RangeInclusive<u64>, u64) -> Result<bool, StorageError>,
     ) -> Result<Arc<StoreClock>, StorageError> {
         let bound_ms = time_in(engine, "clock", "the clock's bound")?;
         let stored_time_ms = time_in(engine, TIME_ROW, "the last cluster time")?;
@@ -197,6 +205,15 @@ impl StoreClock {
             }
             _ => 0,
         };
+        // If the clock was set back meanwhile, counting that time could expire dates before they have followed it. Then it does not
+        // count, as after a reboot: lifetimes end late, which loses nothing.
+        let last_lead_ms = time_in(engine, LEAD_ROW, "the last clock lead")?;
+        let wall_ms = physical.unix_ms() + tolerance_ms(max_skew_ms);
+        let is_set_back = agreed_ms > wall_ms.saturating_add(last_lead_ms);
+        let agreed_ms = match is_set_back && has_date(bound_ms..=agreed_ms, wall_ms)? {
+            true => 0,
+            false => agreed_ms,
+        };
         // The bound is one window ahead of the agreed time, or slightly more if timestamps were borrowed from the
         // future.
         let known_ms = if agreed_ms.saturating_add(2 * BOUND_WINDOW_MS) >= bound_ms {
@@ -208,7 +225,7 @@ impl StoreClock {
             (known_ms.max(stored_time_ms) as i64).saturating_sub_unsigned(physical.unix_ms());
         let last_run = (
             (stored_time_ms as i64).saturating_sub_unsigned(physical.unix_ms()),
-            time_in(engine, LEAD_ROW, "the last clock lead")? as i64,
+            last_lead_ms as i64,
         );
         let clock = StoreClock {
             store,

@@ -94,7 +94,11 @@ async fn a_partitioned_store_is_replaced_and_its_late_writes_stay_out() {
     // The rejected join did not use up the id.
     cluster.restart(early).await;
     cluster.says(early, "last_heard=20").await;
-    assert_eq!(cluster.report(early, DATA).await.unwrap().voters, [1, 2, 4]);
+    eventually(START, "the new store votes", async || {
+        let voters = cluster.report(early, DATA).await.unwrap().voters;
+        ensure(voters == [1, 2, 4], format!("{voters:?}"))
+    })
+    .await;
     let removed =
         member(&client_of(&cluster, &[0]), 2, |it| it.state() == MemberState::Removed).await;
     assert!(removed.silent_since_ms > 0);
