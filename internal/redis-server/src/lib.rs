@@ -57,6 +57,7 @@ pub struct Redis {
     monitors: resp::Monitors,
     feeds: feeds::Feeds,
     arrivals: resp::Arrivals,
+    pipelines: resp::Pipelines,
     /// The values that `CONFIG SET` has given to needless directives.
     needless: parking_lot::Mutex<std::collections::BTreeMap<&'static str, String>>,
     /// Cancelled by `SHUTDOWN`. Unset unless the process obeys that.
@@ -92,6 +93,7 @@ impl Redis {
             monitors: Default::default(),
             feeds: Default::default(),
             arrivals: Default::default(),
+            pipelines: Default::default(),
             needless: Default::default(),
             shutdown: Default::default(),
             saves_at_exit: Default::default(),

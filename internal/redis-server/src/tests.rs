@@ -101,6 +101,30 @@ async fn concurrent_jobs_share_a_commit() {
     assert_eq!((map.commits, &map.keys[&b"n"[..]].value[..]), (1, &b"20"[..]));
 }
 
+#[tokio::test(start_paused = true)]
+async fn long_pipelines_take_turns_and_a_short_one_passes_them() {
+    let Server { store, redis, .. } = Server::start().await;
+    *store.commit_delay.lock() = Duration::from_secs(1);
+    let started = Instant::now();
+    let send = async |count: usize| {
+        let mut stream = redis.connect(Permits::new(1));
+        stream.write_all("SET k v\r\n".repeat(count).as_bytes()).await.unwrap();
+        let mut lines = BufReader::new(stream).lines();
+        for _ in 0..count {
+            assert_eq!(lines.next_line().await.unwrap().unwrap(), "+OK");
+        }
+        started.elapsed().as_secs()
+    };
+    let mut seconds = futures::future::join_all([500; 18].into_iter().chain([16]).map(send)).await;
+    assert_eq!(seconds.pop(), Some(1));
+    seconds.sort_unstable();
+    assert_eq!(
+        seconds,
+        [[1; 6], [2; 6], [3; 6]].concat(),
+        "six fit in three quarters of the queue"
+    );
+}
+
 #[tokio::test]
 async fn a_job_runs_again_after_a_conflict() {
     let server = Server::start().await;

@@ -261,6 +261,11 @@ impl Account {
         self.evicted.cancel();
     }
 
+    /// Whether the connection must be closed.
+    pub fn is_evicted(&self) -> bool {
+        self.evicted.is_cancelled()
+    }
+
     /// Resolves when the connection must be closed.
     pub fn evicted(&self) -> WaitForCancellationFutureOwned {
         self.evicted.clone().cancelled_owned()

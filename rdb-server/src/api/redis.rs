@@ -140,6 +140,7 @@ impl Environment for RedisStore {
             max_key_bytes: config.limits.max_key.as_bytes(),
             max_value_bytes: config.limits.max_value.as_bytes(),
             max_request_bytes: config.limits.max_request.as_bytes(),
+            max_inflight: self.regions.context().max_inflight,
             slow_requests: config.slowlog.max_len,
             latency_threshold: config.resp.latency_threshold,
             is_durable: config.store.engine == EngineKind::Rocksdb,

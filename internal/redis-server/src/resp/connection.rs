@@ -11,13 +11,14 @@
 
 use super::arrivals::Leaving;
 use super::failure::Failure;
-use super::intake::{Intake, LARGE_COMMAND_BYTES};
+use super::intake::{Intake, LARGE_COMMAND_BYTES, SHORT_PIPELINE};
 use super::session::Session;
 use super::session::flights::MAX_FLIGHT_BYTES;
+use super::session::pipeline::MAX_COMMANDS;
 use crate::clients::Gauges;
 use bytes::{Buf, BytesMut};
-use futures::FutureExt;
 use futures::future::OptionFuture;
+use futures::{FutureExt, StreamExt, stream};
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Invalid, Parser};
 use rdb_request::client_buffers::Charge;
@@ -26,7 +27,8 @@ use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
@@ -57,7 +59,12 @@ pub(super) async fn serve(
     let gauges = listing.gauges();
     let arrival = Leaving(session.arrival.clone());
     let mut active_at = Instant::now();
-    let mut evicted = std::pin::pin!(account.evicted());
+    // These stay registered, and are polled only once they have fired. Each would otherwise take several locks for every command.
+    let mut signals = stream::select_all([
+        stream::once(account.evicted()).boxed(),
+        stream::once(stop.cancelled()).boxed(),
+        stream::repeat(()).then(|()| listing.settings_changed()).boxed(),
+    ]);
     let mut login_by = Instant::now() + LOGIN_TIMEOUT;
     let (mut reader, writer) = tokio::io::split(stream);
     let mut sender = Sender {
@@ -76,15 +83,20 @@ pub(super) async fn serve(
         commands: VecDeque::new(),
         invalid: None,
         intake: Intake::Small,
+        turn: None,
     };
     let (mut has_input, mut must_log_in) = (true, true);
     let (mut blocked, mut yielded_at) = (None, Instant::now());
     loop {
+        if account.is_evicted() {
+            return Ok(());
+        }
         if sender.is_flushed && has_input {
             connection.session.refill();
         }
-        let mut is_busy = false;
-        let may_run = !stop.is_cancelled() || !connection.session.flights.is_empty();
+        let (mut is_busy, is_stopped) = (false, stop.is_cancelled());
+        let may_run =
+            connection.has_work() && (!is_stopped || !connection.session.flights.is_empty());
         if blocked.is_none() && sender.has_capacity(must_log_in) && may_run {
             // Input without a turn can fill the budget that its own commands wait for.
             let may_pause = !matches!(connection.intake, Intake::Slow);
@@ -98,10 +110,13 @@ pub(super) async fn serve(
                     biased;
                     is_busy = &mut step => break is_busy,
                     () = sender.send() => {}
-                    () = &mut evicted => return Ok(()),
+                    () = account.evicted() => return Ok(()),
                 }
             };
         }
+        // Commands that run one by one fill no queue, so a turn ends with its first wait.
+        let has_more = is_busy && !connection.commands.is_empty();
+        connection.turn.take_if(|(_, since)| !has_more || since.elapsed() > TIME_SLICE);
         has_input &= !sender.is_broken;
         let Connection { session, input, parser, intake, .. } = &mut connection;
         if let Some(first) = session.blocked.take() {
@@ -112,7 +127,7 @@ pub(super) async fn serve(
         }
         sender.take(session, input.len() + parser.buffered_bytes());
         let was_logged_in = !must_log_in;
-        must_log_in = !session.is_logged_in();
+        must_log_in = !((is_busy && was_logged_in) || session.is_logged_in());
         if was_logged_in && must_log_in {
             login_by = Instant::now() + LOGIN_TIMEOUT;
         }
@@ -134,9 +149,6 @@ pub(super) async fn serve(
                 }
             }
             sender.send().now_or_never();
-            if evicted.as_mut().now_or_never().is_some() {
-                return Ok(());
-            }
             // A long pipeline of commands that never wait must not hold the thread.
             if !connection.commands.is_empty() && yielded_at.elapsed() > TIME_SLICE {
                 tokio::task::yield_now().await;
@@ -175,17 +187,21 @@ pub(super) async fn serve(
         if is_waiting || !sender.is_flushed {
             active_at = Instant::now();
         }
+        let timer = |is_wanted: bool, at| OptionFuture::from(is_wanted.then(|| sleep_until(at)));
+        let is_downloading = session.download.is_some() && !sender.is_flushed;
+        let is_anonymous = must_log_in && !session.allows_anonymous();
+        let may_time_out = !idle_timeout.is_zero() && !is_waiting && sender.is_flushed;
         let retire_at = active_at + if is_waiting { Duration::ZERO } else { RETIRE_IDLE };
         let read = poll_fn(|context| {
             arrival.0.poll_read(context, |it| std::pin::pin!(reader.read_buf(input)).poll(it))
         });
         tokio::select! {
             biased;
-            () = &mut evicted => return Ok(()),
+            _ = signals.next() => {}
             () = sender.send(), if !sender.is_flushed => {}
-            () = sleep(DOWNLOAD_TIMEOUT), if session.download.is_some() && !sender.is_flushed => return Ok(()),
-            () = stop.cancelled(), if !is_blocked => break,
-            () = sleep_until(login_by), if must_log_in && !session.allows_anonymous() => break,
+            Some(()) = timer(is_downloading, active_at + DOWNLOAD_TIMEOUT) => return Ok(()),
+            () = std::future::ready(()), if is_stopped && !is_blocked => break,
+            Some(()) = timer(is_anonymous, login_by) => break,
             () = intake.changed() => {}
             read = read, if may_read => {
                 let count = read?;
@@ -202,9 +218,8 @@ pub(super) async fn serve(
                 }
             }
             () = session.message_arrived(), if sender.is_flushed => {}
-            () = listing.settings_changed() => {}
-            () = sleep_until(retire_at), if listing.is_retiring() && !stop.is_cancelled() => stop.cancel(),
-            () = sleep_until(active_at + idle_timeout), if !idle_timeout.is_zero() && !is_waiting && sender.is_flushed => break,
+            Some(()) = timer(listing.is_retiring() && !is_stopped, retire_at) => stop.cancel(),
+            Some(()) = timer(may_time_out, active_at + idle_timeout) => break,
         }
     }
     drop((blocked, connection.intake, arrival));
@@ -224,7 +239,7 @@ pub(super) async fn serve(
         true => Ok(()),
         false => tokio::select! {
             closed = timeout(linger, close) => closed?,
-            () = evicted => Ok(()),
+            () = account.evicted() => Ok(()),
         },
     }
 }
@@ -278,7 +293,15 @@ impl<W: AsyncWrite + Unpin> Sender<'_, W> {
 
     async fn write(&mut self) -> io::Result<()> {
         while self.output.has_remaining() {
-            match self.writer.write_buf(&mut self.output).await? {
+            // The kernel takes a shorter path for a single piece.
+            let piece = self.output.chunk();
+            let count = match piece.len() == self.output.remaining() {
+                true => {
+                    self.writer.write(piece).await.inspect(|count| self.output.advance(*count))?
+                }
+                false => self.writer.write_buf(&mut self.output).await?,
+            };
+            match count {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 count => self.gauges.sent_bytes.add(count),
             }
@@ -297,9 +320,15 @@ struct Connection {
     /// The parse error that follows `commands` in the input.
     invalid: Option<Invalid>,
     intake: Intake,
+    /// The turn of a long pipeline, and its start.
+    turn: Option<(OwnedSemaphorePermit, Instant)>,
 }
 
 impl Connection {
+    fn has_work(&self) -> bool {
+        !self.commands.is_empty() || !self.input.is_empty() || self.invalid.is_some()
+    }
+
     /// Runs the next command or batch. Returns false if there is none.
     async fn step(
         &mut self,
@@ -309,11 +338,14 @@ impl Connection {
         if self.session.download.is_some() {
             return false;
         }
-        self.parse();
+        if self.may_parse() && self.parse(SHORT_PIPELINE) && !self.session.is_closing {
+            Box::pin(self.parse_in_turn(stop)).await;
+        }
         if self.session.is_closing {
             return false;
         }
         if let Some(of_writes) = self.commands.front().and_then(|it| self.session.pause_of(it)) {
+            self.turn = None;
             self.session.is_closing = !Box::pin(self.outlasts_pause(of_writes, reader)).await;
         } else if !self.commands.is_empty() {
             self.session.arrival.release_unless_subscribing(self.commands.iter());
@@ -359,23 +391,24 @@ impl Connection {
         }
     }
 
-    /// Parses more commands, once all earlier ones have started.
-    fn parse(&mut self) {
+    /// Whether there is input, and all earlier commands have started.
+    fn may_parse(&self) -> bool {
+        self.commands.len() <= self.session.flights.commands()
+            && self.invalid.is_none()
+            && !self.input.is_empty()
+    }
+
+    /// Parses at most `count` commands. Returns whether only that has stopped it.
+    fn parse(&mut self, mut count: usize) -> bool {
         let session = &mut self.session;
-        if self.commands.len() > session.flights.commands()
-            || self.invalid.is_some()
-            || self.input.is_empty()
-        {
-            return;
-        }
-        // A login changes the size limit, so nothing is parsed beyond one.
-        let mut free = if session.is_logged_in() { READ_AHEAD_BYTES } else { 1 };
         let max_bytes = session.max_command_bytes();
+        // A login changes the size limit, so nothing is parsed beyond one.
+        let mut free = if session.has_logged_in { READ_AHEAD_BYTES } else { 1 };
         let unparsed = self.input.len();
-        while free > 0 {
+        while free > 0 && count > 0 {
             match self.parser.next(&mut self.input, max_bytes) {
                 Ok(Some(args)) => {
-                    free = free.saturating_sub(parse::size(&args));
+                    (free, count) = (free.saturating_sub(parse::size(&args)), count - 1);
                     session.receive(&args);
                     self.commands.push_back(args);
                 }
@@ -387,6 +420,29 @@ impl Connection {
         if unparsed - self.input.len() >= LARGE_COMMAND_BYTES.max(self.input.len()) {
             self.input = BytesMut::from(&self.input[..]);
         }
+        count == 0 && free > 0 && !self.input.is_empty()
+    }
+
+    /// Waits until the namespace's queue has space for a batch, and parses the rest of that batch.
+    async fn parse_in_turn(&mut self, stop: &CancellationToken) {
+        let Session { shared, namespace, arrival, reservation, .. } = &self.session;
+        // The rest of the queue is for short pipelines and for other clients.
+        let capacity = (shared.redis.store.settings().max_inflight * 3).div_ceil(4);
+        let (turns, wanted) =
+            (shared.redis.pipelines.of(namespace, capacity), capacity.min(MAX_COMMANDS));
+        if turns.available_permits() < wanted {
+            arrival.release();
+        }
+        let mut turn = tokio::select! {
+            biased;
+            Ok(turn) = turns.acquire_many_owned(wanted as u32) => turn,
+            () = stop.cancelled() => return,
+            () = reservation.account.evicted() => return self.session.is_closing = true,
+        };
+        let before = self.commands.len();
+        self.parse(wanted.saturating_sub(SHORT_PIPELINE));
+        drop(turn.split(wanted.saturating_sub(SHORT_PIPELINE + self.commands.len() - before)));
+        self.turn = Some((turn, Instant::now()));
     }
 
     /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.
@@ -409,7 +465,9 @@ impl Connection {
             let (flights, now) = (&self.session.flights, Instant::now());
             let is_due = flights.is_empty() || flights.next_start().is_some_and(|at| at <= now);
             if may_start && is_due {
-                self.parse();
+                if self.may_parse() {
+                    self.parse(usize::MAX);
+                }
                 if self.commands.len() > self.session.flights.commands() {
                     may_start = self.session.start_flight(&self.commands).await;
                 }

@@ -1,20 +1,47 @@
-//! Makes a connection wait for its turn before it reads a large command or transaction. The rest stays in the socket.
+//! Makes a connection wait for its turn before it takes in a large command or a long pipeline. The rest stays in the socket,
+//! where it costs the store nothing, and no request timeout runs.
+//!
+//! Large commands and transactions share a part of the client budget. Pipelines share the capacity of their namespace's queue,
+//! so that a namespace without a quorum holds up no other.
 //!
 //! Invariants:
-//! - A command waits once, and holds no turn while it does, so connections cannot deadlock.
+//! - A command waits once, and holds no turn of that kind while it does. A pipeline's turn ends before its connection waits for
+//!   the other kind. So connections cannot deadlock.
 //! - A client that sends slowly loses its turn, but not its command.
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rdb_request::client_buffers::Account;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 /// A smaller command needs no turn.
 pub(super) const LARGE_COMMAND_BYTES: usize = 256 << 10;
 /// How long a turn lasts if the command does not arrive.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A pipeline of this many commands needs no turn, so that an ordinary client does not wait behind bulk loads.
+pub(super) const SHORT_PIPELINE: usize = 16;
+
+/// The turns of long pipelines, by namespace. A permit is a command.
+#[derive(Default)]
+pub(crate) struct Pipelines(Mutex<BTreeMap<String, Weak<Semaphore>>>);
+
+impl Pipelines {
+    /// The semaphore of a namespace. It lives while a connection holds or awaits a turn.
+    pub(super) fn of(&self, namespace: &str, capacity: usize) -> Arc<Semaphore> {
+        let mut all = self.0.lock();
+        all.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let turns = Arc::new(Semaphore::new(capacity));
+            all.retain(|_, it| it.strong_count() > 0);
+            all.insert(namespace.to_owned(), Arc::downgrade(&turns));
+            turns
+        })
+    }
+}
 
 /// The state of the command that is arriving.
 pub(super) enum Intake {

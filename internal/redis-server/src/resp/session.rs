@@ -5,7 +5,7 @@ mod calls;
 pub(super) mod flights;
 mod multi;
 mod pausing;
-mod pipeline;
+pub(super) mod pipeline;
 mod rules;
 mod shedding;
 
@@ -76,7 +76,7 @@ pub(super) struct Session {
     pub(super) blocked: Option<Box<Blocked>>,
     pub(super) is_closing: bool,
     /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
-    has_logged_in: bool,
+    pub(super) has_logged_in: bool,
     /// Whether `listing` is up to date.
     is_described: bool,
     screening: rules::Screening,

@@ -18,6 +18,8 @@ pub struct Settings {
     pub max_value_bytes: u64,
     /// `limits.max_request`.
     pub max_request_bytes: u64,
+    /// `limits.max_inflight`.
+    pub max_inflight: usize,
     /// `slowlog.max_len`.
     pub slow_requests: u64,
     /// `resp.latency_threshold`. Zero records nothing.

@@ -82,6 +82,7 @@ impl Environment for MapStore {
             max_key_bytes: limit,
             max_value_bytes: limit,
             max_request_bytes: limit,
+            max_inflight: 4096,
             slow_requests: 0,
             latency_threshold: Duration::ZERO,
             is_durable: false,

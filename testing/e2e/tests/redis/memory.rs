@@ -119,6 +119,22 @@ async fn clients_that_append_to_large_values_take_turns_in_1_gib() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flood_of_pipelines_waits_in_the_sockets_and_none_is_refused() {
+    for database in ["0", "1"] {
+        let timeouts = ["--request-timeout", "5s", "--script-timeout", "5s"];
+        let Some(redis) = start_in_1_gib(timeouts).await else { return };
+        let mut clients = Vec::new();
+        for _ in 0..600 {
+            clients.push(redis.select(0, database).await);
+        }
+        let steps = [("SET k v", "+OK"); 500];
+        join_all(clients.iter_mut().map(|it| it.pipeline(&steps))).await;
+        let peak = redis.connect(0).await.info("used_memory_peak:").await >> 20;
+        assert!(peak < 350, "{peak} MiB");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_waits_for_its_script_is_no_slow_reader() {
     let timeouts = ["--request-timeout", "1m", "--script-timeout", "6s"];
     let Some(redis) = start_in_1_gib(timeouts).await else { return };

@@ -20,7 +20,7 @@ use rdb_request::shard::ShardRef;
 use rdb_types::Sharding;
 use std::collections::{BTreeMap, VecDeque};
 
-pub(super) const MAX_COMMANDS: usize = 512;
+pub(in crate::resp) const MAX_COMMANDS: usize = 512;
 /// The most bytes of arguments, unless the last command exceeds it.
 const MAX_BYTES: usize = 256 << 10;
 /// This many plain reads or writes in a row are worth a batch of their own, which is cheaper and cannot conflict.
