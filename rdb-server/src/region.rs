@@ -43,7 +43,7 @@ pub(crate) use leader::ChangedKeys;
 #[cfg(test)]
 pub(crate) use pause::announce_hold;
 pub(crate) use pause::{Paused, hold_limit, notify_on_hold};
-pub(crate) use read::{Found, Read, Waits, is_stale};
+pub(crate) use read::{Found, Read, Ready, Waits, is_stale};
 pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape, is_placeholder, placeholder};
 pub(crate) use search::Search;

@@ -22,7 +22,7 @@ mod write;
 pub(crate) use call::Served;
 pub(crate) use forward::effect_of;
 pub(crate) use pages::{PageTimeout, Pages};
-pub(crate) use read::is_unread;
+pub(crate) use read::{ReadForm, is_unread};
 pub(crate) use shards::give_up;
 
 use crate::namespace::Namespaces;
@@ -31,6 +31,7 @@ use bytes::Bytes;
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
+use rdb_region::meta::MetaState;
 use rdb_request::admission::AdmissionLimiter;
 use rdb_request::context::Recency;
 use rdb_request::shard::ShardRef;
@@ -153,6 +154,11 @@ impl Router {
     /// The route table.
     pub(crate) fn regions(&self) -> &Regions {
         &self.regions
+    }
+
+    /// The row that [`Router::find`] would copy, if it needs no further check.
+    fn known<'t>(&self, tables: &'t MetaState, shard: &ShardRef) -> Option<&'t NamespaceRow> {
+        shard.row(tables).filter(|row| shard.is_whole() && !self.regions.has_dropped(row))
     }
 
     /// Looks up a namespace or a shard. Only an unknown namespace needs the meta region's quorum.

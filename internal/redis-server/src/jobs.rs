@@ -272,7 +272,7 @@ impl Redis {
             Some(form) => Box::pin(self.forward(client, job, form)).await,
             None => {
                 client.await_turn().await;
-                self.run_alone(client, job, None).await
+                Box::pin(self.run_alone(client, job, None)).await
             }
         }
     }

@@ -295,7 +295,7 @@ impl ForwardedService {
                 row,
                 &Vec::from_iter(&reads),
                 Policy::until(deadline),
-                may_end_early,
+                crate::router::ReadForm { receipts: Receipts::Build, may_end_early },
                 &Default::default(),
             )
             .await;

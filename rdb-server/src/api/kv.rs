@@ -39,12 +39,12 @@ use super::namespaces::NamespaceService;
 use super::{ApiError, ApiResult, ApiStream};
 use crate::config::LiveConfig;
 use crate::namespace::Namespaces;
-use crate::region::{Receipts, Regions};
-use crate::router::Router;
+use crate::region::{Found, Read, Receipts, Regions, Results};
+use crate::router::{ReadForm, Router};
 use crate::telemetry::metrics::{Metrics, Streamed, Timed};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use group::{Group, OpOutput, OpResult, call_of, usage_of};
+use group::{Group, OpOutput, OpResult, Writes, call_of, usage_of};
 use quota::Rate;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
@@ -55,9 +55,10 @@ use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Operation, name_of};
 use rdb_request::retry::Policy;
+use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::ShardSet;
-use rdb_types::{Reason, StoreId};
+use rdb_types::{Reason, StoreId, collection};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -405,47 +406,91 @@ impl KeyService {
         group: Group,
         policy: Policy,
     ) -> Vec<OpResult> {
-        let (tables, name) = (self.namespaces.tables(), group.namespace());
-        let is_read = matches!(group, Group::Reads { .. });
-        let receipts = receipts_for(context);
-        let readable = Readable::of(caller, name);
-        let mut results = match tables.namespace(name) {
-            Some(row) if row.quota.is_some() => {
-                let rate = if context.is_forwarded { Rate::Counted } else { Rate::Check };
-                Box::pin(self.execute_within_quota(row, group, rate, receipts, policy)).await
+        match group {
+            Group::Reads { shard, ids, reads } => {
+                let found = self.read_keys(context, caller, &shard, &reads, policy).await;
+                let outputs = found
+                    .into_iter()
+                    .map(|it| it.map(OpOutput::Read).map_err(ApiError::idempotent));
+                ids.into_iter().zip(outputs).collect()
             }
-            None if matches!(group, Group::Writes { .. }) => {
-                Box::pin(self.execute_creating(context, caller, group, policy)).await
-            }
-            _ => group.execute(&self.router, receipts, policy).await,
-        };
-        if is_read && let Err(error) = self.access.recheck(context, Operation::Get, caller) {
-            for (_, result) in &mut results {
-                *result = Err(ApiError::idempotent(error.clone()));
-            }
+            Group::Writes(writes) => self.write_keys(context, caller, writes, policy).await,
         }
-        for output in results.iter_mut().flat_map(|(_, result)| result) {
-            readable.redact(Some(match output {
-                OpOutput::Read(found) => &mut found.receipt,
-                OpOutput::Written(_, written) => &mut written.receipt,
-            }));
+    }
+
+    /// Reads authorized keys within their namespace's quota.
+    async fn read_keys(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        shard: &ShardRef,
+        reads: &[Read],
+        policy: Policy,
+    ) -> Results<Found> {
+        let (tables, receipts) = (self.namespaces.tables(), receipts_for(context));
+        let form = ReadForm { receipts, may_end_early: policy.is_persistent };
+        let mut results = match tables.namespace(shard.name()).filter(|row| row.quota.is_some()) {
+            _ if reads.is_empty() => Vec::new(),
+            Some(row) => {
+                Box::pin(self.read_within_quota(
+                    row,
+                    (shard, reads),
+                    Rate::of(context),
+                    form,
+                    policy,
+                ))
+                .await
+            }
+            None => self.router.read(shard, reads, form, policy).await,
+        };
+        if let Err(error) = self.access.recheck(context, Operation::Get, caller) {
+            results.fill(Err(error));
+        }
+        let readable = (receipts == Receipts::Build).then(|| Readable::of(caller, shard.name()));
+        for Found { record, receipt } in results.iter_mut().flatten() {
+            record.take_if(|record| record.kind == collection::Kind::Row);
+            readable.iter().for_each(|it| it.redact(Some(receipt)));
         }
         results
     }
 
-    /// Executes writes to a namespace that this store does not know, which may create it.
-    async fn execute_creating(
+    /// Writes authorized keys within their namespace's quota.
+    async fn write_keys(
         &self,
         context: &RequestContext,
         caller: &Principal,
-        group: Group,
+        writes: Writes,
         policy: Policy,
     ) -> Vec<OpResult> {
-        let name = group.namespace().to_owned();
+        let (tables, name) = (self.namespaces.tables(), writes.shard.name());
+        let (receipts, readable) = (receipts_for(context), Readable::of(caller, name));
+        let mut results = match tables.namespace(name) {
+            Some(row) => {
+                self.write_within_quota(row, writes, Rate::of(context), receipts, policy).await
+            }
+            None => Box::pin(self.write_creating(context, caller, writes, policy)).await,
+        };
+        for output in results.iter_mut().flat_map(|(_, result)| result) {
+            if let OpOutput::Written(_, written) = output {
+                readable.redact(Some(&mut written.receipt));
+            }
+        }
+        results
+    }
+
+    /// Writes to a namespace that this store does not know, which may create it.
+    async fn write_creating(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        writes: Writes,
+        policy: Policy,
+    ) -> Vec<OpResult> {
+        let name = writes.shard.name().to_owned();
         let call = Operation::CreateNamespace.on(&name).detail("by its first write".to_owned());
         let receipts = receipts_for(context);
         if caller.may(&call) {
-            let results = group.execute(&self.router, receipts, policy).await;
+            let results = writes.execute(&self.router, receipts, policy).await;
             if self.namespaces.tables().namespace(&name).is_some_and(|row| row.from_default) {
                 self.access.audit.begin(context, caller.token(), &call).finish(None);
             }
@@ -453,7 +498,7 @@ impl KeyService {
         }
         let error = match policy.retry(|| self.namespaces.find(&name, policy.deadline)).await {
             Ok(row) => {
-                return self.execute_within_quota(&row, group, Rate::Check, receipts, policy).await;
+                return self.write_within_quota(&row, writes, Rate::Check, receipts, policy).await;
             }
             Err(error)
                 if error.reason == Reason::NamespaceNotFound
@@ -466,7 +511,7 @@ impl KeyService {
             }
             Err(error) => error.outcome(Outcome::NotApplied),
         };
-        group.ids().iter().map(|id| (*id, Err(ApiError::new(error.clone(), false)))).collect()
+        writes.ids.iter().map(|id| (*id, Err(ApiError::new(error.clone(), false)))).collect()
     }
 }
 

@@ -88,7 +88,7 @@ impl ReadBarrier {
             }
             return Ok(read.index);
         }
-        self.join_round(Reader::Local(policy), deadline).await
+        Box::pin(self.join_round(Reader::Local(policy), deadline)).await
     }
 
     /// Whether `index` is applied soon. If not, a round handles the lag.
@@ -97,7 +97,7 @@ impl ReadBarrier {
             return true;
         }
         let until = deadline.min(Instant::now() + POLL_INTERVAL);
-        tokio::time::timeout_at(until, self.cell.wait_applied(index)).await.is_ok()
+        Box::pin(tokio::time::timeout_at(until, self.cell.wait_applied(index))).await.is_ok()
     }
 
     fn renew_lease(&self, now: Instant) {

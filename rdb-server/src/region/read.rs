@@ -1,11 +1,11 @@
 //! Reads one key, after waiting until the replica satisfies the read's consistency level and session.
 
-use super::Region;
 use super::pause::{Hold, hold, hold_limit};
 use super::route::{
     EPOCH_WAIT, Route, await_route, capture_visibility, expiry_time, not_strong, resolve_route,
     wait_for_epoch,
 };
+use super::{Receipts, Region};
 use crate::peer::Peer;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -44,27 +44,41 @@ pub(crate) struct Read {
 pub(crate) struct Found {
     /// The record, unless absent or expired.
     pub record: Option<Record>,
-    /// The response metadata.
+    /// The response metadata. It may be empty if the caller needs none.
     pub receipt: Receipt,
 }
 
-impl Region {
+/// A replica that has passed the waits of a read. Reading a key from it is a plain call.
+pub(crate) struct Ready {
+    route: Route,
+    barrier: ReadBarrier,
+}
+
+impl Ready {
+    /// Whether the replica still serves the namespace in the same way, so that another read of the request need not wait.
+    pub(crate) fn is_current(&self, row: &NamespaceRow) -> bool {
+        let Route { peer, mode, epoch, sealing, .. } = &self.route;
+        let now = resolve_route(peer.clone(), row, 0);
+        now.is_ok_and(|now| (now.mode, now.epoch, now.sealing) == (*mode, *epoch, *sealing))
+    }
+
     /// Reads one key of the namespace in `row`.
-    pub(crate) async fn read(
+    pub(crate) fn read(
         &self,
         row: &NamespaceRow,
-        read: &Read,
-        waits: &mut Waits,
+        key: &[u8],
+        receipts: Receipts,
     ) -> Result<Found, Error> {
-        let namespace = NamespaceId(row.id);
-        let (route, readable) = self.wait_until_readable(None, row, &read.options, waits).await?;
-        let global = GlobalKey::new(namespace, &read.key);
-        let peer = &route.peer;
-        let now = expiry_time(&route, namespace);
-        let current_visibility = || capture_visibility(&route, namespace, readable.token.as_ref());
+        let (Ready { route, barrier }, namespace) = (self, NamespaceId(row.id));
+        let (peer, global) = (&route.peer, GlobalKey::new(namespace, key));
+        let now = expiry_time(route, namespace);
+        let current_visibility = || {
+            (receipts == Receipts::Build)
+                .then(|| capture_visibility(route, namespace, barrier.token.as_ref()))
+        };
         let mut before = current_visibility();
         let mut rereads_left = MAX_REREADS;
-        let (stored, mut visibility) = loop {
+        let (mut record, mut visibility) = loop {
             let stored = match route.mode {
                 Mode::Strong => peer.strong_record(global.as_bytes())?,
                 Mode::Eventual => peer.eventual_record(namespace, global.as_bytes())?,
@@ -72,23 +86,43 @@ impl Region {
             // The token and the record must be from the same moment. The token must cover a deletion that was observed,
             // but no later write, which a watch from this token has to deliver.
             let after = current_visibility();
-            if after.token == before.token || rereads_left == 0 {
+            if rereads_left == 0
+                || after.iter().zip(&before).all(|(after, before)| after.token == before.token)
+            {
                 break (stored, after);
             }
             (before, rereads_left) = (after, rereads_left - 1);
         };
-        peer.cell().bounds(namespace).check_key(&read.key).map_err(Error::without_outcome)?;
+        peer.cell().bounds(namespace).check_key(key).map_err(Error::without_outcome)?;
         // The region's summary lags its data, so the record may be newer than the token.
-        if let Some(record) = &stored {
+        if let (Some(record), Some(visibility)) = (&record, &mut visibility) {
             visibility.token.saw(record, visibility.since);
         }
-        let mut record = stored;
         let hidden = record.take_if(|record| record.tombstone || record.is_expired(now));
-        let receipt = Receipt {
-            hidden_version: hidden.map_or(0, |hidden| hidden.timestamp.0),
-            ..route.receipt(&visibility.token, readable.staleness_ms)
+        let receipt = match visibility {
+            Some(visibility) => Receipt {
+                hidden_version: hidden.map_or(0, |hidden| hidden.timestamp.0),
+                ..route.receipt(&visibility.token, barrier.staleness_ms)
+            },
+            None => {
+                route.count_request();
+                Receipt::default()
+            }
         };
         Ok(Found { record: record.map(|it| it.with_clock_lead(|| peer.clock_lead())), receipt })
+    }
+}
+
+impl Region {
+    /// Waits until keys of the namespace in `row` can be read with these options.
+    pub(crate) async fn ready(
+        &self,
+        row: &NamespaceRow,
+        options: &kv::ReadOptions,
+        waits: &mut Waits,
+    ) -> Result<Ready, Error> {
+        let (route, barrier) = self.wait_until_readable(None, row, options, waits).await?;
+        Ok(Ready { route, barrier })
     }
 
     /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile. A read that needs a

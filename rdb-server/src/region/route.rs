@@ -53,9 +53,14 @@ impl Route {
         }
     }
 
-    /// Counts a response that was served on this route, and returns its metadata.
-    pub(super) fn receipt(&self, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
+    /// Counts a response that was served on this route.
+    pub(super) fn count_request(&self) {
         self.peer.requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Counts a response, and returns its metadata.
+    pub(super) fn receipt(&self, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
+        self.count_request();
         let revision = match self.mode {
             Mode::Strong => token.revision(),
             Mode::Eventual => 0,
@@ -296,14 +301,16 @@ pub(super) async fn wait_for_epoch(
             state.map_or(Epoch::FIRST, |state| state.epoch).0 >= epoch
         })
     };
-    if reached() {
+    if epoch == 0 || reached() {
         return;
     }
     let mut applied = peer.cell().subscribe();
     let waited = async { while !reached() && applied.changed().await.is_ok() {} };
     // The caller checks which epoch was reached.
-    let _ =
-        timeout_at(deadline.min(Instant::now() + EPOCH_WAIT), waited).during(Phase::Switch).await;
+    let _ = Box::pin(
+        timeout_at(deadline.min(Instant::now() + EPOCH_WAIT), waited).during(Phase::Switch),
+    )
+    .await;
 }
 
 /// The time against which expiry is checked. Take it before reading the data, so that a record renewed meanwhile is

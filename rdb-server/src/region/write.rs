@@ -35,7 +35,7 @@ pub(crate) struct Written {
     pub receipt: Receipt,
 }
 
-/// Whether the results of writes need receipts, which take a session token to build.
+/// Whether results need receipts, which take a session token to build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Receipts {
     Build,
@@ -116,7 +116,9 @@ impl Region {
             let checked =
                 check_mode_and_epoch(route, row, &op).and_then(|()| bounds.check_start(&op.key));
             match checked.and_then(|()| check_keys(route, id, &op)) {
-                Err(error) => results_by_position[position] = Some(replay(route, &op, error).await),
+                Err(error) => {
+                    results_by_position[position] = Some(Box::pin(replay(route, &op, error)).await)
+                }
                 Ok(()) => {
                     positions.push(position);
                     ops.push(WriteOp {
@@ -216,7 +218,9 @@ impl Region {
         deadline: Instant,
     ) -> Vec<Result<Applied, Error>> {
         let (count, peer) = (ops.len(), &route.peer);
-        if let Err(error) = self.ensure_installed(row, deadline).await {
+        if peer.namespace(NamespaceId(row.id)).is_none()
+            && let Err(error) = Box::pin(self.await_install(row, deadline)).await
+        {
             let error = error.outcome(Outcome::NotApplied);
             return (0..count).map(|_| Err(error.clone())).collect();
         }
@@ -248,13 +252,10 @@ impl Region {
         }
     }
 
-    /// Ensures that the region knows a namespace. For a strong one, the install entry only has to be in the log, because
+    /// Makes a namespace known to the region. For a strong one, the install entry only has to be in the log, because
     /// the writes follow it. An eventual one is written by this replica, which must have applied the entry.
-    async fn ensure_installed(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
+    async fn await_install(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
         let (peer, namespace) = (&self.peer, NamespaceId(row.id));
-        if peer.namespace(namespace).is_some() {
-            return Ok(());
-        }
         self.install(row, deadline).await?;
         if convert::mode(row.mode) == Some(Mode::Strong) {
             return Ok(());

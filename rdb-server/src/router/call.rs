@@ -108,7 +108,17 @@ impl Router {
             is_by_key: shard.is_whole() && policy.may_forward && operation.key(0).is_some(),
             hold_limit: hold_limit(Instant::now(), policy.deadline),
         };
-        let mut done = call.run(Cow::Borrowed(row), items, false).await;
+        let (mut part, mut first) = (call.start(Cow::Borrowed(row), items, false), None);
+        // Most calls end with their first attempt, and need nothing of the loop.
+        if !call.must_divide(&part) && !operation.is_rewrite() {
+            let tried = call.attempt(&mut part).await;
+            if tried.results.len() == part.pending.len() && tried.results.iter().all(Result::is_ok)
+            {
+                return tried.results;
+            }
+            first = Some(tried);
+        }
+        let mut done = call.run(part, first).await;
         done.sort_unstable_by_key(|(at, _)| *at);
         done.into_iter().map(|(_, result)| result).collect()
     }
@@ -158,20 +168,30 @@ impl<T> Tried<T> {
 }
 
 impl<T: Send> Call<'_, T> {
-    fn run<'a>(
-        &'a self,
+    fn start<'a>(
+        &self,
         row: Cow<'a, NamespaceRow>,
         pending: Vec<Item>,
         is_divided: bool,
+    ) -> Progress<'a, T> {
+        let (done, backoff) = (Vec::new(), Backoff::until(self.policy.deadline));
+        Progress { row, is_divided, pending, done, backoff, search: None, turn: None }
+    }
+
+    fn must_divide(&self, part: &Progress<'_, T>) -> bool {
+        self.is_by_key && part.row.shard.is_some() && !part.is_divided
+    }
+
+    /// Runs a part to its end. `first` is its first attempt, if that has been made.
+    fn run<'a>(
+        &'a self,
+        mut part: Progress<'a, T>,
+        mut first: Option<Tried<T>>,
     ) -> BoxFuture<'a, Done<T>> {
-        let (done, backoff) =
-            (Vec::with_capacity(pending.len()), Backoff::until(self.policy.deadline));
-        let mut part =
-            Progress { row, is_divided, pending, done, backoff, search: None, turn: None };
         Box::pin(async move {
             let (mut failed_step, mut must_yield) = (None, self.operation.is_rewrite());
             while !part.pending.is_empty() {
-                if self.is_by_key && part.row.shard.is_some() && !part.is_divided {
+                if self.must_divide(&part) {
                     Box::pin(self.divide(&mut part)).await;
                     continue;
                 }
@@ -180,8 +200,9 @@ impl<T: Send> Call<'_, T> {
                     let waited = Box::pin(self.turn(&part.row, &part.pending[0])).await;
                     failed_step = waited.err().map(|it| self.fail(it, part.pending.len()));
                 }
-                let mut tried = match failed_step.take() {
-                    Some(results) => Tried::new(Source::Router, None, results),
+                let failed = failed_step.take().map(|it| Tried::new(Source::Router, None, it));
+                let mut tried = match first.take().or(failed) {
+                    Some(tried) => tried,
                     None => self.attempt(&mut part).await,
                 };
                 let count = tried.results.len();
@@ -207,7 +228,9 @@ impl<T: Send> Call<'_, T> {
         }
         let concurrency = if self.writes { usize::MAX } else { CONCURRENT_READS };
         let runs = Vec::from_iter(
-            groups.into_iter().map(|(row, items)| self.run(Cow::Owned(row), items, true)),
+            groups
+                .into_iter()
+                .map(|(row, items)| self.run(self.start(Cow::Owned(row), items, true), None)),
         );
         let mut runs = stream::iter(runs).buffered(concurrency);
         while let Some(done) = keeping_label(runs.next()).await {

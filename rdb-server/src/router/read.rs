@@ -3,20 +3,22 @@
 use super::Router;
 use super::call::{Item, Local, Operation};
 use super::forward::Answer;
-use crate::region::{Found, Read, Results, Waits, is_stale};
+use crate::region::{Found, Read, Ready, Receipts, Results, Waits, is_stale};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::kv::GetRequest;
+use rdb_proto::kv::{GetRequest, ReadOptions};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_redis_server::store::unread;
+use rdb_region::meta::MetaState;
 use rdb_request::admission::AdmissionPermit;
 use rdb_request::retry::{Effect, Policy};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record};
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::{Instant, timeout_at};
 
@@ -27,51 +29,52 @@ const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
 /// turns beyond this size.
 const EARLY_END_BYTES: usize = 1 << 20;
 
+/// What the caller of a read needs.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadForm {
+    pub(crate) receipts: Receipts,
+    /// Whether it asks again for the keys after [`EARLY_END_BYTES`], which are left unread.
+    pub(crate) may_end_early: bool,
+}
+
 impl Router {
     /// Reads keys, with one barrier per shard. Results are in request order.
     pub(crate) async fn read(
         &self,
         shard: &ShardRef,
         reads: &[Read],
+        form: ReadForm,
         policy: Policy,
     ) -> Results<Found> {
-        self.read_within(shard, reads, policy, true).await
-    }
-
-    /// Like [`Router::read`]. Only with `may_end_early` does a persistent read end after [`EARLY_END_BYTES`].
-    pub(crate) async fn read_within(
-        &self,
-        shard: &ShardRef,
-        reads: &[Read],
-        policy: Policy,
-        may_end_early: bool,
-    ) -> Results<Found> {
+        let tables = self.namespaces.tables();
         let (_permit, row) =
-            match policy.retry(|| self.start_reads(shard, reads, policy.deadline)).await {
+            match policy.retry(|| self.start_reads(&tables, shard, reads, policy.deadline)).await {
                 Ok(started) => started,
                 Err(error) => return vec![Err(error); reads.len()],
             };
-        let may_end_early = may_end_early && policy.is_persistent;
-        let reads =
-            PointReads { router: self, reads, policy, may_end_early, bytes: AtomicUsize::new(0) };
+        let reads = PointReads { router: self, reads, policy, form, bytes: AtomicUsize::new(0) };
         self.call(shard, &row, &reads, policy).await
     }
 
-    async fn start_reads(
+    async fn start_reads<'t>(
         &self,
+        tables: &'t MetaState,
         shard: &ShardRef,
         reads: &[Read],
         deadline: Instant,
-    ) -> Result<(AdmissionPermit, NamespaceRow), Error> {
+    ) -> Result<(AdmissionPermit, Cow<'t, NamespaceRow>), Error> {
         let permit = self.admit_reads(reads)?;
+        let mut known = self.known(tables, shard);
         for read in reads.iter().filter(|read| !read.options.session.is_empty()) {
             Box::pin(self.learn_shards(&read.options.session, deadline)).await?;
+            known = None;
         }
-        let row = match reads.iter().all(|read| is_stale(&read.options)) {
-            true => self.find_local(shard),
-            false => self.find(shard, deadline).await,
+        let row = match known {
+            Some(row) => return Ok((permit, Cow::Borrowed(row))),
+            None if reads.iter().all(|read| is_stale(&read.options)) => self.find_local(shard),
+            None => Box::pin(self.find(shard, deadline)).await,
         };
-        Ok((permit, row.map_err(Error::without_outcome)?))
+        Ok((permit, Cow::Owned(row.map_err(Error::without_outcome)?)))
     }
 
     /// Counts reads against the store's limit.
@@ -79,14 +82,13 @@ impl Router {
         self.reads.take_reads(reads.len(), reads.iter().map(|read| read.key.len()).sum())
     }
 
-    /// Reads from this store's replicas. `bytes` counts the values of all parts of the request. With `may_end_early`, it leaves
-    /// the keys after [`EARLY_END_BYTES`] unread.
+    /// Reads from this store's replicas. `bytes` counts the values of all parts of the request.
     pub(crate) async fn read_here(
         &self,
         row: &NamespaceRow,
         reads: &[&Read],
         policy: Policy,
-        may_end_early: bool,
+        ReadForm { receipts, may_end_early }: ReadForm,
         bytes: &AtomicUsize,
     ) -> Results<Found> {
         let key = |read: &&Read| GlobalKey::new(NamespaceId(row.id), &read.key);
@@ -95,23 +97,31 @@ impl Router {
         loaded.during(Phase::Disk).await;
         let mut waits = Waits::accepting(policy.recency, policy.deadline);
         let (mut answers, mut turn) = (Vec::with_capacity(reads.len()), None);
+        let mut ready: Option<(Ready, &ReadOptions)> = None;
         for read in reads {
             let total = bytes.load(Ordering::Relaxed);
             let is_large = total >= EARLY_END_BYTES;
             if is_large && !may_end_early && turn.is_none() {
-                turn = Some(
-                    timeout_at(policy.deadline, self.large_reads.acquire())
-                        .during(Phase::Admission)
-                        .await,
-                );
+                let waiting = timeout_at(policy.deadline, self.large_reads.acquire());
+                turn = Some(Box::pin(waiting.during(Phase::Admission)).await);
             }
             let answer =
                 match total < MAX_RESPONSE_VALUE_BYTES && turn.as_ref().is_none_or(Result::is_ok) {
                     _ if may_end_early && is_large => Err(unread()),
-                    true => match self.regions.holding(row) {
-                        Ok(region) => region.read(row, read, &mut waits).await,
-                        Err(error) => Err(error.without_outcome()),
-                    },
+                    true => {
+                        let last =
+                            ready.take().filter(|it| *it.1 == read.options && it.0.is_current(row));
+                        let replica = match last {
+                            Some((replica, _)) => Ok(replica),
+                            None => match self.regions.holding(row) {
+                                Ok(region) => region.ready(row, &read.options, &mut waits).await,
+                                Err(error) => Err(error.without_outcome()),
+                            },
+                        };
+                        replica.and_then(|it| {
+                            ready.insert((it, &read.options)).0.read(row, &read.key, receipts)
+                        })
+                    }
                     false if policy.is_persistent => Err(unread()),
                     false => Err(response_too_large()),
                 };
@@ -128,7 +138,7 @@ struct PointReads<'a> {
     router: &'a Router,
     reads: &'a [Read],
     policy: Policy,
-    may_end_early: bool,
+    form: ReadForm,
     /// The size of the values so far, over all shards.
     bytes: AtomicUsize,
 }
@@ -169,8 +179,7 @@ impl Operation for PointReads<'_> {
             if let Err(error) = self.check_size() {
                 return (vec![Err(error); reads.len()], None);
             }
-            let found =
-                self.router.read_here(row, &reads, self.policy, self.may_end_early, &self.bytes);
+            let found = self.router.read_here(row, &reads, self.policy, self.form, &self.bytes);
             (found.await, None)
         }))
     }
@@ -182,7 +191,7 @@ impl Operation for PointReads<'_> {
             GetRequest { key, read: Some(options), ..Default::default() }
         };
         let reads = items.iter().map(get).collect();
-        let reads = forward::Reads { reads, may_end_early: self.may_end_early };
+        let reads = forward::Reads { reads, may_end_early: self.form.may_end_early };
         Ok((Request::Reads(reads), items.len()))
     }
 

@@ -31,6 +31,20 @@ impl Router {
         receipts: Receipts,
         policy: Policy,
     ) -> Results<Written> {
+        let tables = self.namespaces.tables();
+        if let Some(row) = self.known(&tables, shard) {
+            return self.write_row(shard, row, ops, receipts, policy).await;
+        }
+        Box::pin(self.find_and_write(shard, ops, receipts, policy)).await
+    }
+
+    async fn find_and_write(
+        &self,
+        shard: &ShardRef,
+        ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
+        policy: Policy,
+    ) -> Results<Written> {
         let stores = |rules| ops.iter().any(|(op, _)| absent::stores(op, rules));
         let found = match shard.is_whole() {
             true => {

@@ -84,12 +84,13 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
             return vec![Failure::Api(error).into(); keys.len()];
         }
     };
-    let gets = Vec::from_iter(commands.drain(..keys.len()));
-    let now_ms = redis.store.cluster_ms().unsigned_abs();
+    let has_expiry = records.iter().flatten().flatten().any(|it| it.expires_at_ms != 0);
+    let now_ms = if has_expiry { redis.store.cluster_ms().unsigned_abs() } else { 0 };
     let is_due = |record: &rdb_types::Record| (1..=now_ms).contains(&record.expires_at_ms);
     if records.iter().flatten().flatten().any(is_due)
         && let Some(get) = table::named(b"get")
     {
+        let gets = Vec::from_iter(commands.drain(..keys.len()));
         let commands = gets.iter().map(|args| (get, args.clone())).collect();
         if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
             return replies;
@@ -102,6 +103,8 @@ async fn get_all(session: &mut Session, commands: &mut VecDeque<Args>, count: us
                 *record = Ok(None);
             }
         }
+    } else {
+        commands.drain(..keys.len());
     }
     let count =
         |is_hit| records.iter().flatten().filter(|it| it.is_some() == is_hit).count() as u64;

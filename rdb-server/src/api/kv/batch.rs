@@ -8,7 +8,7 @@
 //!   front end takes it.
 
 use super::KeyService;
-use super::group::{Group, GroupKey, OpOutput, OpResult, call_of};
+use super::group::{Group, GroupKey, OpOutput, OpResult, Writes, call_of};
 use super::held::HeldGroups;
 use crate::api::{ApiError, ApiResult};
 use crate::telemetry::metrics::Timed;
@@ -178,7 +178,7 @@ impl KeyService {
         let (service, context, caller) = (self.clone(), context.clone(), caller.clone());
         let held = held.clone();
         let execute = move |(key, group): (GroupKey, Group)| {
-            let writes = matches!(group, Group::Writes { .. }).then(|| group.ids().len());
+            let writes = if let Group::Writes(it) = &group { Some(it.ids.len()) } else { None };
             let work =
                 service.clone().execute_group(context.clone(), caller.clone(), key, group).boxed();
             match writes {
@@ -303,7 +303,7 @@ impl Group {
     fn pending(&self) -> Vec<Pending> {
         match self {
             Group::Reads { ids, .. } => ids.iter().map(|id| (*id, None)).collect(),
-            Group::Writes { ids, ops, .. } => {
+            Group::Writes(Writes { ids, ops, .. }) => {
                 let has_ids = ops.iter().map(|(op, _)| Some(!op.request_id.is_empty()));
                 ids.iter().copied().zip(has_ids).collect()
             }

@@ -14,7 +14,7 @@
 //! - A request is metered once: by its batch if all its writes succeeded there, and otherwise by its connection.
 
 use super::KeyService;
-use super::group::{Group, OpOutput, OpResult, Validated, positions_of};
+use super::group::{OpOutput, OpResult, Writes, positions_of};
 use super::quota::Rate;
 use super::retrying::Slot;
 use super::txn::response_of;
@@ -81,7 +81,7 @@ struct Request {
     started: Instant,
     deadline: Instant,
     labels: Vec<Labels>,
-    writes: Vec<Slot<Validated>>,
+    writes: Vec<Slot<WriteOp>>,
 }
 
 /// A request, the results of its first attempt unless the batch left it out, and the phases of that attempt.
@@ -94,10 +94,7 @@ struct Member {
 
 impl Request {
     fn ops(&self) -> impl Iterator<Item = &WriteOp> {
-        self.writes.iter().filter_map(|write| match write {
-            Ok(Validated::Write { op, .. }) => Some(op),
-            _ => None,
-        })
+        self.writes.iter().flatten()
     }
 
     fn bytes(&self) -> usize {
@@ -207,7 +204,8 @@ impl KeyService {
             Err(_) => return vec![Err(unanswered()); count],
         };
         let shard = &ShardRef::whole(namespace);
-        let execute = |writes| self.execute_checked(context, &caller, shard, writes, deadline);
+        let execute =
+            |writes| Box::pin(self.execute_checked(context, &caller, shard, writes, deadline));
         let results = match first {
             None => execute(writes).await,
             Some(first) => {
@@ -270,10 +268,10 @@ impl KeyService {
         let count = members.iter().map(|member| member.request.writes.len()).sum();
         let mut ops = Vec::with_capacity(count);
         ops.extend(members.iter().flat_map(|it| it.request.ops()).map(|op| (op.clone(), 0)));
-        let group = Group::Writes { shard: ShardRef::whole(&namespace), ids: vec![0; count], ops };
+        let writes = Writes { shard: ShardRef::whole(&namespace), ids: vec![0; count], ops };
         let mut timeline = Timeline::start(Instant::now());
         let results = self
-            .execute_within_quota(row, group, Rate::Check, Receipts::Omit, Policy::until(deadline))
+            .write_within_quota(row, writes, Rate::Check, Receipts::Omit, Policy::until(deadline))
             .recorded(&mut timeline)
             .await;
         let (_, phases) = timeline.finish();
@@ -324,14 +322,14 @@ impl Member {
 
 /// The positions of the writes that a member repeats after its batch, and what the batch may have done to each.
 fn to_retry(
-    writes: &[Slot<Validated>],
+    writes: &[Slot<WriteOp>],
     results: &[Slot<OpOutput>],
     deadline: Instant,
 ) -> Vec<(usize, Earlier)> {
     let (policy, backoff) = (Policy::persistent(deadline), Backoff::until(deadline));
     let (mut retried, mut written) = (Vec::new(), BTreeSet::new());
     for (at, (write, result)) in writes.iter().zip(results).enumerate().rev() {
-        let Ok(Validated::Write { op, .. }) = write else { continue };
+        let Ok(op) = write else { continue };
         let Err(error) = result else {
             written.insert(&op.key);
             continue;

@@ -12,7 +12,6 @@ use rdb_request::operation::{Call, Operation};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
-use rdb_types::collection;
 use std::collections::BTreeMap;
 
 /// The id of an operation and its result.
@@ -58,7 +57,33 @@ pub(super) enum Validated {
 
 pub(super) enum Group {
     Reads { shard: ShardRef, ids: Vec<u64>, reads: Vec<Read> },
-    Writes { shard: ShardRef, ids: Vec<u64>, ops: Vec<(WriteOp, u64)> },
+    Writes(Writes),
+}
+
+/// Writes of one namespace, each with its id and with the latest epoch that its client has seen.
+pub(super) struct Writes {
+    pub(super) shard: ShardRef,
+    pub(super) ids: Vec<u64>,
+    pub(super) ops: Vec<(WriteOp, u64)>,
+}
+
+impl Writes {
+    /// For a caller that has no ids and has seen no epoch.
+    pub(super) fn of(shard: ShardRef, ops: impl Iterator<Item = WriteOp>) -> Writes {
+        let ops = Vec::from_iter(ops.map(|op| (op, 0)));
+        Writes { shard, ids: vec![0; ops.len()], ops }
+    }
+
+    /// Returns the results in the same order.
+    pub(super) async fn execute(
+        self,
+        router: &Router,
+        receipts: Receipts,
+        policy: Policy,
+    ) -> Vec<OpResult> {
+        let results = write_results(self.ids, &self.ops);
+        results(router.write_with(&self.shard, self.ops, receipts, policy).await)
+    }
 }
 
 impl Validated {
@@ -67,11 +92,11 @@ impl Validated {
             Validated::Read { namespace, read } => {
                 Group::Reads { shard: ShardRef::whole(namespace), ids: vec![0], reads: vec![read] }
             }
-            Validated::Write { namespace, op, seen_epoch } => Group::Writes {
+            Validated::Write { namespace, op, seen_epoch } => Group::Writes(Writes {
                 shard: ShardRef::whole(namespace),
                 ids: vec![0],
                 ops: vec![(op, seen_epoch)],
-            },
+            }),
         }
     }
 
@@ -108,12 +133,14 @@ impl Validated {
                     barrier: false,
                     session: false,
                 };
-                let group = groups.entry(key).or_insert_with(|| Group::Writes {
-                    shard: ShardRef::whole(namespace),
-                    ids: Vec::new(),
-                    ops: Vec::new(),
+                let group = groups.entry(key).or_insert_with(|| {
+                    Group::Writes(Writes {
+                        shard: ShardRef::whole(namespace),
+                        ids: Vec::new(),
+                        ops: Vec::new(),
+                    })
                 });
-                if let Group::Writes { ids, ops, .. } = group {
+                if let Group::Writes(Writes { ids, ops, .. }) = group {
                     ids.push(id);
                     ops.push((op, seen_epoch));
                 }
@@ -149,83 +176,16 @@ impl Group {
             Group::Reads { reads, .. } => {
                 reads.iter().map(|read| usage::of_read(Some(&read.options))).collect()
             }
-            Group::Writes { ops, .. } => {
+            Group::Writes(Writes { ops, .. }) => {
                 ops.iter().map(|(op, _)| Some(usage::of_write(op.kind()))).collect()
             }
         }
     }
 
-    /// Groups operations that are all reads or all writes.
-    pub(super) fn from_operations(
-        shard: &ShardRef,
-        operations: impl Iterator<Item = Validated>,
-    ) -> Group {
-        let (shard, mut reads, mut ops) = (shard.clone(), Vec::new(), Vec::new());
-        for operation in operations {
-            match operation {
-                Validated::Read { read, .. } => reads.push(read),
-                Validated::Write { op, seen_epoch, .. } => ops.push((op, seen_epoch)),
-            }
-        }
-        let ids = vec![0; reads.len() + ops.len()];
-        match ops.is_empty() {
-            true => Group::Reads { shard, ids, reads },
-            false => Group::Writes { shard, ids, ops },
-        }
-    }
-
-    pub(super) fn namespace(&self) -> &str {
-        let (Group::Reads { shard, .. } | Group::Writes { shard, .. }) = self;
-        shard.name()
-    }
-
     pub(super) fn first_key(&self) -> &[u8] {
         match self {
             Group::Reads { reads, .. } => reads.first().map_or(&[], |read| &read.key),
-            Group::Writes { ops, .. } => ops.first().map_or(&[], |(op, _)| &op.key),
-        }
-    }
-
-    pub(super) fn ids(&self) -> &[u64] {
-        let (Group::Reads { ids, .. } | Group::Writes { ids, .. }) = self;
-        ids
-    }
-
-    /// Keeps the operations at the positions that `keep` accepts.
-    pub(super) fn retain(&mut self, keep: impl Fn(usize) -> bool) {
-        fn retain<T>(items: &mut Vec<T>, keep: &impl Fn(usize) -> bool) {
-            let mut positions = 0..;
-            items.retain(|_| positions.next().is_some_and(keep));
-        }
-        match self {
-            Group::Reads { reads, .. } => retain(reads, &keep),
-            Group::Writes { ops, .. } => retain(ops, &keep),
-        }
-        let (Group::Reads { ids, .. } | Group::Writes { ids, .. }) = self;
-        retain(ids, &keep);
-    }
-
-    /// Executes the operations and returns their results in the same order. `receipts` applies to writes.
-    pub(super) async fn execute(
-        self,
-        router: &Router,
-        receipts: Receipts,
-        policy: Policy,
-    ) -> Vec<OpResult> {
-        match self {
-            Group::Reads { shard, ids, reads } => {
-                let found = router.read(&shard, &reads, policy).await.into_iter();
-                let results = found.map(|found| {
-                    let mut found = found.map_err(ApiError::idempotent)?;
-                    found.record.take_if(|record| record.kind == collection::Kind::Row);
-                    Ok(OpOutput::Read(found))
-                });
-                ids.into_iter().zip(results).collect()
-            }
-            Group::Writes { shard, ids, ops } => {
-                let results = write_results(ids, &ops);
-                results(router.write_with(&shard, ops, receipts, policy).await)
-            }
+            Group::Writes(Writes { ops, .. }) => ops.first().map_or(&[], |(op, _)| &op.key),
         }
     }
 
@@ -233,7 +193,7 @@ impl Group {
     pub(super) fn operations(&self) -> Vec<Operation> {
         match self {
             Group::Reads { reads, .. } => vec![Operation::Get; reads.len()],
-            Group::Writes { ops, .. } => ops
+            Group::Writes(Writes { ops, .. }) => ops
                 .iter()
                 .map(|(op, _)| match Kind::try_from(op.kind) {
                     Ok(Kind::Delete | Kind::Clear) => Operation::Delete,
@@ -347,7 +307,9 @@ mod tests {
         let grouped_ids: Vec<(u64, Vec<u64>)> = groups
             .into_iter()
             .map(|(key, group)| match group {
-                Group::Reads { ids, .. } | Group::Writes { ids, .. } => (key.timeout_ms, ids),
+                Group::Reads { ids, .. } | Group::Writes(Writes { ids, .. }) => {
+                    (key.timeout_ms, ids)
+                }
             })
             .collect();
         assert_eq!(grouped_ids, [(0, vec![1]), (0, vec![2]), (500, vec![3, 4]), (500, vec![5, 6])]);

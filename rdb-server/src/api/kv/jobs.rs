@@ -4,7 +4,7 @@
 //! quota is left to check.
 
 use super::KeyService;
-use super::group::{OpOutput, Validated};
+use super::group::OpOutput;
 use super::txn::response_of;
 use crate::region::Receipts;
 use bytes::Bytes;
@@ -32,10 +32,9 @@ impl KeyService {
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
         let op = self.checked_write(context, &Principal::Unrestricted, shard.name(), write)?;
         let op = WriteOp { jobs, epoch, request_id, ..op };
-        let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
-        match self.execute_checked(context, &caller, shard, vec![write], deadline).await.pop() {
+        match self.execute_checked(context, &caller, shard, vec![Ok(op)], deadline).await.pop() {
             Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),

@@ -1,7 +1,6 @@
 //! Redis writes that exceed the limits of a transaction: large commits, and deleting all keys at once.
 
 use super::KeyService;
-use super::group::Validated;
 use rdb_proto::kv::TxnRequest;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
@@ -98,9 +97,8 @@ impl KeyService {
                     request_id: self.new_request_id(),
                     ..WriteOp::default()
                 };
-                let write = Validated::Write { namespace: String::new(), op, seen_epoch: 0 };
                 async move {
-                    self.execute_checked(context, caller, &shard, vec![Ok(write)], deadline).await
+                    self.execute_checked(context, caller, &shard, vec![Ok(op)], deadline).await
                 }
             }));
         let results = futures::future::join_all(clears).await;

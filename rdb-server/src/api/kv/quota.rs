@@ -17,11 +17,11 @@
 mod growth;
 
 use super::KeyService;
-use super::group::{Group, OpResult, write_results};
+use super::group::{OpResult, Writes, write_results};
 use crate::api::ApiError;
 use crate::api::rate::Bucket;
-use crate::region::{Read, Receipts, Results, Written};
-use crate::router::is_unread;
+use crate::region::{Found, Read, Receipts, Results, Written};
+use crate::router::{ReadForm, is_unread};
 use bytes::Bytes;
 use growth::{
     PlannedPut, admit_in_order, first_doubtful, freed_by, minus, planned_puts, plus, row_bytes,
@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind};
 use rdb_region::eviction::{self, Size};
+use rdb_request::context::RequestContext;
 use rdb_request::locate::{Locate, is_moved};
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
@@ -61,6 +62,12 @@ pub(super) enum Rate {
     Check,
     /// The stores that received them have done so.
     Counted,
+}
+
+impl Rate {
+    pub(super) fn of(context: &RequestContext) -> Rate {
+        if context.is_forwarded { Rate::Counted } else { Rate::Check }
+    }
 }
 
 /// Quota usage by namespace id.
@@ -100,15 +107,16 @@ impl KeyService {
     /// Counts one operation against the rate of a namespace.
     pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
         match self.namespaces.tables().namespace(rdb_request::operation::name_of(namespace)) {
-            Some(row) if self.take_rate(row, 1) == 0 => Err(rate_exceeded(row)),
+            Some(row) if self.admit_by(Rate::Check, row, 1) == 0 => Err(rate_exceeded(row)),
             _ => Ok(()),
         }
     }
 
-    fn take_rate(&self, row: &NamespaceRow, wanted: usize) -> usize {
-        match row.quota.unwrap_or_default().max_rate {
-            0 => wanted,
-            rate => self.quotas.0.lock().entry(row.id).or_default().rate.take(
+    /// The number of operations that the rate admits.
+    fn admit_by(&self, rate: Rate, row: &NamespaceRow, wanted: usize) -> usize {
+        match (rate, row.quota.unwrap_or_default().max_rate) {
+            (Rate::Counted, _) | (_, 0) => wanted,
+            (Rate::Check, rate) => self.quotas.0.lock().entry(row.id).or_default().rate.take(
                 wanted,
                 rate,
                 Instant::now(),
@@ -116,43 +124,54 @@ impl KeyService {
         }
     }
 
-    /// Executes the operations that the quota admits, and returns the results of all in order.
-    pub(super) async fn execute_within_quota(
+    /// Reads the keys that the rate admits, and returns the results of all in order.
+    pub(super) async fn read_within_quota(
         &self,
         row: &NamespaceRow,
-        mut group: Group,
+        (shard, reads): (&ShardRef, &[Read]),
+        rate: Rate,
+        form: ReadForm,
+        policy: Policy,
+    ) -> Results<Found> {
+        let admitted = &reads[..self.admit_by(rate, row, reads.len())];
+        self.note_reads(&row.name, admitted.iter().map(|it| &it.key[..]));
+        let mut results = match admitted {
+            [] => Vec::new(),
+            _ => self.router.read(shard, admitted, form, policy).await,
+        };
+        // The caller asks again for everything from the first unread key.
+        let read = results.iter().position(|it| it.as_ref().is_err_and(is_unread));
+        if let (Some(read), Rate::Check) = (read, rate) {
+            self.quotas.0.lock().entry(row.id).or_default().rate.refund(admitted.len() - read);
+        }
+        results.resize_with(reads.len(), || Err(rate_exceeded(row)));
+        results
+    }
+
+    /// Applies the writes that the quota admits, and returns the results of all in order.
+    pub(super) async fn write_within_quota(
+        &self,
+        row: &NamespaceRow,
+        mut writes: Writes,
         rate: Rate,
         receipts: Receipts,
         policy: Policy,
     ) -> Vec<OpResult> {
-        let ids = group.ids().to_vec();
-        let admitted = match rate {
-            Rate::Counted => ids.len(),
-            Rate::Check => self.take_rate(row, ids.len()),
+        let admitted = self.admit_by(rate, row, writes.ids.len());
+        let rejected = writes.ids.split_off(admitted);
+        writes.ops.truncate(admitted);
+        let mut results = if admitted == 0 {
+            Vec::new()
+        } else if row.quota.is_some() && (row.shard.is_some() || self.router.is_local(row)) {
+            let Writes { shard, ids, ops } = writes;
+            let results = write_results(ids, &ops);
+            let write = |ops| self.router.write_with(&shard, ops, receipts, policy);
+            results(Box::pin(self.write_within_size(row, ops, policy, write)).await)
+        } else {
+            writes.execute(&self.router, receipts, policy).await
         };
-        group.retain(|at| at < admitted);
-        if let Group::Reads { reads, .. } = &group {
-            self.note_reads(&row.name, reads.iter().map(|it| &it.key[..]));
-        }
-        let mut results = match group {
-            _ if admitted == 0 => Vec::new(),
-            Group::Writes { shard, ids, ops }
-                if row.shard.is_some() || self.router.is_local(row) =>
-            {
-                let results = write_results(ids, &ops);
-                let write = |ops| self.router.write_with(&shard, ops, receipts, policy);
-                results(self.write_within_size(row, ops, policy, write).await)
-            }
-            group => group.execute(&self.router, receipts, policy).await,
-        };
-        // The caller asks again for everything from the first unread key.
-        let read =
-            results.iter().position(|(_, it)| it.as_ref().is_err_and(|it| is_unread(&it.error)));
-        if let (Some(read), Rate::Check) = (read, rate) {
-            self.quotas.0.lock().entry(row.id).or_default().rate.refund(admitted - read);
-        }
         results.extend(
-            ids[admitted..].iter().map(|id| (*id, Err(ApiError::new(rate_exceeded(row), false)))),
+            rejected.into_iter().map(|id| (id, Err(ApiError::new(rate_exceeded(row), false)))),
         );
         results
     }
@@ -197,7 +216,8 @@ impl KeyService {
                 .into_iter()
                 .map(|key| Read { key, options: Default::default() });
             let reads = Vec::from_iter(reads);
-            let found = self.router.read_within(&shard, &reads, policy, false).await;
+            let form = ReadForm { receipts: Receipts::Omit, may_end_early: false };
+            let found = self.router.read(&shard, &reads, form, policy).await;
             let has_progress = found.iter().any(Result::is_ok);
             for (Read { key, .. }, found) in reads.into_iter().zip(found) {
                 match found {

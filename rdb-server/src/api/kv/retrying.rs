@@ -9,14 +9,17 @@
 //!   writer may have applied it. That writer leaves an outcome unknown only if the deadline passes or the store stops.
 
 use super::KeyService;
-use super::group::{Group, OpOutput, Validated, positions_of};
+use super::group::{OpOutput, Writes, positions_of};
 use super::txn::response_of;
+use super::validate::check_key;
+use crate::config::LARGEST_KEY;
+use crate::region::{Found, Read};
 use crate::router::is_unread;
 use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_diagnostics::usage::Kind as UsageKind;
-use rdb_proto::kv::{self, batch_request::Op};
+use rdb_proto::kv;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_redis::glob::Glob;
 use rdb_request::access::{Authorize, Principal};
@@ -56,22 +59,38 @@ impl KeyService {
         namespace: &str,
         keys: &[Bytes],
     ) -> Vec<Result<Option<Record>, Error>> {
-        let check = |caller: &Principal, key: &Bytes| {
-            self.access.check(context, caller, &Operation::Get.on(namespace).prefix(key))?;
-            self.validate(Op::Get(kv::GetRequest { key: key.clone(), ..Default::default() }))
+        let started = Instant::now();
+        let results = match self.admit_retrying(context, namespace).await {
+            Ok((caller, deadline)) => {
+                let (mut reads, mut rejected) = (Vec::with_capacity(keys.len()), Vec::new());
+                for (at, key) in keys.iter().enumerate() {
+                    let call = Operation::Get.on(namespace).prefix(key);
+                    let allowed = self.access.check(context, &caller, &call);
+                    match allowed.and_then(|()| check_key(key, LARGEST_KEY.as_bytes())) {
+                        Ok(()) => {
+                            reads.push(Read { key: key.clone(), options: Default::default() })
+                        }
+                        Err(error) => rejected.push((at, error)),
+                    }
+                }
+                let policy = Policy { recency: context.recency, ..Policy::persistent(deadline) };
+                let shard = ShardRef::whole(namespace);
+                let mut results = self.read_keys(context, &caller, &shard, &reads, policy).await;
+                rejected.into_iter().for_each(|(at, error)| results.insert(at, Err(error)));
+                let kinds = results.iter().flatten().map(|_| UsageKind::Read);
+                self.gate.count_usage_at(&caller, namespace, kinds, started);
+                results
+            }
+            Err(error) => vec![Err(error); keys.len()],
         };
-        let operations = vec![Operation::Get; keys.len()];
-        let shard = &ShardRef::whole(namespace);
-        let results = self.execute_retrying(context, shard, operations, |caller| {
-            keys.iter().map(|key| check(caller, key)).collect()
-        });
-        let record = |result| match result {
-            Ok(OpOutput::Read(found)) => Ok(found.record),
-            Ok(OpOutput::Written(..)) => unreachable!("a read has a read's result"),
+        if !context.is_forwarded {
+            self.record_results(namespace, keys.iter().map(|_| Operation::Get), &results, started);
+        }
+        let record = |result: Slot<Found>| match result {
             Err(Error { reason: Reason::NamespaceNotFound, .. }) => Ok(None),
-            Err(error) => Err(error),
+            result => result.map(|found| found.record),
         };
-        results.await.into_iter().map(record).collect()
+        results.into_iter().map(record).collect()
     }
 
     /// Applies writes in order, but not atomically, and counts no usage. A put or delete reports `existed` as its only
@@ -83,12 +102,20 @@ impl KeyService {
         writes: Vec<(Write, u64)>,
     ) -> Vec<Result<kv::TxnResponse, Error>> {
         let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
-        let check = |caller: &Principal, (write, epoch)| {
-            self.identified_write(context, caller, shard.name(), write, epoch)
+        let (namespace, started) = (shard.name(), Instant::now());
+        let results = match self.admit_retrying(context, namespace).await {
+            Ok((caller, deadline)) => {
+                let check = |(write, epoch)| {
+                    self.identified_write(context, &caller, namespace, write, epoch)
+                };
+                let checked = writes.into_iter().map(check).collect();
+                self.execute_checked(context, &caller, shard, checked, deadline).await
+            }
+            Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
-        let results = self.execute_retrying(context, shard, operations, |caller| {
-            writes.into_iter().map(|write| check(caller, write)).collect()
-        });
+        if !context.is_forwarded {
+            self.record_results(namespace, operations.iter().copied(), &results, started);
+        }
         let response = |done| match done {
             OpOutput::Written(Kind::Txn | Kind::Collections, written) => response_of(written),
             OpOutput::Written(_, written) => Ok(kv::TxnResponse {
@@ -101,7 +128,7 @@ impl KeyService {
             }),
             OpOutput::Read(_) => unreachable!("a write has a write's result"),
         };
-        results.await.into_iter().map(|result| result.and_then(response)).collect()
+        results.into_iter().map(|result| result.and_then(response)).collect()
     }
 
     /// Checks a write and gives it a request id.
@@ -112,15 +139,14 @@ impl KeyService {
         namespace: &str,
         write: Write,
         epoch: u64,
-    ) -> Slot<Validated> {
+    ) -> Slot<WriteOp> {
         let is_txn = write.operation() == Operation::Txn;
-        let op = WriteOp {
+        Ok(WriteOp {
             epoch,
             request_id: self.new_request_id(),
             skips_id_row: !is_txn,
             ..self.checked_write(context, caller, namespace, write)?
-        };
-        Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
+        })
     }
 
     pub(super) fn checked_write(
@@ -166,38 +192,6 @@ impl KeyService {
         Bytes::copy_from_slice(id.as_uuid().as_bytes())
     }
 
-    /// Executes the reads or the writes that `check` authorizes and validates, and counts them as `operations`.
-    async fn execute_retrying(
-        &self,
-        context: &RequestContext,
-        shard: &ShardRef,
-        operations: Vec<Operation>,
-        check: impl FnOnce(&Principal) -> Vec<Slot<Validated>>,
-    ) -> Vec<Slot<OpOutput>> {
-        let (namespace, started) = (shard.name(), Instant::now());
-        let results = match self.admit_retrying(context, namespace).await {
-            Ok((caller, deadline)) => {
-                let checked = check(&caller);
-                let results =
-                    self.execute_checked(context, &caller, shard, checked, deadline).await;
-                // Reads count here, where the caller is known, to avoid a second authentication.
-                let reads = results.iter().filter(|it| matches!(it, Ok(OpOutput::Read(_))));
-                self.gate.count_usage_at(
-                    &caller,
-                    namespace,
-                    reads.map(|_| UsageKind::Read),
-                    started,
-                );
-                results
-            }
-            Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
-        };
-        if !context.is_forwarded {
-            self.record_results(namespace, operations.iter().copied(), &results, started);
-        }
-        results
-    }
-
     /// Counts the results of one request in the request metrics.
     pub(super) fn record_results<T>(
         &self,
@@ -228,28 +222,28 @@ impl KeyService {
             match self.gate.admit(context, &Operation::UseNamespace.on(namespace)) {
                 // A store that is leaving will not serve again.
                 Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
-                    backoff.wait_as(Phase::Admission).await
+                    Box::pin(backoff.wait_as(Phase::Admission)).await
                 }
                 admitted => return admitted,
             }
         }
     }
 
-    /// Executes the operations that have passed their checks, and returns the results of all.
+    /// Applies the writes that have passed their checks, and returns the results of all.
     pub(super) async fn execute_checked(
         &self,
         context: &RequestContext,
         caller: &Principal,
         shard: &ShardRef,
-        checked: Vec<Slot<Validated>>,
+        checked: Vec<Slot<WriteOp>>,
         deadline: Instant,
     ) -> Vec<Slot<OpOutput>> {
         let errors = Vec::from_iter(checked.iter().map(|op| op.as_ref().err().cloned()));
-        let group = Group::from_operations(shard, checked.into_iter().flatten());
+        let writes = Writes::of(shard.clone(), checked.into_iter().flatten());
         let policy = Policy { recency: context.recency, ..Policy::persistent(deadline) };
-        let results = match group.ids() {
+        let results = match writes.ops[..] {
             [] => Vec::new(),
-            _ => self.execute(context, caller, group, policy).await,
+            _ => self.write_keys(context, caller, writes, policy).await,
         };
         context.record_positions(positions_of(&results));
         let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));

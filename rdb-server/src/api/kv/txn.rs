@@ -3,7 +3,7 @@
 //! Invariant: the caller needs a grant for every compare and for both lists, whichever runs.
 
 use super::KeyService;
-use super::group::{Group, OpOutput};
+use super::group::{OpOutput, Writes};
 use super::validate::{check_key, check_range, check_request_id, check_ttl};
 use crate::api::bounds::Readable;
 use crate::api::{ApiError, ApiResult};
@@ -129,12 +129,9 @@ impl KeyService {
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
         let lead = self.router.clock_lead();
         let op = WriteOp { date_lead_ms: Some(lead.0), ..self.txn_op(request.shifted(lead)) };
-        let group = Group::Writes {
-            shard: ShardRef::whole(namespace),
-            ids: vec![0],
-            ops: vec![(op, seen_epoch)],
-        };
-        match self.execute(context, caller, group, Policy::until(deadline)).await.pop() {
+        let writes =
+            Writes { shard: ShardRef::whole(namespace), ids: vec![0], ops: vec![(op, seen_epoch)] };
+        match self.write_keys(context, caller, writes, Policy::until(deadline)).await.pop() {
             Some((_, Ok(OpOutput::Written(_, written)))) => response_of(written),
             Some((_, Err(failed))) => Err(failed.error),
             _ => unreachable!("a write has a write's result"),

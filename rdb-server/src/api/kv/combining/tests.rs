@@ -8,7 +8,7 @@ fn member(key: &'static str, value_bytes: usize, deadline: Instant) -> Member {
         started: deadline,
         deadline,
         labels: vec![(Operation::Put, Some(UsageKind::Write))],
-        writes: vec![Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })],
+        writes: vec![Ok(op)],
     };
     Member { request, answer: oneshot::channel().0 }
 }
