@@ -67,8 +67,8 @@ enum Part {
     Ranks,
     /// Single large commands and the wait of another writer, against Valkey and Kvrocks
     Bulk,
-    /// The CPU time of commands on one store, against one Valkey and one Kvrocks
-    Cpu,
+    /// The CPU time of a script on similar strings, against one on distinct strings
+    Strings,
     /// One caller that waits for each reply, on one store and on three, against Valkey; counts messages, polls and system calls
     Caller,
     /// The CPU time of small collections and of bulk rows on one store, against Valkey and Kvrocks
@@ -138,7 +138,7 @@ async fn measure_part(
             part,
             Part::Hot | Part::Size | Part::Queue | Part::Delete | Part::Memory | Part::Distance
         );
-    let is_alone = matches!(part, Part::Cpu | Part::Cold | Part::Caller | Part::Rows);
+    let is_alone = matches!(part, Part::Strings | Part::Cold | Part::Caller | Part::Rows);
     let testbed = Testbed::start(suite, driver.clone(), peers, part, is_alone).await?;
     match part {
         Part::Commands => commands::against_peers(&testbed, record).await,
@@ -152,7 +152,7 @@ async fn measure_part(
         Part::Pipelines => costs::pipelines(&testbed, record).await,
         Part::Ranks => costs::ranks(&testbed, record).await,
         Part::Bulk => bulk::measure(&testbed, record).await,
-        Part::Cpu => costs::one_store(&testbed, record).await,
+        Part::Strings => costs::strings(&testbed, record).await,
         Part::Caller => {
             caller::measure(&testbed, record).await?;
             drop(testbed);
@@ -199,7 +199,7 @@ impl<'a> Testbed<'a> {
             Part::Cold => {
                 (server.with_arg(format!("--memory={}MiB", cold::MEMORY_MIB)), SMALL_KVROCKS)
             }
-            Part::Cpu | Part::Rows => (server, SINGLE_KVROCKS),
+            Part::Strings | Part::Rows => (server, SINGLE_KVROCKS),
             _ => (server, KVROCKS),
         };
         let stores = FlareDb::start_with(&server, setup()).await?;

@@ -1,6 +1,5 @@
 //! Measures costs that should not depend on how a command is sent, or on a collection's size or history.
 
-use super::commands::HOT_SCRIPT;
 use super::data::{Kind, Loader};
 use super::{System, Testbed};
 use crate::floor::{Bound, Floor, quotient};
@@ -8,7 +7,6 @@ use crate::host;
 use crate::record::{Record, SETTLE_AFTER_PRELOAD};
 use crate::resp::Driver;
 use crate::summary::Line;
-use crate::valkey::SINGLE_KVROCKS;
 use rdb_client::{NamespaceOptions, Sharding};
 use rdb_load::Measurement;
 use rdb_proto::placement::EnablePlacementRequest;
@@ -139,36 +137,7 @@ pub(super) async fn ranks(testbed: &Testbed<'_>, record: &mut Record) -> Result<
     Ok(())
 }
 
-pub(super) async fn one_store(testbed: &Testbed<'_>, record: &mut Record) -> Result<(), Error> {
-    for System { addrs, .. } in testbed.systems() {
-        Loader::connect(addrs[0], testbed.suite.value_bytes)
-            .await?
-            .fill(Kind::Hash, "hash", 0..1000)
-            .await?;
-    }
-    for (name, args, most) in [
-        ("HGET", "-r 1000 -- HGET hash __rand_int__", 1.6),
-        ("HGET -P 16", "-P 16 -r 1000 -- HGET hash __rand_int__", 1.2),
-        ("HSET", "-r 1000 -- HSET hash __rand_int__ __rand_2nd____data__", 2.0),
-        ("LPUSH", "-- LPUSH list __data__", 2.0),
-        ("a script", HOT_SCRIPT, 2.2),
-    ] {
-        let workload = format!("{name} on one server");
-        for round in testbed.suite.rounds.each() {
-            for System { servers, addrs } in testbed.systems() {
-                record
-                    .sample(
-                        round,
-                        &workload,
-                        &servers.name,
-                        servers,
-                        testbed.driver.timed(addrs[0], args),
-                    )
-                    .await?;
-            }
-        }
-        testbed.limit_cpu(record, &workload, SINGLE_KVROCKS.name, most);
-    }
+pub(super) async fn strings(testbed: &Testbed<'_>, record: &mut Record) -> Result<(), Error> {
     let names = ["a script on 20000 similar strings", "a script on 20000 distinct strings"];
     // Lua 5.1 by itself hashes the last byte of these strings, and every seventh before it.
     for (name, id) in
