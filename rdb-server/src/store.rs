@@ -195,14 +195,6 @@ impl StoreCore {
         let Disk { engine, committer, io, spool, store_uuid, reserve, incarnation, data_dir } =
             disk;
         let me = store_id(&config)?;
-        let clock = StoreClock::open(
-            me,
-            clock,
-            engine.as_ref(),
-            committer.clone(),
-            config.consistency.max_clock_skew,
-            |span, wall_ms| rdb_region::dates::any_within(engine.as_ref(), &span, wall_ms),
-        )?;
         let bootstrap = stored_bootstrap_config(engine.as_ref())?;
         if let Some(found) = data_dir.as_ref().and_then(|dir| dir.identity().cluster_id)
             && bootstrap.is_none()
@@ -214,6 +206,17 @@ impl StoreCore {
         let roster = stored_roster(engine.as_ref())?;
         let members = roster.as_ref().map(|roster| &roster.members);
         let members = members.or(bootstrap.as_ref().map(|bootstrap| &bootstrap.members));
+        let is_alone = members.is_some_and(|it| it.len() == 1);
+        let clock = StoreClock::open(
+            me,
+            clock,
+            engine.as_ref(),
+            committer.clone(),
+            config.consistency.max_clock_skew,
+            |span, wall_ms| {
+                Ok(is_alone && rdb_region::dates::any_within(engine.as_ref(), &span, wall_ms)?)
+            },
+        )?;
         let member = Member {
             store_id: u32::from(me.get()),
             store_uuid,

@@ -175,7 +175,8 @@ pub struct StoreClock {
 impl StoreClock {
     /// Opens the clock above the persisted bound. It acts as the clock of a single store until [`StoreClock::joined`].
     ///
-    /// `has_date` says whether a stored date falls in a span of cluster time, and after a wall time.
+    /// `has_date` says whether a stored date falls in a span of cluster time, and after a wall time. It must say no if the
+    /// cluster has other stores: they may have counted the time that this one would skip, and joining them would age its new keys.
     pub fn open(
         store: StoreId,
         physical: Arc<dyn PhysicalClock>,
@@ -210,7 +211,8 @@ impl StoreClock {
         let last_lead_ms = time_in(engine, LEAD_ROW, "the last clock lead")?;
         let wall_ms = physical.unix_ms() + tolerance_ms(max_skew_ms);
         let is_set_back = agreed_ms > wall_ms.saturating_add(last_lead_ms);
-        let agreed_ms = match is_set_back && has_date(bound_ms..=agreed_ms, wall_ms)? {
+        let span = bound_ms..=agreed_ms + tolerance_ms(max_skew_ms);
+        let agreed_ms = match is_set_back && has_date(span, wall_ms)? {
             true => 0,
             false => agreed_ms,
         };

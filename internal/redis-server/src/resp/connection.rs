@@ -11,7 +11,7 @@
 
 use super::arrivals::Leaving;
 use super::failure::Failure;
-use super::intake::{Intake, LARGE_COMMAND_BYTES, SHORT_PIPELINE};
+use super::intake::{Intake, LARGE_COMMAND_BYTES, Pipeline};
 use super::session::Session;
 use super::session::flights::MAX_FLIGHT_BYTES;
 use super::session::pipeline::MAX_COMMANDS;
@@ -83,7 +83,6 @@ pub(super) async fn serve(
         commands: VecDeque::new(),
         invalid: None,
         intake: Intake::Small,
-        turn: None,
     };
     let (mut has_input, mut must_log_in) = (true, true);
     let (mut blocked, mut yielded_at) = (None, Instant::now());
@@ -114,9 +113,6 @@ pub(super) async fn serve(
                 }
             };
         }
-        // Commands that run one by one fill no queue, so a turn ends with its first wait.
-        let has_more = is_busy && !connection.commands.is_empty();
-        connection.turn.take_if(|(_, since)| !has_more || since.elapsed() > TIME_SLICE);
         has_input &= !sender.is_broken;
         let Connection { session, input, parser, intake, .. } = &mut connection;
         if let Some(first) = session.blocked.take() {
@@ -320,8 +316,6 @@ struct Connection {
     /// The parse error that follows `commands` in the input.
     invalid: Option<Invalid>,
     intake: Intake,
-    /// The turn of a long pipeline, and its start.
-    turn: Option<(OwnedSemaphorePermit, Instant)>,
 }
 
 impl Connection {
@@ -338,14 +332,17 @@ impl Connection {
         if self.session.download.is_some() {
             return false;
         }
-        if self.may_parse() && self.parse(SHORT_PIPELINE) && !self.session.is_closing {
-            Box::pin(self.parse_in_turn(stop)).await;
+        // The commands of a transaction are only queued.
+        let is_irregular = self.session.is_closing || self.session.transaction_bytes().is_some();
+        let (mut pipeline, mut turn) = (Pipeline { is_irregular, ..Pipeline::default() }, None);
+        if self.may_parse() && self.parse(&mut pipeline, Pipeline::needs_turn) {
+            turn = Box::pin(self.parse_in_turn(pipeline, stop)).await;
         }
         if self.session.is_closing {
             return false;
         }
         if let Some(of_writes) = self.commands.front().and_then(|it| self.session.pause_of(it)) {
-            self.turn = None;
+            drop(turn);
             self.session.is_closing = !Box::pin(self.outlasts_pause(of_writes, reader)).await;
         } else if !self.commands.is_empty() {
             self.session.arrival.release_unless_subscribing(self.commands.iter());
@@ -398,18 +395,18 @@ impl Connection {
             && !self.input.is_empty()
     }
 
-    /// Parses at most `count` commands. Returns whether only that has stopped it.
-    fn parse(&mut self, mut count: usize) -> bool {
+    /// Parses commands until the pipeline `is_full`. Returns whether only that has stopped it.
+    fn parse(&mut self, pipeline: &mut Pipeline, is_full: impl Fn(&Pipeline) -> bool) -> bool {
         let session = &mut self.session;
         let max_bytes = session.max_command_bytes();
         // A login changes the size limit, so nothing is parsed beyond one.
         let mut free = if session.has_logged_in { READ_AHEAD_BYTES } else { 1 };
         let unparsed = self.input.len();
-        while free > 0 && count > 0 {
+        while free > 0 && !is_full(pipeline) {
             match self.parser.next(&mut self.input, max_bytes) {
                 Ok(Some(args)) => {
-                    (free, count) = (free.saturating_sub(parse::size(&args)), count - 1);
-                    session.receive(&args);
+                    free = free.saturating_sub(parse::size(&args));
+                    pipeline.add(session.receive(&args));
                     self.commands.push_back(args);
                 }
                 Ok(None) => break,
@@ -420,29 +417,32 @@ impl Connection {
         if unparsed - self.input.len() >= LARGE_COMMAND_BYTES.max(self.input.len()) {
             self.input = BytesMut::from(&self.input[..]);
         }
-        count == 0 && free > 0 && !self.input.is_empty()
+        is_full(pipeline) && free > 0 && !self.input.is_empty()
     }
 
-    /// Waits until the namespace's queue has space for a batch, and parses the rest of that batch.
-    async fn parse_in_turn(&mut self, stop: &CancellationToken) {
+    /// Waits until the namespace's queue has space for a batch, and parses the rest of that batch. Returns its turn.
+    async fn parse_in_turn(
+        &mut self,
+        mut pipeline: Pipeline,
+        stop: &CancellationToken,
+    ) -> Option<OwnedSemaphorePermit> {
         let Session { shared, namespace, arrival, reservation, .. } = &self.session;
         // The rest of the queue is for short pipelines and for other clients.
         let capacity = (shared.redis.store.settings().max_inflight * 3).div_ceil(4);
         let (turns, wanted) =
             (shared.redis.pipelines.of(namespace, capacity), capacity.min(MAX_COMMANDS));
-        if turns.available_permits() < wanted {
-            arrival.release();
-        }
+        arrival.release();
         let mut turn = tokio::select! {
             biased;
-            Ok(turn) = turns.acquire_many_owned(wanted as u32) => turn,
-            () = stop.cancelled() => return,
-            () = reservation.account.evicted() => return self.session.is_closing = true,
+            turn = turns.acquire_many_owned(wanted as u32) => turn.ok()?,
+            () = stop.cancelled() => return None,
+            () = reservation.account.evicted() => {
+                self.session.is_closing = true;
+                return None;
+            }
         };
-        let before = self.commands.len();
-        self.parse(wanted.saturating_sub(SHORT_PIPELINE));
-        drop(turn.split(wanted.saturating_sub(SHORT_PIPELINE + self.commands.len() - before)));
-        self.turn = Some((turn, Instant::now()));
+        self.parse(&mut pipeline, |it| it.commands >= wanted);
+        turn.split(pipeline.writes.min(wanted)).filter(|_| !pipeline.is_irregular)
     }
 
     /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.
@@ -466,7 +466,7 @@ impl Connection {
             let is_due = flights.is_empty() || flights.next_start().is_some_and(|at| at <= now);
             if may_start && is_due {
                 if self.may_parse() {
-                    self.parse(usize::MAX);
+                    self.parse(&mut Pipeline::default(), |_| false);
                 }
                 if self.commands.len() > self.session.flights.commands() {
                     may_start = self.session.start_flight(&self.commands).await;

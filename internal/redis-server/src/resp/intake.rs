@@ -1,16 +1,17 @@
-//! Makes a connection wait for its turn before it takes in a large command or a long pipeline. The rest stays in the socket,
+//! Makes a connection wait for its turn before it takes in a large command or a long pipeline of writes. The rest stays in the socket,
 //! where it costs the store nothing, and no request timeout runs.
 //!
 //! Large commands and transactions share a part of the client budget. Pipelines share the capacity of their namespace's queue,
 //! so that a namespace without a quorum holds up no other.
 //!
 //! Invariants:
-//! - A command waits once, and holds no turn of that kind while it does. A pipeline's turn ends before its connection waits for
-//!   the other kind. So connections cannot deadlock.
+//! - A command waits once, and holds no turn of that kind while it does. A pipeline's turn ends with its first batch. So
+//!   connections cannot deadlock.
 //! - A client that sends slowly loses its turn, but not its command.
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use rdb_redis::command::{Command, Handler};
 use rdb_request::client_buffers::Account;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -23,10 +24,36 @@ pub(super) const LARGE_COMMAND_BYTES: usize = 256 << 10;
 /// How long a turn lasts if the command does not arrive.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A pipeline of this many commands needs no turn, so that an ordinary client does not wait behind bulk loads.
-pub(super) const SHORT_PIPELINE: usize = 16;
+/// This many writes of a pipeline need no turn, so that an ordinary client does not wait behind bulk loads.
+const FREE_WRITES: usize = 16;
 
-/// The turns of long pipelines, by namespace. A permit is a command.
+/// Counts the commands of a pipeline as they are parsed.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    pub(super) commands: usize,
+    pub(super) writes: usize,
+    /// Whether a command may be slow or may change the namespace. A turn would then hold up others while the queue has space.
+    pub(super) is_irregular: bool,
+}
+
+impl Pipeline {
+    /// Takes `None` for an unknown command.
+    pub(super) fn add(&mut self, command: Option<&Command>) {
+        let is_plain = |it: &Command| {
+            matches!(it.handler, Handler::Data(_)) && !it.is_script() && !it.is_fcall()
+        };
+        self.commands += 1;
+        self.writes += usize::from(command.is_some_and(|it| it.writes));
+        self.is_irregular |= !command.is_some_and(is_plain);
+    }
+
+    /// Whether any further command must wait for a turn.
+    pub(super) fn needs_turn(&self) -> bool {
+        self.writes >= FREE_WRITES && !self.is_irregular
+    }
+}
+
+/// The turns of long pipelines, by namespace. A permit is a write.
 #[derive(Default)]
 pub(crate) struct Pipelines(Mutex<BTreeMap<String, Weak<Semaphore>>>);
 

@@ -236,24 +236,19 @@ async fn an_eventual_replica_that_is_cut_off_moves_its_dates_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped() {
-    for count in [1, 3] {
-        let Some(mut redis) = start_ahead(count).await else { return };
-        redis.connect(0).await.expect(&[("SET ready v", "+OK")]).await;
-        let mut clients = [redis.select(0, "0").await, redis.select(0, "1").await];
-        let (all, passes_at) = (Vec::from_iter(0..count), now() + 12);
-        let date = passes_at + 2 * 3600;
-        for client in &mut clients {
-            let (write, wait) = (format!("SET k v EXAT {date}"), format!("WAIT {} 0", count - 1));
-            client.expect(&[(&*write, "+OK"), (&wait, &format!(":{}", count - 1))]).await;
-        }
-        redis.cluster.kill_all(&all);
-        set_clocks_back(&redis);
-        eventually(START, "the old deadline passes", async || ensure(now() > passes_at, "early"))
-            .await;
-        redis.cluster.restart_all(&all).await;
-        for database in ["0", "1"] {
-            redis.select(0, database).await.until_within("EXPIRETIME k", date..=date).await;
-        }
+async fn a_date_survives_if_its_old_deadline_passes_while_a_lone_store_is_stopped() {
+    let Some(mut redis) = start_ahead(1).await else { return };
+    let mut clients = [redis.select(0, "0").await, redis.select(0, "1").await];
+    let passes_at = now() + 10;
+    let date = passes_at + 2 * 3600;
+    for client in &mut clients {
+        client.expect(&[(&*format!("SET k v EXAT {date}"), "+OK")]).await;
+    }
+    redis.cluster.kill_all(&[0]);
+    set_clocks_back(&redis);
+    eventually(START, "the old deadline passes", async || ensure(now() > passes_at, "early")).await;
+    redis.cluster.restart_all(&[0]).await;
+    for database in ["0", "1"] {
+        redis.select(0, database).await.until_within("EXPIRETIME k", date..=date).await;
     }
 }

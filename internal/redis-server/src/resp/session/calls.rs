@@ -4,6 +4,7 @@
 
 use super::{Reply, Session};
 use crate::resp::stats::{Ending, Entry};
+use rdb_redis::command::Command;
 use rdb_redis::monitoring::describe;
 use rdb_redis::parse::Args;
 use std::collections::VecDeque;
@@ -55,8 +56,8 @@ impl Calls {
 }
 
 impl Session {
-    /// Notes a command that has been parsed.
-    pub(in crate::resp) fn receive(&mut self, args: &Args) {
+    /// Notes a command that has been parsed, and returns it if it is known.
+    pub(in crate::resp) fn receive(&mut self, args: &Args) -> Option<&'static Command> {
         self.calls.last = Entry::of(args, self.calls.last);
         self.calls.unanswered.push_back(self.calls.last.map(|entry| {
             // Their arguments may be passwords.
@@ -64,6 +65,7 @@ impl Session {
                 && !matches!(entry.command.name, "acl" | "config" | "monitor");
             Call { entry, args: is_shown.then(|| args.clone()) }
         }));
+        self.calls.last.map(|entry| entry.command)
     }
 
     /// Stops the clock, unless a reply has.
