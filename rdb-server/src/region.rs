@@ -2,7 +2,7 @@
 //!
 //! | Operation | Entry point |
 //! |---|---|
-//! | read | [`Region::read`] |
+//! | read | [`Region::ready`], and then [`Ready::read`] |
 //! | scan | [`Region::scan`], then a [`ScanCursor`] |
 //! | write | [`Region::write`] |
 //! | transaction | [`Region::write`], or [`Snapshot::evaluate`] if it only reads |

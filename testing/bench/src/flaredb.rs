@@ -130,8 +130,13 @@ impl FlareDb {
     }
 
     pub(crate) fn servers(&self, name: &str) -> Servers {
-        let durability = "3 stores; strong writes are synced on a quorum, eventual writes on one \
-                          store, and relaxed writes are acknowledged before the sync";
+        let durability = match self.cluster.len() {
+            1 => "1 store; only relaxed writes are acknowledged before the sync",
+            _ => {
+                "3 stores; strong writes are synced on a quorum, eventual writes on one store, \
+                 and relaxed writes are acknowledged before the sync"
+            }
+        };
         Servers::of(&self.cluster, name, &self.version, durability)
     }
 
