@@ -236,6 +236,9 @@ impl Peer {
             quorum: quorum.clone(),
             cell: cell.clone(),
             clock: context.clock.clone(),
+            engine: context.engine.clone(),
+            disk_levels: context.disk_levels.clone(),
+            postponed: Default::default(),
             transport: context.transport.clone(),
             settings: StrongSettings {
                 max_batch: context.max_batch,

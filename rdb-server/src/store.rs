@@ -206,16 +206,12 @@ impl StoreCore {
         let roster = stored_roster(engine.as_ref())?;
         let members = roster.as_ref().map(|roster| &roster.members);
         let members = members.or(bootstrap.as_ref().map(|bootstrap| &bootstrap.members));
-        let is_alone = members.is_some_and(|it| it.len() == 1);
         let clock = StoreClock::open(
             me,
             clock,
             engine.as_ref(),
             committer.clone(),
             config.consistency.max_clock_skew,
-            |span, wall_ms| {
-                Ok(is_alone && rdb_region::dates::any_within(engine.as_ref(), &span, wall_ms)?)
-            },
         )?;
         let member = Member {
             store_id: u32::from(me.get()),

@@ -8,21 +8,71 @@
 //! # Invariants
 //!
 //! - The index only proposes keys. The record decides whether it moves, so replicas with different leftover rows agree.
-//! - Only a leader moves dates, or two stores with different leads would undo each other's work forever. An eventual replica that is
-//!   cut off from it only postpones them.
-//! - Moves take disk space, so they wait while clients' writes are rejected for the lack of it.
+//! - Only a leader makes dates earlier, or two stores with different leads would undo each other's work forever. An eventual replica
+//!   postpones those that are due, and all of them while it is cut off from the leader.
+//! - A date does not pass with too small a clock lead: whoever advances the time first postpones the dates that are [`Due`]. This keeps
+//!   the keys whose old deadline has come while the stores were stopped, or sooner than the background work.
+//! - Moves take disk space, so they wait while clients' writes are rejected for the lack of it. Those that are due stop only on a full disk.
 
 use crate::layout;
 use bytes::Bytes;
 use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::{NamespaceId, RegionId, Shift};
-use std::ops::RangeInclusive;
+use rdb_types::{GlobalKey, NamespaceId, RegionId, Shift};
 
 /// The most dates that one batch moves.
 const PER_BATCH: usize = 256;
 /// The most bytes of records that it rewrites. The last may exceed it.
 const BYTES_PER_BATCH: usize = 4 << 20;
+/// How far ahead of the time dates have been postponed, at least. The index is searched once in that time.
+const DUE_WITHIN_MS: u64 = 1000;
+
+/// The dates that are about to pass, or whose time has come unnoticed, although the clocks have been set back since they were given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    /// They have a smaller clock lead than this one.
+    pub lead: Shift,
+    through_ms: u64,
+}
+
+impl Due {
+    /// The dates to postpone before the time reaches `now_ms`, given that those of `self` have been. Without a clock lead there are none.
+    pub fn next(self, lead: Shift, now_ms: u64) -> Option<Due> {
+        let is_done = lead == self.lead && now_ms + DUE_WITHIN_MS <= self.through_ms;
+        (lead.0 > 0 && !is_done).then_some(Due { lead, through_ms: now_ms + 2 * DUE_WITHIN_MS })
+    }
+
+    /// The index rows of a namespace, in batches. Those up to `passed_ms` are left out, because no key comes back.
+    /// Each row is listed once, so one that cannot move blocks nothing.
+    pub fn batches(
+        self,
+        view: &dyn View,
+        home: RegionId,
+        namespace: NamespaceId,
+        passed_ms: u64,
+    ) -> impl Iterator<Item = Result<Vec<Bytes>, StorageError>> + Send {
+        let mut rest = layout::all_dates(home, namespace);
+        let mut next = move || {
+            while let Some((first, _)) =
+                view.scan(Family::Expiry, &rest, false).next().transpose()?
+            {
+                let (_, of_run, _) = parse(&first)?;
+                let end = |ms| layout::dates_end(home, namespace, of_run, ms);
+                if of_run.0 < self.lead.0 && passed_ms < self.through_ms {
+                    let (start, end) = (first.max(end(passed_ms)), end(self.through_ms));
+                    let rows = batch(view, &KeyRange::new(start.min(end.clone()), end))?;
+                    if let Some(last) = rows.last() {
+                        rest.start = [&last[..], &[0]].concat().into();
+                        return Ok(Some(rows));
+                    }
+                }
+                rest.start = end(u64::MAX);
+            }
+            Ok(None)
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+}
 
 /// The most urgent batch of index rows that need work, and its namespace. Those are the dates with a stale clock lead,
 /// and the ones up to the time beside each namespace, which a split or an expiry has left behind.
@@ -35,10 +85,6 @@ pub fn pending(
     namespaces: impl IntoIterator<Item = (NamespaceId, u64)>,
     is_stale: impl Fn(Shift) -> bool,
 ) -> Result<Option<(NamespaceId, Vec<Bytes>)>, StorageError> {
-    let parse = |row: &Bytes| {
-        layout::parse_date(row)
-            .ok_or_else(|| StorageError::corruption("the index of dates", "a key is too short"))
-    };
     let mut runs = Vec::new();
     for (namespace, past_ms) in namespaces {
         let mut rest = layout::all_dates(home, namespace);
@@ -52,11 +98,14 @@ pub fn pending(
             rest.start = end(u64::MAX);
         }
     }
-    let Some((_, namespace, run)) = runs.into_iter().min_by_key(|(at_ms, ..)| *at_ms) else {
-        return Ok(None);
-    };
+    let earliest = runs.into_iter().min_by_key(|(at_ms, ..)| *at_ms);
+    earliest.map(|(_, namespace, run)| Ok((namespace, batch(view, &run)?))).transpose()
+}
+
+/// The first index rows of a range, as many as one write moves.
+fn batch(view: &dyn View, range: &KeyRange) -> Result<Vec<Bytes>, StorageError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in view.scan(Family::Expiry, &run, false).take(threshold(PER_BATCH).max(2)) {
+    for row in view.scan(Family::Expiry, range, false).take(threshold(PER_BATCH).max(2)) {
         let (row, _) = row?;
         bytes += view.get(Family::Data, parse(&row)?.0.as_bytes())?.map_or(0, |it| it.len());
         rows.push(row);
@@ -64,25 +113,10 @@ pub fn pending(
             break;
         }
     }
-    Ok(Some((namespace, rows)))
+    Ok(rows)
 }
 
-/// Whether any region has a date within a span of cluster time that a wall time has not reached. It may read the whole index.
-///
-/// # Errors
-/// A read failed.
-pub fn any_within(
-    view: &dyn View,
-    span: &RangeInclusive<u64>,
-    wall_ms: u64,
-) -> Result<bool, StorageError> {
-    for row in view.scan(Family::Expiry, &KeyRange::all(), false) {
-        if let Some((_, lead, at_ms)) = layout::parse_date(&row?.0)
-            && span.contains(&at_ms)
-            && lead.back().unsigned(at_ms) > wall_ms
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+fn parse(row: &Bytes) -> Result<(GlobalKey, Shift, u64), StorageError> {
+    layout::parse_date(row)
+        .ok_or_else(|| StorageError::corruption("the index of dates", "a key is too short"))
 }

@@ -26,7 +26,6 @@ use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::{HybridClock, Shift, StoreId, Timestamp};
 use skew::{Readings, Report, Skew, Verdict};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -97,6 +96,8 @@ struct Comparison {
     offset_ms: i64,
     /// Cluster time minus wall time, in milliseconds.
     lead_ms: i64,
+    /// The cluster time to which an operator has advanced the timestamps, or 0.
+    advanced_ms: u64,
     /// The value of [`TIME_ROW`].
     stored_time_ms: u64,
     /// Whether an ignored wall clock step was already logged.
@@ -174,16 +175,12 @@ pub struct StoreClock {
 
 impl StoreClock {
     /// Opens the clock above the persisted bound. It acts as the clock of a single store until [`StoreClock::joined`].
-    ///
-    /// `has_date` says whether a stored date falls in a span of cluster time, and after a wall time. It must say no if the
-    /// cluster has other stores: they may have counted the time that this one would skip, and joining them would age its new keys.
     pub fn open(
         store: StoreId,
         physical: Arc<dyn PhysicalClock>,
         engine: &dyn Engine,
         committer: Committer,
         max_clock_skew: Duration,
-        has_date: impl FnOnce(RangeInclusive<u64>, u64) -> Result<bool, StorageError>,
     ) -> Result<Arc<StoreClock>, StorageError> {
         let bound_ms = time_in(engine, "clock", "the clock's bound")?;
         let stored_time_ms = time_in(engine, TIME_ROW, "the last cluster time")?;
@@ -206,16 +203,7 @@ impl StoreClock {
             }
             _ => 0,
         };
-        // If the clock was set back meanwhile, counting that time could expire dates before they have followed it. Then it does not
-        // count, as after a reboot: lifetimes end late, which loses nothing.
         let last_lead_ms = time_in(engine, LEAD_ROW, "the last clock lead")?;
-        let wall_ms = physical.unix_ms() + tolerance_ms(max_skew_ms);
-        let is_set_back = agreed_ms > wall_ms.saturating_add(last_lead_ms);
-        let span = bound_ms..=agreed_ms + tolerance_ms(max_skew_ms);
-        let agreed_ms = match is_set_back && has_date(span, wall_ms)? {
-            true => 0,
-            false => agreed_ms,
-        };
         // The bound is one window ahead of the agreed time, or slightly more if timestamps were borrowed from the
         // future.
         let known_ms = if agreed_ms.saturating_add(2 * BOUND_WINDOW_MS) >= bound_ms {
@@ -239,6 +227,7 @@ impl StoreClock {
                 has_majority: false,
                 offset_ms: 0,
                 lead_ms: 0,
+                advanced_ms: 0,
                 stored_time_ms,
                 step_logged: false,
             }),
@@ -442,6 +431,22 @@ impl StoreClock {
         self.hybrid.lock().observe(seen);
     }
 
+    /// Observes the meta region's time. If that is ahead of a confirmed clock, an operator has advanced it.
+    pub fn follow(&self, meta: Timestamp) {
+        let mut compared = self.compared.lock();
+        let latest_ms = self.unix_ms_at(compared.cluster_offset_ms()) + compared.tolerance_ms();
+        if compared.skew_state == SkewState::Fine && meta.unix_ms() > latest_ms {
+            compared.advanced_ms = meta.unix_ms();
+        }
+        drop(compared);
+        self.observe(meta);
+    }
+
+    /// The cluster time to which an operator has advanced the timestamps, or 0. Dates up to it have passed, whatever the clock lead.
+    pub fn advanced_ms(&self) -> u64 {
+        self.compared.lock().advanced_ms
+    }
+
     /// The hybrid clock's current time: the later of the largest timestamp seen and [`StoreClock::cluster_ms`].
     pub fn hybrid_ms(&self) -> u64 {
         self.last_ms().max(self.cluster_ms())
@@ -530,6 +535,11 @@ impl StoreClock {
     /// Waits briefly for the first comparison with the other stores, which [`StoreClock::corrected_ms`] needs.
     pub async fn compared(&self) {
         self.wait_confirmed(CONFIRM).await
+    }
+
+    /// Like [`StoreClock::compared`], but no longer than an eventual write may wait.
+    pub async fn compared_for_writes(&self) {
+        self.wait_confirmed(timestamps::CONFIRM_WRITES).await
     }
 }
 

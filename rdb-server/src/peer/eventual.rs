@@ -59,7 +59,7 @@ use rdb_types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use writer::Job;
@@ -208,6 +208,8 @@ struct Shared {
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
+    /// Set once the dates that came due while the store was stopped have been postponed. Until then their keys would seem absent.
+    readable: SetOnce<()>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -264,6 +266,7 @@ impl Eventual {
         let push_limiter = AdmissionLimiter::within(QUEUE_CAPACITY, &core.queue_budgets.pushes);
         let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
         let tail = Mutex::new(Tail::new(core.tail_budget.clone()));
+        let readable = SetOnce::new_with((core.clock.lead().0 == 0).then_some(()));
         let shared = Arc::new(Shared {
             core,
             region,
@@ -285,6 +288,7 @@ impl Eventual {
             seal_asked_at: Mutex::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
+            readable,
             started: Instant::now(),
             stop,
         });
@@ -363,6 +367,19 @@ impl Eventual {
     /// The version vector of the writes that are readable here.
     pub fn vector(&self, namespace: NamespaceId) -> VersionVector {
         self.0.state(namespace).vector.clone()
+    }
+
+    /// Waits until the dates that came due while the store was stopped have been postponed.
+    pub(crate) async fn await_dates(&self, deadline: Instant) -> Result<(), Error> {
+        let readable = &self.0.readable;
+        if readable.initialized()
+            || Box::pin(tokio::time::timeout_at(deadline, readable.wait())).await.is_ok()
+        {
+            return Ok(());
+        }
+        let why =
+            "this store is still moving expiry dates, because the clocks were set back; try again";
+        Err(Error::new(Reason::NotReady, why).with("region", self.0.region))
     }
 
     /// The timestamp against which local reads check expiry.

@@ -14,6 +14,7 @@
 mod attempt;
 pub(crate) mod hold;
 mod scheduler;
+mod time;
 
 pub use attempt::result_of;
 
@@ -27,9 +28,11 @@ use rdb_raft::transport::SharedTransport;
 use rdb_region::machine::SummaryCell;
 use rdb_request::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use rdb_runtime::clock::StoreClock;
+use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
-use rdb_types::{NamespaceId, Reason, RegionId};
+use rdb_storage::Engine;
+use rdb_types::{NamespaceId, Reason, RegionId, Timestamp};
 use scheduler::{Demand, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
@@ -204,6 +207,7 @@ pub struct StrongQueue {
     sender: mpsc::Sender<QueuedWork>,
     limiter: AdmissionLimiter,
     holds: Arc<Holds>,
+    core: Arc<StrongCore>,
 }
 
 impl StrongQueue {
@@ -212,9 +216,14 @@ impl StrongQueue {
         let limiter = AdmissionLimiter::within(core.settings.max_inflight, &core.settings.budget);
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(limiter.max_permits() + 1);
-        let holds = Arc::<Holds>::default();
-        tasks::spawn_vital(Arc::new(core).run(receiver, holds.clone()));
-        StrongQueue { sender, limiter, holds }
+        let (holds, core) = (Arc::<Holds>::default(), Arc::new(core));
+        tasks::spawn_vital(core.clone().run(receiver, holds.clone()));
+        StrongQueue { sender, limiter, holds, core }
+    }
+
+    /// The timestamp for a tick. `None` if this replica no longer leads, or its disk has failed.
+    pub(super) async fn tick_timestamp(&self) -> Option<Timestamp> {
+        self.core.reserve(1).await.ok()?
     }
 
     pub(super) fn holds(&self) -> &Arc<Holds> {
@@ -334,6 +343,12 @@ pub struct StrongCore {
     pub cell: Arc<SummaryCell>,
     /// The source of HLC timestamps.
     pub clock: Arc<StoreClock>,
+    /// The storage engine.
+    pub engine: Arc<dyn Engine>,
+    /// The disk space level of each store.
+    pub disk_levels: Arc<DiskLevels>,
+    /// The dates that have followed a corrected clock.
+    pub postponed: time::Postponed,
     /// The transport to the leader.
     pub transport: SharedTransport,
     /// The queue's limits.

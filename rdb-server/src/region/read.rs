@@ -206,6 +206,9 @@ impl Region {
                 "read with the default consistency, or use a strong namespace",
             ));
         }
+        if route.mode == Mode::Eventual {
+            peer.eventual().await_dates(waits.deadline).await?;
+        }
         let token = session::decode_for(peer.cluster(), peer.home(), &options.session)?;
         if let Some(token) = &token {
             let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);

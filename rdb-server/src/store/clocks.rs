@@ -62,7 +62,7 @@ pub(crate) async fn advance(
         return Err(Error::from_wire(error));
     }
     meta.barrier(deadline).await?;
-    clock.observe(timestamp);
+    clock.follow(timestamp);
     tracing::warn!(to_unix_ms, "advanced the timestamps of all stores at an operator's request");
     Ok(())
 }
@@ -83,7 +83,7 @@ impl StoreCore {
                             "advanced this store's timestamps because the cluster's clocks were advanced"
                         );
                     }
-                    clock.observe(timestamp);
+                    clock.follow(timestamp);
                 }
                 namespaces.changed(applied_index, META_POLL_INTERVAL).await;
             }

@@ -58,10 +58,7 @@ fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> 
     hands.monotonic_ms.store(began_ms, Ordering::Relaxed);
     let committer = Committer::start(engine.clone(), Box::new(|error| panic!("{error}")));
     let skew = Duration::from_millis(500);
-    let clock =
-        StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew, |_, _| {
-            Ok(false)
-        });
+    let clock = StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew);
     ClockFixture { hands, engine, clock: clock.unwrap() }
 }
 
@@ -101,10 +98,7 @@ async fn a_timestamp_waits_for_one_sync_however_long_that_takes() {
     let (committer, mut disk) = Committer::manual(engine.clone(), Box::new(|_| {}));
     let skew = Duration::from_millis(500);
     let clock =
-        StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew, |_, _| {
-            Ok(false)
-        })
-        .unwrap();
+        StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew).unwrap();
     clock.joined(1);
     let fixture = ClockFixture { hands, engine, clock };
     let mut timestamp = std::pin::pin!(fixture.clock.timestamps_for_writes(1));

@@ -40,7 +40,7 @@ impl StoreClock {
     /// `CLOCK_SKEW` while the clock is skewed, because nothing else would bound its timestamps. Also fails if the disk
     /// does.
     pub async fn timestamps_for_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
-        self.wait_confirmed(CONFIRM_WRITES).await;
+        self.compared_for_writes().await;
         let time = || match self.excess_skew() {
             Some(skew) => Err(self.skew_error(skew)),
             None => Ok(self.own_time_ms()),

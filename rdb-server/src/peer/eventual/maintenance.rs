@@ -218,7 +218,13 @@ impl MaintenanceWorker {
             let past = namespaces.iter().map(|id| (*id, shared.state(*id).expired_through_ms));
             let pending = dates::pending(core.engine.as_ref(), shared.home, past, is_stale)?;
             let Some((namespace, rows)) = pending else { return Ok(false) };
-            let job = shared.do_job(|reply| Job::MoveDates { namespace, rows, lead, reply });
+            let job = shared.do_job(|reply| Job::MoveDates {
+                namespace,
+                rows,
+                lead,
+                is_due: false,
+                reply,
+            });
             // One that makes no progress must not keep the others waiting.
             if job.await.unwrap_or(true) {
                 namespaces.remove(&namespace);

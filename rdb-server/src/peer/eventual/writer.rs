@@ -10,6 +10,7 @@
 //! - One batch is built at a time, and it sees all earlier writes.
 //! - Watches see a batch only after its sync, unless durability is relaxed.
 
+mod dates;
 mod inbox;
 mod job;
 mod round;
@@ -21,6 +22,7 @@ use job::PendingResponse;
 pub(super) use job::{Job, SealWork, SyncPiece};
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::Phase;
+use rdb_region::dates::Due;
 use rdb_region::eventual::applier::RESERVED_NUMBERS;
 use rdb_region::eventual::checkpoints::Checkpoints;
 use rdb_region::eventual::state::load_ids;
@@ -92,12 +94,16 @@ impl SyncWaiters {
 struct WriterState {
     ids: IdTable,
     checkpoints: Checkpoints,
+    /// The dates that were last postponed in each namespace.
+    postponed: BTreeMap<NamespaceId, Due>,
 }
 
 /// Runs the writer until the region stops.
 pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
     let mut writer_state = match load_ids(shared.region, shared.core.engine.as_ref()) {
-        Ok(ids) => WriterState { ids, checkpoints: Checkpoints::default() },
+        Ok(ids) => {
+            WriterState { ids, checkpoints: Checkpoints::default(), postponed: BTreeMap::new() }
+        }
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
@@ -105,6 +111,13 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
         if let Err(error) = do_batch(&shared, &mut writer_state, jobs, None).await {
             return stop_store(&shared, &error);
         }
+    }
+    if !shared.readable.initialized() {
+        let served = shared.served().into_keys().collect();
+        if let Err(error) = dates::postpone(&shared, &mut writer_state, served).await {
+            return stop_store(&shared, &error);
+        }
+        let _ = shared.readable.set(());
     }
     let mut inbox = Inbox::new(receiver);
     loop {
@@ -125,6 +138,11 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
         let loaded =
             prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys), Readers::Many);
         loaded.await;
+        let timed = batch.iter().filter(|job| job.depends_on_time());
+        let expiring = timed.map(Job::namespace).collect();
+        if let Err(error) = dates::postpone(&shared, &mut writer_state, expiring).await {
+            return stop_store(&shared, &error);
+        }
         let mut written_to: BTreeMap<NamespaceId, u64> = BTreeMap::new();
         for job in &batch {
             if let Some(namespace) = job.written_to() {

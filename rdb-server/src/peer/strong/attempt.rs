@@ -20,7 +20,8 @@ use tokio::time::Instant;
 impl StrongCore {
     pub(super) async fn propose(&self, mut batch: Vec<QueuedWork>) -> Attempt {
         let command = match self.command_of(&mut batch).await {
-            Ok(command) => command,
+            Ok(Some(command)) => command,
+            Ok(None) => return Attempt { to_retry: batch, pause: true },
             Err(error) => {
                 reject_all(batch, &error);
                 return Attempt { to_retry: Vec::new(), pause: false };
@@ -77,10 +78,10 @@ impl StrongCore {
         Attempt { to_retry, pause: true }
     }
 
-    /// Builds the log entry for a batch, reserving a timestamp for each operation.
-    async fn command_of(&self, batch: &mut [QueuedWork]) -> Result<Command, Error> {
+    /// Builds the log entry for a batch, reserving a timestamp for each operation. `None` if this replica no longer leads.
+    async fn command_of(&self, batch: &mut [QueuedWork]) -> Result<Option<Command>, Error> {
         if let [QueuedWork { work: Work::Command { command, .. }, .. }] = batch {
-            return Ok(Command(command.clone()));
+            return Ok(Some(Command(command.clone())));
         }
         let ops: Vec<WriteOp> = batch
             .iter()
@@ -90,19 +91,16 @@ impl StrongCore {
             })
             .cloned()
             .collect();
-        self.clock.observe(self.cell.with(|summary| summary.last_timestamp));
-        let timestamp = self
-            .clock
-            .reserve(ops.len() as u64)
-            .await
-            .map_err(|error| Error::from(error).outcome(Outcome::NotApplied))?;
+        let reserved = self.reserve(ops.len() as u64).await;
+        let reserved = reserved.map_err(|error| Error::from(error).outcome(Outcome::NotApplied))?;
+        let Some(timestamp) = reserved else { return Ok(None) };
         let writes = raft::WriteBatch {
             timestamp: timestamp.0,
             request_id_retention_ms: self.settings.request_id_retention.as_millis() as u64,
             ops,
             clock_lead_ms: self.clock.lead().0,
         };
-        Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
+        Ok(Some(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) })))
     }
 
     /// Forwards each namespace's writes in a message of their own. The leader admits and answers a message as a whole,
@@ -224,7 +222,7 @@ impl StrongCore {
 
     /// Waits for an attempt until the quorum is lost, and then returns `None`. It waits even if all callers have gone,
     /// because an uncommitted entry still counts against the in-flight limit.
-    async fn until_quorum_lost<T>(&self, attempt: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn until_quorum_lost<T>(&self, attempt: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(attempt);
         loop {
             tokio::select! {

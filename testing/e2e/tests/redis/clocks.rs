@@ -94,6 +94,13 @@ fn set_clocks_back(redis: &Redis) {
     std::fs::rename(corrected, file).unwrap();
 }
 
+async fn await_listener(redis: &Redis, store: usize) {
+    let address = redis.ports[store].addr();
+    let connect =
+        async || tokio::net::TcpStream::connect(&address).await.map_err(|it| it.to_string());
+    eventually(START, "the store listens", connect).await;
+}
+
 async fn check_dates(client: &mut Resp) {
     for key in DATED {
         client.until_within(&format!("EXPIRETIME {key}"), *DATE..=*DATE).await;
@@ -222,10 +229,7 @@ async fn an_eventual_replica_that_is_cut_off_moves_its_dates_itself() {
     redis.cluster.kill_all(&[0, 1, 2]);
     set_clocks_back(&redis);
     redis.cluster.launch(2);
-    let connect = async || {
-        tokio::net::TcpStream::connect(redis.ports[2].addr()).await.map_err(|it| it.to_string())
-    };
-    eventually(START, "the store listens", connect).await;
+    await_listener(&redis, 2).await;
     // Unlike a key, a field shows its date only once that has been moved.
     let (mut client, expected) = (redis.select(2, "1").await, format!(":{}", *DATE));
     eventually(START, "the date is moved", async || {
@@ -236,19 +240,41 @@ async fn an_eventual_replica_that_is_cut_off_moves_its_dates_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_date_survives_if_its_old_deadline_passes_while_a_lone_store_is_stopped() {
-    let Some(mut redis) = start_ahead(1).await else { return };
-    let mut clients = [redis.select(0, "0").await, redis.select(0, "1").await];
-    let passes_at = now() + 10;
-    let date = passes_at + 2 * 3600;
-    for client in &mut clients {
-        client.expect(&[(&*format!("SET k v EXAT {date}"), "+OK")]).await;
-    }
-    redis.cluster.kill_all(&[0]);
-    set_clocks_back(&redis);
-    eventually(START, "the old deadline passes", async || ensure(now() > passes_at, "early")).await;
-    redis.cluster.restart_all(&[0]).await;
-    for database in ["0", "1"] {
-        redis.select(0, database).await.until_within("EXPIRETIME k", date..=date).await;
+async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped() {
+    for count in [1, 3] {
+        let Some(mut redis) = start_ahead(count).await else { return };
+        let (all, last) = (Vec::from_iter(0..count), count - 1);
+        let mut clients = [redis.select(last, "0").await, redis.select(last, "1").await];
+        let passes_at = now() + 10;
+        let date = passes_at + 2 * 3600;
+        for client in &mut clients {
+            let steps = [
+                (&*format!("SET k v EXAT {date}"), "+OK"),
+                (&format!("HSETEX h EXAT {date} FIELDS 1 f v"), ":1"),
+                ("SADD s old", ":1"),
+                (&format!("EXPIREAT s {date}"), ":1"),
+                ("SET lock v EX 9", "+OK"),
+            ];
+            client.expect(&steps).await;
+        }
+        redis.cluster.kill_all(&all);
+        set_clocks_back(&redis);
+        let has_passed = async || ensure(now() > passes_at + 5, "early");
+        eventually(START, "the old deadline passes", has_passed).await;
+
+        // An eventual replica takes a write before it has heard from any other.
+        redis.cluster.launch(last);
+        await_listener(&redis, last).await;
+        let steps = [("EXISTS k h s lock", ":3"), ("SADD s new", ":1"), ("SCARD s", ":2")];
+        redis.select(last, "1").await.expect(&steps).await;
+        redis.cluster.restart_all(&all[..last]).await;
+        redis.select(0, "0").await.expect(&[("SADD s new", ":1")]).await;
+        for (store, database) in all.iter().flat_map(|it| [(*it, "0"), (*it, "1")]) {
+            let mut client = redis.select(store, database).await;
+            client.until_within("EXPIRETIME k", date..=date).await;
+            client.until_within("SCARD s", 2..=2).await;
+            client.until_within("HLEN h", 1..=1).await;
+            client.expect(&[("EXISTS lock", ":0")]).await;
+        }
     }
 }

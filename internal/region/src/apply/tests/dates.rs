@@ -96,3 +96,27 @@ fn no_index_row_outlives_a_clear_or_its_date() {
     region.engine.write(&batch).unwrap();
     assert_eq!([region.follow(0, 999), region.follow(0, 1000), region.expiry_rows()], [0, 1, 0]);
 }
+
+#[test]
+fn due_dates_are_listed_once_and_move_without_advancing_the_time() {
+    let mut region = Region::new();
+    region.writes(1, (0..300).map(|it| dated(it.to_string().as_bytes(), 1000 + it)).collect());
+    let moved = WriteOp { date_lead_ms: Some(7000), ..dated(b"moved", 1000) };
+    region.writes(2, vec![dated(b"passed", 500), dated(b"distant", 60_000), moved]);
+    assert_eq!(dates::Due::default().next(Shift(0), T0), None);
+    let due = dates::Due::default().next(Shift(7000), T0 + 5000).unwrap();
+    assert_eq!(due.next(Shift(7000), T0 + 6000), None);
+    assert!(due.next(Shift(7000), T0 + 6001).is_some() && due.next(Shift(8000), T0).is_some());
+
+    let namespace = NamespaceId(put(b"", b"").namespace_id);
+    let batches = due.batches(&region.engine, region.state.home(), namespace, T0 + 500);
+    let batches = Vec::from_iter(batches.map(Result::unwrap));
+    assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [256, 44]);
+    for dates in batches {
+        region.run(command::Kind::Tick(raft::Tick { timestamp: 0, dates, clock_lead_ms: 7000 }));
+    }
+    assert_eq!(region.state.last_timestamp.unix_ms(), T0 + 2);
+    region.tick_with(Vec::new(), 0, 5000);
+    let exists = |key: &str| region.get(key.as_bytes()).is_some();
+    assert_eq!(["0", "299", "distant", "passed"].map(exists), [true, true, true, false]);
+}

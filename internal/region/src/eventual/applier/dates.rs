@@ -14,14 +14,14 @@ use rdb_types::{Epoch, GlobalKey, Record, Shift, Timestamp};
 
 impl EventualApplier<'_> {
     /// Handles a row of the index of dates, and returns whether it is gone. The rules for `timestamp` are those of
-    /// [`EventualApplier::accept`].
+    /// [`EventualApplier::accept`]. A date that [is due](crate::dates::Due) has passed only if this replica has expired it.
     ///
     /// # Errors
     /// A read failed or returned corrupt data.
     pub fn move_date(
         &mut self,
         row: &Bytes,
-        lead: Option<Shift>,
+        (lead, is_due): (Option<Shift>, bool),
         (epoch, timestamp): (Epoch, Timestamp),
     ) -> Result<bool, StorageError> {
         let Some((global, ..)) = layout::parse_date(row) else { return Ok(false) };
@@ -29,7 +29,11 @@ impl EventualApplier<'_> {
         let Some(state) = self.state(global.namespace()).filter(|it| it.partial.is_empty()) else {
             return Ok(false);
         };
-        let moment = Moment::new(state, epoch, timestamp, 0);
+        let mut moment = Moment::new(state, epoch, timestamp, 0);
+        if is_due {
+            moment.time = Timestamp::ZERO.at_unix_ms_or_later(state.expired_through_ms);
+            moment.ttl_start_ms = state.expired_through_ms;
+        }
         let is_listed =
             |it: &Record| layout::date_row(self.region, &global, it).as_ref() == Some(row);
         if let Some(record) = self.record(&global)?.filter(is_listed).filter(|it| moment.sees(it)) {

@@ -43,6 +43,8 @@ pub(in crate::peer::eventual) enum Job {
         namespace: NamespaceId,
         rows: Vec<Bytes>,
         lead: Option<rdb_types::Shift>,
+        /// Whether they are [due](rdb_region::dates::Due).
+        is_due: bool,
         /// Whether none of them could be handled.
         reply: Reply<bool>,
     },
@@ -222,6 +224,11 @@ impl Job {
             Job::Finalize { namespace, .. } | Job::MoveDates { namespace, .. } => Some(*namespace),
             _ => None,
         }
+    }
+
+    /// Whether it treats records as expired by this store's clock.
+    pub(super) fn depends_on_time(&self) -> bool {
+        matches!(self, Job::Maintain { .. }) || self.written_to().is_some()
     }
 
     /// The versions that these client writes must be ordered after.

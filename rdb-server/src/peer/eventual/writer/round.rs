@@ -73,9 +73,9 @@ impl Round<'_, '_> {
                     applier.finalize_indexed(key.clone(), *through_ms, now)
                 })
             }
-            Job::MoveDates { namespace, rows, lead, .. } => {
+            Job::MoveDates { namespace, rows, lead, is_due, .. } => {
                 self.write_each(*namespace, rows, |applier, row, now| {
-                    applier.move_date(row, *lead, now)
+                    applier.move_date(row, (*lead, *is_due), now)
                 })
             }
             Job::Push { from, runs, .. } => {

@@ -137,7 +137,7 @@ impl World {
         Some(())
     }
 
-    /// All clocks step back by two hours, one after the other. Later all machines reboot.
+    /// All clocks step back by two hours, one after the other, or while the stores are stopped until past a date. Later all machines reboot.
     pub(super) async fn correct_all_clocks(&mut self) -> Option<()> {
         let names = [("corrected-strong", Mode::Strong), ("corrected-eventual", Mode::Eventual)];
         for (name, mode) in names {
@@ -154,10 +154,15 @@ impl World {
             self.run_job(name, self.pick(&self.ids()), &write).await?;
         }
         let by_ms = -7_200_000;
+        let stop = Duration::from_secs(self.options.seed % 2 * 30);
+        for store in self.ids().into_iter().filter(|_| !stop.is_zero()) {
+            self.crash(store, Keep::Everything, stop).await;
+        }
         for store in self.ids() {
             self.inject(&Fault::ClockJump(store, by_ms)).await;
             self.during(sleep(Duration::from_millis(self.options.seed % 5 * 400))).await?;
         }
+        self.during(sleep(stop)).await?;
         // These race with the moves, and must win.
         for (name, _) in names {
             self.during(sleep(Duration::from_millis(self.options.seed % 7 * 100))).await?;
