@@ -5,7 +5,8 @@
 //! [`mod@read`], [`mod@write`], [`scan`], [`snapshot`] and [`watch`] are the kinds of request. [`pages`] delivers scans,
 //! and [`absent`] answers writes that need no namespace.
 //!
-//! The router is protocol-neutral and expects decoded, validated requests. It knows a region only through
+//! The router is protocol-neutral. A request enters it decoded, validated and [admitted](rdb_request::admitted). The functions
+//! that take only a deadline do a part of such a request, such as a replica's. The router knows a region only through
 //! [`crate::region`], which checks modes, epochs and sessions.
 
 mod absent;
@@ -44,7 +45,7 @@ use tokio::time::Instant;
 
 /// The parameters of a scan. Bounds are user keys.
 #[derive(Clone, Debug, Default)]
-pub struct ScanSpec {
+pub(crate) struct ScanSpec {
     /// Inclusive.
     pub start: Bytes,
     /// Exclusive; `None`: the end of the namespace.

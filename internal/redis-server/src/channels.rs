@@ -11,6 +11,7 @@ use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::pubsub::Kind;
 use rdb_request::access::Principal;
+use rdb_request::admitted::Demand;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
@@ -52,7 +53,7 @@ impl Redis {
         context: &'a RequestContext,
         namespace: &'a str,
     ) -> Result<Channels<'a>, Error> {
-        let caller = self.store.admit(context, namespace)?;
+        let caller = self.store.admit_now(context, &Demand::command(namespace))?.caller;
         Ok(Channels { redis: self, context, caller, namespace, counts_locally: false })
     }
 
@@ -132,7 +133,10 @@ impl Channels<'_> {
     /// Sends a message and returns the number of its receivers.
     pub(crate) fn publish(&self, mut message: Message) -> Result<u64, Error> {
         self.address(&mut message)?;
-        self.redis.store.check_rate(self.namespace)?;
+        let demand = Demand::command(self.namespace).counting(1);
+        self.redis
+            .store
+            .admit_now(self.context, &Demand { caller: Some(&self.caller), ..demand })?;
         Ok(self.redis.hub.publish(self.namespace, &message))
     }
 

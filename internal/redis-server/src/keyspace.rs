@@ -5,7 +5,6 @@ use bytes::Bytes;
 use rdb_proto::kv::ScanRequest;
 use rdb_redis::glob::Glob;
 use rdb_request::context::RequestContext;
-use rdb_request::operation::Operation;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
@@ -89,13 +88,11 @@ impl Keyspace<'_> {
         Ok(())
     }
 
+    /// Deletes all keys. The caller has admitted that.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
         let store = &self.redis.store;
-        let (caller, _) = store.admit_retrying(&self.context, self.namespace).await?;
-        if caller.may(&Operation::Delete.on(self.namespace)) {
-            // This store's readers get one message instead of one for each key.
-            self.redis.invalidate_all(self.namespace);
-        }
+        // This store's readers get one message instead of one for each key.
+        self.redis.invalidate_all(self.namespace);
         store.clear_large(&self.context, self.namespace, self.shards).await?;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {

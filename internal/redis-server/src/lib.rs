@@ -33,7 +33,11 @@ pub use resp::{Listener, Port, library_of, serve};
 use clients::Clients;
 use pubsub::Hub;
 use rdb_request::access::Authorize;
+use rdb_request::admitted::Demand;
 use rdb_request::client_buffers::ClientBuffers;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
+use rdb_runtime::error::Error;
 use rdb_runtime::tasks::Tasks;
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -108,6 +112,13 @@ impl Redis {
     /// Whether `SHUTDOWN` has asked for a last save, or for none.
     pub fn saves_at_exit(&self) -> Option<bool> {
         self.saves_at_exit.get().copied()
+    }
+
+    /// Admits an operation on the server itself, and records it in the audit log.
+    fn admit_audited(&self, context: &RequestContext, operation: Operation) -> Result<(), Error> {
+        self.store.admit_now(context, &Demand::of(operation))?;
+        self.store.audit(context, &operation.into(), None);
+        Ok(())
     }
 
     /// The deadline of a command that starts now.

@@ -28,11 +28,11 @@ use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_region::change::Removals;
 use rdb_region::expiring::Expiring;
-use rdb_request::access::Principal;
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
-use rdb_request::operation::{Call, Operation};
+use rdb_request::operation::Call;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
@@ -41,7 +41,7 @@ use rdb_types::ShardSet;
 use rdb_types::Record;
 use rdb_types::StoreId;
 use rdb_types::collection::Kind;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -113,30 +113,21 @@ pub trait Environment {
 
 /// Admits and counts the requests that the Redis server runs itself.
 pub trait Admission {
-    /// Admits a caller with any grant on the namespace, which need not exist. Each key needs its own check.
-    fn admit(&self, context: &RequestContext, namespace: &str) -> Result<Principal, Error>;
-
-    /// Like [`Admission::admit`], but waits for a store that is starting. Also returns the deadline.
-    fn admit_retrying<'a>(
+    /// Checks the grants, protection and the rate. The namespace need not exist.
+    fn admit<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
-    ) -> Pending<'a, (Principal, Instant)>;
+        demand: Demand<'a>,
+    ) -> Pending<'a, Admitted>;
 
-    /// Admits an operation on the Redis server itself, and records it in the audit log.
-    fn audit<'a>(&'a self, context: &'a RequestContext, operation: Operation) -> Pending<'a, ()>;
+    /// Like [`Admission::admit`], without waiting, and therefore not for a flush.
+    fn admit_now(&self, context: &RequestContext, demand: &Demand<'_>) -> Result<Admitted, Error>;
 
-    /// Counts one operation against the rate quota.
-    fn check_rate(&self, namespace: &str) -> Result<(), Error>;
+    /// Adds an admitted call that has ended to the audit log.
+    fn audit(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>);
 
-    /// Adds a finished request to the metrics.
-    fn count_request(
-        &self,
-        operation: Operation,
-        namespace: &str,
-        started: Instant,
-        error: Option<&Error>,
-    );
+    /// Counts a job that ran elsewhere like one that runs here: as a `Get`, and a `Txn` if it has written, which then gets all of its time.
+    fn count_job(&self, namespace: &str, started: Instant, has_written: Result<bool, &Error>);
 
     /// Counts operations that have succeeded, for the dry run of a switch.
     fn count_usage(
@@ -226,19 +217,6 @@ pub trait Keys {
         context: &'a RequestContext,
         namespace: &'a str,
     ) -> Pending<'a, ()>;
-
-    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys, and none is protected.
-    fn check_flush<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        namespaces: BTreeSet<String>,
-    ) -> Pending<'a, BTreeSet<String>>;
-
-    /// Adds a flush that has ended to the audit log.
-    fn record_flush(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>);
-
-    /// Fails if the namespace is protected against a flush. It checks no grant.
-    fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()>;
 }
 
 /// Snapshots, commits and changes of this store's replica. Without one, the error is `Kind::Moved`.

@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`context`], [`operation`], [`access`] | who asks for what, and whether they may |
+//! | [`admitted`] | a request for keys, before and after its admission |
 //! | [`passwords`] | slow hashes, and the limits on computing them |
 //! | [`mod@write`], [`positions`] | a write before it is checked, and after it is accepted |
 //! | [`shard`], [`locate`], [`retry`] | where a request goes, and when it goes again |
@@ -11,6 +12,7 @@
 
 pub mod access;
 pub mod admission;
+pub mod admitted;
 pub mod claims;
 pub mod client_buffers;
 pub mod context;

@@ -30,6 +30,8 @@ use rdb_proto::raft::{
 };
 use rdb_proto::{convert, kv};
 use rdb_redis_server::Redis;
+use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::is_moved;
 use rdb_request::retry::{Policy, is_about_replica};
@@ -325,10 +327,13 @@ impl ForwardedService {
         let ops = Vec::from_iter(ops.map(|it| with_epoch(it.0)));
         let receipts = if writes.omits_receipts { Receipts::Omit } else { Receipts::Build };
         let (shard, policy) = (ShardRef::of(row), Policy::until(deadline));
-        let write = |ops| self.router.write_row(&shard, row, ops, receipts, policy.here_only());
+        #[expect(clippy::disallowed_methods, reason = "the sender has admitted the writes")]
+        let admitted = Admitted::unchecked(Principal::Unrestricted, policy);
+        let here = admitted.with_policy(policy.here_only());
+        let write = |ops| self.router.write_row(&shard, row, ops, receipts, &here);
         let written = match writes.is_within_quota || row.shard.is_some() {
             true => write(ops).await,
-            false => self.keys.write_within_size(row, ops, policy, write).await,
+            false => self.keys.write_within_size(row, ops, &admitted, write).await,
         };
         let mut written = written.into_iter();
         let results =

@@ -1,5 +1,6 @@
-//! Admits, audits, times and counts the calls of every service.
+//! Admits, audits, times and counts the calls of every service. Requests for keys pass through [`keys`].
 
+mod keys;
 mod timer;
 mod usage;
 
@@ -13,6 +14,7 @@ use crate::telemetry::metrics::{Metrics, Timed};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::future::BoxFuture;
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::client_buffers::ClientBuffers;
 use rdb_request::context::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
 use rdb_request::operation::{Call, Operation};
@@ -29,6 +31,7 @@ pub(crate) struct Gate {
     metrics: Arc<Metrics>,
     access: Arc<Access>,
     buffers: Arc<ClientBuffers>,
+    rates: keys::Rates,
     slow_lines: timer::LogLines,
 }
 
@@ -41,6 +44,7 @@ impl Gate {
             metrics: handles.metrics.clone(),
             access: handles.access.clone(),
             buffers: handles.buffers.clone(),
+            rates: keys::Rates::default(),
             slow_lines: timer::LogLines::default(),
         })
     }
@@ -138,8 +142,21 @@ impl Gate {
         context: &RequestContext,
         call: &Call<'_>,
     ) -> Result<(Principal, Instant), Error> {
+        self.admit_as(context, call, None)
+    }
+
+    /// Like [`Gate::admit`]. `known` is the caller, if it has been authenticated already.
+    fn admit_as(
+        &self,
+        context: &RequestContext,
+        call: &Call<'_>,
+        known: Option<&Principal>,
+    ) -> Result<(Principal, Instant), Error> {
         tracing::trace!(caller = ?context.caller, operation = call.operation.name(), namespace = call.namespace, "request");
-        let principal = self.access.authorize(context, call)?;
+        let principal = match known {
+            Some(caller) => self.access.check(context, caller, call).map(|()| caller.clone())?,
+            None => self.access.authorize(context, call)?,
+        };
         // Only a store may address a shard.
         if let Some(name) =
             call.namespace.filter(|it| it.contains(rdb_region::meta::shards::SEPARATOR))
@@ -149,12 +166,8 @@ impl Gate {
         Ok((principal, self.start(context, call.operation)?))
     }
 
-    /// The part of [`Gate::admit`] that follows authorization.
-    pub(super) fn start(
-        &self,
-        context: &RequestContext,
-        operation: Operation,
-    ) -> Result<Instant, Error> {
+    /// Checks that the store can serve the operation, and returns its deadline.
+    fn start(&self, context: &RequestContext, operation: Operation) -> Result<Instant, Error> {
         if operation.needs_replica() && !context.is_forwarded {
             self.namespaces.check_serving()?;
         }
@@ -195,16 +208,28 @@ impl Gate {
         call: impl Into<Call<'a>>,
         work: impl FnOnce(Instant) -> F,
     ) -> ApiResult<(Principal, T)> {
-        let call = call.into();
+        let work = |admitted: Admitted| work(admitted.policy.deadline);
+        self.run_admitted(context, &Demand::of(call), work).await
+    }
+
+    /// Admits a request, runs it, and audits it if its call says so.
+    async fn run_admitted<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        context: &RequestContext,
+        demand: &Demand<'_>,
+        work: impl FnOnce(Admitted) -> F,
+    ) -> ApiResult<(Principal, T)> {
+        let call = &demand.call;
         let failed = |error| ApiError::new(error, call.operation.is_idempotent());
-        let (principal, deadline) = self.admit(context, &call).map_err(failed)?;
+        let admitted = self.admit_keys_now(context, demand).map_err(failed)?;
+        let caller = admitted.caller.clone();
         let record =
-            call.is_audited.then(|| self.access.audit.begin(context, principal.token(), &call));
-        let result = work(deadline).await;
+            call.is_audited.then(|| self.access.audit.begin(context, caller.token(), call));
+        let result = work(admitted).await;
         if let Some(record) = record {
             record.finish(result.as_ref().err());
         }
-        Ok((principal, result.map_err(failed)?))
+        Ok((caller, result.map_err(failed)?))
     }
 }
 

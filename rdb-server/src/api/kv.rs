@@ -1,6 +1,6 @@
 //! Key-value operations.
 //!
-//! Each operation is admitted, validated ([`validate`]), passed to the router and counted in the
+//! Each operation is admitted by the [gate](super::gate), validated ([`validate`]), passed to the router and counted in the
 //! request metrics. A single-key operation runs as a [`group`] of one, so it shares its code with
 //! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely, and
 //! [`combining`] batches their writes across connections.
@@ -45,16 +45,15 @@ use crate::telemetry::metrics::{Metrics, Streamed, Timed};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use group::{Group, OpOutput, OpResult, Writes, call_of, usage_of};
-use quota::Rate;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
-use rdb_request::access::{Authorize, Principal};
+use rdb_request::access::Authorize;
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Operation, name_of};
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::ShardSet;
@@ -274,11 +273,10 @@ impl KeyService {
                 (request.start.clone(), request.end.clone(), request.prefix.clone());
             let kind = usage::of_read(request.read.as_ref());
             let call = Operation::Scan.on(name).range(&prefix, &start, &end);
-            let open = |deadline| async move {
+            let open = |admitted| async move {
                 let mut spec = self.validate_scan(request, page_timeout)?;
                 (spec.recency, spec.shards) = (context.recency, shards);
-                self.check_rate(name)?;
-                self.router.scan(name, spec, deadline).await
+                self.router.scan(name, spec, &admitted).await
             };
             let pages = self.gate.run_timed(context, call, open).await;
             let (caller, pages) = pages.inspect_err(|failed| {
@@ -325,11 +323,9 @@ impl KeyService {
             let kind = if request.from_revision > 0 { Kind::RevisionWatch } else { Kind::Watch };
             let crosses =
                 request.from_revision > 0 && request.key.is_empty() && !prefix.contains(&b'}');
-            let open = |deadline: Instant| async move {
-                let open_by = deadline.min(self.gate.default_deadline());
+            let open = |admitted| async move {
                 let spec = self.validate_watch(request)?;
-                self.check_rate(name)?;
-                self.router.watch(name, spec, open_by, context.deadline).await
+                self.router.watch(name, spec, &admitted, context.deadline).await
             };
             let watch =
                 self.gate.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
@@ -349,19 +345,20 @@ impl KeyService {
 
     /// Waits until this replica has seen the session's writes. The last writer wins in an eventual
     /// namespace, so a write needs a later timestamp than those the session made on other stores.
-    async fn wait_for_session(&self, context: &RequestContext, op: &Op) -> ApiResult<()> {
+    async fn wait_for_session(
+        &self,
+        context: &RequestContext,
+        op: &Op,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let (namespace, key) = match op {
             _ if context.session.is_empty() => return Ok(()),
             Op::Put(put) => (&put.namespace, &put.key),
             Op::Delete(delete) => (&delete.namespace, &delete.key),
             Op::Get(_) | Op::CompareAndSwap(_) => return Ok(()),
         };
-        let wait = |deadline| async move {
-            let waited =
-                self.router.order_after_session(namespace, key, &context.session, deadline);
-            waited.await.map_err(|error| error.outcome(Outcome::NotApplied))
-        };
-        self.gate.run(context, call_of(op), wait).await
+        let waited = self.router.order_after_session(namespace, key, &context.session, deadline);
+        Box::pin(waited).await.map_err(|error| error.outcome(Outcome::NotApplied))
     }
 
     async fn execute_one(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
@@ -372,22 +369,22 @@ impl KeyService {
     }
 
     async fn admit_and_execute(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
-        self.wait_for_session(context, &op).await?;
         let call = call_of(&op);
         let started = Instant::now();
         let timed = Timed::since(&self.metrics, call.operation.name(), call.name(), started);
-        let admitted = self.gate.admit(context, &call);
         let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
-        let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
-            Ok((op, (caller, deadline))) => {
-                match self
-                    .execute(context, &caller, op.into_group(), Policy::until(deadline))
-                    .await
-                    .pop()
-                {
+        let admitted = self.gate.admit_keys_now(context, &Demand::of(call).counting(1));
+        let prepared = async {
+            let admitted = admitted?;
+            self.wait_for_session(context, &op, admitted.policy.deadline).await?;
+            Ok((self.validate(op)?, admitted))
+        };
+        let result = match prepared.await {
+            Ok((op, admitted)) => {
+                match self.execute(context, &admitted, op.into_group()).await.pop() {
                     Some((_, result)) => result.and_then(OpOutput::into_response).inspect(|_| {
                         let kind = kind.filter(|_| !context.is_probe);
-                        self.gate.count_usage_at(&caller, &namespace, kind, started);
+                        self.gate.count_usage_at(&admitted.caller, &namespace, kind, started);
                     }),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }
@@ -398,51 +395,40 @@ impl KeyService {
         result
     }
 
-    /// Executes authorized operations within their namespace's quota.
+    /// Executes the operations of a group whose keys the caller may use.
     async fn execute(
         &self,
         context: &RequestContext,
-        caller: &Principal,
+        admitted: &Admitted,
         group: Group,
-        policy: Policy,
     ) -> Vec<OpResult> {
         match group {
             Group::Reads { shard, ids, reads } => {
-                let found = self.read_keys(context, caller, &shard, &reads, policy).await;
+                let found = self.read_keys(context, admitted, &shard, &reads).await;
                 let outputs = found
                     .into_iter()
                     .map(|it| it.map(OpOutput::Read).map_err(ApiError::idempotent));
                 ids.into_iter().zip(outputs).collect()
             }
-            Group::Writes(writes) => self.write_keys(context, caller, writes, policy).await,
+            Group::Writes(writes) => self.write_keys(context, admitted, writes).await,
         }
     }
 
-    /// Reads authorized keys within their namespace's quota.
+    /// Reads keys that the caller may read.
     async fn read_keys(
         &self,
         context: &RequestContext,
-        caller: &Principal,
+        admitted: &Admitted,
         shard: &ShardRef,
         reads: &[Read],
-        policy: Policy,
     ) -> Results<Found> {
-        let (tables, receipts) = (self.namespaces.tables(), receipts_for(context));
-        let form = ReadForm { receipts, may_end_early: policy.is_persistent };
-        let mut results = match tables.namespace(shard.name()).filter(|row| row.quota.is_some()) {
-            _ if reads.is_empty() => Vec::new(),
-            Some(row) => {
-                Box::pin(self.read_within_quota(
-                    row,
-                    (shard, reads),
-                    Rate::of(context),
-                    form,
-                    policy,
-                ))
-                .await
-            }
-            None => self.router.read(shard, reads, form, policy).await,
-        };
+        if reads.is_empty() {
+            return Vec::new();
+        }
+        let (caller, receipts) = (&admitted.caller, receipts_for(context));
+        let form = ReadForm { receipts, may_end_early: admitted.policy.is_persistent };
+        self.note_reads(shard.name(), reads.iter().map(|it| &it.key[..]));
+        let mut results = self.router.read(shard, reads, form, admitted).await;
         if let Err(error) = self.access.recheck(context, Operation::Get, caller) {
             results.fill(Err(error));
         }
@@ -454,21 +440,18 @@ impl KeyService {
         results
     }
 
-    /// Writes authorized keys within their namespace's quota.
+    /// Writes keys that the caller may write, within their namespace's size quota.
     async fn write_keys(
         &self,
         context: &RequestContext,
-        caller: &Principal,
+        admitted: &Admitted,
         writes: Writes,
-        policy: Policy,
     ) -> Vec<OpResult> {
         let (tables, name) = (self.namespaces.tables(), writes.shard.name());
-        let (receipts, readable) = (receipts_for(context), Readable::of(caller, name));
+        let (receipts, readable) = (receipts_for(context), Readable::of(&admitted.caller, name));
         let mut results = match tables.namespace(name) {
-            Some(row) => {
-                self.write_within_quota(row, writes, Rate::of(context), receipts, policy).await
-            }
-            None => Box::pin(self.write_creating(context, caller, writes, policy)).await,
+            Some(row) => self.write_within_quota(row, writes, receipts, admitted).await,
+            None => Box::pin(self.write_creating(context, admitted, writes)).await,
         };
         for output in results.iter_mut().flat_map(|(_, result)| result) {
             if let OpOutput::Written(_, written) = output {
@@ -482,24 +465,22 @@ impl KeyService {
     async fn write_creating(
         &self,
         context: &RequestContext,
-        caller: &Principal,
+        admitted: &Admitted,
         writes: Writes,
-        policy: Policy,
     ) -> Vec<OpResult> {
-        let name = writes.shard.name().to_owned();
+        let (name, caller, policy) =
+            (writes.shard.name().to_owned(), &admitted.caller, admitted.policy);
         let call = Operation::CreateNamespace.on(&name).detail("by its first write".to_owned());
         let receipts = receipts_for(context);
         if caller.may(&call) {
-            let results = writes.execute(&self.router, receipts, policy).await;
+            let results = writes.execute(&self.router, receipts, admitted).await;
             if self.namespaces.tables().namespace(&name).is_some_and(|row| row.from_default) {
                 self.access.audit.begin(context, caller.token(), &call).finish(None);
             }
             return results;
         }
         let error = match policy.retry(|| self.namespaces.find(&name, policy.deadline)).await {
-            Ok(row) => {
-                return self.write_within_quota(&row, writes, Rate::Check, receipts, policy).await;
-            }
+            Ok(row) => return self.write_within_quota(&row, writes, receipts, admitted).await,
             Err(error)
                 if error.reason == Reason::NamespaceNotFound
                     && self.config.load().consistency.auto_create =>

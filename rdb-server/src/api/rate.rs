@@ -1,5 +1,8 @@
-//! A token bucket.
+//! A token bucket, and the error of a request that exceeds a quota.
 
+use rdb_proto::raft::NamespaceRow;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,6 +29,12 @@ impl Bucket {
     pub(super) fn refund(&mut self, count: usize) {
         self.used = (self.used - count as f64).max(0.0);
     }
+}
+
+/// `quota` is the name of the limit, as in `flaredb ns update`.
+pub(super) fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error {
+    let error = Error::new(Reason::QuotaExceeded, text).with("namespace", &row.name);
+    error.with("quota", quota).with("limit", limit).outcome(Outcome::NotApplied)
 }
 
 #[cfg(test)]

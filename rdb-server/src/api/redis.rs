@@ -44,7 +44,7 @@ use rdb_redis_server::store::{
 };
 use rdb_region::change::Removals;
 use rdb_region::expiring::Expiring;
-use rdb_request::access::Principal;
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::{Call, Operation};
@@ -57,7 +57,6 @@ use std::time::Duration;
 
 use rdb_types::collection::Kind;
 use rdb_types::{Record, StoreId};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 use watch::Followed;
@@ -190,36 +189,35 @@ impl Environment for RedisStore {
 }
 
 impl Admission for RedisStore {
-    fn admit(&self, context: &RequestContext, namespace: &str) -> Result<Principal, Error> {
-        Ok(self.gate.admit(context, &Operation::UseNamespace.on(namespace))?.0)
-    }
-
-    fn admit_retrying<'a>(
+    fn admit<'a>(
         &'a self,
         context: &'a RequestContext,
-        namespace: &'a str,
-    ) -> Pending<'a, (Principal, Instant)> {
-        Box::pin(self.keys.admit_retrying(context, namespace))
+        demand: Demand<'a>,
+    ) -> Pending<'a, Admitted> {
+        Box::pin(self.gate.admit_keys(context, demand))
     }
 
-    fn audit<'a>(&'a self, context: &'a RequestContext, operation: Operation) -> Pending<'a, ()> {
-        Box::pin(
-            self.gate.run(context, operation, |_| async { Ok(()) }).map_err(|failed| failed.error),
-        )
+    fn admit_now(&self, context: &RequestContext, demand: &Demand<'_>) -> Result<Admitted, Error> {
+        self.gate.admit_keys_now(context, demand)
     }
 
-    fn check_rate(&self, namespace: &str) -> Result<(), Error> {
-        self.keys.check_rate(namespace)
+    fn audit(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>) {
+        self.access.record_result(context, call, error);
     }
 
-    fn count_request(
-        &self,
-        operation: Operation,
-        namespace: &str,
-        started: Instant,
-        error: Option<&Error>,
-    ) {
-        Timed::since(&self.metrics, operation.name(), namespace, started).done(error);
+    fn count_job(&self, namespace: &str, started: Instant, has_written: Result<bool, &Error>) {
+        let timed =
+            |kind: Operation, since| Timed::since(&self.metrics, kind.name(), namespace, since);
+        match has_written {
+            Ok(false) => timed(Operation::Get, started).done(None),
+            Ok(true) => {
+                timed(Operation::Get, Instant::now()).done(None);
+                timed(Operation::Txn, started).done(None);
+                // It has been applied, so an exceeded rate affects only the next job.
+                self.gate.charge(namespace, 1);
+            }
+            Err(error) => timed(Operation::Txn, started).done(Some(error)),
+        }
     }
 
     fn count_usage(
@@ -324,22 +322,6 @@ impl Keys for RedisStore {
         namespace: &'a str,
     ) -> Pending<'a, ()> {
         Box::pin(self.keys.check_namespace(context, namespace))
-    }
-
-    fn check_flush<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        namespaces: BTreeSet<String>,
-    ) -> Pending<'a, BTreeSet<String>> {
-        Box::pin(self.check_flush(context, namespaces))
-    }
-
-    fn record_flush(&self, context: &RequestContext, call: &Call<'_>, error: Option<&Error>) {
-        self.access.record_result(context, call, error);
-    }
-
-    fn check_unprotected<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, ()> {
-        Box::pin(self.namespaces.check_unprotected(namespace, deadline))
     }
 }
 

@@ -14,6 +14,8 @@ use rdb_proto::collections::LoadRequest;
 use rdb_proto::kv::Consistency;
 use rdb_proto::raft::{ConflictRow, NamespaceRow, QuarantineWrites, StrayKeys, command};
 use rdb_region::meta::shards;
+use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -65,9 +67,11 @@ impl Converter<'_> {
         leader: Option<&Region>,
     ) -> Result<StrayKeys, Error> {
         let (at, deadline) = (ShardRef::of(shard), self.router.default_deadline());
-        let take =
-            || self.router.snapshot_with(&at, Consistency::Stale, Default::default(), deadline);
-        let mut snapshot = Policy::persistent(deadline).here_only().retry(take).await?;
+        #[expect(clippy::disallowed_methods, reason = "the store converts its keys by itself")]
+        let admitted =
+            Admitted::unchecked(Principal::Unrestricted, Policy::persistent(deadline).here_only());
+        let take = || self.router.snapshot_with(&at, Consistency::Stale, &admitted);
+        let mut snapshot = admitted.policy.retry(take).await?;
         let range = snapshot.reveal_strays();
         let (mut walk, mut page, mut keys) =
             (Walk::new(snapshot, range), StrayPage::default(), StrayKeys::default());

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 /// The parameters of a watch.
 #[derive(Clone, Debug)]
-pub struct WatchSpec {
+pub(crate) struct WatchSpec {
     /// The keys to watch.
     pub keys: Keys,
     /// The first revision to deliver, or 0 if unspecified.

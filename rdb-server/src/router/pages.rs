@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// Aborts a scan whose reader takes no page for this long, because the scan pins a snapshot. An in-process request can
 /// override it when another layer detects stalled readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PageTimeout(pub Duration);
+pub(crate) struct PageTimeout(pub Duration);
 
 impl Default for PageTimeout {
     /// The timeout for ordinary readers.
@@ -34,7 +34,7 @@ impl Default for PageTimeout {
 const BUFFERED_PAGES: usize = 2;
 
 /// The reader's end of a scan.
-pub struct Pages<Page = ScanResponse>(Source<Page>);
+pub(crate) struct Pages<Page = ScanResponse>(Source<Page>);
 
 enum Source<Page> {
     /// The only item of a finished scan, or `None` once it has been returned.
@@ -140,7 +140,7 @@ impl<Page: Send + 'static> Pages<Page> {
     }
 
     /// The next page, or `None` after the last. An error is the last item.
-    pub async fn next(&mut self) -> Option<Result<Page, Error>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<Page, Error>> {
         let (pages, end) = match &mut self.0 {
             Source::Single(result) => return result.take(),
             Source::Remote(pages) => return pages.next().await,

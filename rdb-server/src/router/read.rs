@@ -13,6 +13,7 @@ use rdb_proto::raft::forward::{self, Request};
 use rdb_redis_server::store::unread;
 use rdb_region::meta::MetaState;
 use rdb_request::admission::AdmissionPermit;
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::{Effect, Policy};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -44,9 +45,9 @@ impl Router {
         shard: &ShardRef,
         reads: &[Read],
         form: ReadForm,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Results<Found> {
-        let tables = self.namespaces.tables();
+        let (tables, policy) = (self.namespaces.tables(), admitted.policy);
         let (_permit, row) =
             match policy.retry(|| self.start_reads(&tables, shard, reads, policy.deadline)).await {
                 Ok(started) => started,

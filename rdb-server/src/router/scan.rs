@@ -14,6 +14,7 @@ use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -28,12 +29,13 @@ pub(super) const MAX_SCANS: usize = 64;
 
 impl Router {
     /// Scans a namespace in pages, from one snapshot of each shard.
-    pub async fn scan(
+    pub(crate) async fn scan(
         &self,
         namespace: &str,
         spec: ScanSpec,
-        deadline: Instant,
+        admitted: &Admitted,
     ) -> Result<Pages, Error> {
+        let deadline = admitted.policy.deadline;
         Policy::until(deadline)
             .retry(|| Box::pin(self.open_scan(namespace, spec.clone(), deadline)))
             .await
@@ -45,8 +47,7 @@ impl Router {
         spec: ScanSpec,
         deadline: Instant,
     ) -> Result<Pages, Error> {
-        let row =
-            self.namespace_to_read(&ShardRef::whole(namespace), &spec.options, deadline).await?;
+        let row = self.row_to_read(&ShardRef::whole(namespace), &spec.options, deadline).await?;
         match row.shard {
             Some(_) if row.sharding().interleaves() => {
                 Box::pin(self.scan_merged(row, spec, deadline)).await
@@ -125,6 +126,15 @@ impl Router {
 
     /// Finds a namespace. For a stale read, this contacts no other store.
     pub(crate) async fn namespace_to_read(
+        &self,
+        name: &str,
+        options: &kv::ReadOptions,
+        admitted: &Admitted,
+    ) -> Result<NamespaceRow, Error> {
+        self.row_to_read(&ShardRef::whole(name), options, admitted.policy.deadline).await
+    }
+
+    pub(super) async fn row_to_read(
         &self,
         shard: &ShardRef,
         options: &kv::ReadOptions,

@@ -9,8 +9,9 @@ use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
-use rdb_request::context::Recency;
+use rdb_request::admitted::Admitted;
 use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::clock::SkewState;
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -22,9 +23,9 @@ impl Router {
     pub(crate) async fn snapshot(
         &self,
         shard: &ShardRef,
-        deadline: Instant,
+        admitted: &Admitted,
     ) -> Result<Snapshot, Error> {
-        self.snapshot_with(shard, kv::Consistency::default(), Recency::Latest, deadline).await
+        self.snapshot_with(shard, kv::Consistency::default(), admitted).await
     }
 
     /// Like [`Router::snapshot`], at any consistency level.
@@ -32,9 +33,9 @@ impl Router {
         &self,
         shard: &ShardRef,
         consistency: kv::Consistency,
-        recency: Recency,
-        deadline: Instant,
+        admitted: &Admitted,
     ) -> Result<Snapshot, Error> {
+        let Policy { recency, deadline, .. } = admitted.policy;
         let mut spec = ScanSpec { recency, ..ScanSpec::default() };
         spec.options.set_consistency(consistency);
         let snapshot = self.take_snapshot(shard, (&spec, true), deadline).await?;
@@ -63,7 +64,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row = self.namespace_to_read(shard, &spec.options, deadline).await?;
+        let row = self.row_to_read(shard, &spec.options, deadline).await?;
         let mut waits = Waits::accepting(spec.recency, deadline);
         let mut part = self.part(&row, spec, &mut waits, deadline).await?;
         part.is_whole = is_whole;
@@ -75,8 +76,9 @@ impl Router {
     pub(crate) async fn read_txn(
         &self,
         request: &kv::TxnRequest,
-        deadline: Instant,
+        admitted: &Admitted,
     ) -> Result<kv::TxnResponse, Error> {
+        let deadline = admitted.policy.deadline;
         let here = |at| async move { self.read_txn_here(&at, request, deadline).await };
         let remote = || Request::ReadTxn(request.clone());
         let response = async {

@@ -20,6 +20,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_region::session::{self, Token};
+use rdb_request::admitted::Admitted;
 use rdb_request::locate::{is_moved, is_out_of_range};
 use rdb_request::retry::{Policy, is_about_replica};
 use rdb_runtime::error::{Error, Kind};
@@ -33,7 +34,7 @@ use tokio::time::Instant;
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
 /// An open watch.
-pub struct ActiveWatch {
+pub(crate) struct ActiveWatch {
     router: Router,
     source: Source,
     /// The caller's deadline for the whole watch.
@@ -64,17 +65,18 @@ enum Replica {
 }
 
 impl Router {
-    /// Starts a watch. `deadline` limits the setup, and `until` the watch itself.
+    /// Starts a watch. The request's deadline limits the setup, and `until` the watch itself.
     ///
     /// # Errors
     /// The request is invalid, or its start position is no longer retained.
-    pub async fn watch(
+    pub(crate) async fn watch(
         &self,
         namespace: &str,
         spec: WatchSpec,
-        deadline: Instant,
+        admitted: &Admitted,
         until: Option<Instant>,
     ) -> Result<ActiveWatch, Error> {
+        let deadline = admitted.policy.deadline.min(self.default_deadline());
         let open = || Box::pin(self.open_watch(namespace, spec.clone(), deadline, until));
         Policy::until(deadline).retry(open).await
     }
@@ -138,7 +140,7 @@ fn request_of(spec: &WatchSpec) -> Request {
 
 impl ActiveWatch {
     /// The next message, or `None` after the last. A watch always ends with an error.
-    pub async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
         if self.ended {
             return None;
         }

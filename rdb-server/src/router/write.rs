@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::{Effect, Policy, no_answer};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -29,13 +30,13 @@ impl Router {
         shard: &ShardRef,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Results<Written> {
         let tables = self.namespaces.tables();
         if let Some(row) = self.known(&tables, shard) {
-            return self.write_row(shard, row, ops, receipts, policy).await;
+            return self.write_row(shard, row, ops, receipts, admitted).await;
         }
-        Box::pin(self.find_and_write(shard, ops, receipts, policy)).await
+        Box::pin(self.find_and_write(shard, ops, receipts, admitted)).await
     }
 
     async fn find_and_write(
@@ -43,8 +44,9 @@ impl Router {
         shard: &ShardRef,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Results<Written> {
+        let policy = admitted.policy;
         let stores = |rules| ops.iter().any(|(op, _)| absent::stores(op, rules));
         let found = match shard.is_whole() {
             true => {
@@ -55,7 +57,7 @@ impl Router {
             false => self.find_local(shard).map(Lookup::Found),
         };
         match found {
-            Ok(Lookup::Found(row)) => self.write_row(shard, &row, ops, receipts, policy).await,
+            Ok(Lookup::Found(row)) => self.write_row(shard, &row, ops, receipts, admitted).await,
             Ok(Lookup::Absent(rules)) => {
                 ops.iter().map(|(op, _)| absent::answer(self.me, shard.name(), rules, op)).collect()
             }
@@ -88,9 +90,9 @@ impl Router {
         row: &NamespaceRow,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Results<Written> {
-        let ops = self.prepare(row, ops);
+        let (ops, policy) = (self.prepare(row, ops), admitted.policy);
         let is_within_quota = row.shard.is_some() || (row.quota.is_some() && self.is_local(row));
         self.call(
             shard,

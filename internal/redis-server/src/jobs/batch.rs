@@ -27,7 +27,9 @@ use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
+use rdb_request::admitted::Demand;
 use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
 use rdb_request::read_budget::try_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -203,7 +205,10 @@ impl Batch {
             return Ok(());
         }
         if changes.has_flushed {
-            redis.store.check_unprotected(shard.name(), deadline).await?;
+            redis
+                .store
+                .admit(&RequestContext::forwarded(deadline), Demand::flush(shard.name()))
+                .await?;
         }
         if let Some(key) = changes.overdue.as_ref().filter(|_| is_strong && !self.has_advanced_time)
         {

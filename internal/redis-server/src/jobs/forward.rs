@@ -16,6 +16,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
 use rdb_request::access::Principal;
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::context::Caller;
 use rdb_request::locate::is_out_of_range;
 use rdb_request::operation::Operation;
@@ -206,7 +207,11 @@ impl Redis {
         let result = match asked.transpose() {
             Some(Err(error)) if is_out_of_range(&error) => Err(error),
             Some(result) => {
-                self.count_job(client.shard.name(), started, &result);
+                self.store.count_job(
+                    client.shard.name(),
+                    started,
+                    result.as_ref().map(|it| it.has_written),
+                );
                 result
             }
             None => {
@@ -228,8 +233,9 @@ impl Redis {
         form: &mut LeaderForm,
     ) -> Result<Option<Done>, Error> {
         let Client { context, shard, reservation, .. } = client;
-        let (caller, mut deadline) = self.store.admit_retrying(context, shard.name()).await?;
-        self.store.check_rate(shard.name())?;
+        let demand = Demand::command(shard.name()).counting(1);
+        let Admitted { caller, policy, .. } = self.store.admit(context, demand).await?;
+        let mut deadline = policy.deadline;
         form.caller = caller.clone();
         let mut backoff = Backoff::until(deadline);
         loop {
@@ -329,31 +335,6 @@ impl Redis {
                     backoff.wait_as(pause).await;
                 }
             }
-        }
-    }
-
-    /// Counts a job as a local one is counted: a `Get`, and a `Txn` if it writes. The `Txn` then gets all of its time.
-    pub(super) fn count_job(
-        &self,
-        namespace: &str,
-        started: Instant,
-        result: &Result<Done, Error>,
-    ) {
-        let count = |kind, since, error| self.store.count_request(kind, namespace, since, error);
-        match result {
-            Ok(done) => {
-                count(
-                    Operation::Get,
-                    if done.has_written { Instant::now() } else { started },
-                    None,
-                );
-                if done.has_written {
-                    count(Operation::Txn, started, None);
-                    // It has been applied, so an exceeded rate affects only the next job.
-                    let _ = self.store.check_rate(namespace);
-                }
-            }
-            Err(error) => count(Operation::Txn, started, Some(error)),
         }
     }
 }

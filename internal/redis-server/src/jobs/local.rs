@@ -19,6 +19,7 @@ use rdb_proto::raft::JobRecord;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
+use rdb_request::admitted::Demand;
 use rdb_request::locate::is_cross_group;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
@@ -184,7 +185,9 @@ impl Redis {
                 evaluated => evaluated?,
             };
             if changes.has_flushed {
-                self.store.check_unprotected(shard.name(), deadline).await?;
+                self.store
+                    .admit(&context.for_commit(deadline), Demand::flush(shard.name()))
+                    .await?;
             }
             let is_strong = snapshot.is_strong();
             if let Some(key) = changes.overdue.as_ref().filter(|_| !has_advanced_time && is_strong)

@@ -20,6 +20,7 @@ use rdb_redis::elements::{EDIT, EDIT_KEY};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_request::access::Principal;
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::{at_key, try_here};
 use rdb_request::operation::Operation;
@@ -87,7 +88,11 @@ impl Redis {
             }
             Err(error) if rdb_request::locate::is_out_of_range(&error) => Err(error),
             result => {
-                self.count_job(client.shard.name(), started, &result);
+                self.store.count_job(
+                    client.shard.name(),
+                    started,
+                    result.as_ref().map(|it| it.has_written),
+                );
                 result
             }
         }
@@ -113,8 +118,9 @@ impl Redis {
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let Client { context, shard, reservation, .. } = client;
-        let (caller, deadline) = self.store.admit_retrying(context, shard.name()).await?;
-        self.store.check_rate(shard.name())?;
+        let demand = Demand::command(shard.name()).counting(1);
+        let Admitted { caller, policy, .. } = self.store.admit(context, demand).await?;
+        let deadline = policy.deadline;
         let (commands, watched) = (job.commands.iter(), job.watched.iter());
         let may_write = commands.clone().any(|(command, _)| command.writes);
         let sent = raft::Job {

@@ -60,7 +60,7 @@ impl Session {
         let Some(shutdown) = redis.shutdown.get() else {
             return err("this store is embedded in another program, which must stop it");
         };
-        redis.store.audit(&context, Operation::ShutDown).await?;
+        redis.admit_audited(&context, Operation::ShutDown)?;
         if has("save") {
             while redis.store.saves().running_since.is_some() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;

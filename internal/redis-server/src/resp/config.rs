@@ -14,6 +14,7 @@ use rdb_proto::raft::SetQuota;
 use rdb_redis::args::word;
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand, wrong_arity};
+use rdb_request::admitted::Demand;
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_types::keyspace::Classes;
@@ -39,7 +40,7 @@ pub(super) async fn run(session: &mut Session, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
         ("get", patterns @ [_, ..]) => get(session, patterns).await,
         ("resetstat", []) => {
-            redis.store.audit(&session.context(), Operation::ResetStatistics).await?;
+            redis.admit_audited(&session.context(), Operation::ResetStatistics)?;
             redis.stats.reset(redis);
             Ok(Reply::ok())
         }
@@ -213,7 +214,7 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
         ["maxmemory", "notify"].iter().any(|it| word(name).starts_with(it))
     };
     if pairs.iter().any(of_database) {
-        redis.store.admit_retrying(&context, &session.namespace).await?;
+        redis.store.admit(&context, Demand::command(&session.namespace)).await?;
         redis.store.refresh_metadata(redis.default_deadline()).await?;
     }
     let (present, mut changes, mut seen) = (values(session).await?, Changes::default(), Vec::new());

@@ -13,6 +13,7 @@ use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, help, quoted, unknown_subcommand};
 use rdb_redis::script::functions::{inspect, script_of};
 use rdb_redis::table;
+use rdb_request::admitted::Demand;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -57,7 +58,8 @@ impl Redis {
         job: &mut Job,
     ) -> Result<(), Error> {
         let namespace = client.shard.name();
-        let (_, deadline) = self.store.admit_retrying(&client.context, namespace).await?;
+        let deadline =
+            self.store.admit(&client.context, Demand::command(namespace)).await?.policy.deadline;
         let (mut libraries, mut scripts, mut bytes) =
             (self.store.libraries(namespace), BTreeMap::new(), 0);
         if job
@@ -219,8 +221,9 @@ impl Session {
 
     async fn check_library(&self, source: &Bytes) -> Outcome<Library> {
         let (redis, context, code) = (&self.shared.redis, self.context(), source.clone());
-        let (caller, deadline) = redis.store.admit_retrying(&context, &self.namespace).await?;
-        redis.access.check(&context, &caller, &Operation::UpdateNamespace.on(&self.namespace))?;
+        let also = &[Operation::UpdateNamespace.on(&self.namespace)];
+        let demand = Demand { also, ..Demand::command(&self.namespace) };
+        let deadline = redis.store.admit(&context, demand).await?.policy.deadline;
         Ok(tasks::costly(deadline, move || library_of(&code)).await??)
     }
 
@@ -241,7 +244,7 @@ impl Session {
 
     async fn libraries(&self) -> Outcome<Arc<[Library]>> {
         let store = &self.shared.redis.store;
-        store.admit_retrying(&self.context(), &self.namespace).await?;
+        store.admit(&self.context(), Demand::command(&self.namespace)).await?;
         Ok(store.libraries(&self.namespace))
     }
 

@@ -66,7 +66,7 @@ impl Session {
                 samples.len()
             )),
             ("reset", events) => {
-                redis.store.audit(&context, Operation::ResetStatistics).await?;
+                redis.admit_audited(&context, Operation::ResetStatistics)?;
                 let resets = !samples.is_empty() && (events.is_empty() || events.iter().any(is_event));
                 if resets {
                     *redis.stats.spikes.0.lock() = Default::default();

@@ -48,7 +48,7 @@ impl Drop for Monitor {
 impl Session {
     pub(super) async fn start_monitor(&mut self) -> Outcome {
         let redis = self.shared.redis.clone();
-        redis.store.audit(&self.context(), Operation::MonitorCommands).await?;
+        redis.admit_audited(&self.context(), Operation::MonitorCommands)?;
         if self.monitor.is_none() {
             let mailbox = Mailbox::new(self.id.unsigned_abs(), &self.reservation.account);
             redis.monitors.update(|all| all.push(mailbox.clone()));

@@ -9,11 +9,13 @@ use bytes::Bytes;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_request::admitted::Demand;
 use rdb_request::operation::{Call, Operation};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::ShardSet;
+use std::collections::BTreeSet;
 
 /// Audits a flush when it is dropped, so that one which a shutdown interrupts is recorded too.
 struct FlushAudit<'a> {
@@ -37,7 +39,7 @@ impl Drop for FlushAudit<'_> {
         let error = self.result.take().unwrap_or_else(interrupted).err();
         // A denial has been audited already.
         if !error.as_ref().is_some_and(Error::is_denial) {
-            self.redis.store.record_flush(&self.context, &self.call, error.as_ref());
+            self.redis.store.audit(&self.context, &self.call, error.as_ref());
         }
     }
 }
@@ -67,14 +69,13 @@ impl Session {
             _ => {
                 check_flush_options(args)?;
                 let (redis, context) = (&self.shared.redis, self.context());
-                let call = Operation::Delete.on(&self.namespace).detail("FLUSHDB".to_owned());
+                let call = || Operation::Delete.on(&self.namespace).detail("FLUSHDB".to_owned());
                 let shards = self.with_former_shards(shards);
-                let mut audit = FlushAudit { redis, context: self.context(), call, result: None };
+                let mut audit =
+                    FlushAudit { redis, context: self.context(), call: call(), result: None };
                 let flush = async {
-                    let (_, deadline) =
-                        redis.store.admit_retrying(&context, &self.namespace).await?;
-                    redis.access.authorize(&context, &audit.call)?;
-                    redis.store.check_unprotected(&self.namespace, deadline).await?;
+                    let demand = Demand { call: call(), ..Demand::flush(&self.namespace) };
+                    redis.store.admit(&context, demand).await?;
                     self.keyspace(&self.namespace, shards).flush().await
                 };
                 let result = flush.await;
@@ -151,15 +152,23 @@ impl Session {
         self.check_masters("flushall")?;
         let redis = &self.shared.redis;
         let shards = self.with_former_shards(self.visible_shards().await?);
-        let namespaces = match self.shared.slot_namespace().is_none() && shards == ShardSet::ALL {
-            true => databases::all(redis).await?.into_values().collect(),
-            false => [self.namespace.clone()].into(),
-        };
+        let mut existing: BTreeSet<String> =
+            match self.shared.slot_namespace().is_none() && shards == ShardSet::ALL {
+                true => databases::all(redis).await?.into_values().collect(),
+                false => [self.namespace.clone()].into(),
+            };
         let (redis, call) =
             (redis.clone(), Call::from(Operation::Delete).detail("FLUSHALL".to_owned()));
         let mut audit = FlushAudit { redis: &redis, context: self.context(), call, result: None };
         let flush = async {
-            let existing = self.shared.redis.store.check_flush(&self.context(), namespaces).await?;
+            let (store, context) = (&redis.store, self.context());
+            let admitted = store.admit_now(&context, &Demand::of(Operation::Connect))?;
+            store.refresh_metadata(admitted.policy.deadline).await?;
+            existing.retain(|name| store.namespace(&ShardRef::whole(name)).is_some());
+            // None is emptied unless all may be.
+            for name in &existing {
+                store.admit(&context, Demand::flush(name)).await?;
+            }
             let names = Vec::from_iter(existing.iter().map(String::as_str)).join(" ");
             audit.call.detail = Some(format!("FLUSHALL {names}"));
             for namespace in existing {

@@ -9,6 +9,7 @@ use crate::pubsub::{Guard, Mailbox};
 use bytes::Bytes;
 use rdb_redis::args::{integer, word};
 use rdb_redis::reply::{Reply, quoted, syntax_error};
+use rdb_request::admitted::Demand;
 use rdb_request::operation::Operation;
 use std::collections::BTreeSet;
 
@@ -148,12 +149,8 @@ impl Session {
     async fn check_tracking(&self, namespace: &str, prefixes: &BTreeSet<Bytes>) -> Outcome<()> {
         let (redis, context) = (&self.shared.redis, self.context());
         for prefix in prefixes {
-            let (caller, _) = redis.store.admit_retrying(&context, namespace).await?;
-            redis.access.check(
-                &context,
-                &caller,
-                &Operation::Subscribe.on(namespace).prefix(prefix),
-            )?;
+            let also = &[Operation::Subscribe.on(namespace).prefix(prefix)];
+            redis.store.admit(&context, Demand { also, ..Demand::command(namespace) }).await?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_region::meta::auth::Token;
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::claims::{Claim, Claims};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
@@ -120,23 +121,23 @@ impl Environment for MapStore {
 }
 
 impl Admission for MapStore {
-    fn admit(&self, _: &RequestContext, _: &str) -> Result<Principal, Error> {
-        Ok(Principal::Unrestricted)
-    }
-    fn admit_retrying<'a>(
+    fn admit<'a>(
         &'a self,
-        _: &'a RequestContext,
-        _: &'a str,
-    ) -> Pending<'a, (Principal, Instant)> {
-        ready(Ok((Principal::Unrestricted, Instant::now() + self.settings().request_timeout)))
+        context: &'a RequestContext,
+        demand: Demand<'a>,
+    ) -> Pending<'a, Admitted> {
+        ready(self.admit_now(context, &demand))
     }
-    fn audit<'a>(&'a self, _: &'a RequestContext, _: Operation) -> Pending<'a, ()> {
-        unreachable!()
+    #[expect(clippy::disallowed_methods, reason = "this store admits everything")]
+    fn admit_now(&self, _: &RequestContext, _: &Demand<'_>) -> Result<Admitted, Error> {
+        let deadline = Instant::now() + self.settings().request_timeout;
+        Ok(Admitted::unchecked(
+            Principal::Unrestricted,
+            rdb_request::retry::Policy::persistent(deadline),
+        ))
     }
-    fn check_rate(&self, _: &str) -> Result<(), Error> {
-        Ok(())
-    }
-    fn count_request(&self, _: Operation, _: &str, _: Instant, _: Option<&Error>) {}
+    fn audit(&self, _: &RequestContext, _: &rdb_request::operation::Call<'_>, _: Option<&Error>) {}
+    fn count_job(&self, _: &str, _: Instant, _: Result<bool, &Error>) {}
     fn count_usage(&self, _: &RequestContext, _: &str, _: &mut dyn Iterator<Item = usage::Kind>) {}
     fn log_slow(&self, _: &RequestContext, _: &Subject, _: &Timeline, _: &str, _: &str) {}
 }
@@ -216,23 +217,6 @@ impl Keys for MapStore {
     }
     fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
         unreachable!()
-    }
-    fn record_flush(
-        &self,
-        _: &RequestContext,
-        _: &rdb_request::operation::Call<'_>,
-        _: Option<&Error>,
-    ) {
-    }
-    fn check_flush<'a>(
-        &'a self,
-        _: &'a RequestContext,
-        _: BTreeSet<String>,
-    ) -> Pending<'a, BTreeSet<String>> {
-        unreachable!()
-    }
-    fn check_unprotected<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, ()> {
-        ready(Ok(()))
     }
 }
 

@@ -28,6 +28,8 @@ use rdb_redis_server::Redis;
 use rdb_region::eventual::applier::is_lost_increment;
 use rdb_region::eventual::conflicts;
 use rdb_region::request_ids::is_reused;
+use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -71,13 +73,18 @@ impl ConflictLogs {
             self.receive_later_writes(&missing, deadline).await?;
         }
         let is_conditional = condition != Condition::Always;
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the restore was admitted, and ignores quotas"
+        )]
+        let admitted = Admitted::unchecked(Principal::Unrestricted, Policy::until(deadline));
         let mut restore = Restore {
             logs: self,
             router,
             redis,
             incomplete: BTreeSet::new(),
             condition,
-            deadline,
+            admitted,
             response: RestoreConflictResponse::default(),
             own_writes: paused.take(self.id(), step),
             restored: Vec::new(),
@@ -171,7 +178,7 @@ struct Restore<'r> {
     /// The lists and streams of which a part was skipped.
     incomplete: BTreeSet<Bytes>,
     condition: Condition,
-    deadline: Instant,
+    admitted: Admitted,
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only under a condition. Later writes to a key are checked against
     /// its state before the first. The prefix of a collection's rows stands for any of its elements.
@@ -294,10 +301,7 @@ impl Restore<'_> {
             matches!(op.kind(), CasPut | CasDelete) && !written.applied.swapped
         };
         let whole = ShardRef::whole(&self.logs.namespace.name);
-        let written = self
-            .router
-            .write_with(&whole, ops, Receipts::Build, Policy::until(self.deadline))
-            .await;
+        let written = self.router.write_with(&whole, ops, Receipts::Build, &self.admitted).await;
         let mut result = Ok(());
         for ((row, op, before), written) in batch.into_iter().zip(written) {
             match written {

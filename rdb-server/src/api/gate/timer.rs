@@ -13,6 +13,7 @@ use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::{Timeline, Timing};
 use rdb_proto::slowlog::{Phase, SlowRequest};
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
@@ -82,15 +83,16 @@ impl Gate {
         Timer { gate: self, context, subject, timeline, is_finished: false }
     }
 
-    /// Like [`Gate::run_as`], with a timer.
+    /// Like [`Gate::run_as`], with a timer, for a read that counts once against the rate.
     pub(in crate::api) async fn run_timed<T, F: Future<Output = Result<T, Error>>>(
         &self,
         context: &RequestContext,
         call: Call<'_>,
-        work: impl FnOnce(Instant) -> F,
+        work: impl FnOnce(Admitted) -> F,
     ) -> ApiResult<(Principal, T)> {
         let mut timer = self.timer(context, &call);
-        let result = self.run_as(context, call, work).recorded(&mut timer.timeline).await;
+        let demand = Demand::of(call).counting(1);
+        let result = self.run_admitted(context, &demand, work).recorded(&mut timer.timeline).await;
         timer.finish(result.as_ref().err().map(|failed| &failed.error));
         result
     }

@@ -19,10 +19,10 @@ use prost::Message;
 use rdb_diagnostics::timeline::Timing;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::Demand;
 use rdb_request::client_buffers::{Account, Charge, SMALL_BYTES};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::Operation;
-use rdb_request::retry::Policy;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,34 +194,34 @@ impl KeyService {
         mut context: RequestContext,
         caller: Principal,
         key: GroupKey,
-        group: Group,
+        mut group: Group,
     ) -> kv::BatchResponse {
         let started = Instant::now();
         context.deadline =
             (key.timeout_ms > 0).then(|| started + Duration::from_millis(key.timeout_ms));
-        let (operations, pending, usage) = (group.operations(), group.pending(), group.usage());
+        let (operations, usage) = (group.operations(), group.usage());
         let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
-        // Admission runs once per kind of operation in the group, not once per operation.
-        let admit = |_, kind: &Operation| self.gate.start(&context, *kind);
-        let admitted = kinds.iter().try_fold(started, admit);
-        let mut results = match admitted {
-            Ok(deadline) => {
+        let demand = Demand::of(Operation::UseNamespace.on(&key.namespace));
+        let demand = Demand { caller: Some(&caller), ..demand.counting(operations.len()) };
+        let reject = |ids: Vec<u64>, error: &Error| {
+            Vec::from_iter(ids.into_iter().map(|id| (id, Err(ApiError::new(error.clone(), false)))))
+        };
+        let mut results = match self.gate.admit_keys_now(&context, &demand) {
+            Ok(admitted) => {
                 let first = operations.first().unwrap_or(&Operation::Batch).on(&key.namespace);
                 let mut timer = self.gate.timer(&context, &first.prefix(group.first_key()));
                 timer.subject.operations = operations.len();
-                let results = catch_panic(
-                    pending,
-                    self.execute(&context, &caller, group, Policy::until(deadline)),
-                )
-                .recorded(&mut timer.timeline)
-                .await;
+                let excess = admitted.excess.as_deref();
+                let rejected = excess.map(|(count, error)| reject(group.split_off(*count), error));
+                let mut results =
+                    catch_panic(group.pending(), self.execute(&context, &admitted, group))
+                        .recorded(&mut timer.timeline)
+                        .await;
+                results.extend(rejected.into_iter().flatten());
                 timer.finish(results.iter().find_map(|(_, it)| Some(&it.as_ref().err()?.error)));
                 results
             }
-            Err(error) => {
-                let reject = |(id, _)| (id, Err(ApiError::new(error.clone(), false)));
-                pending.into_iter().map(reject).collect()
-            }
+            Err(error) => reject(group.split_off(0), &error),
         };
         if let Some(account) = &context.account {
             reject_unless_admitted(&mut results, account);

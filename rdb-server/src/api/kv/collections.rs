@@ -25,6 +25,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
 use rdb_region::txn::Records;
 use rdb_request::access::Authorize;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
 use rdb_request::shard::ShardRef;
@@ -50,18 +51,15 @@ impl KeyService {
         inherit_session(context, &mut request.read);
         let (name, key) = (&request.namespace, &request.key);
         let timed = Timed::start(&self.metrics, Operation::Get.name(), name);
-        let read = async |deadline| {
+        let read = async |admitted: Admitted| {
+            let deadline = admitted.policy.deadline;
             check_key(key, LARGEST_KEY.as_bytes())?;
             if request.limit > MAX_ELEMENTS {
                 return Err(Error::over_limit("limit", MAX_ELEMENTS.into(), request.limit.into()));
             }
             let spec = self.spec_of(key, request.read.clone())?;
-            self.check_rate(name)?;
             let request = &request;
-            let root = self
-                .router
-                .namespace_to_read(&ShardRef::whole(name), &spec.options, deadline)
-                .await?;
+            let root = self.router.namespace_to_read(name, &spec.options, &admitted).await?;
             let here = |at| async move { self.read_collection_here(&at, request, deadline).await };
             let remote = || Request::ReadCollection(request.clone());
             let page = self
@@ -109,15 +107,15 @@ impl KeyService {
         inherit_session(context, &mut request.read);
         let (name, prefix) = (&request.namespace, &request.prefix);
         let timed = Timed::start(&self.metrics, Operation::Scan.name(), name);
-        let open = async |deadline| {
+        let open = async |admitted: Admitted| {
+            let deadline = admitted.policy.deadline;
             let spec = self.spec_of(prefix, request.read.clone())?;
-            self.check_rate(name)?;
             if self.catalog.is_sharded(name) {
                 return Box::pin(self.backup.export_shards(name_of(name), &request, deadline))
                     .await;
             }
             let whole = ShardRef::whole(name);
-            let row = self.router.namespace_to_read(&whole, &spec.options, deadline).await?;
+            let row = self.router.namespace_to_read(name, &spec.options, &admitted).await?;
             let here = |_| self.export_here(&whole, &request, deadline);
             let remote = || Request::Export(request.clone());
             match self

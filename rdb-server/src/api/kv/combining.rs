@@ -1,8 +1,8 @@
 //! Combines the writes of many Redis connections into one request to the router.
 //!
-//! A connection authorizes and validates its own writes. If no other connection is writing to the namespace, it also
+//! A connection admits and validates its own writes. If no other connection is writing to the namespace, it also
 //! executes them. Otherwise it joins the namespace's open batch, or opens one. A batch has its own task, which yields
-//! once so that the connections with input can join. It then applies the quota, routes and meters once for all members.
+//! once so that the connections with input can join. It then applies the size quota, routes and meters once for all members.
 //!
 //! A connection has one request at a time, so the number of connections bounds the batches.
 //!
@@ -15,7 +15,6 @@
 
 use super::KeyService;
 use super::group::{OpOutput, OpResult, Writes, positions_of};
-use super::quota::Rate;
 use super::retrying::Slot;
 use super::txn::response_of;
 use crate::region::Receipts;
@@ -25,7 +24,7 @@ use rdb_diagnostics::timeline::{self, Phase, Phases, Timeline, Timing};
 use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::TxnResult;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
-use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
 use rdb_request::retry::{Attempt, Backoff, Earlier, Effect, Policy, Step, next_step};
@@ -77,9 +76,8 @@ type Labels = (Operation, Option<UsageKind>);
 
 /// The checked writes of one connection.
 struct Request {
-    caller: Principal,
+    admitted: Admitted,
     started: Instant,
-    deadline: Instant,
     labels: Vec<Labels>,
     writes: Vec<Slot<WriteOp>>,
 }
@@ -127,7 +125,8 @@ impl InFlight<'_> {
     /// gets the member back, and the channel of those that follow.
     fn join(&self, member: Member, max_writes: usize) -> Option<(Member, mpsc::Receiver<Member>)> {
         let request = &member.request;
-        let (writes, bytes, deadline) = (request.writes.len(), request.bytes(), request.deadline);
+        let (writes, bytes, deadline) =
+            (request.writes.len(), request.bytes(), request.admitted.policy.deadline);
         let mut lanes = self.combiner.0.lock();
         let lane = lanes.entry(self.namespace).or_default();
         let open = lane.open.as_mut().filter(|open| {
@@ -170,7 +169,8 @@ impl KeyService {
     ) -> Vec<Result<TxnResult, Error>> {
         let (started, count) = (Instant::now(), writes.len());
         let labels: Vec<Labels> = writes.iter().map(|it| (it.operation(), it.usage())).collect();
-        let (caller, deadline) = match self.admit_retrying(context, namespace).await {
+        let writes = writes.into_iter().zip(std::iter::repeat_n(0, count));
+        let (admitted, writes) = match self.admit_writes(context, namespace, writes).await {
             Ok(admitted) => admitted,
             Err(error) => {
                 let results = vec![Err(error); count];
@@ -178,9 +178,7 @@ impl KeyService {
                 return results;
             }
         };
-        let check = |write| self.identified_write(context, &caller, namespace, write, 0);
-        let writes = writes.into_iter().map(check).collect();
-        let request = Request { caller, started, deadline, labels, writes };
+        let request = Request { admitted, started, labels, writes };
 
         let id = self.namespaces.tables().namespace(name_of(namespace)).map(|row| row.id);
         let in_flight = id.filter(|_| request.may_combine()).map(|id| self.combiner.enter(id));
@@ -195,7 +193,7 @@ impl KeyService {
             }
             _ => Ok((request, None)),
         };
-        let (Request { caller, labels, writes, .. }, first) = match answer {
+        let (Request { admitted, labels, writes, .. }, first) = match answer {
             Ok((_, Some(results))) if have_succeeded(&results) => {
                 let outputs = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));
                 return outputs.map(|output| output.and_then(result_of)).collect();
@@ -204,15 +202,14 @@ impl KeyService {
             Err(_) => return vec![Err(unanswered()); count],
         };
         let shard = &ShardRef::whole(namespace);
-        let execute =
-            |writes| Box::pin(self.execute_checked(context, &caller, shard, writes, deadline));
+        let execute = |writes| Box::pin(self.execute_checked(context, &admitted, shard, writes));
         let results = match first {
             None => execute(writes).await,
             Some(first) => {
                 let mut results = Vec::from_iter(
                     first.into_iter().map(|(_, it)| it.map_err(|failed| failed.error)),
                 );
-                let retried = to_retry(&writes, &results, deadline);
+                let retried = to_retry(&writes, &results, admitted.policy.deadline);
                 let again =
                     execute(retried.iter().map(|(at, _)| writes[*at].clone()).collect()).await;
                 for ((at, earlier), result) in retried.into_iter().zip(again) {
@@ -223,7 +220,8 @@ impl KeyService {
         };
         self.record_results(namespace, labels.iter().map(|it| it.0), &results, started);
         let succeeded = labels.iter().zip(&results).filter(|(_, result)| result.is_ok());
-        self.gate.count_usage_at(&caller, namespace, succeeded.filter_map(|(it, _)| it.1), started);
+        let kinds = succeeded.filter_map(|(it, _)| it.1);
+        self.gate.count_usage_at(&admitted.caller, namespace, kinds, started);
         results.into_iter().map(|output| output.and_then(result_of)).collect()
     }
 
@@ -251,7 +249,8 @@ impl KeyService {
     ) {
         tokio::task::yield_now().await;
         followers.close();
-        let deadline = first.request.deadline;
+        let admitted = &first.request.admitted;
+        let once = admitted.with_policy(Policy::until(admitted.policy.deadline));
         let mut members = Vec::with_capacity(1 + followers.len());
         members.push(first);
         while let Some(member) = followers.recv().await {
@@ -271,7 +270,7 @@ impl KeyService {
         let writes = Writes { shard: ShardRef::whole(&namespace), ids: vec![0; count], ops };
         let mut timeline = Timeline::start(Instant::now());
         let results = self
-            .write_within_quota(row, writes, Rate::Check, Receipts::Omit, Policy::until(deadline))
+            .write_within_quota(row, writes, Receipts::Omit, &once)
             .recorded(&mut timeline)
             .await;
         let (_, phases) = timeline.finish();
@@ -304,7 +303,7 @@ impl KeyService {
         }
         for of_token in requests.chunk_by(|one, other| token_name(one) == token_name(other)) {
             let kinds = of_token.iter().flat_map(|it| &it.labels).filter_map(|labels| labels.1);
-            self.gate.count_usage_at(&of_token[0].caller, namespace, kinds, now);
+            self.gate.count_usage_at(&of_token[0].admitted.caller, namespace, kinds, now);
         }
     }
 }
@@ -362,7 +361,7 @@ fn without_repeated_keys(members: Vec<Member>) -> Vec<Member> {
 }
 
 fn token_name(request: &Request) -> Option<&str> {
-    request.caller.token().map(|token| token.row.name.as_str())
+    request.admitted.caller.token().map(|token| token.row.name.as_str())
 }
 
 fn have_succeeded(results: &[OpResult]) -> bool {

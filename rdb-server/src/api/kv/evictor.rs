@@ -14,6 +14,8 @@ use crate::region::{Receipts, Region};
 use futures::{StreamExt, stream};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind};
 use rdb_region::eviction::{ReadTimes, Replica, Selector, Size, Victim, share_of_excess};
+use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -225,7 +227,10 @@ impl KeyService {
         let ops = victims.into_iter().map(|it| (op(it), 0)).collect();
         let (shard, policy) =
             (ShardRef::of(&part.row), Policy::until(self.gate.default_deadline()).here_only());
-        let results = self.router.write_row(&shard, &part.row, ops, Receipts::Omit, policy).await;
+        #[expect(clippy::disallowed_methods, reason = "the store evicts by itself")]
+        let admitted = Admitted::unchecked(Principal::Unrestricted, policy);
+        let results =
+            self.router.write_row(&shard, &part.row, ops, Receipts::Omit, &admitted).await;
         results.into_iter().try_for_each(|it| it.map(drop))
     }
 }

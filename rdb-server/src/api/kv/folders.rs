@@ -22,6 +22,7 @@ use rdb_region::meta::shards;
 use rdb_region::sharding::overlap;
 use rdb_region::txn::Records;
 use rdb_request::access::Authorize;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
@@ -63,12 +64,11 @@ impl KeyService {
         inherit_session(context, &mut request.read);
         let (name, prefix) = (&request.namespace, &request.prefix);
         let timed = Timed::start(&self.metrics, Operation::Scan.name(), name);
-        let read = async |deadline| {
+        let read = async |admitted| {
             let after = request.after.as_deref().unwrap_or_default();
             check_len("after", after, LARGEST_KEY.as_bytes())?;
             self.spec_of(prefix, request.read.clone())?;
-            self.check_rate(name)?;
-            let page = self.read_folder_anywhere(&request, deadline).await?;
+            let page = self.read_folder_anywhere(&request, &admitted).await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -87,13 +87,13 @@ impl KeyService {
     async fn read_folder_anywhere(
         &self,
         request: &FolderRequest,
-        deadline: Instant,
+        admitted: &Admitted,
     ) -> Result<FolderPage, Error> {
+        let deadline = admitted.policy.deadline;
         let FolderRequest { namespace, prefix, separators, after, limit, read, with_sizes } =
             request.clone();
         let options = read.clone().unwrap_or_default();
-        let root =
-            self.router.namespace_to_read(&ShardRef::whole(namespace), &options, deadline).await?;
+        let root = self.router.namespace_to_read(&namespace, &options, admitted).await?;
         let start = prefix.clone();
         let mut folder = Folder {
             prefix,

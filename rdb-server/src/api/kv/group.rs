@@ -8,8 +8,8 @@ use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::OriginPosition;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_request::admitted::Admitted;
 use rdb_request::operation::{Call, Operation};
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
@@ -79,10 +79,10 @@ impl Writes {
         self,
         router: &Router,
         receipts: Receipts,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Vec<OpResult> {
         let results = write_results(self.ids, &self.ops);
-        results(router.write_with(&self.shard, self.ops, receipts, policy).await)
+        results(router.write_with(&self.shard, self.ops, receipts, admitted).await)
     }
 }
 
@@ -178,6 +178,20 @@ impl Group {
             }
             Group::Writes(Writes { ops, .. }) => {
                 ops.iter().map(|(op, _)| Some(usage::of_write(op.kind()))).collect()
+            }
+        }
+    }
+
+    /// Removes the operations from a position on, and returns their ids.
+    pub(super) fn split_off(&mut self, at: usize) -> Vec<u64> {
+        match self {
+            Group::Reads { ids, reads, .. } => {
+                reads.truncate(at);
+                ids.split_off(at)
+            }
+            Group::Writes(Writes { ids, ops, .. }) => {
+                ops.truncate(at);
+                ids.split_off(at)
             }
         }
     }

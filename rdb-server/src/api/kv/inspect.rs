@@ -17,10 +17,11 @@ use rdb_proto::raft::job::Watched;
 use rdb_redis::changes::Needs;
 use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::cross_group;
-use rdb_request::access::{Authorize, Principal};
+use rdb_request::access::Authorize;
+use rdb_request::admitted::Demand;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::{at_key, try_here};
-use rdb_request::operation::Operation;
+use rdb_request::operation::{Call, Operation};
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
@@ -68,14 +69,11 @@ impl KeyService {
         if let Some(marks) = try_here(&self.router, shard, || here).await {
             return marks;
         }
-        let check = |caller: &Principal| {
-            keys.iter().try_for_each(|key| {
-                check_key(key, LARGEST_KEY.as_bytes())?;
-                self.access.check(context, caller, &Operation::Get.on(shard.name()).prefix(key))
-            })
-        };
+        keys.iter().try_for_each(|key| check_key(key, LARGEST_KEY.as_bytes()))?;
+        let calls =
+            Vec::from_iter(keys.iter().map(|it| Operation::Get.on(shard.name()).prefix(it)));
         let request = Request::Mark(Keys { keys: keys.to_vec() });
-        let Marks { marks } = self.ask_replica(context, shard, check, request).await?;
+        let Marks { marks } = self.ask_replica(context, shard, &calls, request).await?;
         Ok((0..keys.len()).map(|at| marks.get(at)?.mark).collect())
     }
 
@@ -172,11 +170,9 @@ impl KeyService {
                 .map_err(give_up)?;
             return Ok(Vec::from_iter(row().map(|row| (replica, row))));
         };
-        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
-        if subject == Subject::Count {
-            self.access.check(context, &caller, &Operation::Scan.on(namespace))?;
-        }
-        self.check_rate(namespace)?;
+        let scan = (subject == Subject::Count).then(|| Operation::Scan.on(namespace));
+        let demand = Demand { also: scan.as_slice(), ..Demand::command(namespace).counting(1) };
+        let deadline = self.gate.admit_keys(context, demand).await?.policy.deadline;
         let inspect = |shard| async move {
             if !is_wanted(&shard) {
                 return Ok(None);
@@ -199,11 +195,8 @@ impl KeyService {
         if let Some(replica) = try_here(&self.router, shard, || here).await {
             return replica;
         }
-        let check = |caller: &Principal| match subject {
-            Subject::Count => self.access.check(context, caller, &Operation::Scan.on(shard.name())),
-            _ => Ok(()),
-        };
-        self.ask_replica(context, shard, check, request_for(subject)).await
+        let scan = (subject == Subject::Count).then(|| Operation::Scan.on(shard.name()));
+        self.ask_replica(context, shard, scan.as_slice(), request_for(subject)).await
     }
 
     /// Inspects this store's replica. A report is only for another store.
@@ -232,19 +225,19 @@ impl KeyService {
         Ok(replica)
     }
 
-    /// Admits and counts a read as [`KeyService::snapshot`] does, and forwards it if `check` allows it.
+    /// Admits and counts a read as [`KeyService::snapshot`] does, and forwards it if the caller may make these calls.
     async fn ask_replica<T: Message + Default>(
         &self,
         context: &RequestContext,
         shard: &ShardRef,
-        check: impl FnOnce(&Principal) -> Result<(), Error>,
+        also: &[Call<'_>],
         request: Request,
     ) -> Result<T, Error> {
         let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let asked = async {
-            let (caller, deadline) = self.admit_retrying(context, shard.name()).await?;
-            check(&caller)?;
-            self.check_rate(shard.name())?;
+            let demand = Demand { also, ..Demand::command(shard.name()).counting(1) };
+            let admitted = self.gate.admit_keys(context, demand).await?;
+            let (caller, deadline) = (admitted.caller, admitted.policy.deadline);
             let reply = match self.router.find_and_forward(shard, request, deadline).await {
                 Err(error) if error.reason == Reason::NamespaceNotFound => T::default(),
                 answer => answer?.only().await.map_err(Error::without_outcome)?,

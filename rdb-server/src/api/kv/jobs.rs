@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
 use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
 use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
@@ -34,7 +35,9 @@ impl KeyService {
         let op = WriteOp { jobs, epoch, request_id, ..op };
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
-        match self.execute_checked(context, &caller, shard, vec![Ok(op)], deadline).await.pop() {
+        #[expect(clippy::disallowed_methods, reason = "each job was admitted")]
+        let admitted = Admitted::unchecked(caller, Policy::persistent(deadline));
+        match self.execute_checked(context, &admitted, shard, vec![Ok(op)]).await.pop() {
             Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),
@@ -54,6 +57,8 @@ impl KeyService {
             true => self.txn_op(no_op(key)),
             false => self.collections_op(no_op(key), &CollectionWrites::default()),
         };
-        self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, Policy::until(deadline)).await;
+        #[expect(clippy::disallowed_methods, reason = "it changes no key")]
+        let admitted = Admitted::unchecked(Principal::Unrestricted, Policy::until(deadline));
+        self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, &admitted).await;
     }
 }

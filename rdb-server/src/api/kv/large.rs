@@ -6,6 +6,7 @@ use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_region::deferred;
 use rdb_request::access::Principal;
+use rdb_request::admitted::Demand;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
@@ -70,8 +71,8 @@ impl KeyService {
         namespace: &str,
         shards: ShardSet,
     ) -> Result<(), Error> {
-        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
-        if !caller.may(&Operation::Delete.on(namespace)) {
+        let admitted = &self.gate.admit_keys(context, Demand::command(namespace)).await?;
+        if !admitted.caller.may(&Operation::Delete.on(namespace)) {
             return Ok(());
         }
         let is_eager = self.is_eager();
@@ -82,25 +83,21 @@ impl KeyService {
             })
             .await?;
         if replicas.iter().any(|(replica, _)| replica.keys > 0) {
-            self.namespaces.note_flush(namespace, shards, deadline).await;
+            self.namespaces.note_flush(namespace, shards, admitted.policy.deadline).await;
         }
         let large = replicas
             .into_iter()
             .filter(|(replica, row)| replica.keys > most_keys && self.router.is_strong(row));
-        let caller = &caller;
-        let clears =
-            Vec::from_iter(large.map(|(_, row)| {
-                let (shard, key) = (ShardRef::of(&row), rdb_region::meta::shards::start(&row));
-                let op = WriteOp {
-                    kind: Kind::Clear.into(),
-                    key,
-                    request_id: self.new_request_id(),
-                    ..WriteOp::default()
-                };
-                async move {
-                    self.execute_checked(context, caller, &shard, vec![Ok(op)], deadline).await
-                }
-            }));
+        let clears = Vec::from_iter(large.map(|(_, row)| {
+            let (shard, key) = (ShardRef::of(&row), rdb_region::meta::shards::start(&row));
+            let op = WriteOp {
+                kind: Kind::Clear.into(),
+                key,
+                request_id: self.new_request_id(),
+                ..WriteOp::default()
+            };
+            async move { self.execute_checked(context, admitted, &shard, vec![Ok(op)]).await }
+        }));
         let results = futures::future::join_all(clears).await;
         // One that is still in flight would delete the client's next writes.
         results

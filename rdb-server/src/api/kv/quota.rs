@@ -1,4 +1,4 @@
-//! Enforces namespace quotas: the rate on the store that receives a request, and the size on the replica that serves it.
+//! Enforces the size quota of a namespace, on the replica that serves a write.
 //!
 //! A put is checked against this replica's counts plus the puts that this store has pending. The counts may or may not
 //! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
@@ -18,9 +18,8 @@ mod growth;
 
 use super::KeyService;
 use super::group::{OpResult, Writes, write_results};
-use crate::api::ApiError;
-use crate::api::rate::Bucket;
-use crate::region::{Found, Read, Receipts, Results, Written};
+use crate::api::rate::exceeded;
+use crate::region::{Read, Receipts, Results, Written};
 use crate::router::{ReadForm, is_unread};
 use bytes::Bytes;
 use growth::{
@@ -30,9 +29,8 @@ use parking_lot::Mutex;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind};
 use rdb_region::eviction::{self, Size};
-use rdb_request::context::RequestContext;
+use rdb_request::admitted::Admitted;
 use rdb_request::locate::{Locate, is_moved};
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -56,27 +54,12 @@ const SIZE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least such age for a cache.
 const CACHE_SIZE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whether operations have yet to be counted against the rate quota.
-#[derive(Clone, Copy)]
-pub(super) enum Rate {
-    Check,
-    /// The stores that received them have done so.
-    Counted,
-}
-
-impl Rate {
-    pub(super) fn of(context: &RequestContext) -> Rate {
-        if context.is_forwarded { Rate::Counted } else { Rate::Check }
-    }
-}
-
 /// Quota usage by namespace id.
 #[derive(Default)]
 pub(in crate::api) struct Quotas(Mutex<BTreeMap<u32, Usage>>);
 
 #[derive(Default)]
 struct Usage {
-    rate: Bucket,
     /// The growth of all puts that were ever admitted, and of those that have finished.
     admitted: Size,
     finished: Size,
@@ -104,76 +87,21 @@ impl Drop for Reservation<'_> {
 }
 
 impl KeyService {
-    /// Counts one operation against the rate of a namespace.
-    pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
-        match self.namespaces.tables().namespace(rdb_request::operation::name_of(namespace)) {
-            Some(row) if self.admit_by(Rate::Check, row, 1) == 0 => Err(rate_exceeded(row)),
-            _ => Ok(()),
-        }
-    }
-
-    /// The number of operations that the rate admits.
-    fn admit_by(&self, rate: Rate, row: &NamespaceRow, wanted: usize) -> usize {
-        match (rate, row.quota.unwrap_or_default().max_rate) {
-            (Rate::Counted, _) | (_, 0) => wanted,
-            (Rate::Check, rate) => self.quotas.0.lock().entry(row.id).or_default().rate.take(
-                wanted,
-                rate,
-                Instant::now(),
-            ),
-        }
-    }
-
-    /// Reads the keys that the rate admits, and returns the results of all in order.
-    pub(super) async fn read_within_quota(
-        &self,
-        row: &NamespaceRow,
-        (shard, reads): (&ShardRef, &[Read]),
-        rate: Rate,
-        form: ReadForm,
-        policy: Policy,
-    ) -> Results<Found> {
-        let admitted = &reads[..self.admit_by(rate, row, reads.len())];
-        self.note_reads(&row.name, admitted.iter().map(|it| &it.key[..]));
-        let mut results = match admitted {
-            [] => Vec::new(),
-            _ => self.router.read(shard, admitted, form, policy).await,
-        };
-        // The caller asks again for everything from the first unread key.
-        let read = results.iter().position(|it| it.as_ref().is_err_and(is_unread));
-        if let (Some(read), Rate::Check) = (read, rate) {
-            self.quotas.0.lock().entry(row.id).or_default().rate.refund(admitted.len() - read);
-        }
-        results.resize_with(reads.len(), || Err(rate_exceeded(row)));
-        results
-    }
-
-    /// Applies the writes that the quota admits, and returns the results of all in order.
+    /// Applies the writes that fit, and returns the results of all in order. Without a replica here, the one that serves them checks that.
     pub(super) async fn write_within_quota(
         &self,
         row: &NamespaceRow,
-        mut writes: Writes,
-        rate: Rate,
+        writes: Writes,
         receipts: Receipts,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Vec<OpResult> {
-        let admitted = self.admit_by(rate, row, writes.ids.len());
-        let rejected = writes.ids.split_off(admitted);
-        writes.ops.truncate(admitted);
-        let mut results = if admitted == 0 {
-            Vec::new()
-        } else if row.quota.is_some() && (row.shard.is_some() || self.router.is_local(row)) {
-            let Writes { shard, ids, ops } = writes;
-            let results = write_results(ids, &ops);
-            let write = |ops| self.router.write_with(&shard, ops, receipts, policy);
-            results(Box::pin(self.write_within_size(row, ops, policy, write)).await)
-        } else {
-            writes.execute(&self.router, receipts, policy).await
-        };
-        results.extend(
-            rejected.into_iter().map(|id| (id, Err(ApiError::new(rate_exceeded(row), false)))),
-        );
-        results
+        if row.quota.is_none() || !(row.shard.is_some() || self.router.is_local(row)) {
+            return writes.execute(&self.router, receipts, admitted).await;
+        }
+        let Writes { shard, ids, ops } = writes;
+        let results = write_results(ids, &ops);
+        let write = |ops| self.router.write_with(&shard, ops, receipts, admitted);
+        results(Box::pin(self.write_within_size(row, ops, admitted, write)).await)
     }
 
     /// Passes the writes that fit to `write`, in one or more parts. Returns the results of all in order.
@@ -181,21 +109,21 @@ impl KeyService {
         &self,
         row: &NamespaceRow,
         mut ops: Vec<(WriteOp, u64)>,
-        policy: Policy,
+        admitted: &Admitted,
         write: impl Fn(Vec<(WriteOp, u64)>) -> F,
     ) -> Results<Written> {
         let (mut results, rechecks_until) =
-            (Vec::with_capacity(ops.len()), halfway_to(policy.deadline));
+            (Vec::with_capacity(ops.len()), halfway_to(admitted.policy.deadline));
         while !ops.is_empty() {
             let mut errors = vec![None; ops.len()];
-            let reservation = self.reserve(row, &ops, &mut errors, policy).await;
+            let reservation = self.reserve(row, &ops, &mut errors, admitted).await;
             let doubtful = reservation.as_ref().and_then(|it| it.doubtful);
             errors.truncate(
                 doubtful.filter(|_| Instant::now() < rechecks_until).unwrap_or(ops.len()),
             );
-            let admitted = ops.drain(..errors.len()).zip(&errors).filter(|it| it.1.is_none());
-            let admitted = Vec::from_iter(admitted.map(|it| it.0));
-            let written = if admitted.is_empty() { Vec::new() } else { write(admitted).await };
+            let fitting = ops.drain(..errors.len()).zip(&errors).filter(|it| it.1.is_none());
+            let fitting = Vec::from_iter(fitting.map(|it| it.0));
+            let written = if fitting.is_empty() { Vec::new() } else { write(fitting).await };
             let mut written = written.into_iter();
             results
                 .extend(errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next())));
@@ -208,7 +136,7 @@ impl KeyService {
         &self,
         row: &NamespaceRow,
         mut keys: BTreeSet<Bytes>,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> BTreeMap<Bytes, Result<Option<(bool, usize)>, Error>> {
         let (shard, mut stored) = (ShardRef::whole(&row.name), BTreeMap::new());
         while !keys.is_empty() {
@@ -217,7 +145,7 @@ impl KeyService {
                 .map(|key| Read { key, options: Default::default() });
             let reads = Vec::from_iter(reads);
             let form = ReadForm { receipts: Receipts::Omit, may_end_early: false };
-            let found = self.router.read(&shard, &reads, form, policy).await;
+            let found = self.router.read(&shard, &reads, form, admitted).await;
             let has_progress = found.iter().any(Result::is_ok);
             for (Read { key, .. }, found) in reads.into_iter().zip(found) {
                 match found {
@@ -304,15 +232,15 @@ impl KeyService {
         row: &NamespaceRow,
         write: &WriteOp,
         growth: Vec<&mut Size>,
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Result<(), Error> {
         let total = growth.iter().map(|size| **size).fold([0; 2], plus);
         if total == [0; 2] {
             return Ok(());
         }
         let shard = self.router.shard_for(&ShardRef::whole(&row.name), &write.key);
-        let take = || self.router.snapshot(&shard, policy.deadline);
-        let stored = match policy.here_only().retry(take).await {
+        let take = || self.router.snapshot(&shard, admitted);
+        let stored = match admitted.policy.here_only().retry(take).await {
             // Without a replica of the shard on this store, the whole growth counts.
             Err(error) if is_moved(&error) => return Ok(()),
             stored => stored?,
@@ -335,7 +263,7 @@ impl KeyService {
         row: &NamespaceRow,
         ops: &[(WriteOp, u64)],
         errors: &mut [Option<Error>],
-        policy: Policy,
+        admitted: &Admitted,
     ) -> Option<Reservation<'_>> {
         let limit = row.quota?.size_limits();
         if limit == [u64::MAX; 2] {
@@ -352,7 +280,7 @@ impl KeyService {
         let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
         let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
         let stored = || self.counted_size(row);
-        let sweeps_until = halfway_to(policy.deadline);
+        let sweeps_until = halfway_to(admitted.policy.deadline);
         if row.evicts() && Box::pin(self.await_eviction(row, sweeps_until)).await {
             // A write that is larger than the cache would evict every other key, and then its own.
             let mut bytes = vec![0; ops.len()];
@@ -374,13 +302,13 @@ impl KeyService {
             let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
             growth.extend_from_slice(&rows);
             let mut shrinking = BTreeSet::new();
-            let (admitted, finished) = {
+            let (reserved, finished) = {
                 let mut usages = self.quotas.0.lock();
                 let usage = usages.entry(row.id).or_default();
                 (usage.admitted, usage.finished)
             };
             let used_before = stored();
-            let upper_bound = plus(used_before, minus(admitted, finished));
+            let upper_bound = plus(used_before, minus(reserved, finished));
             let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
             let may_shrink = upper_bound[1] + total[1] > limit[1]
                 && Instant::now() + SWEEP_INTERVAL < sweeps_until
@@ -388,7 +316,7 @@ impl KeyService {
             if (0..2).any(|at| upper_bound[at] + EXACT_CHECK_MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
                 let keys = puts.iter().map(|(_, put)| put.key.clone()).collect();
-                let found = Box::pin(self.stored_values(row, keys, policy)).await;
+                let found = Box::pin(self.stored_values(row, keys, admitted)).await;
                 for ((at, put), (_, size)) in puts.iter().zip(&mut growth) {
                     match found[&put.key].clone() {
                         Ok(Some((true, _))) if put.is_header => *size = [0, 0],
@@ -404,7 +332,7 @@ impl KeyService {
                 for &(at, _) in &rows {
                     let sizes = growth.iter_mut().filter(|it| it.0 == at).map(|it| &mut it.1);
                     let sizes: Vec<_> = sizes.collect();
-                    if let Err(error) = self.offset_growth(row, &ops[at].0, sizes, policy).await {
+                    if let Err(error) = self.offset_growth(row, &ops[at].0, sizes, admitted).await {
                         errors[at] = Some(error.outcome(Outcome::NotApplied));
                     }
                 }
@@ -420,7 +348,7 @@ impl KeyService {
                 let awaits_sweep = may_shrink && rejected.values().any(|limit| *limit == 1);
                 if rejected.is_empty()
                     || (rejected == admit_in_order(&growth, lower_bound, limit).1 && !awaits_sweep)
-                    || Instant::now() + RECHECK_INTERVAL >= policy.deadline
+                    || Instant::now() + RECHECK_INTERVAL >= admitted.policy.deadline
                 {
                     for (at, limit_index) in rejected {
                         let quota = ["max_keys", "max_bytes"][limit_index];
@@ -446,11 +374,6 @@ fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
-fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error {
-    let error = Error::new(Reason::QuotaExceeded, text).with("namespace", &row.name);
-    error.with("quota", quota).with("limit", limit).outcome(Outcome::NotApplied)
-}
-
 fn size_exceeded(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
     let remedy = match row.evicts() {
         false => "delete keys",
@@ -464,13 +387,4 @@ fn size_exceeded(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Erro
         row.name
     );
     exceeded(row, quota, limit, text)
-}
-
-fn rate_exceeded(row: &NamespaceRow) -> Error {
-    let rate = row.quota.unwrap_or_default().max_rate;
-    let text = format!(
-        "namespace {} allows {rate} operations per second on each store (max_rate): slow down",
-        row.name
-    );
-    exceeded(row, "max_rate", rate, text).with("retry_after_ms", 1000_u64.div_ceil(rate.max(1)))
 }

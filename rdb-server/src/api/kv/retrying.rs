@@ -23,9 +23,10 @@ use rdb_proto::kv;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_redis::glob::Glob;
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
-use rdb_request::retry::{Backoff, Policy};
+use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
@@ -60,25 +61,31 @@ impl KeyService {
         keys: &[Bytes],
     ) -> Vec<Result<Option<Record>, Error>> {
         let started = Instant::now();
-        let results = match self.admit_retrying(context, namespace).await {
-            Ok((caller, deadline)) => {
+        let demand = Demand::command(namespace).counting(keys.len());
+        let results = match self.gate.admit_keys(context, demand).await {
+            Ok(admitted) => {
                 let (mut reads, mut rejected) = (Vec::with_capacity(keys.len()), Vec::new());
                 for (at, key) in keys.iter().enumerate() {
                     let call = Operation::Get.on(namespace).prefix(key);
-                    let allowed = self.access.check(context, &caller, &call);
-                    match allowed.and_then(|()| check_key(key, LARGEST_KEY.as_bytes())) {
+                    let allowed = (self.access.check(context, &admitted.caller, &call))
+                        .and_then(|()| check_key(key, LARGEST_KEY.as_bytes()));
+                    match allowed.and_then(|()| admitted.check_rate(at)) {
                         Ok(()) => {
                             reads.push(Read { key: key.clone(), options: Default::default() })
                         }
                         Err(error) => rejected.push((at, error)),
                     }
                 }
-                let policy = Policy { recency: context.recency, ..Policy::persistent(deadline) };
                 let shard = ShardRef::whole(namespace);
-                let mut results = self.read_keys(context, &caller, &shard, &reads, policy).await;
+                let mut results = self.read_keys(context, &admitted, &shard, &reads).await;
                 rejected.into_iter().for_each(|(at, error)| results.insert(at, Err(error)));
+                // The caller asks again for everything from the first unread key.
+                if let Some(read) = results.iter().position(|it| it.as_ref().is_err_and(is_unread))
+                {
+                    self.gate.refund(namespace, admitted.within_rate(keys.len()) - read);
+                }
                 let kinds = results.iter().flatten().map(|_| UsageKind::Read);
-                self.gate.count_usage_at(&caller, namespace, kinds, started);
+                self.gate.count_usage_at(&admitted.caller, namespace, kinds, started);
                 results
             }
             Err(error) => vec![Err(error); keys.len()],
@@ -103,13 +110,9 @@ impl KeyService {
     ) -> Vec<Result<kv::TxnResponse, Error>> {
         let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
         let (namespace, started) = (shard.name(), Instant::now());
-        let results = match self.admit_retrying(context, namespace).await {
-            Ok((caller, deadline)) => {
-                let check = |(write, epoch)| {
-                    self.identified_write(context, &caller, namespace, write, epoch)
-                };
-                let checked = writes.into_iter().map(check).collect();
-                self.execute_checked(context, &caller, shard, checked, deadline).await
+        let results = match self.admit_writes(context, namespace, writes.into_iter()).await {
+            Ok((admitted, checked)) => {
+                self.execute_checked(context, &admitted, shard, checked).await
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
@@ -131,22 +134,23 @@ impl KeyService {
         results.into_iter().map(|result| result.and_then(response)).collect()
     }
 
-    /// Checks a write and gives it a request id.
-    pub(super) fn identified_write(
+    /// Admits writes, each with its epoch or 0. Then checks each, and gives it a request id.
+    pub(super) async fn admit_writes(
         &self,
         context: &RequestContext,
-        caller: &Principal,
         namespace: &str,
-        write: Write,
-        epoch: u64,
-    ) -> Slot<WriteOp> {
-        let is_txn = write.operation() == Operation::Txn;
-        Ok(WriteOp {
-            epoch,
-            request_id: self.new_request_id(),
-            skips_id_row: !is_txn,
-            ..self.checked_write(context, caller, namespace, write)?
-        })
+        writes: impl ExactSizeIterator<Item = (Write, u64)>,
+    ) -> Result<(Admitted, Vec<Slot<WriteOp>>), Error> {
+        let demand = Demand::command(namespace).counting(writes.len());
+        let admitted = self.gate.admit_keys(context, demand).await?;
+        let check = |(at, (write, epoch)): (usize, (Write, u64))| {
+            let skips_id_row = write.operation() != Operation::Txn;
+            let op = self.checked_write(context, &admitted.caller, namespace, write)?;
+            admitted.check_rate(at)?;
+            Ok(WriteOp { epoch, request_id: self.new_request_id(), skips_id_row, ..op })
+        };
+        let checked = writes.enumerate().map(check).collect();
+        Ok((admitted, checked))
     }
 
     pub(super) fn checked_write(
@@ -210,40 +214,19 @@ impl KeyService {
         }
     }
 
-    /// Admits a caller with any grant on the namespace. Each key needs its own check.
-    pub(in crate::api) async fn admit_retrying(
-        &self,
-        context: &RequestContext,
-        namespace: &str,
-    ) -> Result<(Principal, Instant), Error> {
-        let mut backoff =
-            Backoff::until(context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
-        loop {
-            match self.gate.admit(context, &Operation::UseNamespace.on(namespace)) {
-                // A store that is leaving will not serve again.
-                Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
-                    Box::pin(backoff.wait_as(Phase::Admission)).await
-                }
-                admitted => return admitted,
-            }
-        }
-    }
-
     /// Applies the writes that have passed their checks, and returns the results of all.
     pub(super) async fn execute_checked(
         &self,
         context: &RequestContext,
-        caller: &Principal,
+        admitted: &Admitted,
         shard: &ShardRef,
         checked: Vec<Slot<WriteOp>>,
-        deadline: Instant,
     ) -> Vec<Slot<OpOutput>> {
         let errors = Vec::from_iter(checked.iter().map(|op| op.as_ref().err().cloned()));
         let writes = Writes::of(shard.clone(), checked.into_iter().flatten());
-        let policy = Policy { recency: context.recency, ..Policy::persistent(deadline) };
         let results = match writes.ops[..] {
             [] => Vec::new(),
-            _ => self.write_keys(context, caller, writes, policy).await,
+            _ => self.write_keys(context, admitted, writes).await,
         };
         context.record_positions(positions_of(&results));
         let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));

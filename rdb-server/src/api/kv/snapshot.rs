@@ -15,7 +15,8 @@ use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::{cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
 use rdb_request::access::{Authorize, Principal};
-use rdb_request::context::{Recency, RequestContext};
+use rdb_request::admitted::{Admitted, Demand};
+use rdb_request::context::RequestContext;
 use rdb_request::locate::{in_other_shard, is_moved};
 use rdb_request::operation::Operation;
 use rdb_request::read_budget::ReadBudget;
@@ -70,22 +71,20 @@ impl KeyService {
     ) -> Result<Snapshot, Error> {
         let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let taken = async {
-            let (caller, deadline) = self.admit_retrying(context, shard.name()).await?;
-            if !context.is_forwarded {
-                self.check_rate(shard.name())?;
-            }
+            let demand = Demand::command(shard.name()).counting(1);
+            let admitted = self.gate.admit_keys(context, demand).await?;
             let consistency =
                 if needs_strong { Consistency::Linearizable } else { Consistency::default() };
-            let take = || self.router.snapshot_with(shard, consistency, context.recency, deadline);
-            let records = match Policy::persistent(deadline).here_only().retry(take).await {
+            let take = || self.router.snapshot_with(shard, consistency, &admitted);
+            let records = match admitted.policy.here_only().retry(take).await {
                 Err(error) if error.reason == Reason::NamespaceNotFound => None,
                 taken => Some(taken?),
             };
-            self.access.recheck(context, Operation::Get, &caller)?;
+            self.access.recheck(context, Operation::Get, &admitted.caller)?;
             Ok(Snapshot {
                 service: self.clone(),
                 context: context.clone(),
-                caller,
+                caller: admitted.caller,
                 shard: shard.clone(),
                 records,
                 group: Mutex::default(),
@@ -108,7 +107,12 @@ impl KeyService {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency = if needs_barrier { Consistency::default() } else { Consistency::Stale };
-        let taken = self.router.snapshot_with(shard, consistency, Recency::Latest, deadline);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "each job was admitted, and reads with its caller's grants"
+        )]
+        let admitted = Admitted::unchecked(Principal::Unrestricted, Policy::until(deadline));
+        let taken = self.router.snapshot_with(shard, consistency, &admitted);
         let records = match taken.await {
             Err(error) if error.reason == Reason::NamespaceNotFound => None,
             taken => Some(taken?),

@@ -24,14 +24,13 @@ use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_region::{rewrites, sharding};
 use rdb_request::access::{Authorize, Principal};
+use rdb_request::admitted::{Admitted, Demand};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation, name_of};
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Sharding;
 use rdb_types::{Reason, request_id};
-use tokio::time::Instant;
 
 /// Two keys of a transaction that a sharding separates.
 type Crossing = (Sharding, (Bytes, Bytes));
@@ -47,22 +46,26 @@ impl KeyService {
             let call = Operation::Txn.on(&request.namespace);
             let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
             let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
-            let result = match self.gate.admit(context, &call) {
-                Ok((caller, deadline)) => {
+            let also = Vec::from_iter(calls_of(&request.namespace, &request));
+            let deletes_all = request.deletes_all_keys();
+            let demand = Demand { also: &also, deletes_all, ..Demand::of(call).counting(1) };
+            let result = match self.gate.admit_keys(context, demand).await {
+                Ok(admitted) => {
                     let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
                     let sharded = self.catalog.sharding(&namespace);
                     let crossing = sharding::crossing(sharded.unwrap_or_default(), &request);
                     let kinds =
                         kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
-                    let first = first_call(&namespace, &request);
+                    let first = calls_of(&namespace, &request).next();
+                    let first = first.unwrap_or_else(|| Operation::Txn.on(&namespace));
                     let mut timer =
                         self.gate.timer(context, &Call { operation: Operation::Txn, ..first });
                     let result = self
-                        .run_txn(context, &caller, (request, sharded.zip(crossing)), deadline)
+                        .run_txn(context, &admitted, request, sharded.zip(crossing))
                         .recorded(&mut timer.timeline)
                         .await;
                     timer.finish(result.as_ref().err());
-                    result.inspect(|_| self.gate.count_usage(&caller, &namespace, kinds))
+                    result.inspect(|_| self.gate.count_usage(&admitted.caller, &namespace, kinds))
                 }
                 Err(error) => Err(error),
             };
@@ -74,17 +77,13 @@ impl KeyService {
     async fn run_txn(
         &self,
         context: &RequestContext,
-        caller: &Principal,
-        (mut request, crossing): (TxnRequest, Option<Crossing>),
-        deadline: Instant,
+        admitted: &Admitted,
+        mut request: TxnRequest,
+        crossing: Option<Crossing>,
     ) -> Result<TxnResponse, Error> {
+        let (caller, deadline) = (&admitted.caller, admitted.policy.deadline);
         check_lengths(&request)?;
-        self.check_txn(context, caller, &request.namespace, &request)?;
-        if request.deletes_all_keys() {
-            let (call, commands) = (Operation::Txn.on(&request.namespace), ["flushdb", "flushall"]);
-            self.access.require_command(context, (caller, &call), "delete every key", &commands)?;
-            Box::pin(self.namespaces.check_unprotected(&request.namespace, deadline)).await?;
-        }
+        self.validate_txn(&request).map_err(|error| error.outcome(Outcome::NotApplied))?;
         if let Some((sharded, (one, other))) = crossing {
             return Err(sharding::cross_group(sharded, "a transaction", &one, &other));
         }
@@ -107,11 +106,10 @@ impl KeyService {
             None => Ok(()),
         };
         if !request.ops().any(Op::writes) {
-            self.check_rate(&request.namespace)?;
             if request.session.is_empty() {
                 request.session = context.session().clone();
             }
-            let mut response = self.router.read_txn(&request, deadline).await?;
+            let mut response = self.router.read_txn(&request, admitted).await?;
             Readable::of(caller, &request.namespace).redact(response.receipt.as_mut());
             self.access.recheck(context, Operation::Txn, caller)?;
             return admit(response.encoded_len()).map(|()| response);
@@ -131,7 +129,7 @@ impl KeyService {
         let op = WriteOp { date_lead_ms: Some(lead.0), ..self.txn_op(request.shifted(lead)) };
         let writes =
             Writes { shard: ShardRef::whole(namespace), ids: vec![0], ops: vec![(op, seen_epoch)] };
-        match self.write_keys(context, caller, writes, Policy::until(deadline)).await.pop() {
+        match self.write_keys(context, admitted, writes).await.pop() {
             Some((_, Ok(OpOutput::Written(_, written)))) => response_of(written),
             Some((_, Err(failed))) => Err(failed.error),
             _ => unreachable!("a write has a write's result"),
@@ -182,10 +180,7 @@ impl KeyService {
         request: &TxnRequest,
     ) -> Result<(), Error> {
         self.validate_txn(request).map_err(|error| error.outcome(Outcome::NotApplied))?;
-        let compares =
-            request.compare.iter().map(|it| Operation::Get.on(namespace).prefix(&it.key));
-        let mut calls = compares.chain(request.ops().map(|op| call_of(namespace, op)));
-        calls.try_for_each(|call| self.access.check(context, caller, &call))
+        calls_of(namespace, request).try_for_each(|call| self.access.check(context, caller, &call))
     }
 
     fn validate_txn(&self, request: &TxnRequest) -> Result<(), Error> {
@@ -257,11 +252,10 @@ fn validate_compare(compare: &Compare) -> Result<(), Error> {
     }
 }
 
-/// The call of a transaction's first compare or operation.
-fn first_call<'a>(namespace: &'a str, request: &'a TxnRequest) -> Call<'a> {
-    let compare = request.compare.first().map(|it| Operation::Get.on(namespace).prefix(&it.key));
-    let first = compare.or_else(|| request.ops().next().map(|op| call_of(namespace, op)));
-    first.unwrap_or_else(|| Operation::Txn.on(namespace))
+/// The calls that need the same grants as a transaction's compares and operations.
+fn calls_of<'a>(namespace: &'a str, request: &'a TxnRequest) -> impl Iterator<Item = Call<'a>> {
+    let compares = request.compare.iter().map(|it| Operation::Get.on(namespace).prefix(&it.key));
+    compares.chain(request.ops().map(|op| call_of(namespace, op)))
 }
 
 /// The call that needs the same grant as `op`.

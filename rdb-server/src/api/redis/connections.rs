@@ -1,4 +1,4 @@
-//! Operations behind the Redis commands about the server: its connections and its numbered databases.
+//! Operations behind the Redis commands about the server's connections.
 
 use super::RedisStore;
 use futures::future::join_all;
@@ -6,12 +6,10 @@ use rdb_proto::raft::{
     ClientFilter, ListClientsReply, ListClientsRequest, peer_request, peer_response,
 };
 use rdb_raft::transport::Lane;
-use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::RegionId;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A store that takes longer to list its connections is left out.
@@ -71,21 +69,5 @@ impl RedisStore {
             _ => None,
         });
         replies.collect()
-    }
-
-    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys, and none is protected.
-    pub(crate) async fn check_flush(
-        &self,
-        context: &RequestContext,
-        mut namespaces: BTreeSet<String>,
-    ) -> Result<BTreeSet<String>, Error> {
-        let (caller, deadline) = self.gate.admit(context, &Operation::Connect.into())?;
-        let tables = self.namespaces.refresh(deadline).await?;
-        namespaces.retain(|name| tables.namespace(name).is_some());
-        for name in &namespaces {
-            self.access.check(context, &caller, &Operation::Delete.on(name))?;
-            tables.check_unprotected(name)?;
-        }
-        Ok(namespaces)
     }
 }

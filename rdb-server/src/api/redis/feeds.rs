@@ -6,7 +6,10 @@ use bytes::Bytes;
 use futures::{StreamExt, TryFutureExt, stream};
 use rdb_redis_server::store::{Following, Messages, Pending};
 use rdb_region::history::ring::Keys;
+use rdb_request::access::Principal;
+use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
+use rdb_request::retry::Policy;
 use tokio::time::Instant;
 
 impl Following for RedisStore {
@@ -21,12 +24,19 @@ impl Following for RedisStore {
             session,
             has_notices: true,
         };
-        Box::pin(self.router.watch(namespace, spec, self.gate.default_deadline(), None).map_ok(
-            |watch| {
-                stream::unfold(watch, |mut watch| async move { Some((watch.next().await?, watch)) })
-                    .boxed()
-            },
-        ))
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "each subscriber's grants are checked for each message"
+        )]
+        let admitted = Admitted::unchecked(
+            Principal::Unrestricted,
+            Policy::until(self.gate.default_deadline()),
+        );
+        Box::pin(async move {
+            let watch = self.router.watch(namespace, spec, &admitted, None).await?;
+            Ok(stream::unfold(watch, |mut watch| async move { Some((watch.next().await?, watch)) })
+                .boxed())
+        })
     }
 
     fn set_keyspace_events<'a>(

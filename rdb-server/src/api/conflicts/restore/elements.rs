@@ -17,7 +17,6 @@ use rdb_region::eventual::applier::is_lost_increment;
 use rdb_region::eventual::conflicts::{TOUCHED, restore_id};
 use rdb_region::request_ids::is_reused;
 use rdb_region::txn::Records;
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{Kind, row_key};
@@ -35,9 +34,8 @@ impl Restore<'_> {
             if rows.is_empty() {
                 break;
             }
-            let (whole, policy) =
-                (ShardRef::whole(&logs.namespace.name), Policy::until(self.deadline));
-            let snapshot = router.snapshot(&ShardRef::of(&logs.namespace), self.deadline).await?;
+            let whole = ShardRef::whole(&logs.namespace.name);
+            let snapshot = router.snapshot(&ShardRef::of(&logs.namespace), &self.admitted).await?;
             let writes = self.plan(&snapshot, std::mem::take(&mut rows))?;
             drop(snapshot);
             if writes.is_empty() {
@@ -48,7 +46,7 @@ impl Restore<'_> {
             let mut failure = None;
             for (group, written) in groups
                 .into_iter()
-                .zip(router.write_with(&whole, ops, Receipts::Build, policy).await)
+                .zip(router.write_with(&whole, ops, Receipts::Build, &self.admitted).await)
             {
                 match written.map(|it| TxnResponse::decode(it.applied.txn).unwrap_or_default()) {
                     Ok(TxnResponse { succeeded: true, version, .. }) => {

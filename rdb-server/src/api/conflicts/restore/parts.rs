@@ -46,7 +46,7 @@ impl Restore<'_> {
         part: &Element,
     ) -> Result<Option<&'static str>, Error> {
         let snapshot =
-            self.router.snapshot(&ShardRef::of(&self.logs.namespace), self.deadline).await?;
+            self.router.snapshot(&ShardRef::of(&self.logs.namespace), &self.admitted).await?;
         let obstacles = [
             (is_due(row.expires_at_ms, self.router.cluster_ms()), "it has expired"),
             (
@@ -68,7 +68,7 @@ impl Restore<'_> {
         drop(snapshot);
         let stored = LoadRequest::decode(row.value.clone())
             .map_err(|it| Error::new(Reason::Corruption, it.to_string()))?;
-        let context = RequestContext::forwarded(self.deadline);
+        let context = RequestContext::forwarded(self.admitted.policy.deadline);
         let request_id = restore_id(row).into();
         self.redis
             .load(&context, LoadRequest { elements: stored.elements, request_id, ..target.clone() })

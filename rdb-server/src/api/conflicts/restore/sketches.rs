@@ -8,7 +8,6 @@ use rdb_proto::kv::txn_op::{Op, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, Edit, WriteOp};
 use rdb_region::txn::Records;
-use rdb_request::retry::Policy;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
@@ -24,7 +23,7 @@ impl Restore<'_> {
         let (router, key, shard) =
             (self.router, merged.row.key.clone(), ShardRef::of(&self.logs.namespace));
         for _ in 0..ATTEMPTS {
-            let snapshot = router.snapshot(&shard, self.deadline).await?;
+            let snapshot = router.snapshot(&shard, &self.admitted).await?;
             if snapshot.bounds().check_key(&key).is_err() {
                 self.skip(&merged, "a split has moved its key; try again");
                 return Ok(None);
@@ -60,8 +59,7 @@ impl Restore<'_> {
             let date_lead_ms = current.deadline().date_lead_ms();
             let ops = vec![(WriteOp { epoch: snapshot.epoch(), date_lead_ms, ..op }, 0)];
             drop(snapshot);
-            let mut written =
-                router.write_with(&shard, ops, Receipts::Omit, Policy::until(self.deadline)).await;
+            let mut written = router.write_with(&shard, ops, Receipts::Omit, &self.admitted).await;
             match written.swap_remove(0).map(|it| TxnResponse::decode(it.applied.txn)) {
                 Ok(Ok(TxnResponse { succeeded: true, version, .. })) => {
                     self.finish(merged, Some((existing.before, version)));

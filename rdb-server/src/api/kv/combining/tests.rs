@@ -1,12 +1,13 @@
 use super::*;
+use rdb_request::access::Principal;
 
+#[expect(clippy::disallowed_methods, reason = "there is no store")]
 fn member(key: &'static str, value_bytes: usize, deadline: Instant) -> Member {
     let value = vec![0; value_bytes].into();
     let op = WriteOp { key: key.into(), value, ..WriteOp::default() };
     let request = Request {
-        caller: Principal::Unrestricted,
+        admitted: Admitted::unchecked(Principal::Unrestricted, Policy::persistent(deadline)),
         started: deadline,
-        deadline,
         labels: vec![(Operation::Put, Some(UsageKind::Write))],
         writes: vec![Ok(op)],
     };
