@@ -414,6 +414,7 @@ impl PeerHandler for PeerManager {
                 unix_ms: clock.unix_ms,
                 wall_unix_ms: clock.wall_unix_ms,
                 lead_ms: clock.lead_ms,
+                advanced_ms: self.context.clock.advanced_ms(),
                 disk_level: self.context.disk_levels.local().to_wire(),
                 roster: self.cluster.roster_after(body.roster_revision),
                 moved: self.cluster.moved(),

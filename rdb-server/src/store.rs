@@ -485,6 +485,7 @@ impl StoreCore {
             let peer = self.manager.open(descriptor.clone()).await?;
             if peer.id() == RegionId::META {
                 self.report_replacement();
+                self.follow_meta_clock();
             }
             if initializes {
                 peer.initialize(Cluster::nodes(&bootstrap)).await?;
@@ -495,7 +496,6 @@ impl StoreCore {
                 self.publish_policies();
             }
         }
-        self.follow_meta_clock();
         let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn_vital(scrub);
         self.tasks.spawn_vital(self.manager.clone().enforce_budgets());

@@ -431,18 +431,14 @@ impl StoreClock {
         self.hybrid.lock().observe(seen);
     }
 
-    /// Observes the meta region's time. If that is ahead of a confirmed clock, an operator has advanced it.
-    pub fn follow(&self, meta: Timestamp) {
+    /// Records the cluster time to which an operator has advanced the timestamps. The stores report it with their leads, so that
+    /// none takes such a lead for a correction.
+    pub fn record_advance(&self, to_ms: u64) {
         let mut compared = self.compared.lock();
-        let latest_ms = self.unix_ms_at(compared.cluster_offset_ms()) + compared.tolerance_ms();
-        if compared.skew_state == SkewState::Fine && meta.unix_ms() > latest_ms {
-            compared.advanced_ms = meta.unix_ms();
-        }
-        drop(compared);
-        self.observe(meta);
+        compared.advanced_ms = compared.advanced_ms.max(to_ms);
     }
 
-    /// The cluster time to which an operator has advanced the timestamps, or 0. Dates up to it have passed, whatever the clock lead.
+    /// The latest such time, or 0. Dates up to it have passed, whatever the clock lead.
     pub fn advanced_ms(&self) -> u64 {
         self.compared.lock().advanced_ms
     }

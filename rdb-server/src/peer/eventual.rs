@@ -210,6 +210,8 @@ struct Shared {
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
     /// Set once the dates that came due while the store was stopped have been postponed. Until then their keys would seem absent.
     readable: SetOnce<()>,
+    /// The namespaces in which that had to wait, because they were being sealed. Such a seal would expire the keys, so it must abort.
+    unpostponed: Mutex<BTreeSet<NamespaceId>>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -289,6 +291,7 @@ impl Eventual {
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
             readable,
+            unpostponed: Mutex::default(),
             started: Instant::now(),
             stop,
         });

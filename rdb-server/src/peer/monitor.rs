@@ -372,7 +372,7 @@ pub(super) async fn propose_ticks(
         asleep_delay = left.clamp(EXPIRY_INTERVAL, SLOW_INTERVAL);
         if left.is_zero() {
             // A failure is retried on the next iteration.
-            let Some(timestamp) = peer.queue.tick_timestamp().await else {
+            let Ok(timestamp) = clock.reserve(1).await else {
                 continue;
             };
             let clock_lead_ms = lead.unwrap_or_default().0;

@@ -12,14 +12,15 @@
 //! - Queued operations and bytes are bounded. Excess is rejected with `OVERLOADED`.
 
 mod attempt;
+mod dates;
 pub(crate) mod hold;
 mod scheduler;
-mod time;
 
 pub use attempt::result_of;
 
 use super::quorum::{QuorumWatch, Route};
 use bytes::Bytes;
+use dates::Postponed;
 use hold::Holds;
 use rdb_diagnostics::timeline::{self, Phase, Progress, Responder, Response};
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome, write_op};
@@ -32,7 +33,7 @@ use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_runtime::tasks;
 use rdb_storage::Engine;
-use rdb_types::{NamespaceId, Reason, RegionId, Timestamp};
+use rdb_types::{NamespaceId, Reason, RegionId};
 use scheduler::{Demand, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
@@ -207,7 +208,6 @@ pub struct StrongQueue {
     sender: mpsc::Sender<QueuedWork>,
     limiter: AdmissionLimiter,
     holds: Arc<Holds>,
-    core: Arc<StrongCore>,
 }
 
 impl StrongQueue {
@@ -216,14 +216,9 @@ impl StrongQueue {
         let limiter = AdmissionLimiter::within(core.settings.max_inflight, &core.settings.budget);
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(limiter.max_permits() + 1);
-        let (holds, core) = (Arc::<Holds>::default(), Arc::new(core));
-        tasks::spawn_vital(core.clone().run(receiver, holds.clone()));
-        StrongQueue { sender, limiter, holds, core }
-    }
-
-    /// The timestamp for a tick. `None` if this replica no longer leads, or its disk has failed.
-    pub(super) async fn tick_timestamp(&self) -> Option<Timestamp> {
-        self.core.reserve(1).await.ok()?
+        let holds = Arc::<Holds>::default();
+        tasks::spawn_vital(Arc::new(core).run(receiver, holds.clone()));
+        StrongQueue { sender, limiter, holds }
     }
 
     pub(super) fn holds(&self) -> &Arc<Holds> {
@@ -348,7 +343,7 @@ pub struct StrongCore {
     /// The disk space level of each store.
     pub disk_levels: Arc<DiskLevels>,
     /// The dates that have followed a corrected clock.
-    pub postponed: time::Postponed,
+    pub(super) postponed: tokio::sync::Mutex<Postponed>,
     /// The transport to the leader.
     pub transport: SharedTransport,
     /// The queue's limits.

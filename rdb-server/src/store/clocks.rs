@@ -62,13 +62,14 @@ pub(crate) async fn advance(
         return Err(Error::from_wire(error));
     }
     meta.barrier(deadline).await?;
-    clock.follow(timestamp);
+    clock.record_advance(to_unix_ms);
+    clock.observe(timestamp);
     tracing::warn!(to_unix_ms, "advanced the timestamps of all stores at an operator's request");
     Ok(())
 }
 
 impl StoreCore {
-    /// Spawns a task that keeps this store's clock ahead of the meta region's time.
+    /// Spawns a task that keeps this store's clock ahead of the meta region's time, which only [`advance`] sets.
     pub(super) fn follow_meta_clock(&self) {
         let (manager, namespaces) = (self.manager.clone(), self.namespaces.clone());
         self.tasks.spawn_vital(async move {
@@ -83,7 +84,8 @@ impl StoreCore {
                             "advanced this store's timestamps because the cluster's clocks were advanced"
                         );
                     }
-                    clock.follow(timestamp);
+                    clock.record_advance(timestamp.unix_ms());
+clock.observe(timestamp);
                 }
                 namespaces.changed(applied_index, META_POLL_INTERVAL).await;
             }
@@ -131,6 +133,7 @@ async fn probe(context: &PeerContext, store: StoreId) {
             disk_levels.record_remote(store, Level::from_wire(reading.disk_level));
             leadership.record(store, Some(&reading));
             let ClockReading { unix_ms, wall_unix_ms, lead_ms, .. } = reading;
+            clock.record_advance(reading.advanced_ms);
             clock.record_reading(store, sent_ms, Report { unix_ms, wall_unix_ms, lead_ms });
             clock.compare();
             if let Some(roster) = reading.roster {

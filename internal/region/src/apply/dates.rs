@@ -56,9 +56,7 @@ impl Applier<'_> {
         fields: Vec<MovedField>,
     ) -> Result<(), StorageError> {
         let (now, in_flight) = (self.state.last_timestamp, self.deferred(key.namespace()));
-        if deferred::of_key(in_flight, &key.user_key()).is_some()
-            || deferred::pinned_ms(in_flight, &key.user_key(), now.unix_ms()).is_some()
-        {
+        if deferred::of_key(in_flight, &key.user_key()).is_some() {
             return Ok(());
         }
         let old = self.record(key)?.filter(|it| !it.is_expired(now));

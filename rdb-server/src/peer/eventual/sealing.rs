@@ -74,6 +74,10 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
         }
         return Ok(reply_of(epoch, &durable));
     }
+    if ask.promise && shared.unpostponed.lock().contains(&namespace) {
+        let why = "this replica has started during the seal, and must first move its expiry dates";
+        return Err(Error::new(Reason::NotReady, why));
+    }
     if ask.promise {
         fetch_up_to_fence(shared, namespace, epoch, &fence, &ask).await?;
         let cutoff_ms = ask.expiry_cutoff_ms;

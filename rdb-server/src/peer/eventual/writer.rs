@@ -113,7 +113,8 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
         }
     }
     if !shared.readable.initialized() {
-        let served = shared.served().into_keys().collect();
+        let served = BTreeSet::from_iter(shared.served().into_keys());
+        shared.unpostponed.lock().clone_from(&served);
         if let Err(error) = dates::postpone(&shared, &mut writer_state, served).await {
             return stop_store(&shared, &error);
         }

@@ -20,13 +20,15 @@ use tokio::time::Instant;
 impl StrongCore {
     pub(super) async fn propose(&self, mut batch: Vec<QueuedWork>) -> Attempt {
         let command = match self.command_of(&mut batch).await {
-            Ok(Some(command)) => command,
-            Ok(None) => return Attempt { to_retry: batch, pause: true },
+            Ok(command) => command,
             Err(error) => {
                 reject_all(batch, &error);
                 return Attempt { to_retry: Vec::new(), pause: false };
             }
         };
+        if self.postpone_dates().await.is_none() {
+            return Attempt { to_retry: batch, pause: true };
+        }
         let write = self.raft.propose(command);
         let Some(written) = self.until_quorum_lost(write).await else {
             for waiting in batch {
@@ -78,10 +80,10 @@ impl StrongCore {
         Attempt { to_retry, pause: true }
     }
 
-    /// Builds the log entry for a batch, reserving a timestamp for each operation. `None` if this replica no longer leads.
-    async fn command_of(&self, batch: &mut [QueuedWork]) -> Result<Option<Command>, Error> {
+    /// Builds the log entry for a batch, reserving a timestamp for each operation.
+    async fn command_of(&self, batch: &mut [QueuedWork]) -> Result<Command, Error> {
         if let [QueuedWork { work: Work::Command { command, .. }, .. }] = batch {
-            return Ok(Some(Command(command.clone())));
+            return Ok(Command(command.clone()));
         }
         let ops: Vec<WriteOp> = batch
             .iter()
@@ -91,16 +93,19 @@ impl StrongCore {
             })
             .cloned()
             .collect();
-        let reserved = self.reserve(ops.len() as u64).await;
-        let reserved = reserved.map_err(|error| Error::from(error).outcome(Outcome::NotApplied))?;
-        let Some(timestamp) = reserved else { return Ok(None) };
+        self.clock.observe(self.cell.with(|summary| summary.last_timestamp));
+        let timestamp = self
+            .clock
+            .reserve(ops.len() as u64)
+            .await
+            .map_err(|error| Error::from(error).outcome(Outcome::NotApplied))?;
         let writes = raft::WriteBatch {
             timestamp: timestamp.0,
             request_id_retention_ms: self.settings.request_id_retention.as_millis() as u64,
             ops,
             clock_lead_ms: self.clock.lead().0,
         };
-        Ok(Some(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) })))
+        Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
     }
 
     /// Forwards each namespace's writes in a message of their own. The leader admits and answers a message as a whole,

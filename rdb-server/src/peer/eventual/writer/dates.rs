@@ -16,9 +16,10 @@ pub(super) async fn postpone(
     namespaces: BTreeSet<NamespaceId>,
 ) -> Result<(), String> {
     let (clock, view) = (&shared.core.clock, shared.core.engine.as_ref());
-    for namespace in namespaces {
+    'namespaces: for namespace in namespaces {
         // The other stores may know of a clock lead, or that this store's is a mistake.
         clock.compared_for_writes().await;
+        let is_open = || shared.serving_state(namespace).is_some_and(|it| it.open);
         while let Some(due) = (state.postponed.get(&namespace).copied().unwrap_or_default())
             .next(clock.lead(), clock.next_timestamp_ms())
         {
@@ -27,7 +28,7 @@ pub(super) async fn postpone(
             let batches =
                 due.batches(view, shared.home, namespace, passed_ms).map_while(Result::ok);
             for rows in batches {
-                if shared.core.disk_levels.local() == Level::Full {
+                if shared.core.disk_levels.local() == Level::Full || !is_open() {
                     break;
                 }
                 reserve(shared, state, BTreeMap::from([(namespace, rows.len() as u64)])).await?;
@@ -35,8 +36,12 @@ pub(super) async fn postpone(
                 let job = Job::MoveDates { namespace, rows, lead, is_due: true, reply };
                 do_batch(shared, state, vec![job], None).await?;
             }
+            if !is_open() {
+                continue 'namespaces;
+            }
             state.postponed.insert(namespace, due);
         }
+        shared.unpostponed.lock().remove(&namespace);
     }
     Ok(())
 }
