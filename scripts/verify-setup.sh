@@ -13,6 +13,7 @@ mapfile -t node_example < <(node_example_packages)
 
 want_toolchain
 have shellcheck || want_apt shellcheck
+have clang-tidy || want_apt clang-tidy
 have luacheck || want_apt lua-check
 want_unpacked prometheus promtool
 want_conda cargo-deny=0.19.0 cargo-deny

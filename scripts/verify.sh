@@ -80,6 +80,15 @@ else
   skipped "the Lua sandbox was not linted" "luacheck is not installed"
 fi
 
+step "C++ (clang-tidy)"
+if have clang-tidy && [[ $OSTYPE == linux* ]]; then
+  crate=$(cargo metadata --locked --format-version 1 | grep -o '"[^"]*/librocksdb-sys-[^"/]*/Cargo.toml"' | tr -d '"')
+  clang-tidy --quiet --checks='bugprone-*,performance-*,-bugprone-easily-swappable-parameters' --warnings-as-errors='*' \
+    rdb-storage/src/rocks/page_cache.cc -- -std=c++20 -DNDEBUG -isystem "$(dirname "$crate")/rocksdb/include"
+else
+  skipped "the C++ source was not linted" "it needs Linux and clang-tidy (scripts/verify-setup.sh)"
+fi
+
 step "links in the documentation"
 if have python3; then python3 scripts/check-links.py; else skipped "the links in the manual were not checked" "python3 is not installed"; fi
 # Using clippy as the wrapper reuses its results. Otherwise cargo would check our crates again.

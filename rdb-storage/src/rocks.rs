@@ -6,6 +6,7 @@
 //! | `base`, `flush_hook` | writes without the write-ahead log, beneath a [journal](crate::journal) |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
+//! | `page_cache` | reads a file on a runtime's worker if that needs no disk |
 //! | `rereads` | repeats a read after a disk error |
 //! | `blobs` | keeps large values out of compactions |
 //! | `long_keys` | moves most of a long key into its value |
@@ -33,6 +34,7 @@ mod id_filter;
 mod long_keys;
 mod maintenance;
 pub mod options;
+mod page_cache;
 mod process_exit;
 mod record_cache;
 mod rereads;
@@ -113,7 +115,7 @@ struct Database {
     stopped_micros: AtomicU64,
     /// Counts down from each cache miss.
     miss_memory: AtomicU64,
-    /// Rises with each prefetched key that needed a file, and falls with each that RocksDB had in memory.
+    /// Rises with each prefetched key that needed the disk, and falls with each that was in memory.
     file_read_score: AtomicU64,
     maintenance: Maintenance,
     /// Set once [`long_keys`] are folded.
@@ -446,7 +448,7 @@ impl Engine for RocksEngine {
         // A probe that succeeds is the key's only lookup, and saves the trip to another thread.
         let is_missing = |key: &Bytes| {
             let probe = || {
-                let found = database.get_with(Family::Data, key, &reads.cached);
+                let found = database.get_now(Family::Data, key, reads);
                 found.inspect(|_| database.note_lookup(false))
             };
             self.records.get_or_read(key, probe).is_err()

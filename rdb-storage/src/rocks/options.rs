@@ -144,6 +144,7 @@ impl Settings {
         // The manifest records the length of each closed WAL file once it is synced. This distinguishes such a hole,
         // which holds nothing acknowledged, from the loss of synced data.
         db.set_track_and_verify_wals_in_manifest(true);
+        super::page_cache::install(&mut db);
         db.create_if_missing(true);
         db.create_missing_column_families(true);
         db.set_paranoid_checks(true);

@@ -1,14 +1,14 @@
 //! RocksDB point reads, scans and snapshots.
 //!
-//! On an async runtime, a read first tries the memtables and the block cache alone. If it needs a file, the thread hands its
-//! other tasks to another thread and only then reads. A hit thus costs no thread switch, and callers need not know which it is.
+//! On an async runtime, a read first tries the memtables and the block cache, and a point read also the [page cache](page_cache).
+//! If it needs more, the thread hands its other tasks to another thread and only then reads. A hit thus costs no thread switch, and callers need not know which it is.
 //!
 //! Frequent handoffs start many threads, each with a heap of its own. Gets and writes therefore load their records beforehand,
 //! with [`Engine::uncached`](crate::Engine::uncached) and [`Engine::load`](crate::Engine::load).
 //!
 //! # Invariants
 //!
-//! - No read waits for a file, and no scan runs long, while it is a worker of a multi-threaded runtime.
+//! - No read waits for the disk, and no scan runs long, while it is a worker of a multi-threaded runtime.
 //! - Results are copies, or are only lent to a visitor, so a value never pins a cache block.
 //! - A snapshot keeps its database open and is released before the database closes.
 
@@ -25,7 +25,7 @@ use tokio::task::block_in_place;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::long_keys::{HEAD_BYTES, Unfolding};
-use super::{Database, RecordCache};
+use super::{Database, RecordCache, page_cache};
 use crate::engine::{Scan, Visitor, visit_scan};
 use crate::{Family, KeyRange, StorageError, View};
 
@@ -51,7 +51,7 @@ const TOMBSTONE_RUN: u64 = 32;
 const REGION_ROWS: usize = 8;
 
 /// One of the counters that RocksDB keeps for each thread by default.
-fn count_on_thread(metric: PerfMetric) -> u64 {
+pub(super) fn count_on_thread(metric: PerfMetric) -> u64 {
     thread_local! {
         static CONTEXT: PerfContext = PerfContext::default();
     }
@@ -99,7 +99,7 @@ impl Database {
         self.miss_memory.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok()
     }
 
-    /// Records whether the lookup of a prefetched key needed a file.
+    /// Records whether the lookup of a prefetched key needed the disk.
     pub(super) fn note_lookup(&self, needed_file: bool) {
         let step = |score: u64| match needed_file {
             true => (score < MAX_FILE_READ_SCORE).then_some(score + 1),
@@ -108,7 +108,7 @@ impl Database {
         let _ = self.file_read_score.try_update(Ordering::Relaxed, Ordering::Relaxed, step);
     }
 
-    /// Whether most of the recent lookups needed a file, so that trying RocksDB's caches first would be wasted.
+    /// Whether most of the recent lookups needed the disk, so that trying the caches first would be wasted.
     pub(super) fn mostly_reads_files(&self) -> bool {
         self.file_read_score.load(Ordering::Relaxed) > MAX_FILE_READ_SCORE / 2
     }
@@ -119,9 +119,9 @@ impl Database {
         key: &[u8],
         options: &PointReads,
     ) -> Result<Option<Bytes>, StorageError> {
-        let before = count_on_thread(PerfMetric::BlockReadCount);
+        let before = page_cache::waits_on_thread();
         let found = self.read_files(|| self.get_with(Family::Data, key, &options.full));
-        self.note_lookup(count_on_thread(PerfMetric::BlockReadCount) > before);
+        self.note_lookup(page_cache::waits_on_thread() > before);
         found
     }
 
@@ -137,10 +137,21 @@ impl Database {
             return read();
         }
         // Any error other than a miss recurs on the second read.
-        self.get_with(family, key, &options.cached).or_else(|_| {
+        self.get_now(family, key, options).or_else(|_| {
             self.note_miss();
             block_in_place(read)
         })
+    }
+
+    /// Fails if it would have to wait for the disk.
+    pub(super) fn get_now(
+        &self,
+        family: Family,
+        key: &[u8],
+        options: &PointReads,
+    ) -> Result<Option<Bytes>, StorageError> {
+        page_cache::without_waiting(|| self.get_with(family, key, &options.full))
+            .unwrap_or_else(|| self.get_with(family, key, &options.cached))
     }
 
     pub(super) fn get_with(

@@ -7,6 +7,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -53,3 +54,11 @@ ssize_t pread64(int fd, void *to, size_t count, off64_t at) {
 }
 
 ssize_t pread(int fd, void *to, size_t count, off_t at) { return pread64(fd, to, count, at); }
+
+// The page cache has nothing, so that every read of a table reaches the disk.
+ssize_t preadv64v2(int fd, const struct iovec *to, int count, off64_t at, int flags) {
+  errno = EAGAIN;
+  return -1;
+}
+
+ssize_t preadv2(int fd, const struct iovec *to, int count, off_t at, int flags) { return preadv64v2(fd, to, count, at, flags); }
